@@ -43,6 +43,11 @@ pub fn to_consent(request: &v1::ExecuteRequest) -> Result<Option<Consent>, Failu
         let why = "the resolution of a conflict cannot require consent";
         return Err(Failure::field("consent_ms", why));
     }
+    let is_expire = |op: &v1::Op| matches!(op.kind, Some(v1::op::Kind::Expire(_)));
+    if request.ops.iter().any(is_expire) {
+        let why = "a request that changes a time to live cannot require consent";
+        return Err(Failure::field("consent_ms", why));
+    }
     Ok(Some(Consent {
         time: Duration::from_millis(ms),
         willing,
@@ -61,6 +66,8 @@ pub fn offer_object(key: &Bytes, state: NewState) -> Option<v1::Object> {
         key: key.clone(),
         pair: None,
         components: components.collect(),
+        expires_at_ms: None,
+        ttl_ms: None,
     })
 }
 

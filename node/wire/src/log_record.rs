@@ -26,6 +26,11 @@ pub fn log_record(encoded: &EncodedRecord) -> Result<v1::LogRecord, StoreError> 
         checksum: encoded.checksum,
         ..v1::LogRecord::default()
     };
+    if record.is_expiry_of_objects() {
+        out.set_kind(v1::log_record::Kind::Expired);
+        out.changes = visible_changes(record.changes());
+        return Ok(out);
+    }
     if record.is_internal()
         && let Body::Request(_) = &record.body
     {
@@ -44,6 +49,7 @@ pub fn log_record(encoded: &EncodedRecord) -> Result<v1::LogRecord, StoreError> 
         Body::EpochStart => out.set_kind(v1::log_record::Kind::EpochStart),
         Body::Request(body) => {
             out.set_kind(match body.earlier.is_empty() {
+                _ if body.merged.is_some() => v1::log_record::Kind::Merged,
                 true => v1::log_record::Kind::Request,
                 false => v1::log_record::Kind::RecordedAgain,
             });
@@ -88,11 +94,9 @@ fn fill_request(body: RequestBody, out: &mut v1::LogRecord) {
         .find_map(|key| parse_conflict_key(key))
         .map(conflict_id);
     out.request_id = Some(request_id(body.id));
-    // Reserved keys hold the protocol's own state, and are hidden from clients.
-    let mut changes = body.changes;
-    changes.retain(|change| !is_reserved(&change.key));
-    out.changes = changes.iter().map(object_change).collect();
+    out.changes = visible_changes(&body.changes);
     out.outcome = Some(outcome(body.outcome, &keys));
+    out.merged_outcome = body.merged.map(|merged| outcome(merged, &keys));
     let (mut ops, mut conditions) = (body.ops, body.preconditions);
     ops.retain(|op| !is_reserved(op.key()));
     conditions.retain(|condition| !is_reserved(condition.key()));
@@ -101,12 +105,25 @@ fn fill_request(body: RequestBody, out: &mut v1::LogRecord) {
     out.earlier = body.earlier.into_iter().map(log_position).collect();
 }
 
+/// Converts the changes of a record. Reserved keys hold the protocol's own state, and are hidden from clients.
+fn visible_changes(changes: &[ObjectChange]) -> Vec<v1::ObjectChange> {
+    let visible = changes.iter().filter(|change| !is_reserved(&change.key));
+    visible.map(object_change).collect()
+}
+
 pub fn object_change(change: &ObjectChange) -> v1::ObjectChange {
+    let (old_expires_at_ms, expires_at_ms) = change.expiry();
     v1::ObjectChange {
         key: change.key.clone(),
         before: change.before.map(|last| log_position(last.pair)),
         before_request_id: change.before.map(|last| request_id(last.request)),
-        components: change.components.iter().map(component_change).collect(),
+        components: change
+            .visible_components()
+            .iter()
+            .map(component_change)
+            .collect(),
+        old_expires_at_ms,
+        expires_at_ms,
     }
 }
 
@@ -156,6 +173,18 @@ fn op(op: Op) -> v1::Op {
         Op::Add { key, name, delta } => Kind::Add(op::Add { key, name, delta }),
         Op::Append { key, name, data } => Kind::Append(op::Append { key, name, data }),
         Op::Get { key } => Kind::Get(op::Get { key }),
+        // The operation is shown as the client sent it. The computed time is in the object's change.
+        Op::Expire {
+            key,
+            after_ms,
+            at_ms,
+            only_if_unset,
+        } => Kind::Expire(op::Expire {
+            key,
+            after_ms,
+            only_if_unset,
+            at_ms: if after_ms == 0 { at_ms } else { 0 },
+        }),
     };
     v1::Op { kind: Some(kind) }
 }

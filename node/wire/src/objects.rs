@@ -7,8 +7,8 @@ use super::ids::{log_position, subscriber_id, to_conflict_id, to_log_position};
 use bytes::Bytes;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::{
-    COMPONENT_NAME_BYTES_MAX, KEY_BYTES_MAX, NAME_BYTES_MAX, OPS_PER_REQUEST_MAX,
-    REQUEST_BYTES_MAX, RESOLUTION_OPS_MAX, VALUE_BYTES_MAX,
+    COMPONENT_NAME_BYTES_MAX, EXPIRES_AT_MS_MAX, KEY_BYTES_MAX, NAME_BYTES_MAX,
+    OPS_PER_REQUEST_MAX, REQUEST_BYTES_MAX, RESOLUTION_OPS_MAX, TTL_MS_MAX, VALUE_BYTES_MAX,
 };
 use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::v1;
@@ -202,6 +202,7 @@ pub fn key_of(op: &v1::Op) -> Option<&Bytes> {
         Kind::Add(op) => &op.key,
         Kind::Append(op) => &op.key,
         Kind::Get(op) => &op.key,
+        Kind::Expire(op) => &op.key,
     })
 }
 
@@ -236,6 +237,7 @@ fn to_op(op: v1::Op) -> Result<Op, Failure> {
             data: op.data,
         },
         Kind::Get(op) => Op::Get { key: op.key },
+        Kind::Expire(op) => to_expire(op)?,
     };
     check_key("ops.key", op.key())?;
     match &op {
@@ -251,9 +253,39 @@ fn to_op(op: v1::Op) -> Result<Op, Failure> {
         Op::RemoveComponent { name, .. } | Op::Add { name, .. } => {
             check_size("ops.name", name.len(), COMPONENT_NAME_BYTES_MAX)?;
         }
-        Op::Delete { .. } | Op::Get { .. } => {}
+        Op::Delete { .. } | Op::Get { .. } | Op::Expire { .. } => {}
     }
     Ok(op)
+}
+
+fn to_expire(op: v1::op::Expire) -> Result<Op, Failure> {
+    if op.after_ms > TTL_MS_MAX {
+        let why = format!("a time to live is at most {TTL_MS_MAX} ms (100 years)");
+        return Err(Failure::field("ops.after_ms", why));
+    }
+    if op.at_ms > EXPIRES_AT_MS_MAX {
+        let why =
+            format!("an expiry time is at most {EXPIRES_AT_MS_MAX} ms since 1970 (the year 9999)");
+        return Err(Failure::field("ops.at_ms", why));
+    }
+    if op.after_ms != 0 && op.at_ms != 0 {
+        return Err(Failure::field(
+            "ops.at_ms",
+            "cannot be combined with after_ms",
+        ));
+    }
+    if op.only_if_unset && op.after_ms == 0 && op.at_ms == 0 {
+        return Err(Failure::field(
+            "ops.only_if_unset",
+            "needs after_ms or at_ms",
+        ));
+    }
+    Ok(Op::Expire {
+        key: op.key,
+        after_ms: op.after_ms,
+        at_ms: op.at_ms,
+        only_if_unset: op.only_if_unset,
+    })
 }
 
 fn to_precondition(precondition: v1::Precondition) -> Result<Precondition, Failure> {
@@ -319,7 +351,11 @@ pub fn value(value: &Value) -> v1::Value {
     }
 }
 
-pub fn object(key: &Bytes, object: Object) -> v1::Object {
+/// Converts an object. `ttl_ms` stays unset, because it needs the managers' time.
+pub fn object(key: &Bytes, mut object: Object) -> v1::Object {
+    let expires_at_ms = object.expires_at_ms();
+    let visible = object.visible_components().len();
+    object.components.truncate(visible);
     let component = |component: understudy_protocol::object::Component| v1::Component {
         value: Some(value(&component.value)),
         name: component.name,
@@ -329,6 +365,8 @@ pub fn object(key: &Bytes, object: Object) -> v1::Object {
         key: key.clone(),
         pair: Some(log_position(object.last.pair)),
         components: object.components.into_iter().map(component).collect(),
+        expires_at_ms,
+        ttl_ms: None,
     }
 }
 
@@ -403,4 +441,33 @@ fn op_result(result: OpResult, key: Option<&Bytes>) -> v1::OpResult {
         }
     };
     v1::OpResult { kind: Some(kind) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_expire_has_one_time_within_the_limits() {
+        let convert = |after_ms, at_ms, only_if_unset| {
+            to_expire(v1::op::Expire {
+                key: "k".into(),
+                after_ms,
+                only_if_unset,
+                at_ms,
+            })
+        };
+        assert!(convert(0, 0, false).is_ok());
+        assert!(convert(TTL_MS_MAX, 0, true).is_ok());
+        assert!(convert(0, EXPIRES_AT_MS_MAX, true).is_ok());
+        for (after_ms, at_ms, only_if_unset, field) in [
+            (TTL_MS_MAX + 1, 0, false, "ops.after_ms"),
+            (0, EXPIRES_AT_MS_MAX + 1, false, "ops.at_ms"),
+            (1, 1, false, "ops.at_ms"),
+            (0, 0, true, "ops.only_if_unset"),
+        ] {
+            let refused = convert(after_ms, at_ms, only_if_unset).unwrap_err();
+            assert_eq!(refused.metadata["field"], field);
+        }
+    }
 }

@@ -35,7 +35,7 @@ use understudy_proto::no_answer::{cause, never_connected};
 use understudy_proto::v1::distribution_client::DistributionClient;
 use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::v1::request_log_client::RequestLogClient;
-use understudy_proto::{ClusterId, NodeId, ProcessId, ShardId};
+use understudy_proto::{ClusterId, NodeId, ProcessId, ShardId, v1};
 use understudy_protocol::control::NodeControl;
 use understudy_protocol::features::{self, Feature};
 use understudy_protocol::shard::forwarding::after_retry;
@@ -223,6 +223,17 @@ impl Node {
             sleep(NAMESPACE_POLL_INTERVAL).await;
         }
         true
+    }
+}
+
+/// Expiry.
+impl Node {
+    /// Sets the remaining time of an expiring object, unless this node has not learned the managers' time yet.
+    pub fn fill_ttl(&self, object: &mut v1::Object) {
+        if let Some(at_ms) = object.expires_at_ms {
+            let time = self.control().cluster_time(clock::now());
+            object.ttl_ms = time.map(|time| time.remaining_ms(at_ms));
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use understudy_protocol::store::Stored;
 use understudy_runtime::admin::Admin;
+use understudy_runtime::clock;
 use understudy_store::storage::State;
 
 pub(super) fn register(admin: &Admin, node: &Arc<Node>) {
@@ -24,6 +25,7 @@ pub(super) fn register(admin: &Admin, node: &Arc<Node>) {
 }
 
 fn status(node: &Node) -> serde_json::Value {
+    let cluster_time = node.control().cluster_time(clock::now());
     let directory = node.directory.read();
     let copies = directory
         .shards()
@@ -46,6 +48,7 @@ fn status(node: &Node) -> serde_json::Value {
         "store_state": format!("{:?}", node.writer.state()),
         "start_check": start_check(&node.start),
         "feature_level": node.database.feature_level().0,
+        "has_cluster_time": cluster_time.is_some(),
     })
 }
 

@@ -32,8 +32,20 @@ pub struct ShardView {
 pub enum ReadMode {
     /// The read is served or refused at once.
     Now(ReadLevel),
-    /// The read waits until the replica is fresh enough, at most until the given deadline.
+    /// The read waits until the replica is fresh enough, at most until the given deadline. An `Unexpired` read waits only
+    /// if it meets an object whose time to live is over.
     Fresh(Freshness, Instant),
+}
+
+impl ReadMode {
+    /// Whether only the primary can serve the read.
+    pub fn needs_primary(&self) -> bool {
+        matches!(
+            self,
+            ReadMode::Now(ReadLevel::Primary)
+                | ReadMode::Fresh(Freshness::Unexpired | Freshness::PrimaryAt(_), _)
+        )
+    }
 }
 
 /// The result of looking up a request id in a replica's dedup table.

@@ -13,7 +13,7 @@ use understudy_protocol::control::message::Condition;
 use understudy_protocol::shard::Settings;
 use understudy_protocol::shard::effect::{Clients, Context, Lease};
 use understudy_protocol::store::StoreError;
-use understudy_protocol::time::{Duration as CoreDuration, Instant};
+use understudy_protocol::time::{ClusterTime, Duration as CoreDuration, Instant};
 use understudy_runtime::clock;
 use understudy_store::storage::Database;
 
@@ -50,6 +50,10 @@ impl Lease for ControlLease<'_> {
 
     fn beacon_lease(&self, now: Instant) -> Option<CoreDuration> {
         lock(self.0).beacon_lease(now)
+    }
+
+    fn cluster_time(&self, now: Instant) -> Option<ClusterTime> {
+        lock(self.0).cluster_time(now)
     }
 
     fn is_retired(&self) -> bool {

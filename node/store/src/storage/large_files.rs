@@ -27,7 +27,7 @@ impl Database {
     ) -> Result<Option<LargeFile>, StoreError> {
         let view = self.view(shard, &[Family::Meta, Family::Objects]);
         let object = view.object(key)?;
-        let components = object.iter().flat_map(|object| &object.components);
+        let components = object.iter().flat_map(Object::visible_components);
         let referenced = file_of(components.map(|component| (&component.name, &component.value)));
         match referenced.filter(|file| file.hash == hash) {
             Some(file) => Ok(Some(file)),

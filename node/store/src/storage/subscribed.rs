@@ -480,7 +480,7 @@ impl<'a> Chunker<'a> {
 }
 
 fn size(object: &Object) -> usize {
-    let components = object.components.iter();
+    let components = object.visible_components().iter();
     32 + components
         .map(|c| c.name.len() + c.value.size() + 24)
         .sum::<usize>()

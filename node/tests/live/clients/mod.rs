@@ -2,12 +2,14 @@
 
 mod certain_answers;
 mod distribution_examples;
+mod expiry;
 mod forgotten;
 mod fresh_reads;
 mod grants;
 mod http;
 mod large_pages;
 mod python_example;
+mod range_reads;
 mod tls;
 mod tunnel;
 mod without_grants;

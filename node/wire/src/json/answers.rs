@@ -212,11 +212,18 @@ pub fn change_json(change: &v1::ObjectChange) -> Value {
         }
         document
     });
-    json!({
+    let mut document = json!({
         "key": to_json(&change.key),
         "before": change.before.map(|before| position_json(pair(Some(before)))),
         "components": components.collect::<Vec<_>>(),
-    })
+    });
+    if let Some(at_ms) = change.old_expires_at_ms {
+        document["old_expires_at_ms"] = json!(at_ms);
+    }
+    if let Some(at_ms) = change.expires_at_ms {
+        document["expires_at_ms"] = json!(at_ms);
+    }
+    document
 }
 
 /// Converts one object of a read, with the log position and maximum age of the replica that served it.
@@ -249,14 +256,19 @@ pub fn event_json(event: &Event) -> Value {
 }
 
 fn change_event_json(change: &Change) -> Value {
-    json!({
+    let mut document = json!({
         "event": "change",
         "shard": change.shard,
         "pair": position_json(change.pair),
         "request_id": change.request_id.map(|id| id.to_string()),
         "primary_time_ms": change.primary_time_ms,
         "changes": change.changes.iter().map(change_json).collect::<Vec<_>>(),
-    })
+    });
+    // Every change has a request, except the deletion of expired objects.
+    if change.request_id.is_none() {
+        document["expired"] = json!(true);
+    }
+    document
 }
 
 /// Converts a failure, with the same information as a gRPC status and its ErrorInfo.

@@ -5,6 +5,7 @@
 //! {"op": "put", "key": "a", "value": "1"}            {"if": "absent", "key": "a"}
 //! {"op": "add", "key": "a", "name": "n", "delta": 2} {"if": "value", "key": "a", "value": "1"}
 //! {"op": "delete", "key": "a"}                       {"if": "at_least", "key": "a", "name": "n", "bound": 5}
+//! {"op": "expire", "key": "a", "after_ms": 60000}    {"key": "a", "value": "1", "ttl_ms": 60000}
 //! {"key": "a", "value": "1"}                         {"key": "a", "components": [{"name": "n", "value": "1"}]}
 //! ```
 //!
@@ -43,7 +44,10 @@ pub fn parse_map(map: Map<String, Value>) -> Result<Line, String> {
     } else if let Some(kind) = fields.optional("if") {
         Line::Condition(parse_condition(text_of("if", &kind)?, &mut fields)?)
     } else {
-        Line::Object(parse_object(&mut fields)?)
+        let key = fields.bytes("key")?;
+        let mut ops = parse_object(&key, &mut fields)?;
+        ops.extend(parse_object_expiry(key, &mut fields)?);
+        Line::Object(ops)
     };
     fields.reject_unknown(line.fields())?;
     Ok(line)
@@ -53,9 +57,21 @@ impl Line {
     /// Returns the valid field names, from which an error suggests the nearest.
     fn fields(&self) -> &'static [&'static str] {
         match self {
+            Line::Op(v1::Op {
+                kind: Some(op::Kind::Expire(_)),
+            }) => &["op", "key", "after_ms", "at_ms", "only_if_unset"],
             Line::Op(_) => &["op", "key", "name", "value", "delta"],
             Line::Condition(_) => &["if", "key", "name", "value", "pair", "bound"],
-            Line::Object(_) => &["key", "value", "components", "pair", "op", "if"],
+            Line::Object(_) => &[
+                "key",
+                "value",
+                "components",
+                "pair",
+                "expires_at_ms",
+                "ttl_ms",
+                "op",
+                "if",
+            ],
         }
     }
 }
@@ -88,8 +104,16 @@ fn parse_op(kind: String, fields: &mut Fields) -> Result<v1::Op, String> {
             data: fields.bytes("value")?,
         }),
         "get" => op::Kind::Get(op::Get { key }),
+        "expire" => op::Kind::Expire(op::Expire {
+            key,
+            after_ms: fields.milliseconds("after_ms")?.unwrap_or(0),
+            at_ms: fields.milliseconds("at_ms")?.unwrap_or(0),
+            only_if_unset: fields.flag("only_if_unset")?,
+        }),
         other => {
-            let known = ["put", "delete", "set", "remove", "add", "append", "get"];
+            let known = [
+                "put", "delete", "set", "remove", "add", "append", "get", "expire",
+            ];
             return Err(unknown_error("op", other, &known));
         }
     }))
@@ -127,14 +151,35 @@ fn parse_bound(fields: &mut Fields) -> Result<precondition::CounterBound, String
     })
 }
 
-fn parse_object(fields: &mut Fields) -> Result<Vec<v1::Op>, String> {
-    let key = fields.bytes("key")?;
+/// Returns the operation that gives an object its expiry time. A read prints both fields, and `expires_at_ms` then has
+/// precedence, so that an object that is written back keeps its time.
+fn parse_object_expiry(key: Bytes, fields: &mut Fields) -> Result<Option<v1::Op>, String> {
+    let (after_ms, at_ms) = match (
+        fields.milliseconds("ttl_ms")?,
+        fields.milliseconds("expires_at_ms")?,
+    ) {
+        (None, None) => return Ok(None),
+        (_, Some(0)) | (Some(0), None) => {
+            return Err("ttl_ms and expires_at_ms are at least 1; leave them out for an object that does not expire".to_string());
+        }
+        (_, Some(at_ms)) => (0, at_ms),
+        (Some(after_ms), None) => (after_ms, 0),
+    };
+    Ok(Some(to_op(op::Kind::Expire(op::Expire {
+        key,
+        after_ms,
+        only_if_unset: false,
+        at_ms,
+    }))))
+}
+
+fn parse_object(key: &Bytes, fields: &mut Fields) -> Result<Vec<v1::Op>, String> {
     // `export` prints the object's log position, which an import ignores.
     fields.optional("pair");
     let value = fields.optional("value");
     let components = fields.optional("components");
     match (value, components) {
-        (Some(value), None) => Ok(component_ops(&key, Bytes::new(), &value, true)?),
+        (Some(value), None) => Ok(component_ops(key, Bytes::new(), &value, true)?),
         (None, Some(Value::Array(components))) => {
             let mut ops = vec![to_op(op::Kind::Delete(op::Delete { key: key.clone() }))];
             for component in components {
@@ -145,7 +190,7 @@ fn parse_object(fields: &mut Fields) -> Result<Vec<v1::Op>, String> {
                 fields.optional("pair");
                 let (name, value) = (fields.bytes("name")?, fields.required("value")?);
                 fields.reject_unknown(&["name", "value", "pair"])?;
-                ops.extend(component_ops(&key, name, &value, false)?);
+                ops.extend(component_ops(key, name, &value, false)?);
             }
             Ok(ops)
         }
@@ -255,6 +300,24 @@ impl Fields {
         number.ok_or_else(|| format!("{name} is {value}, has to be a whole number of 64 bits"))
     }
 
+    /// Takes an optional time. Null counts as missing.
+    fn milliseconds(&mut self, name: &str) -> Result<Option<u64>, String> {
+        let value = self.optional(name).filter(|value| !value.is_null());
+        let parse = |value: Value| {
+            let ms = value.as_u64();
+            ms.ok_or_else(|| format!("{name} is {value}, has to be a whole number of milliseconds"))
+        };
+        value.map(parse).transpose()
+    }
+
+    fn flag(&mut self, name: &str) -> Result<bool, String> {
+        match self.optional(name) {
+            None => Ok(false),
+            Some(Value::Bool(flag)) => Ok(flag),
+            Some(value) => Err(format!("{name} is {value}, has to be true or false")),
+        }
+    }
+
     fn reject_unknown(&self, known: &[&str]) -> Result<(), String> {
         match self.0.keys().next() {
             Some(field) => Err(unknown_error("the field", field, known)),
@@ -320,6 +383,38 @@ mod tests {
         );
         assert!(error(r#"{"if": "at_most", "key": "k"}"#).contains("'bound' is missing"));
         assert!(error(r#"{"if": "at_most", "key": "k", "bound": "1"}"#).contains("whole number"));
+    }
+
+    #[test]
+    fn operations_and_objects_can_have_an_expiry_time() {
+        let expire = |after_ms, at_ms, only_if_unset| {
+            to_op(op::Kind::Expire(op::Expire {
+                key: "a".into(),
+                after_ms,
+                only_if_unset,
+                at_ms,
+            }))
+        };
+        let last_op = |text| match parse(text).unwrap() {
+            Line::Op(op) => op,
+            Line::Object(mut ops) => ops.pop().unwrap(),
+            other => panic!("{other:?} has no operation"),
+        };
+        let renewal = r#"{"op": "expire", "key": "a", "after_ms": 5, "only_if_unset": true}"#;
+        assert_eq!(last_op(renewal), expire(5, 0, true));
+        assert_eq!(
+            last_op(r#"{"op": "expire", "key": "a"}"#),
+            expire(0, 0, false)
+        );
+        assert_eq!(
+            last_op(r#"{"key": "a", "value": "1", "ttl_ms": 5}"#),
+            expire(5, 0, false)
+        );
+        let read = r#"{"key": "a", "value": "1", "ttl_ms": 0, "expires_at_ms": 9}"#;
+        assert_eq!(last_op(read), expire(0, 9, false));
+        assert!(error(r#"{"key": "a", "value": "1", "ttl_ms": 0}"#).contains("at least 1"));
+        assert!(error(r#"{"op": "expire", "key": "a", "after_ms": -1}"#).contains("whole number"));
+        assert!(error(r#"{"op": "expire", "key": "a", "ttl_ms": 1}"#).contains("does not exist"));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 
 mod answers;
 mod binary;
+mod expiry;
 mod lines;
 
 pub use answers::{
@@ -12,4 +13,5 @@ pub use answers::{
     position_json, request_id_json, wire_value_json, written_json,
 };
 pub use binary::{from_base64, from_hex, from_json, to_json, to_text};
+pub use expiry::Expiry;
 pub use lines::{Line, parse, parse_map};

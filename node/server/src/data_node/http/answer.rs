@@ -3,8 +3,8 @@
 
 use super::conditional::{Conditions, entity_tag};
 use axum::Json;
-use axum::http::StatusCode;
 use axum::http::header::ETAG;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -15,7 +15,10 @@ use understudy_proto::failure::{Code, Failure, Reason};
 use understudy_proto::v1;
 use understudy_protocol::shard::forwarding::needs_new_id;
 use understudy_runtime::share::BOUND;
-use understudy_wire::json;
+use understudy_wire::json::{self, Expiry};
+
+/// The response header with an object's remaining time. A response without a body can have it too.
+const TTL_HEADER: &str = "understudy-ttl-ms";
 
 /// The error response of a call.
 #[derive(Debug)]
@@ -120,45 +123,103 @@ impl IntoResponse for ApiError {
 }
 
 /// Builds the response to a read. An absent object is 404 regardless of the conditions, as RFC 9110 requires.
-pub fn read_response(key: &[u8], answer: &Found, conditions: &Conditions) -> Response {
+pub fn read_response(key: &[u8], answer: v1::ReadResponse, conditions: &Conditions) -> Response {
+    let first = answer
+        .objects
+        .first()
+        .and_then(|found| found.object.as_ref());
+    let expiry = first.map(Expiry::of).unwrap_or_default();
+    let answer = &Found::from_wire(answer);
     let Some(object) = answer.objects.first().and_then(Option::as_ref) else {
         let document = json::found_json(key, None, answer);
         return (StatusCode::NOT_FOUND, Json(document)).into_response();
     };
     let status = conditions.read_status(Some(object.pair));
     let etag = [(ETAG, entity_tag(object.pair))];
+    let mut ttl = HeaderMap::new();
+    if let Some(ttl_ms) = expiry.ttl_ms {
+        ttl.insert(TTL_HEADER, ttl_ms.into());
+    }
     let document = match status {
-        StatusCode::NOT_MODIFIED => return (status, etag).into_response(),
+        StatusCode::NOT_MODIFIED => return (status, etag, ttl).into_response(),
         StatusCode::PRECONDITION_FAILED => json!({
             "outcome": "condition_failed",
             "key": json::to_json(key),
             "pair": json::position_json(object.pair),
         }),
-        _ => json::found_json(key, Some(object), answer),
+        _ => {
+            let mut document = json::found_json(key, Some(object), answer);
+            expiry.add_to(&mut document);
+            document
+        }
     };
-    (status, etag, Json(document)).into_response()
+    (status, etag, ttl, Json(document)).into_response()
+}
+
+/// The result of a write.
+#[derive(Debug)]
+pub struct Executed {
+    pub written: Written,
+    /// The expiry of each object that the write read, with the index of its result.
+    expiries: Vec<(usize, Expiry)>,
+}
+
+impl Executed {
+    pub fn from_wire(response: v1::ExecuteResponse, id: RequestId) -> Result<Executed, Failure> {
+        let results = response.outcome.iter().flat_map(|outcome| &outcome.results);
+        let expiries = results
+            .enumerate()
+            .filter_map(|(index, result)| match &result.kind {
+                Some(v1::op_result::Kind::Object(found)) => {
+                    Some((index, Expiry::of(found.object.as_ref()?)))
+                }
+                _ => None,
+            });
+        let expiries = expiries.collect();
+        let written = Written::from_wire(response, id)?;
+        Ok(Executed { written, expiries })
+    }
 }
 
 /// Builds the response to a write. A failed condition is an outcome too, and a retry returns the same outcome.
-pub fn write_response(written: &Written) -> (StatusCode, Json<Value>) {
+pub fn write_response(executed: &Executed) -> (StatusCode, Json<Value>) {
+    let written = &executed.written;
     let status = match written.outcome {
         _ if written.declined.is_some() => StatusCode::PRECONDITION_FAILED,
         Outcome::Applied(_) => StatusCode::OK,
         Outcome::ConditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
         Outcome::Failed { .. } => StatusCode::UNPROCESSABLE_ENTITY,
     };
-    (status, Json(json::written_json(written)))
+    let mut document = json::written_json(written);
+    for (index, expiry) in &executed.expiries {
+        if let Some(object) = document.pointer_mut(&format!("/results/{index}/object")) {
+            expiry.add_to(object);
+        }
+    }
+    (status, Json(document))
+}
+
+/// Converts an object, with its expiry.
+pub fn object_json(object: v1::Object) -> Value {
+    let expiry = Expiry::of(&object);
+    let mut document = json::object_json(&Object::from(object));
+    expiry.add_to(&mut document);
+    document
+}
+
+/// Encodes the token for the next call. An empty token becomes null.
+pub fn page_token_json(token: &[u8]) -> Value {
+    json!((!token.is_empty()).then(|| URL_SAFE_NO_PAD.encode(token)))
 }
 
 /// Builds the response to a scan. `page_token` is the start of the next page, or null on the last page.
 pub fn scan_response(page: v1::ScanResponse, keys_only: bool) -> (StatusCode, Json<Value>) {
     let to_json = |object: v1::Object| match keys_only {
         true => json!({ "key": json::to_json(&object.key) }),
-        false => json::object_json(&Object::from(object)),
+        false => object_json(object),
     };
     let objects: Vec<Value> = page.objects.into_iter().map(to_json).collect();
-    let next = Some(page.page_token).filter(|token| !token.is_empty());
-    let next = next.map(|token| URL_SAFE_NO_PAD.encode(token));
+    let next = page_token_json(&page.page_token);
     let document = json!({ "objects": objects, "page_token": next });
     (StatusCode::OK, Json(document))
 }

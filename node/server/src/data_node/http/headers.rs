@@ -70,10 +70,10 @@ fn check(method: &Method, path: &str, headers: &HeaderMap) -> Result<(), Failure
     Ok(())
 }
 
-/// Returns whether the path has the form `/v1/NAMESPACE/objects/KEY`.
+/// Returns whether the path has the form `/v1/NAMESPACE/objects/KEY` or `/v1/NAMESPACE/expiry/KEY`.
 fn is_object_path(path: &str) -> bool {
     let mut segments = path.split('/').skip(3);
-    segments.next() == Some("objects") && segments.next().is_some()
+    matches!(segments.next(), Some("objects" | "expiry")) && segments.next().is_some()
 }
 
 fn unsupported(name: &str, advice: &str) -> Failure {

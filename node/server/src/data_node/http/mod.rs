@@ -3,10 +3,12 @@
 //!
 //! This layer decides nothing. Limits, forwarding, request ids and errors are those of the services.
 
+mod across_shards;
 mod answer;
 mod caller;
 mod conditional;
 mod cursor;
+mod expiry;
 mod extract;
 mod headers;
 mod idempotency;
@@ -37,7 +39,7 @@ use params::{
 use serde_json::{Map, Value};
 use std::sync::Arc;
 use std::time::Duration;
-use understudy_client::{Explained, Found, RequestId};
+use understudy_client::{Explained, RequestId};
 use understudy_proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
 use understudy_proto::v1;
 use understudy_proto::v1::objects_server::Objects;
@@ -83,7 +85,7 @@ async fn forbid_caching(mut answer: Response) -> Response {
 }
 
 /// Returns all routes. A key may contain unescaped slashes.
-fn routes() -> [(&'static str, MethodRouter<Services>); 7] {
+fn routes() -> [(&'static str, MethodRouter<Services>); 10] {
     [
         ("/openapi.json", get(openapi)),
         ("/v1/{namespace}/objects", get(scan)),
@@ -91,6 +93,12 @@ fn routes() -> [(&'static str, MethodRouter<Services>); 7] {
             "/v1/{namespace}/objects/{*key}",
             get(read).put(put).delete(delete),
         ),
+        (
+            "/v1/{namespace}/expiry/{*key}",
+            MethodRouter::new().put(set_expiry).delete(remove_expiry),
+        ),
+        ("/v1/{namespace}/read", post(across_shards::read_many)),
+        ("/v1/{namespace}/count", get(across_shards::count)),
         ("/v1/{namespace}/transactions", post(transaction)),
         ("/v1/{namespace}/watch", get(watch)),
         ("/v1/{namespace}/requests", get(look_up_key)),
@@ -120,8 +128,11 @@ async fn read(
     let key = params.encoding.decode("key", &key)?;
     let req = params.message(namespace, key.clone())?;
     let answer = services.objects.read(caller.request(req)).await?;
-    let answer = Found::from_wire(answer.into_inner());
-    Ok(answer::read_response(&key, &answer, &conditions))
+    Ok(answer::read_response(
+        &key,
+        answer.into_inner(),
+        &conditions,
+    ))
 }
 
 async fn scan(
@@ -146,7 +157,8 @@ async fn put(
     Body(object): Body<Map<String, Value>>,
 ) -> Answer {
     let key = params.encoding.decode("key", &key)?;
-    let ops = params::put(&key, object)?;
+    let mut ops = params::put(&key, object)?;
+    ops.extend(params.expiry().after_put(&key)?);
     let (id, req) = params.message(namespace, key.clone(), ops)?;
     let id = idempotency_key.write_id(id)?;
     let written = services.write_object(caller, id, &key, &conditions, req);
@@ -162,7 +174,41 @@ async fn delete(
     conditions: Conditions,
 ) -> Answer {
     let key = params.encoding.decode("key", &key)?;
+    params.expiry().refuse()?;
     let ops = params::delete(&key);
+    let (id, req) = params.message(namespace, key.clone(), ops)?;
+    let id = idempotency_key.write_id(id)?;
+    let written = services.write_object(caller, id, &key, &conditions, req);
+    Ok(answer::write_response(&written.await?))
+}
+
+async fn set_expiry(
+    State(services): State<Services>,
+    caller: Caller,
+    Path((namespace, key)): Path<(String, String)>,
+    Params(params): Params<WriteParams>,
+    idempotency_key: IdempotencyKey,
+    conditions: Conditions,
+) -> Answer {
+    let key = params.encoding.decode("key", &key)?;
+    let ops = vec![params.expiry().set(&key)?];
+    let (id, req) = params.message(namespace, key.clone(), ops)?;
+    let id = idempotency_key.write_id(id)?;
+    let written = services.write_object(caller, id, &key, &conditions, req);
+    Ok(answer::write_response(&written.await?))
+}
+
+async fn remove_expiry(
+    State(services): State<Services>,
+    caller: Caller,
+    Path((namespace, key)): Path<(String, String)>,
+    Params(params): Params<WriteParams>,
+    idempotency_key: IdempotencyKey,
+    conditions: Conditions,
+) -> Answer {
+    let key = params.encoding.decode("key", &key)?;
+    params.expiry().refuse()?;
+    let ops = vec![expiry::remove(&key)];
     let (id, req) = params.message(namespace, key.clone(), ops)?;
     let id = idempotency_key.write_id(id)?;
     let written = services.write_object(caller, id, &key, &conditions, req);

@@ -2,6 +2,7 @@
 //!
 //! Only the HTTP syntax is checked here. The services check the rest.
 
+use super::expiry::{self, ExpiryParams};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -98,6 +99,7 @@ pub struct ScanParams {
     limit: u32,
     page_token: String,
     pub keys_only: bool,
+    reverse: bool,
     shard: Option<u32>,
     level: Level,
     staleness_ms: u32,
@@ -106,24 +108,93 @@ pub struct ScanParams {
 
 impl ScanParams {
     pub fn message(self, namespace: String) -> Result<v1::ScanRequest, Failure> {
-        let page_token = URL_SAFE_NO_PAD.decode(&self.page_token);
-        let page_token = page_token.map_err(|_| {
-            let why = "page_token is not a token that a scan returned";
-            Failure::field("page_token", why)
-        })?;
         Ok(v1::ScanRequest {
             namespace,
             prefix: self.encoding.decode("prefix", &self.prefix)?,
             start: self.encoding.decode("start", &self.start)?,
             end: self.encoding.decode("end", &self.end)?,
             limit: self.limit,
-            page_token: page_token.into(),
+            page_token: page_token(&self.page_token)?,
+            reverse: self.reverse,
             keys_only: self.keys_only,
             shard: self.shard,
             level: v1::ReadLevel::from(self.level).into(),
             staleness_ms: self.staleness_ms,
             deadline_ms: self.deadline_ms,
             ..v1::ScanRequest::default()
+        })
+    }
+}
+
+fn page_token(text: &str) -> Result<Bytes, Failure> {
+    let why = "page_token is not a token that this call returned";
+    let token = URL_SAFE_NO_PAD.decode(text).map(Bytes::from);
+    token.map_err(|_| Failure::field("page_token", why))
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct CountParams {
+    encoding: Encoding,
+    prefix: String,
+    start: String,
+    end: String,
+    page_token: String,
+    shard: Option<u32>,
+    level: Level,
+    deadline_ms: u32,
+}
+
+impl CountParams {
+    pub fn message(self, namespace: String) -> Result<v1::CountRequest, Failure> {
+        Ok(v1::CountRequest {
+            namespace,
+            prefix: self.encoding.decode("prefix", &self.prefix)?,
+            start: self.encoding.decode("start", &self.start)?,
+            end: self.encoding.decode("end", &self.end)?,
+            page_token: page_token(&self.page_token)?,
+            level: v1::ReadLevel::from(self.level).into(),
+            deadline_ms: self.deadline_ms,
+            shard: self.shard,
+            ..v1::CountRequest::default()
+        })
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ReadManyParams {
+    level: Level,
+    staleness_ms: u32,
+    deadline_ms: u32,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReadManyBody {
+    keys: Vec<Value>,
+}
+
+impl ReadManyParams {
+    pub fn message(
+        self,
+        namespace: String,
+        body: ReadManyBody,
+    ) -> Result<v1::ReadManyRequest, Failure> {
+        if self.level == Level::Session {
+            let why = "this call takes no session token; use the level primary, bounded or any";
+            return Err(Failure::field("level", why));
+        }
+        let keys = body.keys.iter().enumerate();
+        let keys =
+            keys.map(|(index, key)| from_json(key).map_err(|why| invalid("keys", index, &why)));
+        Ok(v1::ReadManyRequest {
+            namespace,
+            keys: keys.collect::<Result<_, _>>()?,
+            level: v1::ReadLevel::from(self.level).into(),
+            staleness_ms: self.staleness_ms,
+            deadline_ms: self.deadline_ms,
+            ..v1::ReadManyRequest::default()
         })
     }
 }
@@ -155,7 +226,7 @@ pub struct RequestParams {
     pub deadline_ms: u32,
 }
 
-/// The query parameters of a put or a delete.
+/// The query parameters of a write of one object.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct WriteParams {
@@ -166,6 +237,9 @@ pub struct WriteParams {
     if_absent: bool,
     if_present: bool,
     if_pair: Option<String>,
+    ttl_ms: Option<u64>,
+    at_ms: Option<u64>,
+    only_if_unset: bool,
     consent_ms: u32,
     consent_willing: bool,
 }
@@ -174,6 +248,14 @@ pub struct WriteParams {
 type Write = (Option<RequestId>, v1::ExecuteRequest);
 
 impl WriteParams {
+    pub fn expiry(&self) -> ExpiryParams {
+        ExpiryParams {
+            ttl_ms: self.ttl_ms,
+            at_ms: self.at_ms,
+            only_if_unset: self.only_if_unset,
+        }
+    }
+
     pub fn message(
         self,
         namespace: String,
@@ -207,6 +289,7 @@ impl WriteParams {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TransactionParams {
+    ttl_ms: Option<u64>,
     request_id: Option<String>,
     copies: u32,
     deadline_ms: u32,
@@ -240,6 +323,10 @@ impl TransactionParams {
                 Ok(Line::Condition(_)) => return Err(invalid("ops", index, "it is a condition")),
                 Err(why) => return Err(invalid("ops", index, &why)),
             }
+        }
+        if let Some(ttl_ms) = self.ttl_ms {
+            let expiries = expiry::for_written(&req.ops, ttl_ms)?;
+            req.ops.extend(expiries);
         }
         for (index, map) in body.conditions.into_iter().enumerate() {
             match parse_map(map) {

@@ -1,11 +1,11 @@
 //! Executes HTTP writes: chooses the request id, and applies the conditional headers.
 
-use super::answer::ApiError;
+use super::answer::{ApiError, Executed};
 use super::conditional::Conditions;
 use super::idempotency::WriteId;
 use super::{Caller, Services};
 use bytes::Bytes;
-use understudy_client::{Found, Outcome, RequestId, Written};
+use understudy_client::{Found, Outcome, RequestId};
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::objects_server::Objects;
@@ -14,7 +14,7 @@ use understudy_runtime::clock;
 use understudy_wire::deadline::deadline_ms;
 
 impl Services {
-    /// Executes a put or delete of the object `key`, if the conditional headers hold.
+    /// Executes a write of the object `key`, if the conditional headers hold.
     pub(super) async fn write_object(
         &self,
         caller: Caller,
@@ -22,7 +22,7 @@ impl Services {
         key: &Bytes,
         conditions: &Conditions,
         mut req: v1::ExecuteRequest,
-    ) -> Result<Written, ApiError> {
+    ) -> Result<Executed, ApiError> {
         let header = match conditions.preconditions() {
             Ok(kinds) => {
                 add_preconditions(&mut req, key, kinds);
@@ -44,7 +44,8 @@ impl Services {
         req.deadline_ms = deadline_ms(req.deadline_ms).saturating_sub(spent_ms).max(1) as u32;
         let added_at = req.preconditions.len();
         add_preconditions(&mut req, key, conditions.preconditions_at(current));
-        let written = self.write(caller, id, req).await?;
+        let executed = self.write(caller, id, req).await?;
+        let written = &executed.written;
         let has_changed = conditions.hold(current)
             && written.declined.is_none()
             && matches!(written.outcome, Outcome::ConditionFailed { index } if index as usize == added_at);
@@ -53,7 +54,7 @@ impl Services {
             let why = format!("the object changed while {header} was checked; retry the request");
             return Err(Failure::no(Reason::Overloaded, why).into());
         }
-        Ok(written)
+        Ok(executed)
     }
 
     /// Reads the log position of the object's last write from the primary. Returns `None` if the object is absent.
@@ -82,7 +83,7 @@ impl Services {
         caller: Caller,
         id: WriteId,
         mut req: v1::ExecuteRequest,
-    ) -> Result<Written, ApiError> {
+    ) -> Result<Executed, ApiError> {
         req.wait = true;
         let id = match id {
             WriteId::Generated => return self.write_with_generated_id(caller, req).await,
@@ -100,7 +101,7 @@ impl Services {
         &self,
         caller: Caller,
         req: v1::ExecuteRequest,
-    ) -> Result<Written, ApiError> {
+    ) -> Result<Executed, ApiError> {
         let owner = caller.owner();
         let id = self.ids.take(&owner);
         let answer = match self.attempt(caller.clone(), id, req.clone()).await {
@@ -120,14 +121,14 @@ impl Services {
         caller: Caller,
         id: RequestId,
         mut req: v1::ExecuteRequest,
-    ) -> Result<Written, ApiError> {
+    ) -> Result<Executed, ApiError> {
         if req.idempotency_key.is_empty() {
             req.request_id = Some(understudy_wire::request_id(id));
         }
         let answer = self.objects.execute(caller.request(req)).await;
         let written = answer
             .map_err(ApiError::from)
-            .and_then(|answer| Ok(Written::from_wire(answer.into_inner(), id)?));
+            .and_then(|answer| Ok(Executed::from_wire(answer.into_inner(), id)?));
         written.map_err(|refused| refused.with_request_id(id))
     }
 }

@@ -2,8 +2,7 @@
 
 use super::restore::RESTORE_BASE;
 use super::{Driver, PendingReply};
-use crate::shard::command::{ClientWrite, Command, ReadMode};
-use crate::shard::counts::ReadKind;
+use crate::shard::command::{ClientWrite, Command};
 use crate::shard::environment::{condition, lock};
 use tokio::sync::oneshot;
 use understudy_proto::failure::{Failure, Reason};
@@ -35,20 +34,7 @@ impl Driver {
                 keys,
                 mode,
                 responder,
-            } => {
-                let kind = ReadKind::from(&mode);
-                match mode {
-                    ReadMode::Now(level) => {
-                        let answer = self.read(shard, &keys, level);
-                        self.environment.counts.reads.record(kind, &answer);
-                        responder.send(answer);
-                    }
-                    ReadMode::Fresh(freshness, deadline) => {
-                        let pending = PendingReply::Read(responder, kind);
-                        self.fresh_read(shard, keys, freshness, deadline, pending);
-                    }
-                }
-            }
+            } => self.on_read(shard, keys, mode, responder),
             Command::Message {
                 shard,
                 from,

@@ -1,7 +1,9 @@
 //! Read-only queries of a replica: objects, the state of its log, and the outcome of a request.
 
 use super::{Driver, PendingReply};
-use crate::shard::command::{DedupLookup, ShardView};
+use crate::shard::command::{DedupLookup, ReadMode, ShardView};
+use crate::shard::counts::ReadKind;
+use crate::shard::responder::ReadResponder;
 use bytes::Bytes;
 use tokio::sync::watch;
 use understudy_proto::failure::{Applied, Failure, Reason};
@@ -12,7 +14,44 @@ use understudy_protocol::store::StoreError;
 use understudy_protocol::time::Instant;
 
 impl Driver {
-    pub(super) fn read(
+    pub(super) fn on_read(
+        &mut self,
+        shard: ShardId,
+        keys: Vec<Bytes>,
+        mode: ReadMode,
+        responder: ReadResponder,
+    ) {
+        let kind = ReadKind::from(&mode);
+        let answer = match mode {
+            ReadMode::Now(level) => self.read(shard, &keys, level),
+            ReadMode::Fresh(freshness, deadline) => {
+                // Most reads at the primary meet no due object, and so need not wait in the replica.
+                let answer = matches!(freshness, Freshness::Unexpired)
+                    .then(|| self.read(shard, &keys, ReadLevel::Primary));
+                match answer {
+                    Some(Ok(answer)) if !self.has_due_object(shard, &answer) => Ok(answer),
+                    Some(Err(failure)) => Err(failure),
+                    Some(Ok(_)) | None => {
+                        let pending = PendingReply::Read(responder, kind);
+                        return self.fresh_read(shard, keys, freshness, deadline, pending);
+                    }
+                }
+            }
+        };
+        self.environment.counts.reads.record(kind, &answer);
+        responder.send(answer);
+    }
+
+    /// Whether the primary should delete one of the objects first. No clock is read unless an object expires.
+    fn has_due_object(&self, shard: ShardId, answer: &ReadAnswer) -> bool {
+        let mut objects = answer.objects.iter().flatten();
+        objects.any(|object| object.expires_at_ms().is_some())
+            && self.replicas.get(shard).is_some_and(|replica| {
+                self.with_context(|context| replica.has_due_object(context, answer))
+            })
+    }
+
+    fn read(
         &mut self,
         shard: ShardId,
         keys: &[Bytes],
@@ -28,7 +67,7 @@ impl Driver {
     }
 
     /// Starts a read that may wait in its replica until the replica is fresh enough.
-    pub(super) fn fresh_read(
+    fn fresh_read(
         &mut self,
         shard: ShardId,
         keys: Vec<Bytes>,

@@ -40,7 +40,7 @@ pub(super) fn check(node: &Node, request: &v1::ReadRequest) -> Result<CheckedRea
         .shard(index)
         .expect("the index is below the count");
     let mode = mode(request)?;
-    let at_primary = matches!(mode, ReadMode::Now(ReadLevel::Primary));
+    let at_primary = mode.needs_primary();
     let is_remote = match at_primary {
         true => node.other_primary(shard).is_some(),
         false => {
@@ -85,7 +85,13 @@ pub(super) fn response(
     let objects = keys.iter().zip(answer.objects);
     v1::ReadResponse {
         objects: objects
-            .map(|(key, object)| wire::object_or_absent(key, object))
+            .map(|(key, object)| {
+                let mut found = wire::object_or_absent(key, object);
+                if let Some(object) = &mut found.object {
+                    node.fill_ttl(object);
+                }
+                found
+            })
             .collect(),
         token: Some(wire::log_position(answer.token)),
         shard: shard.0,
@@ -104,7 +110,7 @@ pub(super) async fn run(
     node.wait_for_namespace(&request.namespace).await;
     let read = check(node, &request)?;
     let shard = read.shard;
-    let primary_only = matches!(read.mode, ReadMode::Now(ReadLevel::Primary));
+    let primary_only = read.mode.needs_primary();
     let local_failure = match run_locally(node, read).await {
         Ok(answer) => return Ok(answer),
         Err(local_failure) => local_failure,
@@ -140,9 +146,7 @@ pub(super) async fn run(
 
 fn mode(request: &v1::ReadRequest) -> Result<ReadMode, Failure> {
     let freshness = match request.level() {
-        v1::ReadLevel::Unspecified | v1::ReadLevel::Primary => {
-            return Ok(ReadMode::Now(ReadLevel::Primary));
-        }
+        v1::ReadLevel::Unspecified | v1::ReadLevel::Primary => Freshness::Unexpired,
         v1::ReadLevel::Any => return Ok(ReadMode::Now(ReadLevel::Any)),
         v1::ReadLevel::Session => Freshness::Session(session_tokens(request)?),
         v1::ReadLevel::Bounded => bounded(request.staleness_ms)?,

@@ -10,7 +10,7 @@ use super::write::{CheckedWrite, Trace};
 use super::{read, waiting, write};
 use crate::data_node::node::Node;
 use crate::shard::responder::{StreamReplyKind, StreamSlot};
-use crate::shard::{ReadMode, ReadResponder, Responder, StreamReply, StreamSink};
+use crate::shard::{ReadResponder, Responder, StreamReply, StreamSink};
 use prost::Message;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,7 +22,6 @@ use understudy_proto::limits::{PUBLIC_MESSAGE_BYTES_MAX, STREAM_BATCH_MAX, STREA
 use understudy_proto::v1::stream_answer::Kind as AnswerKind;
 use understudy_proto::v1::stream_item::Kind as ItemKind;
 use understudy_proto::{ClientId, ShardId, v1};
-use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::access::{Principal, Rights};
 use understudy_runtime::clock;
@@ -396,7 +395,7 @@ impl Session {
                 return self.reply(tag, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
         };
-        let primary_only = matches!(read.mode, ReadMode::Now(ReadLevel::Primary));
+        let primary_only = read.mode.needs_primary();
         if primary_only
             && !request.refuse_forwarding
             && self.node.other_primary(read.shard).is_some()

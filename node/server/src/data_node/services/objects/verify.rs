@@ -3,6 +3,7 @@
 
 use crate::data_node::node::{Node, forwarded};
 use crate::data_node::scrub;
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -10,6 +11,7 @@ use understudy_proto::failure::Failure;
 use understudy_proto::limits::SCRUB_KEYS_TOLD_MAX;
 use understudy_proto::{CopyId, v1};
 use understudy_protocol::shard::{ScrubbedCopy, ScrubbedPage};
+use understudy_protocol::ttl::parse_index_key;
 use understudy_runtime::access::Principal;
 use understudy_wire::deadline::deadline_ms;
 use v1::verify_response::Copy;
@@ -66,6 +68,11 @@ pub(super) async fn run(
     Ok(total)
 }
 
+/// Returns the key to report for a difference. An entry of the expiry index is reported under its object's key.
+fn shown_key(key: Bytes) -> Bytes {
+    parse_index_key(&key).map_or(key, |(_, object_key)| object_key)
+}
+
 fn add_page(
     total: &mut v1::VerifyResponse,
     copies: &mut BTreeMap<CopyId, Copy>,
@@ -74,7 +81,9 @@ fn add_page(
     total.pages += 1;
     total.objects += page.objects;
     total.bytes += page.bytes;
-    total.primary_differs.extend(page.primary_differs);
+    total
+        .primary_differs
+        .extend(page.primary_differs.into_iter().map(shown_key));
     total.primary_differs.truncate(SCRUB_KEYS_TOLD_MAX);
     for (id, result) in page.copies {
         let copy = copies.entry(id).or_insert_with(|| Copy {
@@ -88,7 +97,7 @@ fn add_page(
             ScrubbedCopy::Differs { objects, keys } => {
                 copy.pages_compared += 1;
                 copy.differing += objects;
-                copy.keys.extend(keys);
+                copy.keys.extend(keys.into_iter().map(shown_key));
                 copy.keys.truncate(SCRUB_KEYS_TOLD_MAX);
             }
         }

@@ -266,6 +266,7 @@ impl ShardWatch {
             record.request_id.clone(),
             record.primary_time_ms,
         );
+        let expired = record.kind() == v1::log_record::Kind::Expired;
         let changes = changes_of(record, &self.prefix);
         if changes.is_empty() {
             return Some(());
@@ -276,6 +277,7 @@ impl ShardWatch {
             request_id,
             changes,
             primary_time_ms,
+            expired,
         };
         self.send(Kind::Change(change)).await
     }
@@ -307,8 +309,15 @@ fn changes_of(record: v1::LogRecord, prefix: &[u8]) -> Vec<v1::ObjectChange> {
         return Vec::new();
     }
     let mut changes = record.changes;
-    changes.retain(|change| !change.components.is_empty() && change.key.starts_with(prefix));
+    changes.retain(|change| is_write(change) && change.key.starts_with(prefix));
     changes
+}
+
+/// Whether the record wrote the object. A change of only the time to live has no components.
+fn is_write(change: &v1::ObjectChange) -> bool {
+    !change.components.is_empty()
+        || change.old_expires_at_ms.is_some()
+        || change.expires_at_ms.is_some()
 }
 
 #[cfg(test)]

@@ -73,7 +73,10 @@ pub(super) fn missing_feature(
     use v1::precondition::Kind::{AtLeast, AtMost};
     let is_missing = |feature| !node.database.may_use(feature);
     let is_bound = |each: &v1::Precondition| matches!(each.kind, Some(AtLeast(_) | AtMost(_)));
-    if request_ids::is_keyed(request) && is_missing(Feature::IdempotencyKeys) {
+    let is_expire = |op: &v1::Op| matches!(op.kind, Some(v1::op::Kind::Expire(_)));
+    if request.ops.iter().any(is_expire) && is_missing(Feature::Expiry) {
+        Some((Feature::Expiry, "times to live"))
+    } else if request_ids::is_keyed(request) && is_missing(Feature::IdempotencyKeys) {
         Some((Feature::IdempotencyKeys, "idempotency keys"))
     } else if request.preconditions.iter().any(is_bound) && is_missing(COUNTER_BOUNDS) {
         Some((COUNTER_BOUNDS, "the conditions at_least and at_most"))
@@ -237,8 +240,16 @@ pub(super) fn response(
         DurabilityLevel::Copies => v1::Level::Copies,
         DurabilityLevel::InSync => v1::Level::InSync,
     };
+    let mut outcome = wire::outcome(answer.outcome, keys);
+    for result in &mut outcome.results {
+        if let Some(v1::op_result::Kind::Object(found)) = &mut result.kind
+            && let Some(object) = &mut found.object
+        {
+            node.fill_ttl(object);
+        }
+    }
     v1::ExecuteResponse {
-        outcome: Some(wire::outcome(answer.outcome, keys)),
+        outcome: Some(outcome),
         pair: Some(wire::log_position(answer.pair)),
         shard: shard.0,
         duplicate: answer.duplicate,
