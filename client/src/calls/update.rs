@@ -40,6 +40,8 @@ impl Namespace {
     /// meanwhile. Retries until the client's `deadline` setting. Returns the applied write, or `None` if `next`
     /// returned `None`.
     ///
+    /// Like every put, the write removes the object's time to live.
+    ///
     /// The loop takes no idempotency key, because each of its rounds is a different request.
     pub async fn update(
         &self,

@@ -34,10 +34,21 @@ pub enum Event {
 pub struct Change {
     pub shard: u32,
     pub pair: LogPosition,
+    /// `None` if the objects [expired](Change::expired).
     pub request_id: Option<RequestId>,
     pub changes: Vec<v1::ObjectChange>,
     /// The time of the change, in Unix milliseconds on the primary's clock. For display only.
     pub primary_time_ms: u64,
+}
+
+impl Change {
+    /// Whether the primary deleted the objects because their time to live was over.
+    pub fn expired(&self) -> bool {
+        // Programs construct this struct, so it cannot get a field for the message's flag. Only an expiry changes
+        // expiring objects without a request.
+        let was_expiring = |change: &v1::ObjectChange| change.old_expires_at_ms.is_some();
+        self.request_id.is_none() && self.changes.iter().any(was_expiring)
+    }
 }
 
 impl Event {

@@ -4,7 +4,8 @@ use super::bytes::Encoding;
 use super::client::ClientFlags;
 use super::consent::ConsentFlags;
 use super::exit::CommandResult;
-use super::write::{ConditionFlags, WriteFlags, describe, send_all};
+use super::write::{ConditionFlags, WriteFlags, describe, parse_ttl, send_all};
+use std::time::Duration;
 
 /// Add to a counter. An absent counter counts as 0.
 #[derive(Debug, clap::Args)]
@@ -17,6 +18,9 @@ pub struct Args {
     /// Add to this component, instead of the plain value
     #[arg(long, short = 'c', value_name = "NAME")]
     component: Option<String>,
+    /// Delete the object this many milliseconds from now, unless it already has a time to live
+    #[arg(long, value_name = "NUMBER", value_parser = parse_ttl)]
+    ttl_ms: Option<Duration>,
     /// How the key on the command line is written
     #[arg(long, value_enum, default_value_t)]
     encoding: Encoding,
@@ -51,6 +55,9 @@ pub async fn run(args: Args) -> CommandResult {
     let namespace = context.namespace();
     let write = namespace.add(key.clone(), name.clone(), args.delta);
     let mut write = args.condition.apply(write, &key);
+    if let Some(ttl) = args.ttl_ms {
+        write = write.ttl_if_unset(ttl);
+    }
     if let Some(bound) = args.bounds.if_at_least {
         write = write.if_component_at_least(key.clone(), name.clone(), bound);
     }

@@ -263,9 +263,9 @@ fn print_sides(conflict: &Conflict) -> std::io::Result<()> {
         };
         table.push([
             to_text(&current.key),
-            match change.components.is_empty() {
-                true => "only read".to_string(),
-                false => change_text(change),
+            match change_text(change) {
+                text if text.is_empty() => "only read".to_string(),
+                text => text,
             },
             object,
             last.unwrap_or_else(|| "-".to_string()),

@@ -4,7 +4,9 @@ use super::bytes::{Encoding, to_text};
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Output, Rows, note, print_raw};
-use super::show::{object_text, value_text};
+use super::show::{
+    add_expiry_fields, expiry_text, object_text, position_and_expiry_text, value_text,
+};
 use super::write::describe;
 use bytes::Bytes;
 use clap::ValueEnum;
@@ -12,7 +14,9 @@ use futures::future::try_join_all;
 use serde_json::{Value, json};
 use std::io::IsTerminal;
 use std::time::Duration;
-use understudy_client::{Found, LogPosition, Object, ReadLevel, Value as ObjectValue};
+use understudy_client::{
+    Expiry, Found, LogPosition, Object, ObjectWithExpiry, ReadLevel, Value as ObjectValue,
+};
 use understudy_wire::json::found_json;
 
 /// Read objects.
@@ -84,7 +88,7 @@ pub async fn run(args: Args) -> CommandResult {
     let keys = keys.collect::<Result<Vec<Bytes>, CommandError>>()?;
     let context = args.client.connect().await?;
     let answers = try_join_all(keys.iter().map(|key| args.get(&context, key))).await?;
-    let found: Vec<Option<Object>> = answers.iter().map(object_of).collect();
+    let found: Vec<Option<ObjectWithExpiry>> = answers.iter().map(object_of).collect();
     if context.output.is_json() {
         args.print_json(context.output, &keys, &answers)?;
     } else {
@@ -101,17 +105,22 @@ pub async fn run(args: Args) -> CommandResult {
     })
 }
 
+/// The response to a read, and the expiry times of its objects.
+type Response = (Found, Vec<Option<Expiry>>);
+
 /// Returns the object of a response. Each read requests exactly one object.
-fn object_of(answer: &Found) -> Option<Object> {
-    answer.objects.first().cloned().flatten()
+fn object_of((found, expiries): &Response) -> Option<ObjectWithExpiry> {
+    let object = found.objects.first().cloned().flatten()?;
+    let expiry = expiries.first().copied().flatten();
+    Some(ObjectWithExpiry::new(object, expiry))
 }
 
-fn missing(args: &Args, keys: &[Bytes], objects: &[Option<Object>]) -> Vec<String> {
+fn missing(args: &Args, keys: &[Bytes], objects: &[Option<ObjectWithExpiry>]) -> Vec<String> {
     let names = keys.iter().zip(objects).filter_map(|(key, object)| {
         let key = to_text(key);
         match (object, &args.component) {
             (None, _) => Some(format!("'{key}'")),
-            (Some(object), Some(name)) if object.component(name).is_none() => {
+            (Some(found), Some(name)) if found.object.component(name).is_none() => {
                 Some(format!("component '{name}' of '{key}'"))
             }
             _ => None,
@@ -121,7 +130,7 @@ fn missing(args: &Args, keys: &[Bytes], objects: &[Option<Object>]) -> Vec<Strin
 }
 
 impl Args {
-    async fn get(&self, context: &Context, key: &Bytes) -> Result<Found, CommandError> {
+    async fn get(&self, context: &Context, key: &Bytes) -> Result<Response, CommandError> {
         let read = context
             .namespace()
             .read([key.clone()])
@@ -130,7 +139,8 @@ impl Args {
             Some(token) => read.token(token),
             None => read,
         };
-        read.await
+        read.with_expiry()
+            .await
             .map_err(|error| CommandError::of(describe("read", key), &error))
     }
 
@@ -139,25 +149,28 @@ impl Args {
         &self,
         output: Output,
         keys: &[Bytes],
-        answers: &[Found],
+        answers: &[Response],
     ) -> Result<(), CommandError> {
         let objects = keys.iter().zip(answers).map(|(key, answer)| {
-            let object = object_of(answer).map(|object| self.select(&object));
-            found_json(key, object.as_ref(), answer)
+            let found = object_of(answer);
+            let object = found.as_ref().map(|found| self.select(&found.object));
+            let mut document = found_json(key, object.as_ref(), &answer.0);
+            add_expiry_fields(&mut document, found.and_then(|found| found.expiry));
+            document
         });
         let document = json!({ "objects": objects.collect::<Vec<Value>>() });
         Ok(output.print(&document, || Rows::new([]))?)
     }
 
-    fn print(&self, objects: &[Option<Object>]) -> Result<(), CommandError> {
+    fn print(&self, objects: &[Option<ObjectWithExpiry>]) -> Result<(), CommandError> {
         match objects {
-            [Some(object)] if self.component.is_none() && object.large_file().is_some() => {
+            [Some(found)] if self.component.is_none() && found.object.large_file().is_some() => {
                 // Warn, so that this description is not mistaken for the file's contents.
-                let (key, what) = (to_text(&object.key), object_text(object));
+                let (key, what) = (to_text(&found.object.key), object_text(&found.object));
                 note!("'{key}' is {what}; `understudy subscribe` writes it");
-                print_raw(self.rows([object]).into_text().as_bytes())
+                print_raw(self.rows([found]).into_text().as_bytes())
             }
-            [Some(object)] => self.print_one(object),
+            [Some(found)] => self.print_one(found),
             [None] => Ok(()),
             _ => print_raw(self.rows(objects.iter().flatten()).into_text().as_bytes()),
         }
@@ -174,19 +187,24 @@ impl Args {
         object
     }
 
-    fn print_one(&self, object: &Object) -> Result<(), CommandError> {
-        let chosen = self.select(object);
+    fn print_one(&self, found: &ObjectWithExpiry) -> Result<(), CommandError> {
+        let chosen = self.select(&found.object);
         let [component] = chosen.components.as_slice() else {
-            return print_raw(self.rows([object]).into_text().as_bytes());
+            return print_raw(self.rows([found]).into_text().as_bytes());
         };
         let plain = component.name.is_empty() || self.component.is_some();
-        match &component.value {
-            ObjectValue::Data(data) if plain => self.print_value(data),
-            ObjectValue::Counter(counter) if plain => {
-                self.print_value(counter.to_string().as_bytes())
-            }
-            _ => print_raw(self.rows([object]).into_text().as_bytes()),
+        if !plain {
+            return print_raw(self.rows([found]).into_text().as_bytes());
         }
+        match &component.value {
+            ObjectValue::Data(data) => self.print_value(data)?,
+            ObjectValue::Counter(counter) => self.print_value(counter.to_string().as_bytes())?,
+        }
+        // Standard output has only the value, because scripts read it.
+        if let Some(expiry) = found.expiry.filter(|_| !self.raw) {
+            note!("'{}' {}", to_text(&chosen.key), expiry_text(expiry));
+        }
+        Ok(())
     }
 
     /// Prints a value, and adds a newline unless the value is binary or `--raw` is set.
@@ -202,12 +220,12 @@ impl Args {
         print_raw(b"\n")
     }
 
-    fn rows<'a>(&self, objects: impl IntoIterator<Item = &'a Object>) -> Rows {
+    fn rows<'a>(&self, objects: impl IntoIterator<Item = &'a ObjectWithExpiry>) -> Rows {
         let mut rows = Rows::new(["KEY", "COMPONENT", "VALUE", "PAIR"]);
-        for object in objects {
+        for ObjectWithExpiry { object, expiry, .. } in objects {
             for component in self.select(object).components {
                 let name = to_text(&component.name);
-                let pair = component.pair.to_string();
+                let pair = position_and_expiry_text(component.pair, *expiry);
                 let name = super::show::or_dash(name);
                 rows.row([
                     to_text(&object.key),

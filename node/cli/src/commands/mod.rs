@@ -22,12 +22,14 @@ mod config;
 mod conflicts;
 mod conflicts_all;
 mod consent;
+mod count;
 mod delete;
 mod demo;
 mod dev;
 mod etcd;
 mod etcd_copy;
 mod exit;
+mod expire;
 mod export;
 mod first_process;
 mod forecast;
@@ -113,8 +115,12 @@ enum Verb {
     Delete(delete::Args),
     /// Add to a counter
     Add(add::Args),
+    /// Set, renew or remove an object's time to live
+    Expire(expire::Args),
     /// List objects in key order
     Scan(scan::Args),
+    /// Count keys
+    Count(count::Args),
     /// Run several operations as one, all or nothing, from JSON lines
     Txn(txn::Args),
     /// Follow the changes of keys
@@ -236,7 +242,9 @@ async fn run(verb: Verb) -> CommandResult {
         Verb::Get(args) => get::run(args).await,
         Verb::Delete(args) => delete::run(args).await,
         Verb::Add(args) => add::run(args).await,
+        Verb::Expire(args) => expire::run(args).await,
         Verb::Scan(args) => scan::run(args).await,
+        Verb::Count(args) => count::run(args).await,
         Verb::Txn(args) => txn::run(args).await,
         Verb::Watch(args) => watch::run(args).await,
         Verb::Publish(args) => publish::run(args).await,

@@ -4,10 +4,11 @@ use super::bytes::Encoding;
 use super::client::ClientFlags;
 use super::consent::ConsentFlags;
 use super::exit::{CommandError, CommandResult, Exit};
-use super::write::{ConditionFlags, WriteFlags, describe, send};
+use super::write::{ConditionFlags, WriteFlags, describe, parse_ttl, send};
 use bytes::Bytes;
 use std::io::Read;
 use std::path::PathBuf;
+use std::time::Duration;
 use understudy_proto::limits::VALUE_BYTES_MAX;
 
 /// Write one object.
@@ -24,6 +25,9 @@ pub struct Args {
     /// Set only this component, and leave the others
     #[arg(long, short = 'c', value_name = "NAME")]
     component: Option<String>,
+    /// Delete the object this many milliseconds from now. Without this flag, a put of the whole object removes its time to live
+    #[arg(long, value_name = "NUMBER", value_parser = parse_ttl)]
+    ttl_ms: Option<Duration>,
     /// How the key and the value on the command line are written
     #[arg(long, value_enum, default_value_t)]
     encoding: Encoding,
@@ -42,10 +46,13 @@ pub async fn run(args: Args) -> CommandResult {
     let value = args.value()?;
     let context = args.client.connect().await?;
     let namespace = context.namespace();
-    let write = match &args.component {
+    let mut write = match &args.component {
         Some(name) => namespace.set_component(key.clone(), name.clone(), value),
         None => namespace.put(key.clone(), value),
     };
+    if let Some(ttl) = args.ttl_ms {
+        write = write.ttl(ttl);
+    }
     let write = args.condition.apply(write, &key);
     let write = args.consent.apply(write);
     send(&context, write, &args.write, &describe("put", &key)).await

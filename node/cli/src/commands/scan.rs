@@ -5,9 +5,9 @@ use super::client::ClientFlags;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::listing::Table;
 use super::output::Output;
-use super::show::{object_json, object_text};
+use super::show::{add_expiry_fields, object_json, object_text, position_and_expiry_text};
 use serde_json::json;
-use understudy_client::{Namespace, Object, ReadLevel, Scan};
+use understudy_client::{Namespace, ObjectWithExpiry, ReadLevel, Scan};
 
 /// List objects in key order.
 #[derive(Debug, clap::Args)]
@@ -24,6 +24,9 @@ pub struct Args {
     /// At most this many objects
     #[arg(long, short = 'l', value_name = "NUMBER")]
     limit: Option<u64>,
+    /// List the same range from its highest key downwards
+    #[arg(long, short = 'r')]
+    reverse: bool,
     /// Only keys, no values
     #[arg(long, short = 'k')]
     keys_only: bool,
@@ -50,7 +53,7 @@ pub async fn run(args: Args) -> CommandResult {
     });
     while left > 0 {
         let page = scan
-            .next_page()
+            .next_page_with_expiry()
             .await
             .map_err(|error| CommandError::of("the scan", &error))?;
         let Some(page) = page else { break };
@@ -80,6 +83,9 @@ impl Args {
         if let Some(limit) = self.limit {
             scan = scan.page_size(u32::try_from(limit.clamp(1, 10_000)).unwrap_or(10_000));
         }
+        if self.reverse {
+            scan = scan.reverse();
+        }
         if self.keys_only {
             scan = scan.keys_only();
         }
@@ -95,19 +101,24 @@ impl Args {
     fn print_object(
         &self,
         output: Output,
-        object: &Object,
+        found: &ObjectWithExpiry,
         table: &mut Table,
     ) -> Result<(), CommandError> {
+        let (object, expiry) = (&found.object, found.expiry);
         match (output, self.keys_only) {
             (Output::Json, true) => {
                 Ok(output.line(&json!({ "key": to_json(&object.key) }), String::new)?)
             }
-            (Output::Json, false) => Ok(output.line(&object_json(object), String::new)?),
+            (Output::Json, false) => {
+                let mut document = object_json(object);
+                add_expiry_fields(&mut document, expiry);
+                Ok(output.line(&document, String::new)?)
+            }
             (Output::Table, true) => Ok(table.push([to_text(&object.key)])?),
             (Output::Table, false) => Ok(table.push([
                 to_text(&object.key),
                 object_text(object),
-                object.pair.to_string(),
+                position_and_expiry_text(object.pair, expiry),
             ])?),
         }
     }

@@ -8,10 +8,14 @@ pub use understudy_wire::json::{
 
 use super::bytes::to_text;
 use super::output::Rows;
+use crate::expiry_change::expiry_change_text;
 use serde_json::{Value, json};
 use understudy_client::object::pair;
 use understudy_client::proto::large_file::is_part;
-use understudy_client::{Declined, Object, OpResult, Outcome, Value as ObjectValue, Written, v1};
+use understudy_client::{
+    Declined, Expiry, LogPosition, Object, OpResult, Outcome, Value as ObjectValue, Written, v1,
+};
+use understudy_runtime::clock::utc;
 use understudy_wire::json::{change_json, level_text, outcome_fields, to_json, wire_value_json};
 
 pub fn value_text(value: &ObjectValue) -> String {
@@ -43,6 +47,31 @@ pub fn object_text(object: &Object) -> String {
             });
             formatted.collect::<Vec<_>>().join(" ")
         }
+    }
+}
+
+/// Formats the remaining time, or the expiry time if the node did not know the remaining time.
+pub fn expiry_text(expiry: Expiry) -> String {
+    match expiry.ttl {
+        Some(ttl) => format!("expires in {} ms", ttl.as_millis()),
+        None => format!("expires at {}", utc(expiry.at_ms)),
+    }
+}
+
+/// Formats the last cell of an object's row. The expiry has no column, because most tables have no expiring object.
+pub fn position_and_expiry_text(position: LogPosition, expiry: Option<Expiry>) -> String {
+    match expiry {
+        Some(expiry) => format!("{position} ({})", expiry_text(expiry)),
+        None => position.to_string(),
+    }
+}
+
+/// Adds `expires_at_ms` and `ttl_ms` to the document of an object that expires.
+pub fn add_expiry_fields(document: &mut Value, expiry: Option<Expiry>) {
+    let Some(expiry) = expiry else { return };
+    document["expires_at_ms"] = json!(expiry.at_ms);
+    if let Some(ttl) = expiry.ttl {
+        document["ttl_ms"] = json!(ttl.as_millis() as u64);
     }
 }
 
@@ -99,7 +128,8 @@ fn wire_value_text(value: Option<&v1::Value>) -> String {
     }
 }
 
-/// Formats each changed component as `key.name: old -> new`, `key.name: +5` or `key.name: + appended`.
+/// Formats each changed component as `key.name: old -> new`, `key.name: +5` or `key.name: + appended`, followed by a new
+/// expiry time. The text is empty if the record only read the object.
 pub fn change_text(change: &v1::ObjectChange) -> String {
     let formatted = change.components.iter().map(|component| {
         let name = match component.name.is_empty() {
@@ -117,7 +147,9 @@ pub fn change_text(change: &v1::ObjectChange) -> String {
             ),
         }
     });
-    formatted.collect::<Vec<_>>().join(", ")
+    let expiry = expiry_change_text(change);
+    let expiry = expiry.map(|text| format!("{}: {text}", to_text(&change.key)));
+    formatted.chain(expiry).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats the changes of a record in one line, skipping empty ones.
@@ -147,8 +179,22 @@ pub fn op_json(op: &v1::Op) -> Value {
             "op": "append", "key": to_json(&op.key), "name": to_json(&op.name), "value": to_json(&op.data)
         }),
         Some(Kind::Get(op)) => json!({ "op": "get", "key": to_json(&op.key) }),
+        Some(Kind::Expire(op)) => expire_json(op),
         None => Value::Null,
     }
+}
+
+/// Formats the operation as `txn` reads it.
+fn expire_json(op: &v1::op::Expire) -> Value {
+    let mut document = json!({ "op": "expire", "key": to_json(&op.key) });
+    match op.at_ms {
+        0 => document["after_ms"] = json!(op.after_ms),
+        at_ms => document["at_ms"] = json!(at_ms),
+    }
+    if op.only_if_unset {
+        document["only_if_unset"] = json!(true);
+    }
+    document
 }
 
 fn condition_json(condition: &v1::Precondition) -> Value {
@@ -185,6 +231,8 @@ pub fn kind_text(kind: v1::log_record::Kind) -> &'static str {
         Kind::Discarded => "discarded",
         Kind::Subscribers => "subscribers",
         Kind::Opened => "opened",
+        Kind::Expired => "expired",
+        Kind::Merged => "merged",
     }
 }
 
@@ -195,10 +243,30 @@ fn outcome_of(record: &v1::LogRecord) -> Option<(Outcome, Option<Declined>)> {
     Some((Outcome::try_from(wire).ok()?, declined))
 }
 
+/// Returns the outcome that a merged request has on this branch.
+fn merged_outcome_of(record: &v1::LogRecord) -> Option<Outcome> {
+    Outcome::try_from(record.merged_outcome.clone()?).ok()
+}
+
+/// Formats both results of a merged request.
+fn merged_text(record: &v1::LogRecord) -> Option<String> {
+    let merged = merged_outcome_of(record)?;
+    let (original, _) = outcome_of(record)?;
+    let results = |outcome: &Outcome| match outcome {
+        Outcome::Applied(results) => {
+            let texts: Vec<String> = results.iter().map(result_text).collect();
+            texts.join(", ")
+        }
+        other => outcome_text(other, None).to_string(),
+    };
+    let (original, merged) = (results(&original), results(&merged));
+    Some(format!("(returned: {original}; after the merge: {merged})"))
+}
+
 pub fn record_json(record: &v1::LogRecord) -> Value {
     let outcome = outcome_of(record);
     let outcome = outcome.map(|(outcome, by)| outcome_fields(&outcome, by.as_ref()));
-    json!({
+    let mut document = json!({
         "shard_id": record.shard,
         "pair": position_json(pair(record.pair)),
         "previous_epoch_start": record.previous_epoch_start.map(|start| position_json(pair(Some(start)))),
@@ -211,7 +279,11 @@ pub fn record_json(record: &v1::LogRecord) -> Value {
         "changes": record.changes.iter().map(change_json).collect::<Vec<_>>(),
         "checksum": format!("{:016x}", record.checksum),
         "resolves": record.resolves.as_ref().and_then(conflict_json),
-    })
+    });
+    if let Some(merged) = merged_outcome_of(record) {
+        document["merged_outcome"] = Value::Object(outcome_fields(&merged, None));
+    }
+    document
 }
 
 /// Formats the conflict that a request resolves. The shard is omitted, because it is the record's shard.
@@ -231,6 +303,7 @@ pub fn record_text(record: &v1::LogRecord) -> String {
         id.map(|id| id.to_string()).unwrap_or_default(),
         outcome.to_string(),
         changes_text(&record.changes),
+        merged_text(record).unwrap_or_default(),
     ];
     parts
         .into_iter()
@@ -243,6 +316,77 @@ pub fn record_text(record: &v1::LogRecord) -> String {
 mod tests {
     use super::*;
     use understudy_client::v1::{ComponentChange, value::Kind};
+
+    #[test]
+    fn only_a_change_to_the_expiry_time_is_shown() {
+        let text = |old_expires_at_ms, expires_at_ms, components: &[ComponentChange]| {
+            change_text(&v1::ObjectChange {
+                key: "k".into(),
+                components: components.to_vec(),
+                old_expires_at_ms,
+                expires_at_ms,
+                ..v1::ObjectChange::default()
+            })
+        };
+        let added = [ComponentChange {
+            added: Some(1),
+            ..ComponentChange::default()
+        }];
+        let removed = [ComponentChange {
+            old: Some(v1::Value {
+                kind: Some(Kind::Counter(4)),
+            }),
+            ..ComponentChange::default()
+        }];
+        let expires = format!("k: expires at {}", utc(9_000));
+        assert_eq!(text(None, None, &[]), "");
+        assert_eq!(text(Some(1_000), Some(9_000), &[]), expires);
+        assert_eq!(text(None, Some(9_000), &added), format!("k: +1, {expires}"));
+        assert_eq!(text(Some(9_000), Some(9_000), &added), "k: +1");
+        assert_eq!(text(Some(9_000), None, &[]), "k: no longer expires");
+        assert_eq!(text(Some(9_000), None, &removed), "k: 4 -> absent");
+    }
+
+    #[test]
+    fn an_expire_operation_is_printed_as_txn_reads_it() {
+        use understudy_wire::json::{Line, parse};
+        let times = [(0, 0, false), (5, 0, true), (0, 7, false)];
+        for (after_ms, at_ms, only_if_unset) in times {
+            let kind = Some(v1::op::Kind::Expire(v1::op::Expire {
+                key: "k".into(),
+                after_ms,
+                only_if_unset,
+                at_ms,
+            }));
+            let op = v1::Op { kind };
+            assert_eq!(parse(&op_json(&op).to_string()), Ok(Line::Op(op)));
+        }
+    }
+
+    #[test]
+    fn a_merged_record_shows_both_results() {
+        let counter = |counter| v1::Outcome {
+            status: v1::outcome::Status::Applied.into(),
+            results: vec![v1::OpResult {
+                kind: Some(v1::op_result::Kind::Counter(counter)),
+            }],
+            ..v1::Outcome::default()
+        };
+        let record = v1::LogRecord {
+            kind: v1::log_record::Kind::Merged.into(),
+            outcome: Some(counter(5)),
+            merged_outcome: Some(counter(12)),
+            ..v1::LogRecord::default()
+        };
+        let text = record_text(&record);
+        let expected = "merged  applied  (returned: 5; after the merge: 12)";
+        assert!(text.ends_with(expected), "{text}");
+        let document = record_json(&record);
+        assert_eq!(document["outcome"]["results"][0]["counter"], 5);
+        assert_eq!(document["merged_outcome"]["results"][0]["counter"], 12);
+        let plain = record_json(&v1::LogRecord::default());
+        assert_eq!(plain.get("merged_outcome"), None);
+    }
 
     #[test]
     fn additions_and_appends_are_formatted() {

@@ -93,5 +93,6 @@ fn print_event(output: Output, event: &Event, progress: bool) -> Result<(), Comm
 
 fn change_line(change: &Change) -> String {
     let changes = changes_text(&change.changes);
-    format!("{}={}  {changes}", change.shard, change.pair)
+    let expired = if change.expired() { "expired  " } else { "" };
+    format!("{}={}  {expired}{changes}", change.shard, change.pair)
 }

@@ -11,7 +11,7 @@ use clap::Args;
 use serde_json::json;
 use std::time::Duration;
 use understudy_client::{Error, LogPosition, Outcome, RequestId, Write, Written};
-use understudy_proto::limits::IDEMPOTENCY_KEY_BYTES_MAX;
+use understudy_proto::limits::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
 use understudy_runtime::traces::{Kind, TraceContext, Value};
 
 /// How long a command waits for the receiver of its trace.
@@ -46,6 +46,16 @@ pub fn id_of_key(key: &str) -> Result<RequestId, String> {
         1..=IDEMPOTENCY_KEY_BYTES_MAX => Ok(RequestId::from_idempotency_key(key.as_bytes())),
         length => Err(format!(
             "an idempotency key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes, not {length}"
+        )),
+    }
+}
+
+/// Parses the value of `--ttl-ms`.
+pub fn parse_ttl(text: &str) -> Result<Duration, String> {
+    match text.parse() {
+        Ok(ms @ 1..=TTL_MS_MAX) => Ok(Duration::from_millis(ms)),
+        _ => Err(format!(
+            "a time to live is a number of milliseconds from 1 to {TTL_MS_MAX} (100 years)"
         )),
     }
 }
@@ -115,7 +125,8 @@ impl ConditionFlags {
     }
 }
 
-async fn send_traced(
+/// Sends the write with the flags and the trace context.
+pub async fn send_traced(
     context: &Context,
     write: Write,
     flags: &WriteFlags,

@@ -6,6 +6,7 @@ use super::frame::{Tab, render, render_with_status};
 use super::guard::Visitor;
 use super::html::{alert, data, hidden_input, timestamp};
 use super::{NO_ENDPOINT, Page, login};
+use crate::expiry_change::expiry_change_text;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -152,13 +153,15 @@ fn body(
 
 /// Renders the cut-off change of one object beside the object's current state.
 fn both_sides(change: &ObjectChange, current: &CurrentObject) -> Markup {
+    let expiry = expiry_change_text(change);
     html! {
         h2 { (data(&current.key)) }
         div.sides {
             div {
                 h3 { "Cut off" }
-                @if change.components.is_empty() { p.soft { "Only read." } }
+                @if change.components.is_empty() && expiry.is_none() { p.soft { "Only read." } }
                 @for component in &change.components { (component_change(component)) }
+                @if let Some(text) = &expiry { p.soft { "The object " (text) "." } }
             }
             div {
                 h3 { "Here now" }
