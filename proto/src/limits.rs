@@ -42,6 +42,12 @@ pub const SESSION_TOKENS_MAX: usize = 65;
 pub const SCAN_PAGE_OBJECTS_MAX: usize = 10_000;
 /// Bytes in such a page; a larger object is sent alone.
 pub const SCAN_PAGE_BYTES_MAX: usize = 1024 * 1024;
+/// Keys that one call of `Count` counts in one shard; the next call continues.
+pub const COUNT_KEYS_MAX: u64 = 100_000;
+/// Stored bytes of these objects; the next call continues.
+pub const COUNT_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Shards that one call of `Count` reads; the next call continues.
+pub const COUNT_SHARDS_MAX: usize = 512;
 /// Conflicts in a page; larger page sizes are lowered.
 pub const CONFLICTS_PAGE_MAX: usize = 1_000;
 /// Objects shown with a conflict; larger ones are shown without their components.

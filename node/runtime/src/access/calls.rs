@@ -38,6 +38,8 @@ pub const fn needs_of(call: Call) -> Needs {
         Call::ObjectsExecute
         | Call::ObjectsExecuteStream
         | Call::ObjectsRead
+        | Call::ObjectsReadMany
+        | Call::ObjectsCount
         | Call::ObjectsScan
         | Call::ObjectsWatch
         | Call::ObjectsVerify => Content,

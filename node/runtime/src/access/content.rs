@@ -87,14 +87,7 @@ fn refers_to_file(op: &v1::Op) -> bool {
 
 impl NeedsRights for v1::ReadRequest {
     fn check(&self, rights: &Rights) -> Result<(), Failure> {
-        let namespace = self.namespace.as_str();
-        if self.keys.is_empty() {
-            return rights.require(Right::Read, all_of(namespace));
-        }
-        let mut keys = self.keys.iter();
-        keys.try_for_each(|prefix| {
-            rights.require(Right::Read, Resource::Keys { namespace, prefix })
-        })
+        require_keys(rights, &self.namespace, &self.keys)
     }
 
     fn on(&self) -> String {
@@ -102,19 +95,59 @@ impl NeedsRights for v1::ReadRequest {
     }
 }
 
+impl NeedsRights for v1::ReadManyRequest {
+    fn check(&self, rights: &Rights) -> Result<(), Failure> {
+        require_keys(rights, &self.namespace, &self.keys)
+    }
+
+    fn on(&self) -> String {
+        describe_namespace(&self.namespace)
+    }
+}
+
+/// Requires the right to read each of the keys.
+fn require_keys(
+    rights: &Rights,
+    namespace: &str,
+    keys: &[impl AsRef<[u8]>],
+) -> Result<(), Failure> {
+    if keys.is_empty() {
+        return rights.require(Right::Read, all_of(namespace));
+    }
+    let mut keys = keys.iter().map(AsRef::as_ref);
+    keys.try_for_each(|prefix| rights.require(Right::Read, Resource::Keys { namespace, prefix }))
+}
+
 impl NeedsRights for v1::ScanRequest {
     fn check(&self, rights: &Rights) -> Result<(), Failure> {
+        let prefix = range_prefix(&self.prefix, &self.start, &self.end);
         let namespace = self.namespace.as_str();
-        let range = common_prefix(&self.start, &self.end);
-        let prefix = match range.len() > self.prefix.len() && range.starts_with(&self.prefix) {
-            true => range,
-            false => &self.prefix[..],
-        };
         rights.require(Right::Read, Resource::Keys { namespace, prefix })
     }
 
     fn on(&self) -> String {
         describe_namespace(&self.namespace)
+    }
+}
+
+impl NeedsRights for v1::CountRequest {
+    fn check(&self, rights: &Rights) -> Result<(), Failure> {
+        let prefix = range_prefix(&self.prefix, &self.start, &self.end);
+        let namespace = self.namespace.as_str();
+        rights.require(Right::Read, Resource::Keys { namespace, prefix })
+    }
+
+    fn on(&self) -> String {
+        describe_namespace(&self.namespace)
+    }
+}
+
+/// Returns a prefix of all keys that have `prefix` and lie in `start..end`.
+fn range_prefix<'a>(prefix: &'a [u8], start: &'a [u8], end: &[u8]) -> &'a [u8] {
+    let range = common_prefix(start, end);
+    match range.len() > prefix.len() && range.starts_with(prefix) {
+        true => range,
+        false => prefix,
     }
 }
 

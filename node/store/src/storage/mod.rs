@@ -44,6 +44,6 @@ mod tuning;
 pub use open::{Database, OpenError, Options};
 pub use pace::Backlog;
 pub use progress::Progress;
-pub use reader::{ObjectRange, Scanned, Sizes};
+pub use reader::{KeyCount, ObjectRange, Scanned, Sizes};
 pub use subscribed::{CatchUp, Change, Changed, Consent, HeldState, OpenEntry, OpenUpdates};
 pub use writer::{Clock, Hook, Report, Sink, Stage, State, Submitter, WriteFailure, Writer};

@@ -12,7 +12,7 @@ mod stored;
 
 pub(super) use dedup::read_entry;
 pub(super) use frozen::{Order, ReadView, STATE_FAMILIES};
-pub use scan::{ObjectRange, Scanned};
+pub use scan::{KeyCount, ObjectRange, Scanned};
 pub use sizes::Sizes;
 
 use super::keys::{self, Family, KeyRange, UnknownKey};

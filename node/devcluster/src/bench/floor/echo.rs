@@ -12,9 +12,10 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 use understudy_proto::v1::objects_server::{Objects, ObjectsServer};
 use understudy_proto::v1::{
-    ExecuteRequest, ExecuteResponse, Level, OpResult, Outcome, Pair, ReadRequest, ReadResponse,
-    ScanRequest, ScanResponse, StreamAnswer, StreamItem, StreamRequest, StreamResponse,
-    VerifyRequest, VerifyResponse, WatchRequest, WatchResponse, op_result, outcome, stream_answer,
+    CountRequest, CountResponse, ExecuteRequest, ExecuteResponse, Level, OpResult, Outcome, Pair,
+    ReadManyRequest, ReadManyResponse, ReadRequest, ReadResponse, ScanRequest, ScanResponse,
+    StreamAnswer, StreamItem, StreamRequest, StreamResponse, VerifyRequest, VerifyResponse,
+    WatchRequest, WatchResponse, op_result, outcome, stream_answer,
 };
 
 /// Prints the listen address as the first line of output, and serves until the process is stopped or its parent exits.
@@ -63,6 +64,21 @@ impl Objects for Echo {
     }
 
     async fn read(&self, _: Request<ReadRequest>) -> Result<Response<ReadResponse>, Status> {
+        Err(Status::unimplemented(
+            "the echo server supports only writes",
+        ))
+    }
+
+    async fn read_many(
+        &self,
+        _: Request<ReadManyRequest>,
+    ) -> Result<Response<ReadManyResponse>, Status> {
+        Err(Status::unimplemented(
+            "the echo server supports only writes",
+        ))
+    }
+
+    async fn count(&self, _: Request<CountRequest>) -> Result<Response<CountResponse>, Status> {
         Err(Status::unimplemented(
             "the echo server supports only writes",
         ))

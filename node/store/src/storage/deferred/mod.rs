@@ -173,4 +173,6 @@ impl Deferred {
 }
 
 #[cfg(test)]
+mod range_tests;
+#[cfg(test)]
 mod tests;

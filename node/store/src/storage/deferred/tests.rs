@@ -41,13 +41,13 @@ fn open(dir: &Path) -> Database {
     database
 }
 
-fn open_new() -> (TempDir, Database) {
+pub(super) fn open_new() -> (TempDir, Database) {
     let dir = tempfile::tempdir().unwrap();
     let database = open(dir.path());
     (dir, database)
 }
 
-fn write(database: &Database, fill: impl FnOnce(&mut Changes)) {
+pub(super) fn write(database: &Database, fill: impl FnOnce(&mut Changes)) {
     let mut changes = Changes::default();
     fill(&mut changes);
     database.sync(changes, database.feature_level()).unwrap();

@@ -103,17 +103,30 @@ impl ReadView<'_> {
         Ok(first)
     }
 
-    /// Collects items while they fit. `read` returns an item's size and the item.
+    /// Collects items in ascending order while they fit. `read` returns an item's size and the item.
     pub fn page<T>(
         &self,
         family: Family,
         range: &KeyRange,
         bytes_max: usize,
         items_max: usize,
+        read: impl FnMut(&[u8], &[u8]) -> Result<(usize, T), StoreError>,
+    ) -> Result<Page<T>, StoreError> {
+        self.page_in_order(family, range, Order::Ascending, bytes_max, items_max, read)
+    }
+
+    /// Like [`ReadView::page`], in either order.
+    pub fn page_in_order<T>(
+        &self,
+        family: Family,
+        range: &KeyRange,
+        order: Order,
+        bytes_max: usize,
+        items_max: usize,
         mut read: impl FnMut(&[u8], &[u8]) -> Result<(usize, T), StoreError>,
     ) -> Result<Page<T>, StoreError> {
         let (mut budget, mut items) = (PageBudget::new(bytes_max), Vec::new());
-        let done = self.each(family, range, &mut |key, value| {
+        let done = self.walk(family, range, order, false, &mut |key, value| {
             let (bytes, item) = read(key, value)?;
             let fits = budget.try_add(bytes) && items.len() < items_max;
             items.extend(fits.then_some(item));

@@ -6,7 +6,10 @@
 
 mod activity;
 mod arrival;
+mod count;
+mod range;
 mod read;
+mod read_many;
 mod scan;
 mod stream;
 mod verify;
@@ -173,6 +176,26 @@ impl Objects for ObjectsServer {
         caller.check(request.get_ref())?;
         let answer = read::run(&self.node, &caller, request.into_inner()).await?;
         respond(call, answer)
+    }
+
+    async fn read_many(
+        &self,
+        request: Request<v1::ReadManyRequest>,
+    ) -> Result<Response<v1::ReadManyResponse>, Status> {
+        let (caller, call) = (principal_of(&request)?, call_handle(&request));
+        let request = request.into_inner();
+        caller.check(&request)?;
+        respond(call, read_many::run(&self.node, &caller, request).await?)
+    }
+
+    async fn count(
+        &self,
+        request: Request<v1::CountRequest>,
+    ) -> Result<Response<v1::CountResponse>, Status> {
+        let (caller, call) = (principal_of(&request)?, call_handle(&request));
+        let request = request.into_inner();
+        caller.check(&request)?;
+        respond(call, count::run(&self.node, &caller, request).await?)
     }
 
     async fn scan(

@@ -1,30 +1,31 @@
-//! `Scan`: one page of a range of keys over all shards of a namespace, in key order.
+//! `Scan`: one page of a range of keys over all shards of a namespace, in ascending or descending key order.
 //!
 //! Each shard contributes a *part*: its first objects in the range, read from the local replica or from the primary.
-//! The size requested for a part is the shard's *share*. The smallest keys of all parts form the page (see `page`). A
-//! page is consistent only within each shard. The page token is the last key returned.
+//! The size requested for a part is the shard's *share*. The first keys of all parts form the page (see `page`). A
+//! page is consistent only within each shard. The page token holds the last key returned (see `direction`).
 
+mod direction;
 mod page;
 
+use super::range;
 use super::read::bounded;
-use crate::data_node::node::{Node, forwarded_with_retry, stopping, store_failure};
-use crate::shard::{ReadMode, ReadResponder};
-use bytes::Bytes;
+use crate::data_node::node::{Node, forwarded_with_retry};
+use crate::shard::ReadMode;
+use direction::Direction;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use page::{Page, Part, Share};
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
-use tokio::sync::oneshot;
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::limits::{SCAN_PAGE_BYTES_MAX, SCAN_PAGE_OBJECTS_MAX, SESSION_TOKENS_MAX};
-use understudy_proto::{LogPosition, ShardId, v1};
-use understudy_protocol::record::conflict::RESERVED_PREFIX;
-use understudy_protocol::shard::{Freshness, ReadLevel, branch};
-use understudy_protocol::tables::Namespace;
+use understudy_proto::{ShardId, v1};
+use understudy_protocol::features;
+use understudy_protocol::shard::{Freshness, ReadLevel};
 use understudy_protocol::time::Duration as CoreDuration;
 use understudy_runtime::access::Principal;
 use understudy_runtime::clock;
-use understudy_store::storage::ObjectRange;
+use understudy_store::storage::Database;
 use understudy_wire as wire;
 use understudy_wire::deadline::deadline_ms;
 
@@ -33,7 +34,7 @@ const DEFAULT_LIMIT: usize = 1_000;
 /// The maximum number of parts that the node reads at once, across all scans. Each part may be an object of 1 MiB.
 pub const PARTS_MAX: usize = 256;
 /// The local replica may use the deadline divided by this number to catch up. After that, the primary is queried.
-const LOCAL_WAIT_DIVISOR: u32 = 4;
+pub(super) const LOCAL_WAIT_DIVISOR: u32 = 4;
 
 /// The freshness that each part requires.
 enum ScanLevel {
@@ -52,18 +53,7 @@ impl ScanLevel {
             v1::ReadLevel::Bounded => ScanLevel::Bounded(bounded(request.staleness_ms)?),
             v1::ReadLevel::Session => ScanLevel::Session,
         };
-        let session = matches!(level, ScanLevel::Session);
-        for (index, tokens) in &request.tokens {
-            if !session || *index >= shards {
-                let why =
-                    "tokens need level SESSION, and are keyed by a shard index of the namespace";
-                return Err(Failure::field("tokens", why));
-            }
-            if tokens.pairs.len() > SESSION_TOKENS_MAX {
-                let count = tokens.pairs.len();
-                return Err(Failure::too_large("tokens", count, SESSION_TOKENS_MAX));
-            }
-        }
+        check_tokens(&request.tokens, request.level(), shards)?;
         Ok(level)
     }
 
@@ -85,6 +75,25 @@ impl ScanLevel {
     }
 }
 
+/// Validates the session tokens of a request that reads several shards.
+pub(super) fn check_tokens(
+    tokens: &HashMap<u32, v1::SessionTokens>,
+    level: v1::ReadLevel,
+    shards: u32,
+) -> Result<(), Failure> {
+    for (index, tokens) in tokens {
+        if level != v1::ReadLevel::Session || *index >= shards {
+            let why = "tokens need level SESSION, and are keyed by a shard index of the namespace";
+            return Err(Failure::field("tokens", why));
+        }
+        if tokens.pairs.len() > SESSION_TOKENS_MAX {
+            let count = tokens.pairs.len();
+            return Err(Failure::too_large("tokens", count, SESSION_TOKENS_MAX));
+        }
+    }
+    Ok(())
+}
+
 pub(super) async fn run(
     node: &Node,
     caller: &Principal,
@@ -96,8 +105,14 @@ pub(super) async fn run(
         0 => DEFAULT_LIMIT,
         limit => limit.min(SCAN_PAGE_OBJECTS_MAX),
     };
-    let shards = shards(&namespace, request.shard)?;
-    let mut page = Page::new(limit);
+    let shards = range::shards(&namespace, request.shard)?;
+    let direction = Direction::of(&request);
+    direction.parse_token(&request.page_token)?;
+    if request.reverse {
+        node.require_feature(features::RANGE_READS, "reverse scans")
+            .await?;
+    }
+    let mut page = Page::new(limit, direction);
     let share = match request.bytes as usize {
         0 => page.share(shards.len()),
         bytes => Share {
@@ -132,8 +147,10 @@ async fn gather(
         while reading.len() < page.parts_at_once()
             && let Some((shard, share)) = pending.next()
         {
+            let (start, end) = page.narrow(&request.start, &request.end);
             let request = v1::ScanRequest {
-                end: page.end(&request.end),
+                start,
+                end,
                 ..request.clone()
             };
             reading.push(async move {
@@ -151,19 +168,6 @@ async fn gather(
             Some((index, share, part)) => page.add(index, share, part?),
             None => return Ok(()),
         }
-    }
-}
-
-fn shards(namespace: &Namespace, only: Option<u32>) -> Result<Vec<(u32, ShardId)>, Failure> {
-    let with_id = |index: u32| namespace.shard(index).map(|shard| (index, shard));
-    match only {
-        None => Ok((0..namespace.shards).filter_map(with_id).collect()),
-        Some(index) => with_id(index).map(|one| vec![one]).ok_or_else(|| {
-            Failure::field(
-                "shard",
-                format!("the namespace has {} shards", namespace.shards),
-            )
-        }),
     }
 }
 
@@ -185,12 +189,7 @@ async fn read_part(
     };
     let mode = level.read_mode(query, index, local_wait);
     match read_local_part(node, query, shard, mode, share, began + local_wait).await {
-        Err(failure)
-            if matches!(
-                failure.reason,
-                Reason::NotPrimary | Reason::Starting | Reason::CopyBehind
-            ) && query.shard.is_none() =>
-        {
+        Err(failure) if range::is_for_primary(&failure) && query.shard.is_none() => {
             let Some(primary) = node.other_primary(shard) else {
                 return Err(node.with_primary(shard, failure));
             };
@@ -207,6 +206,7 @@ async fn read_part(
                 level: query.level,
                 deadline_ms: (wait.as_millis() as u32).max(1),
                 keys_only: query.keys_only,
+                reverse: query.reverse,
                 shard: Some(index),
                 staleness_ms: query.staleness_ms,
                 tokens: seen.map(|seen| (index, seen.clone())).into_iter().collect(),
@@ -221,11 +221,7 @@ async fn read_part(
                 applied: Applied::No,
                 ..node.with_address(primary, failure)
             })?;
-            Ok(Part {
-                upto: Some(page.page_token).filter(|token| !token.is_empty()),
-                objects: page.objects,
-                token: page.tokens.get(&index).copied(),
-            })
+            remote_part(Direction::of(query), index, page)
         }
         Err(failure) => Err(node.with_primary(shard, failure)),
         Ok(part) => Ok(part),
@@ -240,97 +236,53 @@ async fn read_local_part(
     share: Share,
     until: Instant,
 ) -> Result<Part, Failure> {
-    // A bounded or session scan first waits, like a read of no keys, until the replica is fresh enough. After that, the
-    // scan only checks that the position that the replica reached is still in its log.
-    let (level, reached) = match level {
-        ReadMode::Now(level) => (level, None),
-        fresh => (
-            ReadLevel::Any,
-            Some(wait_until_fresh(node, shard, fresh).await?),
-        ),
+    let range = range::user_keys(&query.prefix, &query.start, &query.end);
+    let direction = Direction::of(query);
+    let last = direction.parse_token(&query.page_token)?;
+    let read = move |database: &Database| {
+        let (last, Share { objects, bytes }) = (last.as_deref(), share);
+        match direction {
+            Direction::Forward => database.scan(shard, &range, last, objects, bytes),
+            Direction::Reverse => database.scan_reverse(shard, &range, last, objects, bytes),
+        }
     };
-    // A scan reads the store, which may not yet contain all committed, and thus acknowledged, writes.
-    let view = node.host.view(shard, level).await?;
-    let required = match level {
-        ReadLevel::Primary => Some(view.report.committed),
-        ReadLevel::Any => reached,
-    };
-    if required.is_some_and(|required| view.log.durable < required) {
-        wait_until_durable(node, shard, required.unwrap_or(LogPosition::ZERO), until).await?;
-    }
-    let range = ObjectRange {
-        prefix: query.prefix.clone(),
-        start: query.start.clone(),
-        // Reserved keys sort after all user keys, and are excluded.
-        end: Some(match query.end.is_empty() {
-            true => Bytes::from_static(RESERVED_PREFIX),
-            false => query.end.clone().min(Bytes::from_static(RESERVED_PREFIX)),
-        }),
-    };
-    let after = (!query.page_token.is_empty()).then(|| query.page_token.clone());
-    let scanned = node
-        .read_store(move |database| {
-            database.scan(shard, &range, after.as_deref(), share.objects, share.bytes)
-        })
-        .await?;
-    let scanned = scanned.map_err(|error| store_failure(&error))?;
-    if level == ReadLevel::Primary {
-        // A later read of a key must see everything that the scan has returned.
-        wait_until_durable(node, shard, scanned.position, until).await?;
-    }
-    // After the read, check again that the lease holds, and that no full copy has replaced the data (which changes its
-    // generation). The store may be ahead of the position that the replica knows to be durable.
-    let log = node.host.view(shard, level).await?.log;
-    let end = log.durable.max(scanned.position);
-    let is_in_log = |position| branch::contains(&log.epoch_starts, end, position);
-    let minimum = reached.unwrap_or(LogPosition::ZERO);
-    let intact = minimum <= scanned.position && is_in_log(minimum) && is_in_log(scanned.position);
-    if log.generation != scanned.generation || !intact {
-        return Err(Failure::no(
-            Reason::Starting,
-            "the copy was rebuilt or its log was truncated during the scan; retry",
-        ));
-    }
-    let items = scanned.page.items;
+    let scanned = range::read_local(node, shard, level, until, read).await?;
+    let items = scanned.result.items;
     let last = items.last().map(|(key, _)| key.clone());
-    let items = items.into_iter();
+    let objects = items.into_iter().map(|(key, object)| {
+        let mut object = wire::object(&key, object);
+        node.fill_ttl(&mut object);
+        object
+    });
     Ok(Part {
-        upto: last.filter(|_| !scanned.page.done),
-        objects: items
-            .map(|(key, object)| wire::object(&key, object))
-            .collect(),
+        upto: last.filter(|_| !scanned.result.done),
+        objects: objects.collect(),
         token: Some(wire::log_position(scanned.position)),
     })
 }
 
-/// Waits until the replica is fresh enough for `mode`, and returns its log position at that time.
-async fn wait_until_fresh(
-    node: &Node,
-    shard: ShardId,
-    mode: ReadMode,
-) -> Result<LogPosition, Failure> {
-    let (reply, answer) = oneshot::channel();
-    let responder = ReadResponder::Unary(reply);
-    node.host.read(shard, Vec::new(), mode, responder);
-    let answer = answer.await.map_err(|_| stopping())??;
-    Ok(answer.token)
+/// Converts the page that a shard's primary returned.
+fn remote_part(direction: Direction, index: u32, page: v1::ScanResponse) -> Result<Part, Failure> {
+    if direction == Direction::Reverse && !page.reversed {
+        let why = "the primary of a shard has an older version, which cannot scan in reverse; upgrade all nodes";
+        return Err(Failure::no(Reason::NotAllowed, why));
+    }
+    Ok(Part {
+        upto: direction.parse_token(&page.page_token)?,
+        objects: page.objects,
+        token: page.tokens.get(&index).copied(),
+    })
 }
 
-/// Waits until the replica knows that `position` is durable.
-async fn wait_until_durable(
-    node: &Node,
-    shard: ShardId,
-    position: LogPosition,
-    until: Instant,
-) -> Result<(), Failure> {
-    let mut log = node.host.follow(shard).await?;
-    let durable = log.wait_for(|log| log.durable >= position);
-    match tokio::time::timeout_at(until.into(), durable).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(_)) => Err(stopping()),
-        Err(_) => Err(Failure::no(
-            Reason::DeadlinePassed,
-            "the deadline passed before the objects were on this disk",
-        )),
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reverse_scan_refuses_an_ascending_page_of_an_older_node() {
+        let page = v1::ScanResponse::default;
+        assert!(remote_part(Direction::Forward, 0, page()).is_ok());
+        let refused = remote_part(Direction::Reverse, 0, page()).unwrap_err();
+        assert_eq!(refused.reason, Reason::NotAllowed);
     }
 }

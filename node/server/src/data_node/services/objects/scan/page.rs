@@ -6,10 +6,12 @@
 //! close to its size, whatever the number of shards. If objects are large, few shards are read at once, because the
 //! first parts narrow the range for the others.
 //!
-//! This module does no I/O. The caller reads the parts.
+//! *First*, *last* and *after* refer to the direction of the scan. This module does no I/O. The caller reads the parts.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use super::direction::Direction;
+use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::collections::btree_map::OccupiedEntry;
 use understudy_proto::limits::SCAN_PAGE_BYTES_MAX;
 use understudy_proto::v1;
 
@@ -68,7 +70,7 @@ impl Share {
     }
 }
 
-/// One shard's first objects in the range, in key order, read from one consistent state.
+/// One shard's first objects in the range, in the order of the scan, read from one consistent state.
 #[derive(Debug)]
 pub struct Part {
     pub objects: Vec<v1::Object>,
@@ -90,6 +92,7 @@ struct ShardQuery {
 #[derive(Debug)]
 pub struct Page {
     limit: usize,
+    direction: Direction,
     objects: BTreeMap<Bytes, (u32, v1::Object)>,
     /// The total size of `objects`.
     bytes: usize,
@@ -102,9 +105,10 @@ pub struct Page {
 }
 
 impl Page {
-    pub fn new(limit: usize) -> Page {
+    pub fn new(limit: usize, direction: Direction) -> Page {
         Page {
             limit,
+            direction,
             objects: BTreeMap::new(),
             bytes: 0,
             end: None,
@@ -133,20 +137,32 @@ impl Page {
         }
     }
 
-    /// Returns the exclusive end key for the next shard query. `requested` is the caller's end key, or empty for no
-    /// bound.
-    pub fn end(&self, requested: &Bytes) -> Bytes {
-        let Some(last) = &self.end else {
-            return requested.clone();
-        };
-        // Appending a zero byte gives the next larger key.
-        let mut end = BytesMut::with_capacity(last.len() + 1);
-        end.put_slice(last);
-        end.put_u8(0);
-        let end = end.freeze();
-        match requested.is_empty() {
-            true => end,
-            false => end.min(requested.clone()),
+    /// Narrows the caller's range to the keys that can still be in the page. An empty `end` means no upper bound.
+    pub fn narrow(&self, start: &Bytes, end: &Bytes) -> (Bytes, Bytes) {
+        let (start, end) = (start.clone(), end.clone());
+        match (&self.end, self.direction) {
+            (None, _) => (start, end),
+            (Some(last), Direction::Reverse) => (start.max(last.clone()), end),
+            (Some(last), Direction::Forward) => {
+                // Appending a zero byte gives the next larger key.
+                let next = Bytes::from([&last[..], &[0]].concat());
+                match end.is_empty() {
+                    true => (start, next),
+                    false => (start, next.min(end)),
+                }
+            }
+        }
+    }
+
+    fn is_after_end(&self, key: &[u8]) -> bool {
+        let end = self.end.as_ref();
+        end.is_some_and(|end| self.direction.compare(key, end).is_gt())
+    }
+
+    fn last_entry(&mut self) -> Option<OccupiedEntry<'_, Bytes, (u32, v1::Object)>> {
+        match self.direction {
+            Direction::Forward => self.objects.last_entry(),
+            Direction::Reverse => self.objects.first_entry(),
         }
     }
 
@@ -165,19 +181,20 @@ impl Page {
         self.parts += 1;
         for object in objects {
             self.bytes_read += size(&object);
+            // The end must never move outwards, or the page would skip the objects that were already dropped.
+            if self.is_after_end(&object.key) {
+                continue;
+            }
             self.bytes += size(&object);
             self.objects.insert(object.key.clone(), (index, object));
         }
         while self.objects.len() > self.limit
             || (self.bytes > SCAN_PAGE_BYTES_MAX && self.objects.len() > 1)
         {
-            let (_, (_, object)) = self
-                .objects
-                .pop_last()
-                .expect("the page has at least two objects");
+            let last = self.last_entry();
+            let (_, object) = last.expect("the page has at least two objects").remove();
             self.bytes -= size(&object);
-            let last = self.objects.last_key_value();
-            self.end = last.map(|(key, _)| key.clone());
+            self.end = self.last_entry().map(|last| last.key().clone());
         }
     }
 
@@ -185,7 +202,7 @@ impl Page {
     pub fn too_short(&self) -> Vec<(u32, Share)> {
         let full = Share::full_page(self.limit);
         let ends_early = |query: &&ShardQuery| match (&query.upto, &self.end) {
-            (Some(upto), Some(end)) => upto < end,
+            (Some(upto), Some(end)) => self.direction.compare(upto, end).is_lt(),
             (upto, _) => upto.is_some(),
         };
         let query = self.queries.iter();
@@ -201,9 +218,14 @@ impl Page {
             .queries
             .values()
             .filter_map(|query| query.upto.as_ref());
-        let upto = uptos.chain(&self.end).min().cloned();
+        let direction = self.direction;
+        let upto = uptos
+            .chain(&self.end)
+            .min_by(|a, b| direction.compare(a, b))
+            .cloned();
         if let Some(upto) = &upto {
-            self.objects.retain(|key, _| key <= upto);
+            self.objects
+                .retain(|key, _| direction.compare(key, upto).is_le());
         }
         let objects = self.objects.into_values().map(|(_, mut object)| {
             if keys_only {
@@ -211,13 +233,19 @@ impl Page {
             }
             object
         });
-        let objects: Vec<v1::Object> = objects.collect();
+        let reversed = direction == Direction::Reverse;
+        let objects: Vec<v1::Object> = match reversed {
+            true => objects.rev().collect(),
+            false => objects.collect(),
+        };
         let tokens = self.queries.iter();
         let tokens = tokens.filter_map(|(index, query)| Some((*index, query.token?)));
         // The next page starts after the last object, or after `upto` if this page is empty.
         let last = objects.last().map(|object| object.key.clone());
+        let page_token = upto.map(|upto| direction.token(last.unwrap_or(upto)));
         v1::ScanResponse {
-            page_token: upto.map(|upto| last.unwrap_or(upto)).unwrap_or_default(),
+            page_token: page_token.unwrap_or_default(),
+            reversed,
             tokens: tokens.collect(),
             objects,
         }
@@ -227,12 +255,15 @@ impl Page {
 fn size(object: &v1::Object) -> usize {
     let components = object.components.iter();
     let components: usize = components.map(prost::Message::encoded_len).sum();
-    object.key.len() + components + 32
+    let expiry = object.expires_at_ms.map_or(0, |_| 16);
+    object.key.len() + components + expiry + 32
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const DIRECTIONS: [Direction; 2] = [Direction::Forward, Direction::Reverse];
 
     fn object(key: &str, bytes: usize) -> v1::Object {
         v1::Object {
@@ -250,26 +281,40 @@ mod tests {
         all: Vec<Vec<String>>,
         bytes: usize,
         read: usize,
+        direction: Direction,
     }
 
     impl Shards {
         /// Spreads ascending keys pseudo-randomly over the shards.
-        fn new(shards: usize, keys: usize, bytes: usize) -> Shards {
+        fn new(shards: usize, keys: usize, bytes: usize, direction: Direction) -> Shards {
             let mut all = vec![Vec::new(); shards];
             for number in 0..keys {
                 let shard = (number * 2_654_435_761) % 4_294_967_291 % shards;
                 all[shard].push(format!("{number:06}"));
             }
+            for keys in &mut all {
+                keys.sort_by(|a: &String, b| direction.compare(a.as_bytes(), b.as_bytes()));
+            }
             Shards {
+                direction,
                 all,
                 bytes,
                 read: 0,
             }
         }
 
-        fn part(&mut self, index: u32, after: &[u8], end: &Bytes, share: Share) -> Part {
+        fn part(
+            &mut self,
+            index: u32,
+            after: Option<&[u8]>,
+            (start, end): &(Bytes, Bytes),
+            share: Share,
+        ) -> Part {
             let keys = self.all[index as usize].iter();
-            let behind = |key: &&String| key.as_bytes() > after;
+            let behind = |key: &&String| {
+                after.is_none_or(|after| self.direction.compare(key.as_bytes(), after).is_gt())
+            };
+            let keys = keys.filter(|key| key.as_bytes() >= &start[..]);
             let before = |key: &&String| end.is_empty() || key.as_bytes() < &end[..];
             let keys: Vec<&String> = keys.filter(behind).filter(before).collect();
             let one = size(&object("000000", self.bytes));
@@ -286,8 +331,9 @@ mod tests {
             }
         }
 
-        fn page(&mut self, limit: usize, after: &[u8]) -> v1::ScanResponse {
-            let mut page = Page::new(limit);
+        fn page(&mut self, limit: usize, token: &Bytes) -> v1::ScanResponse {
+            let after = self.direction.parse_token(token).unwrap();
+            let mut page = Page::new(limit, self.direction);
             let share = page.share(self.all.len());
             let mut pending: Vec<_> = (0..self.all.len() as u32).map(|i| (i, share)).collect();
             while !pending.is_empty() {
@@ -295,9 +341,9 @@ mod tests {
                 while !rest.is_empty() {
                     // All queries of a batch start before the first result arrives.
                     let (now, later) = rest.split_at(page.parts_at_once().min(rest.len()));
-                    let end = page.end(&Bytes::new());
+                    let range = page.narrow(&Bytes::new(), &Bytes::new());
                     let parts = now.iter().map(|(index, share)| {
-                        let part = self.part(*index, after, &end, *share);
+                        let part = self.part(*index, after.as_deref(), &range, *share);
                         (*index, *share, part)
                     });
                     for (index, share, part) in parts.collect::<Vec<_>>() {
@@ -323,7 +369,7 @@ mod tests {
                 after = page.page_token;
             }
             let mut expected: Vec<&String> = self.all.iter().flatten().collect();
-            expected.sort();
+            expected.sort_by(|a, b| self.direction.compare(a.as_bytes(), b.as_bytes()));
             assert!(keys.iter().eq(expected.iter().map(|key| key.as_bytes())));
             counts
         }
@@ -332,9 +378,11 @@ mod tests {
     #[test]
     fn pages_are_full_and_return_every_object_once() {
         for (shards, limit) in [(1, 10), (3, 10), (16, 100), (128, 100), (128, 1_000)] {
-            let counts = Shards::new(shards, 2_500, 10).pages(limit);
-            let full = counts.iter().take(2_500 / limit);
-            assert!(full.into_iter().all(|count| *count == limit), "{counts:?}");
+            for direction in DIRECTIONS {
+                let counts = Shards::new(shards, 2_500, 10, direction).pages(limit);
+                let full = counts.iter().take(2_500 / limit);
+                assert!(full.into_iter().all(|count| *count == limit), "{counts:?}");
+            }
         }
     }
 
@@ -347,8 +395,8 @@ mod tests {
             (128, 1_536, large),
             (128, 300, SCAN_PAGE_BYTES_MAX),
         ] {
-            let mut shards = Shards::new(shards, keys, bytes);
-            shards.page(1_000, b"");
+            let mut shards = Shards::new(shards, keys, bytes, Direction::Forward);
+            shards.page(1_000, &Bytes::new());
             // If one object fills the page, the objects of the first shards are read in vain.
             let most = 8 * SCAN_PAGE_BYTES_MAX;
             assert!(shards.read < most, "{bytes}: {}", shards.read);
@@ -357,13 +405,54 @@ mod tests {
 
     #[test]
     fn an_object_larger_than_a_page_is_returned_alone() {
-        let counts = Shards::new(3, 5, SCAN_PAGE_BYTES_MAX).pages(100);
-        assert_eq!(counts[..5], [1; 5]);
+        for direction in DIRECTIONS {
+            let counts = Shards::new(3, 5, SCAN_PAGE_BYTES_MAX, direction).pages(100);
+            assert_eq!(counts[..5], [1; 5]);
+        }
+    }
+
+    #[test]
+    fn a_reverse_page_reads_little_more_than_its_size() {
+        let mut shards = Shards::new(128, 20_000, 1_000, Direction::Reverse);
+        shards.page(1_000, &Bytes::new());
+        assert!(shards.read < 8 * SCAN_PAGE_BYTES_MAX, "{}", shards.read);
+    }
+
+    #[test]
+    fn a_late_part_does_not_move_the_end_past_a_dropped_object() {
+        let large = SCAN_PAGE_BYTES_MAX * 2 / 3;
+        for (direction, [first, dropped, small, last]) in [
+            (Direction::Forward, ["a", "b", "c", "d"]),
+            (Direction::Reverse, ["d", "c", "b", "a"]),
+        ] {
+            let mut page = Page::new(10, direction);
+            let share = page.share(3);
+            let parts = [
+                vec![object(first, large)],
+                vec![object(dropped, large)],
+                vec![object(small, 1), object(last, large)],
+            ];
+            for (index, objects) in (0..).zip(parts) {
+                let (upto, token) = (None, None);
+                page.add(
+                    index,
+                    share,
+                    Part {
+                        objects,
+                        upto,
+                        token,
+                    },
+                );
+            }
+            let page = page.finish(true);
+            assert_eq!(page.objects.len(), 1);
+            assert_eq!(page.page_token, direction.token(first.into()));
+        }
     }
 
     #[test]
     fn objects_deleted_between_two_queries_do_not_end_the_scan() {
-        let mut page = Page::new(2);
+        let mut page = Page::new(2, Direction::Forward);
         let share = page.share(2);
         let part = |keys: &[&str], upto: Option<&'static str>| Part {
             objects: keys.iter().map(|key| object(key, 1)).collect(),

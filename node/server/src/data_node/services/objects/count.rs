@@ -1,0 +1,277 @@
+//! `Count`: the number of keys in a range, over all shards of a namespace.
+//!
+//! Shards are counted in the order of their indexes, each by a node that has a replica. One shard's contribution to a
+//! call is a *part*. A call ends at the first part that is incomplete, so the page token is just one shard index and one
+//! key. The number of shards that are counted at once starts at one and doubles while the parts are complete. Many small
+//! shards therefore take few round trips, and few parts of large shards are counted in vain.
+
+use super::range;
+use crate::data_node::node::{Node, forwarded_with_retry};
+use crate::shard::ReadMode;
+use bytes::Bytes;
+use futures::future::try_join_all;
+use std::time::{Duration, Instant};
+use understudy_proto::failure::{Applied, Failure};
+use understudy_proto::limits::{COUNT_BYTES_MAX, COUNT_KEYS_MAX, COUNT_SHARDS_MAX, KEY_BYTES_MAX};
+use understudy_proto::{ShardId, v1};
+use understudy_protocol::features;
+use understudy_protocol::shard::ReadLevel;
+use understudy_runtime::access::Principal;
+use understudy_store::storage::{Database, KeyCount};
+use understudy_wire::deadline::deadline_ms;
+
+/// The maximum number of shards that one call counts at once.
+const CONCURRENCY_MAX: usize = 16;
+/// A call starts no further part after this time, or after a quarter of its deadline.
+const CALL_DURATION: Duration = Duration::from_millis(250);
+/// The first bytes of a page token. No token of a scan starts with them.
+const TOKEN_PREFIX: &[u8] = &[0xff, 0xff, b'n'];
+
+/// The point at which a count continues.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Cursor {
+    index: u32,
+    /// The last key that was counted in the shard, if any.
+    after: Option<Bytes>,
+}
+
+impl Cursor {
+    fn start_of(index: u32) -> Cursor {
+        Cursor { index, after: None }
+    }
+
+    fn token(&self) -> Bytes {
+        let after = self.after.as_deref().unwrap_or_default();
+        [TOKEN_PREFIX, &self.index.to_be_bytes(), after]
+            .concat()
+            .into()
+    }
+
+    /// Parses a page token. The empty token gives `None`.
+    fn parse(token: &[u8]) -> Result<Option<Cursor>, Failure> {
+        if token.is_empty() {
+            return Ok(None);
+        }
+        let fields = token.strip_prefix(TOKEN_PREFIX);
+        let fields = fields.and_then(|fields| fields.split_first_chunk::<4>());
+        let fields = fields.filter(|(_, after)| after.len() <= KEY_BYTES_MAX);
+        let (index, after) = fields.ok_or_else(invalid_token)?;
+        Ok(Some(Cursor {
+            index: u32::from_be_bytes(*index),
+            after: (!after.is_empty()).then(|| Bytes::copy_from_slice(after)),
+        }))
+    }
+}
+
+fn invalid_token() -> Failure {
+    Failure::field(
+        "page_token",
+        "the page token is not from a count of these shards",
+    )
+}
+
+pub(super) async fn run(
+    node: &Node,
+    caller: &Principal,
+    request: v1::CountRequest,
+) -> Result<v1::CountResponse, Failure> {
+    let namespace = node.resolve_namespace(&request.namespace).await?;
+    let level = check(&request)?;
+    let shards = range::shards(&namespace, request.shard)?;
+    let cursor = Cursor::parse(&request.page_token)?;
+    node.require_feature(features::RANGE_READS, "counts")
+        .await?;
+    let wait = Duration::from_millis(deadline_ms(request.deadline_ms));
+    let until = Instant::now() + CALL_DURATION.min(wait / 4);
+    let count_part = |shard, cursor| count_part(node, caller, &request, level, shard, cursor);
+    count_shards(&shards, cursor, until, count_part).await
+}
+
+/// Validates the request, and returns its read level.
+fn check(request: &v1::CountRequest) -> Result<ReadLevel, Failure> {
+    // A bound may be the successor of the longest key, which has one more byte.
+    let limit = KEY_BYTES_MAX + 1;
+    for (field, key) in [
+        ("prefix", &request.prefix),
+        ("start", &request.start),
+        ("end", &request.end),
+    ] {
+        if key.len() > limit {
+            return Err(Failure::too_large(field, key.len(), limit));
+        }
+    }
+    if request.refuse_forwarding && request.shard.is_none() {
+        return Err(Failure::field(
+            "refuse_forwarding",
+            "a count that refuses forwarding needs `shard`",
+        ));
+    }
+    match request.level() {
+        v1::ReadLevel::Unspecified | v1::ReadLevel::Primary => Ok(ReadLevel::Primary),
+        v1::ReadLevel::Any => Ok(ReadLevel::Any),
+        v1::ReadLevel::Session | v1::ReadLevel::Bounded => Err(Failure::field(
+            "level",
+            "a count needs level PRIMARY or ANY",
+        )),
+    }
+}
+
+/// Adds up parts from the cursor on, until the range is complete or the call has done its share of the work.
+async fn count_shards<F: Future<Output = Result<KeyCount, Failure>>>(
+    shards: &[(u32, ShardId)],
+    cursor: Option<Cursor>,
+    until: Instant,
+    count_part: impl Fn(ShardId, Cursor) -> F,
+) -> Result<v1::CountResponse, Failure> {
+    let (first, mut after) = match cursor {
+        None => (0, None),
+        Some(cursor) => {
+            let first = shards.iter().position(|(index, _)| *index == cursor.index);
+            (first.ok_or_else(invalid_token)?, cursor.after)
+        }
+    };
+    let end = shards.len().min(first + COUNT_SHARDS_MAX);
+    let (mut next, mut at_once, mut count) = (first, 1, 0);
+    while next < end {
+        let batch = &shards[next..end.min(next + at_once)];
+        let mut parts = Vec::with_capacity(batch.len());
+        for &(index, shard) in batch {
+            let after = after.take();
+            parts.push(count_part(shard, Cursor { index, after }));
+        }
+        for part in try_join_all(parts).await? {
+            count += part.keys;
+            if part.resume_after.is_some() {
+                let (index, after) = (shards[next].0, part.resume_after);
+                let page_token = Cursor { index, after }.token();
+                return Ok(v1::CountResponse { count, page_token });
+            }
+            next += 1;
+        }
+        if Instant::now() >= until {
+            break;
+        }
+        at_once = CONCURRENCY_MAX.min(2 * at_once);
+    }
+    let next = shards.get(next).map(|(index, _)| Cursor::start_of(*index));
+    let page_token = next.as_ref().map(Cursor::token).unwrap_or_default();
+    Ok(v1::CountResponse { count, page_token })
+}
+
+/// Counts one part in the local replica, or lets the shard's primary count it.
+async fn count_part(
+    node: &Node,
+    caller: &Principal,
+    request: &v1::CountRequest,
+    level: ReadLevel,
+    shard: ShardId,
+    cursor: Cursor,
+) -> Result<KeyCount, Failure> {
+    let until = Instant::now() + Duration::from_millis(deadline_ms(request.deadline_ms));
+    let keys = range::user_keys(&request.prefix, &request.start, &request.end);
+    let after = cursor.after.clone();
+    let read = move |database: &Database| {
+        database.count_keys(
+            shard,
+            &keys,
+            after.as_deref(),
+            COUNT_KEYS_MAX,
+            COUNT_BYTES_MAX,
+        )
+    };
+    let failure = match range::read_local(node, shard, ReadMode::Now(level), until, read).await {
+        Ok(counted) => return Ok(counted.result),
+        Err(failure) => failure,
+    };
+    let forward = range::is_for_primary(&failure) && !request.refuse_forwarding;
+    let Some(primary) = node.other_primary(shard).filter(|_| forward) else {
+        return Err(node.with_primary(shard, failure));
+    };
+    let wait = until.saturating_duration_since(Instant::now());
+    let onward = v1::CountRequest {
+        page_token: cursor.token(),
+        deadline_ms: (wait.as_millis() as u32).max(1),
+        shard: Some(cursor.index),
+        refuse_forwarding: true,
+        ..request.clone()
+    };
+    let client = node.objects_client(primary)?;
+    let count = || {
+        let (mut client, call) = (client.clone(), caller.forwarded(onward.clone()));
+        async move { client.count(call).await }
+    };
+    let response = forwarded_with_retry(wait, count).await;
+    let response = response.map_err(|failure| Failure {
+        applied: Applied::No,
+        ..node.with_address(primary, failure)
+    })?;
+    Ok(KeyCount {
+        keys: response.count,
+        resume_after: Cursor::parse(&response.page_token)?.and_then(|next| next.after),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::future::ready;
+
+    /// The number of keys in a full part of the fake shards.
+    const PART_KEYS: u64 = 10;
+
+    /// Counts shards with these numbers of keys. Returns the total and the number of calls.
+    async fn count_all(sizes: &[u64], call_duration: Duration) -> (u64, usize) {
+        let shards = (0..sizes.len() as u32).map(|index| (index, ShardId(u64::from(index) + 1)));
+        let shards = Vec::from_iter(shards);
+        let count_part = |_: ShardId, cursor: Cursor| {
+            let number = |key: Bytes| u64::from_be_bytes(key[..].try_into().unwrap());
+            let (from, size) = (cursor.after.map_or(0, number), sizes[cursor.index as usize]);
+            let to = size.min(from + PART_KEYS);
+            ready(Ok(KeyCount {
+                keys: to - from,
+                resume_after: (to < size).then(|| Bytes::copy_from_slice(&to.to_be_bytes())),
+            }))
+        };
+        let (mut total, mut calls, mut cursor) = (0, 0, None);
+        loop {
+            let until = Instant::now() + call_duration;
+            let response = count_shards(&shards, cursor, until, count_part)
+                .await
+                .unwrap();
+            assert!(response.page_token.len() <= TOKEN_PREFIX.len() + 4 + 8);
+            (total, calls) = (total + response.count, calls + 1);
+            cursor = Cursor::parse(&response.page_token).unwrap();
+            if cursor.is_none() {
+                return (total, calls);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn every_key_counts_once_however_the_calls_end() {
+        let mixed = (0..200).map(|index| [0, 3, 10, 0, 1, 11, 47][index % 7]);
+        for sizes in [vec![0], vec![35], vec![25; 16], mixed.collect()] {
+            for call_duration in [Duration::ZERO, Duration::from_secs(3_600)] {
+                let (total, _) = count_all(&sizes, call_duration).await;
+                assert_eq!(total, sizes.iter().sum::<u64>());
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn many_small_shards_take_few_calls() {
+        let counted = count_all(&vec![2; 4_096], Duration::from_secs(3_600)).await;
+        assert_eq!(counted, (8_192, 4_096 / COUNT_SHARDS_MAX));
+    }
+
+    #[tokio::test]
+    async fn a_foreign_page_token_is_refused() {
+        for token in [&b"a key of a scan"[..], TOKEN_PREFIX] {
+            assert_eq!(Cursor::parse(token), Err(invalid_token()));
+        }
+        let count_part = |_, _| ready(Ok(KeyCount::default()));
+        let (shards, cursor) = ([(0, ShardId(1))], Some(Cursor::start_of(1)));
+        let refused = count_shards(&shards, cursor, Instant::now(), count_part).await;
+        assert_eq!(refused, Err(invalid_token()));
+    }
+}
