@@ -104,6 +104,13 @@ impl Clients for KnownClients {
         })
     }
 
+    /// A shard whose namespace is unknown counts as paused, because a deletion cannot be taken back.
+    fn is_expiry_paused(&self, shard: ShardId) -> bool {
+        let directory = self.0.read();
+        let namespace = directory.namespace_of(shard);
+        namespace.is_none_or(|namespace| namespace.settings.expiry_paused)
+    }
+
     fn is_distribution(&self, shard: ShardId) -> bool {
         let directory = self.0.read();
         let namespace = directory.namespace_of(shard);

@@ -27,6 +27,7 @@ pub fn namespace(namespace: &Namespace) -> v1::NamespaceInfo {
         ConflictPolicy::ReapplyIfUnchanged => CutOff::ReapplyIfUnchanged,
         ConflictPolicy::Discard => CutOff::Discard,
         ConflictPolicy::HoldForAPerson => CutOff::Hold,
+        ConflictPolicy::Merge => CutOff::Merge,
     };
     let forward = match settings.replication_format {
         ReplicationFormat::Components => Forward::Components,
@@ -49,6 +50,7 @@ pub fn namespace(namespace: &Namespace) -> v1::NamespaceInfo {
             forward: forward.into(),
             log_bytes: settings.log_bytes.unwrap_or(0),
             log_age_ms: settings.log_age_ms.unwrap_or(0),
+            expiry_paused: Some(settings.expiry_paused),
         }),
         revision: namespace.revision.0,
     }
@@ -79,6 +81,7 @@ pub fn namespace_change(policy: &v1::NamespacePolicy) -> NamespaceChange {
             CutOff::ReapplyIfUnchanged => Some(ConflictPolicy::ReapplyIfUnchanged),
             CutOff::Discard => Some(ConflictPolicy::Discard),
             CutOff::Hold => Some(ConflictPolicy::HoldForAPerson),
+            CutOff::Merge => Some(ConflictPolicy::Merge),
         },
         sites: Some(policy.sites.clone()).filter(|sites| !sites.is_empty()),
         dedup_entries_per_client: count(policy.dedup_entries),
@@ -92,6 +95,7 @@ pub fn namespace_change(policy: &v1::NamespacePolicy) -> NamespaceChange {
         },
         log_bytes: nonzero(policy.log_bytes),
         log_age_ms: nonzero(policy.log_age_ms),
+        expiry_paused: policy.expiry_paused,
     }
 }
 

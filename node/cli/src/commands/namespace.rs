@@ -104,6 +104,9 @@ struct PolicyFlags {
     /// What is sent of an update to the copies. Their logs are the same in each case [default: components]
     #[arg(long, value_enum, value_name = "FORM")]
     forward: Option<Forward>,
+    /// While true, objects are kept although their time to live is over [default: false]
+    #[arg(long, value_name = "BOOL")]
+    pause_expiry: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -136,6 +139,8 @@ enum CutOff {
     Discard,
     /// The operator decides on each, even if it could be applied
     Hold,
+    /// As reapply_if_unchanged. A write without conditions is also applied to changed objects, if it only adds to counters and changes components that have not changed since
+    Merge,
 }
 
 impl CutOff {
@@ -144,6 +149,7 @@ impl CutOff {
             CutOff::ReapplyIfUnchanged => WireCutOff::ReapplyIfUnchanged,
             CutOff::Discard => WireCutOff::Discard,
             CutOff::Hold => WireCutOff::Hold,
+            CutOff::Merge => WireCutOff::Merge,
         }
     }
 }
@@ -163,6 +169,7 @@ impl PolicyFlags {
             cut_off: self.cut_off.map_or(0, |policy| policy.wire().into()),
             primary_near_writers: self.primary_near_writers,
             forward: self.forward.map_or(0, |form| form.wire().into()),
+            expiry_paused: self.pause_expiry,
         }
     }
 }
@@ -195,10 +202,11 @@ pub async fn run(args: Args) -> CommandResult {
             let altered = context
                 .client
                 .cluster()
-                .alter_namespace(&name, policy)
+                .alter_namespace(&name, policy.clone())
                 .await;
             print_namespace(
                 &context,
+                &policy,
                 altered.map_err(|error| {
                     CommandError::of(format!("altering namespace '{name}'"), &error)
                 })?,
@@ -217,16 +225,38 @@ async fn create(
     let created = context
         .client
         .cluster()
-        .create_namespace(name, policy, if_not_exists)
+        .create_namespace(name, policy.clone(), if_not_exists)
         .await;
     print_namespace(
         context,
+        &policy,
         created
             .map_err(|error| CommandError::of(format!("creating namespace '{name}'"), &error))?,
     )
 }
 
-fn print_namespace(context: &Context, info: NamespaceInfo) -> CommandResult {
+/// Returns the flag that the stored policy lacks. A manager of an earlier version ignores settings that it does not
+/// know.
+fn ignored_flag(requested: &NamespacePolicy, stored: &NamespacePolicy) -> Option<&'static str> {
+    if requested.cut_off() == WireCutOff::Merge && stored.cut_off() != WireCutOff::Merge {
+        return Some("--cut-off merge");
+    }
+    (requested.expiry_paused() && !stored.expiry_paused()).then_some("--pause-expiry")
+}
+
+fn print_namespace(
+    context: &Context,
+    requested: &NamespacePolicy,
+    info: NamespaceInfo,
+) -> CommandResult {
+    if let Some(flag) = ignored_flag(requested, &info.policy.clone().unwrap_or_default()) {
+        return Err(CommandError::new(
+            Exit::Failed,
+            format!("namespace '{}' has all settings except {flag}", info.name),
+            "the manager runs a version that does not know this setting",
+            "install this version on all managers and nodes, then run `understudy namespace alter`",
+        ));
+    }
     context
         .output
         .print_done(&info_json(&info), || rows([&info]));
@@ -272,6 +302,7 @@ fn cut_off_text(policy: WireCutOff) -> &'static str {
         WireCutOff::Unspecified | WireCutOff::ReapplyIfUnchanged => "reapply_if_unchanged",
         WireCutOff::Discard => "discard",
         WireCutOff::Hold => "hold",
+        WireCutOff::Merge => "merge",
     }
 }
 
@@ -301,6 +332,7 @@ fn info_json(info: &NamespaceInfo) -> Value {
         "cut_off": cut_off_text(policy.cut_off()),
         "primary_near_writers": policy.primary_near_writers(),
         "forward": forward_text(policy.forward()),
+        "expiry_paused": policy.expiry_paused(),
     })
 }
 
@@ -321,4 +353,26 @@ fn rows<'a>(infos: impl IntoIterator<Item = &'a NamespaceInfo>) -> Rows {
         ]);
     }
     rows
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_setting_that_an_older_manager_ignored_is_detected() {
+        let old = NamespacePolicy::default();
+        let merge = NamespacePolicy {
+            cut_off: WireCutOff::Merge.into(),
+            ..old.clone()
+        };
+        let paused = |paused| NamespacePolicy {
+            expiry_paused: Some(paused),
+            ..old.clone()
+        };
+        assert_eq!(ignored_flag(&merge, &old), Some("--cut-off merge"));
+        assert_eq!(ignored_flag(&paused(true), &old), Some("--pause-expiry"));
+        assert_eq!(ignored_flag(&paused(false), &old), None);
+        assert_eq!(ignored_flag(&merge, &merge), None);
+    }
 }

@@ -175,8 +175,6 @@ impl Command {
             | Command::ReportExit { .. }
             | Command::DrainNode { .. }
             | Command::RemoveNode { .. }
-            | Command::CreateNamespace { .. }
-            | Command::AlterNamespace { .. }
             | Command::DeleteNamespace { .. }
             | Command::ChangeRows(_)
             | Command::DeclareStoreLost { .. }
@@ -188,12 +186,15 @@ impl Command {
             | Command::Unbind { .. }
             | Command::ExpireSessions { .. }
             | Command::ForcePromotion { .. } => Feature::Released.level(),
+            Command::CreateNamespace { settings, .. }
+            | Command::AlterNamespace { settings, .. } => settings.required_level(),
             Command::RaiseFeatureLevel { to, .. } => *to,
             Command::Restore(step) => step.required_level(),
             Command::OpenSession { .. } | Command::ChangeAccess { .. } => Feature::Access.level(),
-            Command::ChangeNamespace { .. } | Command::TakeStoreBack { .. } => {
-                Feature::StrictTables.level()
+            Command::ChangeNamespace { change, .. } => {
+                change.required_level().max(Feature::StrictTables.level())
             }
+            Command::TakeStoreBack { .. } => Feature::StrictTables.level(),
         }
     }
 }

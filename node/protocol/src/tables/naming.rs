@@ -6,6 +6,7 @@ use super::apply::{COUNTER_MAX, EPOCH_MARGIN};
 use super::recovery::REVISION_MARGIN;
 use super::refusal::{Refusal, check_name, invalid};
 use super::row::ShardRow;
+use crate::features::{Feature, FeatureLevel, MERGE};
 use crate::policy::{ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat};
 use crate::time::Duration;
 use serde::{Deserialize, Serialize};
@@ -50,6 +51,9 @@ pub struct NamespaceSettings {
     /// Like `log_bytes`, as an age.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_age_ms: Option<u64>,
+    /// While true, objects whose time to live is over are kept. Omitted when false, like `log_bytes`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub expiry_paused: bool,
 }
 
 impl Default for NamespaceSettings {
@@ -66,6 +70,7 @@ impl Default for NamespaceSettings {
             primary_near_writers: false,
             log_bytes: None,
             log_age_ms: None,
+            expiry_paused: false,
         }
     }
 }
@@ -107,6 +112,11 @@ impl NamespaceSettings {
         Ok(())
     }
 
+    /// Returns the feature level that a member needs to read these settings.
+    pub fn required_level(&self) -> FeatureLevel {
+        level_for(Some(self.conflicts), self.expiry_paused)
+    }
+
     /// Returns how much log the shards retain.
     pub fn log_retention(&self) -> LogRetention {
         LogRetention {
@@ -140,6 +150,12 @@ impl NamespaceSettings {
     }
 }
 
+fn level_for(conflicts: Option<ConflictPolicy>, mentions_expiry: bool) -> FeatureLevel {
+    let merge = (conflicts == Some(ConflictPolicy::Merge)).then_some(MERGE);
+    let features = merge.max(mentions_expiry.then_some(Feature::Expiry));
+    features.map_or(FeatureLevel::RELEASED, Feature::level)
+}
+
 /// A partial update of a namespace's settings. `None` leaves a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -154,9 +170,17 @@ pub struct NamespaceChange {
     pub primary_near_writers: Option<bool>,
     pub log_bytes: Option<u64>,
     pub log_age_ms: Option<u64>,
+    /// Omitted when unset, so that the command and its fingerprint stay the same for older versions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expiry_paused: Option<bool>,
 }
 
 impl NamespaceChange {
+    /// Returns the feature level that a manager needs to read the fields that this change sets.
+    pub fn required_level(&self) -> FeatureLevel {
+        level_for(self.conflicts, self.expiry_paused.is_some())
+    }
+
     pub fn apply_to(self, old: NamespaceSettings) -> NamespaceSettings {
         NamespaceSettings {
             copies: self.copies.unwrap_or(old.copies),
@@ -174,6 +198,7 @@ impl NamespaceChange {
                 .unwrap_or(old.primary_near_writers),
             log_bytes: self.log_bytes.or(old.log_bytes),
             log_age_ms: self.log_age_ms.or(old.log_age_ms),
+            expiry_paused: self.expiry_paused.unwrap_or(old.expiry_paused),
         }
     }
 }

@@ -142,8 +142,10 @@ impl RestoreStep {
             RestoreStep::Owners { .. } => RESTORED_OWNERS.level(),
             RestoreStep::Begin { .. }
             | RestoreStep::Sessions { .. }
-            | RestoreStep::Bindings { .. }
-            | RestoreStep::Namespaces { .. } => Feature::Restores.level(),
+            | RestoreStep::Bindings { .. } => Feature::Restores.level(),
+            RestoreStep::Namespaces { namespaces, .. } => (namespaces.iter())
+                .map(|(namespace, _)| namespace.settings.required_level())
+                .fold(Feature::Restores.level(), FeatureLevel::max),
         }
     }
 }

@@ -499,7 +499,8 @@ async fn the_cluster_is_shown_and_run() {
             "log_age_ms",
             "cut_off",
             "primary_near_writers",
-            "forward"
+            "forward",
+            "expiry_paused"
         ])
     );
     assert_eq!(

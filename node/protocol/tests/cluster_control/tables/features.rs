@@ -5,6 +5,7 @@ use super::{TablesHarness, registration};
 use crate::builders::{bind_command, first_request};
 use understudy_proto::ids::*;
 use understudy_protocol::features::{Feature, FeatureLevel};
+use understudy_protocol::policy::ConflictPolicy;
 use understudy_protocol::tables::features::FEATURE_LEVEL_MAX;
 use understudy_protocol::tables::*;
 
@@ -135,4 +136,38 @@ fn command_reports_the_feature_level_that_it_needs() {
     assert!(Command::RaiseFeatureLevel { to, membership }.required_level() > FeatureLevel::KNOWN);
     let known = hold_feature_level(None).required_level();
     assert_eq!(known, FeatureLevel::RELEASED);
+}
+
+#[test]
+fn merging_and_pausing_expiry_need_their_feature_level() {
+    let create = |settings| Command::CreateNamespace {
+        name: "shop".to_string(),
+        shards: 1,
+        settings,
+    };
+    let plain = create(NamespaceSettings::default());
+    assert_eq!(plain.required_level(), FeatureLevel::RELEASED);
+    let merge = NamespaceChange {
+        conflicts: Some(ConflictPolicy::Merge),
+        ..NamespaceChange::default()
+    };
+    let pause = NamespaceChange {
+        expiry_paused: Some(true),
+        ..NamespaceChange::default()
+    };
+    for change in [merge, pause] {
+        let created = create(change.clone().apply_to(NamespaceSettings::default()));
+        let name = "shop".to_string();
+        for command in [created, Command::ChangeNamespace { name, change }] {
+            assert_eq!(command.required_level(), Feature::Expiry.level());
+        }
+    }
+}
+
+/// A command's fingerprint hashes its fields as a MessagePack array, whose first byte holds their number.
+#[test]
+fn a_namespace_without_paused_expiry_has_the_released_fields() {
+    let settings = rmp_serde::to_vec(&NamespaceSettings::default()).unwrap();
+    let change = rmp_serde::to_vec(&NamespaceChange::default()).unwrap();
+    assert_eq!((settings[0], change[0]), (0x90 + 9, 0x90 + 10));
 }

@@ -2,13 +2,19 @@
 
 use super::super::tables::{TablesAccess, has_strict_tables, unexpected, unknown_namespace};
 use std::time::Duration;
-use understudy_proto::failure::Failure;
+use tokio::time::{Instant, sleep};
+use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits;
 use understudy_proto::v1::{
     AlterNamespaceRequest, CreateNamespaceRequest, NamespaceInfo, RequestId,
 };
-use understudy_protocol::tables::{Answer, Command, Namespace, NamespaceSettings, Refusal};
+use understudy_protocol::features::{Feature, FeatureLevel};
+use understudy_protocol::tables::{Answer, Command, Namespace, NamespaceSettings, Refusal, Tables};
 use understudy_wire::tables::{namespace, namespace_change, namespace_settings};
+
+/// How long a request waits for a feature level. A new cluster raises its level shortly after it starts.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
+const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Namespaces<'a>(pub &'a TablesAccess);
 
@@ -20,6 +26,7 @@ impl Namespaces<'_> {
     ) -> Result<NamespaceInfo, Failure> {
         let policy = req.policy.unwrap_or_default();
         let settings = namespace_settings(&policy, NamespaceSettings::default());
+        self.check_level(&settings, timeout).await?;
         let shards = if policy.shards == 0 {
             limits::SHARDS_PER_NAMESPACE_DEFAULT
         } else {
@@ -63,13 +70,20 @@ impl Namespaces<'_> {
                 "the mode is fixed at creation",
             ));
         }
+        self.check_level(&new, timeout).await?;
+        let view = self.0.group.stale()?;
+        let mut change = namespace_change(&policy);
+        if !view.with(|tables| tables.may_use(Feature::Expiry)) {
+            // The field can only be false here, which changes nothing. A caller may have copied it from a response.
+            change.expiry_paused = None;
+        }
         // Older managers only know `AlterNamespace`, which carries all settings. With either command, a retry under the
         // same request id builds the same command, even after the first attempt has taken effect.
-        let is_supported = self.0.group.stale()?.with(has_strict_tables);
+        let is_supported = view.with(has_strict_tables);
         let command = match is_supported {
             true => Command::ChangeNamespace {
                 name: req.name,
-                change: namespace_change(&policy),
+                change,
             },
             false => Command::AlterNamespace {
                 name: req.name,
@@ -85,6 +99,41 @@ impl Namespaces<'_> {
         let view = self.0.group.read(timeout).await?;
         let row = view.with(|tables| tables.namespace_by_name(name).cloned());
         row.ok_or_else(|| unknown_namespace(name))
+    }
+
+    /// Checks that every member can read the settings, so that no command is proposed that an older manager could not
+    /// apply.
+    async fn check_level(
+        &self,
+        settings: &NamespaceSettings,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
+        let needed = settings.required_level();
+        if needed == FeatureLevel::RELEASED {
+            return Ok(());
+        }
+        let until = Instant::now() + LEVEL_TIMEOUT.min(timeout / 2);
+        loop {
+            let view = self.0.group.read(timeout).await?;
+            let current = view.with(Tables::feature_level);
+            if current >= needed {
+                return Ok(());
+            }
+            let is_capped = view
+                .with(Tables::feature_level_max)
+                .is_some_and(|max| max < needed);
+            if is_capped || Instant::now() >= until {
+                let what = match settings.expiry_paused {
+                    true => "pausing expiry",
+                    false => "the cut-off policy merge",
+                };
+                let why = format!(
+                    "{what} needs feature level {needed}, and the cluster has {current}: `understudy cluster status` says what it waits for"
+                );
+                return Err(Failure::no(Reason::NotAllowed, why));
+            }
+            sleep(LEVEL_POLL_INTERVAL).await;
+        }
     }
 
     async fn run(
