@@ -33,7 +33,7 @@ pub async fn run(args: Args) -> CommandResult {
     let prefix = args.encoding.decode("the prefix", &args.prefix)?;
     let mut scan = context.namespace().scan().prefix(prefix).page_size(10_000);
     let mut page = scan
-        .next_page()
+        .next_page_with_expiry()
         .await
         .map_err(|error| CommandError::of("the export", &error))?;
     let mut out = args.open()?;
@@ -41,13 +41,18 @@ pub async fn run(args: Args) -> CommandResult {
     let mut progress = Progress::new();
     let mut count = 0_u64;
     while let Some(objects) = page {
-        for object in &objects.objects {
-            out.line(&object_json(object).to_string()).map_err(failed)?;
+        for found in &objects.objects {
+            // The remaining time is left out, so that an unchanged object always gives the same line.
+            let mut line = object_json(&found.object);
+            if let Some(expiry) = &found.expiry {
+                line["expires_at_ms"] = expiry.at_ms.into();
+            }
+            out.line(&line.to_string()).map_err(failed)?;
             count += 1;
         }
         progress.update(|| format!("{count} objects"));
         page = scan
-            .next_page()
+            .next_page_with_expiry()
             .await
             .map_err(|error| CommandError::of("the export", &error))?;
     }

@@ -6,6 +6,7 @@
 
 mod partial;
 mod parts;
+mod paused;
 mod targets;
 
 use super::backup::check_admin;
@@ -26,6 +27,7 @@ use targets::{Target, assign_shards};
 use tokio::time::{Instant, sleep};
 use understudy_client::proto::failure::Reason;
 use understudy_client::{Class, Cluster, Error, v1};
+use understudy_protocol::features::Feature;
 use understudy_runtime::config::date;
 
 #[derive(Debug, clap::Args)]
@@ -38,6 +40,9 @@ pub struct Args {
     /// Also restore the grants of the backup. By default the new cluster keeps only its own
     #[arg(long)]
     with_grants: bool,
+    /// Keep objects whose time to live is over, until `namespace alter --pause-expiry false`. By default they are deleted at once
+    #[arg(long)]
+    pause_expiry: bool,
     #[command(flatten)]
     client: ClientFlags,
 }
@@ -77,9 +82,13 @@ pub async fn run(args: Args) -> CommandResult {
     let admin = check_admin(&cluster).await;
     admin.map_err(|error| failed("the restore", &error))?;
     check_empty(&cluster).await?;
-    wait_for_level(&cluster, point.feature_level()).await?;
+    let (mut level, mut tables) = (point.feature_level(), read_tables(point.base())?);
+    if args.pause_expiry {
+        level = level.max(Feature::Expiry.level().0);
+        tables = paused::pause_expiry(&tables)?;
+    }
+    wait_for_level(&cluster, level).await?;
 
-    let tables = read_tables(point.base())?;
     let newest = point.newest_tables().map(read_tables).transpose()?;
     let newest = newest.unwrap_or_default();
     let with_grants = args.with_grants;
@@ -145,6 +154,11 @@ pub async fn run(args: Args) -> CommandResult {
     });
     if missing > 0 {
         note!("{missing} shards have no primary yet; `understudy cluster status` says why");
+    }
+    if args.pause_expiry {
+        note!(
+            "expiry is paused in all namespaces; `understudy namespace alter NAME --pause-expiry false` resumes it"
+        );
     }
     Ok(Exit::Done)
 }

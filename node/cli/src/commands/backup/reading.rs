@@ -17,6 +17,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 use understudy_client::proto::failure::Reason;
 use understudy_client::{Class, Client, Error, Parts, v1};
+use understudy_protocol::ttl::is_index_key;
 
 /// The maximum number of attempts to read a shard. A change of primary restarts the read.
 const ATTEMPTS: u32 = 10;
@@ -374,7 +375,8 @@ struct PartCounts {
 
 impl PartCounts {
     fn count(&mut self, part: &v1::ShardPart) {
-        self.objects += part.objects.len() as u64;
+        let objects = part.objects.iter().filter(|it| !is_index_key(&it.key));
+        self.objects += objects.count() as u64;
         self.requests += part.requests.len() as u64;
         self.records += part.records.len() as u64;
         self.orphans += part.orphans.len();
