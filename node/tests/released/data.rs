@@ -3,8 +3,9 @@
 //! Each archive in `recorded/format-N` holds the directories of three managers and three nodes (`data`), each
 //! namespace's expected export (`NAMESPACE.jsonl`), and the id of a request that ran (`id`). From format 8 on, it also
 //! holds the id of a request that was waiting for consent when all processes were killed (`open`), and from
-//! format 11 on an idempotency key (`key`). The managers' Raft
-//! group knows its members by address, so the recording's ports must be free. `record.sh` records a new format.
+//! format 11 on an idempotency key (`key`). From format 12 on, the export has an object with an expiry time. The
+//! managers' Raft group knows its members by address, so the recording's ports must be free. `record.sh` records a new
+//! format.
 
 use crate::asked::ask;
 use crate::real;
@@ -71,6 +72,14 @@ async fn data_of_format_11_opens_intact_after_a_clean_stop_and_after_a_kill() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; the gate's part `released` runs it"]
+async fn data_of_format_12_opens_intact_after_a_clean_stop_and_after_a_kill() {
+    for name in ["clean", "killed"] {
+        opens_whole(&format!("format-12/{name}.tar.gz")).await;
+    }
+}
+
 async fn opens_whole(archive: &str) {
     let dir = tempfile::tempdir().unwrap();
     let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/recorded");
@@ -93,6 +102,16 @@ async fn opens_whole(archive: &str) {
         let exported = ask(&endpoints, &["export", "-n", namespace], b"");
         assert_eq!(exported.status, 0, "{archive}: {}", exported.stderr);
         assert_eq!(exported.stdout, expected, "{archive}: {namespace}");
+    }
+    if archive.starts_with("format-12/") {
+        let exported = ask(&endpoints, &["export", "session/"], b"").stdout;
+        assert!(exported.contains("expires_at_ms"), "{archive}: {exported}");
+        let listed = ask(&endpoints, &["namespace", "list", "-o", "json"], b"").stdout;
+        let listed: serde_json::Value = serde_json::from_str(&listed).unwrap();
+        let mut namespaces = listed["namespaces"].as_array().unwrap().iter();
+        let notes = namespaces.find(|it| it["name"] == "notes").unwrap();
+        assert_eq!(notes["cut_off"], "merge", "{archive}");
+        assert_eq!(notes["expiry_paused"], true, "{archive}");
     }
     let bound = ask(&endpoints, &["naming", "lookup", "svc/seats"], b"");
     assert_eq!(bound.status, 0, "{archive}: {}", bound.stderr);

@@ -40,9 +40,10 @@ end() { # SIGNAL
 }
 
 # Everything a store can hold: values of all sizes, components, counters, conditions that failed, deleted objects, in both modes.
+# One object expires in 95 years.
 fill() {
     understudy namespace create strict --mode in_sync --shards 2
-    understudy namespace create notes --shards 1 --forward operation
+    understudy namespace create notes --shards 1 --forward operation --cut-off merge --pause-expiry true
     understudy naming bind svc/seats http://127.0.0.1:9
     local id number
     id=$(understudy session new):1
@@ -50,6 +51,7 @@ fill() {
     echo "$id" >id
     echo order-17 >key
     understudy add paid 5 --if-at-most 0 --idempotency-key order-17 --copies 2
+    understudy put session/1 open --ttl-ms 3000000000000 --copies 2
     understudy put empty '' --copies 2
     for number in $(seq 1 40); do
         understudy put "fruit/$number" "$(printf 'ripe %.0s' $(seq 1 "$number"))" --copies 2
