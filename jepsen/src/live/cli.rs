@@ -35,6 +35,9 @@ pub struct Test {
     /// The durability policy of the namespace
     #[arg(long, value_enum, default_value = "in_sync")]
     namespace_policy: Mode,
+    /// What happens to writes that a failover cut off. For the workloads counter and idempotency
+    #[arg(long, value_enum, value_name = "POLICY", conflicts_with_all = ["upgrade_from", "etcd"])]
+    cut_off: Option<CutOff>,
     /// The level of reads [default: session for the workload sessions, else primary]
     #[arg(long, value_enum)]
     reads: Option<Level>,
@@ -62,6 +65,11 @@ pub struct Test {
     /// Clients speak etcd v3, each with one node. `--reads any` are etcd's serializable reads
     #[arg(long, conflicts_with_all = ["tls", "upgrade_from", "namespace_policy"])]
     etcd: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+enum CutOff {
+    Merge,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -124,6 +132,10 @@ impl Test {
         if self.etcd && !matches!(self.level(), Level::Primary | Level::Any) {
             bail!("etcd's reads are of the level primary or any");
         }
+        let merges = self.cut_off == Some(CutOff::Merge);
+        if merges && interface != Interface::Counter {
+            bail!("--cut-off is for the workloads counter and idempotency");
+        }
         let upgrades = self
             .run
             .nemesis
@@ -147,6 +159,10 @@ impl Test {
         }
         if let Some(time) = self.mixed_for {
             flags += &format!(" --mixed-for {}s", time.as_secs_f64());
+        }
+        if merges {
+            description += "with merging, ";
+            flags += " --cut-off merge";
         }
         if self.strict {
             description += "judged strictly, ";
@@ -174,25 +190,28 @@ impl Test {
                 "understudy-jepsen test --managers {managers} --nodes {nodes} {protocol_flag} --reads {level} --binary {}{flags}",
                 binary.display()
             ),
-            system: Arc::new(Understudy::new(understudy::ClusterPlan {
-                binary,
-                managers,
-                nodes,
-                mode: self.namespace_policy,
-                shards: match self.etcd || interface.in_one_shard() {
-                    true => 1,
-                    false => SHARDS,
-                },
-                interface,
-                level: self.level().level(),
-                mutant: self.mutant.clone(),
-                older,
-                mixed_for: self.mixed_for.unwrap_or_default(),
-                strict: self.strict,
-                tls: self.tls,
-                grants: self.grants,
-                etcd: self.etcd,
-            })),
+            system: Arc::new(
+                Understudy::new(understudy::ClusterPlan {
+                    binary,
+                    managers,
+                    nodes,
+                    mode: self.namespace_policy,
+                    shards: match self.etcd || interface.in_one_shard() {
+                        true => 1,
+                        false => SHARDS,
+                    },
+                    interface,
+                    level: self.level().level(),
+                    mutant: self.mutant.clone(),
+                    older,
+                    mixed_for: self.mixed_for.unwrap_or_default(),
+                    strict: self.strict,
+                    tls: self.tls,
+                    grants: self.grants,
+                    etcd: self.etcd,
+                })
+                .merging(merges),
+            ),
         })
     }
 

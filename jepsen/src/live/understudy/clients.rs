@@ -3,6 +3,7 @@
 //! An error is `info` if the request may have been applied, and `fail` if it certainly was not. A read has no effect,
 //! so a read without a response is `fail`.
 
+use super::expiry;
 use super::logs::Logs;
 use crate::checker::history::Value;
 use crate::live::system::{Client, Completion, Op};
@@ -63,6 +64,7 @@ impl Client for Worker {
                 Interface::Append => self.append(op).await,
                 Interface::Sessions => self.session(op).await,
                 Interface::Log => self.log(op).await,
+                Interface::Expiry => expiry::invoke(&self.namespace, self.level, op).await,
                 Interface::Rollout | Interface::Lock | Interface::Watch => {
                     Err(unknown_function(op))
                 }

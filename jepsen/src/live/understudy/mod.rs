@@ -7,6 +7,7 @@
 mod clients;
 pub mod command_line;
 mod distribution;
+mod expiry;
 mod identities;
 mod inspect;
 mod large_values;
@@ -91,6 +92,8 @@ pub struct ClusterPlan {
 
 pub struct Understudy {
     plan: ClusterPlan,
+    /// Whether the namespace has the cut-off policy `merge`.
+    merges: bool,
     /// Set by `prepare`.
     hosts: OnceLock<Vec<Host>>,
     /// The certificates, created when the first process is started with TLS.
@@ -127,6 +130,7 @@ impl Understudy {
                 newest,
             }),
             plan,
+            merges: false,
             hosts: OnceLock::new(),
             identities: OnceLock::new(),
             admin_client: OnceLock::new(),
@@ -134,6 +138,11 @@ impl Understudy {
             logs: Arc::default(),
             subscriber_logs: Arc::default(),
         }
+    }
+
+    /// Chooses whether the namespace merges the writes that a failover cut off.
+    pub fn merging(self, merges: bool) -> Understudy {
+        Understudy { merges, ..self }
     }
 
     fn namespace(&self) -> &'static str {
@@ -201,6 +210,7 @@ impl Understudy {
             cut_off: match self.plan.interface {
                 // A resubmitted orphan would get a second version, and the checker requires one version per value.
                 Interface::Sessions => namespace_policy::CutOff::Discard.into(),
+                _ if self.merges => namespace_policy::CutOff::Merge.into(),
                 _ => namespace_policy::CutOff::Unspecified.into(),
             },
             ..NamespacePolicy::default()

@@ -6,6 +6,7 @@
 mod append;
 mod bank;
 mod counter;
+mod expiry;
 mod lock;
 mod log;
 mod register;
@@ -53,6 +54,8 @@ pub enum Interface {
     Lock,
     /// `write` and `delete` of a key, `watch` of a revision range; `begin` and `follow` of a long-lived watch.
     Watch,
+    /// `put`, `retry`, `renew`, `persist` and `read` of a key with a time to live; the keys `remaining` in the end.
+    Expiry,
 }
 
 impl Interface {
@@ -67,6 +70,7 @@ impl Interface {
         Interface::Rollout,
         Interface::Lock,
         Interface::Watch,
+        Interface::Expiry,
     ];
 
     /// Whether all the workload's data is in one shard, so that a fault must hit that shard to matter.
@@ -132,6 +136,7 @@ pub fn all() -> Vec<Box<dyn Workload>> {
         Box::new(set::Set::default()),
         Box::new(counter::Counter { uses_keys: false }),
         Box::new(counter::Counter { uses_keys: true }),
+        Box::new(expiry::Expiry::default()),
         Box::new(bank::Bank),
         Box::new(append::Append::default()),
         Box::new(sessions::Sessions::default()),

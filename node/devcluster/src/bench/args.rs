@@ -6,6 +6,7 @@ use clap::{Args as _, Command, FromArgMatches, Subcommand, ValueEnum};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use understudy_client::Transport;
+use understudy_proto::limits::TTL_MS_MAX;
 use understudy_runtime::tls::Tls;
 
 /// Generate load, and measure throughput, latency and the servers' CPU time.
@@ -69,6 +70,14 @@ pub enum Kind {
     /// Seven loads are measured. The costs are chosen so that forecasts of these loads use as much processor time as was measured. How
     /// long a thread takes to wake up comes from a client that reads alone.
     Costs(CostsArgs),
+    /// How much CPU time a put with an idempotency key or a time to live costs the servers, beside a plain put
+    ///
+    /// The three loads alternate in one cluster, each in its own namespace.
+    PutOptions(PutOptionsArgs),
+    /// What a put costs, and how much memory a node needs, as one shard collects idempotency keys
+    Idempotency(IdempotencyArgs),
+    /// How long it takes to delete many objects that expire at the same moment, and how much that delays other writes
+    Expiry(ExpiryArgs),
 }
 
 #[derive(clap::Args, Clone, Debug)]
@@ -150,6 +159,9 @@ pub struct Workload {
     /// Give each put a new idempotency key
     #[arg(long)]
     pub idempotency_keys: bool,
+    /// Give each put this time to live
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..=TTL_MS_MAX))]
+    pub ttl_ms: Option<u64>,
     /// Seconds before the measurement begins
     #[arg(long, default_value_t = 2.0, value_name = "SECONDS")]
     pub warm_up: f64,
@@ -228,6 +240,44 @@ pub struct TlsArgs {
     pub cluster: ClusterArgs,
     #[command(flatten)]
     pub workload: Workload,
+}
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct PutOptionsArgs {
+    /// How often each of the three loads runs
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
+    #[command(flatten)]
+    pub workload: Workload,
+}
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct IdempotencyArgs {
+    /// The numbers of keys at which to measure, in rising order
+    #[arg(long, default_value = "100000,1000000", value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u64).range(1..=50_000_000))]
+    pub keys: Vec<u64>,
+    /// Puts of each kind that are measured at each number
+    #[arg(long, default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    pub sample: u64,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
+}
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct ExpiryArgs {
+    /// Objects that expire
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
+    pub objects: u64,
+    /// Bytes of a value
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=1_048_576))]
+    pub value_size: u32,
+    /// Other writes a second
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(10..=100_000))]
+    pub rate: u32,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
 }
 
 #[derive(clap::Args, Clone, Debug)]

@@ -162,6 +162,9 @@ impl Worker {
         let result = if put {
             let value = self.values[self.rng.random_range(0..VALUES)].clone();
             let mut write = self.namespace.put(key, value).copies(self.workload.copies);
+            if let Some(ttl_ms) = self.workload.ttl_ms {
+                write = write.ttl(Duration::from_millis(ttl_ms));
+            }
             if self.workload.idempotency_keys {
                 // The time keeps the keys apart from those of an earlier run with the same seed.
                 let unique = (started, self.rng.random::<u64>());

@@ -3,6 +3,7 @@
 use super::args::Workload;
 use crate::measure::load::Latencies;
 use crate::terminal::report;
+use anyhow::Context;
 use serde::Serialize;
 
 /// Latencies in microseconds.
@@ -81,6 +82,19 @@ impl Measured {
         report!("{}", table(std::slice::from_ref(self)).trim_end())?;
         Ok(())
     }
+}
+
+/// Returns the servers' CPU time per operation, over all loads whose name starts with `name`.
+pub fn cpu_per_operation(measured: &[Measured], name: &str) -> anyhow::Result<f64> {
+    let runs = measured.iter().filter(|run| run.name.starts_with(name));
+    let (mut used, mut operations) = (0.0, 0);
+    for run in runs {
+        let each = run.server_cpu_us_per_operation;
+        used += each.context("no CPU time was measured")? * run.operations as f64;
+        operations += run.operations;
+    }
+    anyhow::ensure!(operations > 0, "no operation succeeded");
+    Ok(used / operations as f64)
 }
 
 /// Formats the results as a table with one line per load.

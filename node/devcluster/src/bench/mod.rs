@@ -7,13 +7,16 @@ mod args;
 mod backup;
 mod catch_up;
 mod costs;
+mod expiry;
 mod failover;
 mod floor;
+mod idempotency;
 mod keys;
 mod lag;
 mod load;
 mod measured;
 mod memory;
+mod put_options;
 mod reconcile;
 mod subscribers;
 mod tls;
@@ -53,6 +56,9 @@ async fn measure(args: &Args) -> anyhow::Result<()> {
         Some(Kind::Subscribers(args)) => subscribers::run(args).await,
         Some(Kind::Backup(args)) => backup::run(args).await,
         Some(Kind::Costs(args)) => costs::run(args).await,
+        Some(Kind::PutOptions(args)) => put_options::run(args).await,
+        Some(Kind::Idempotency(args)) => idempotency::run(args).await,
+        Some(Kind::Expiry(args)) => expiry::run(args).await,
         Some(Kind::EchoServer(args)) => floor::echo::serve(args).await,
     }
 }

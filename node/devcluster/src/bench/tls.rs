@@ -3,13 +3,12 @@
 //! Two temporary clusters run side by side. The same load alternates between them, so that both see the same machine conditions.
 
 use super::args::{TlsArgs, Workload};
-use super::measured::{Measured, table};
+use super::measured::{Measured, cpu_per_operation, table};
 use super::{MANAGERS, NODES, create_namespace, load, print_json};
 use crate::local_cluster::ready::{START_TIMEOUT, wait_healthy};
 use crate::local_cluster::{LocalCluster, Member, Shape};
 use crate::measure::temp_dir;
 use crate::terminal::report;
-use anyhow::Context;
 use serde::Serialize;
 use std::path::Path;
 use understudy_client::{Client, Settings};
@@ -116,21 +115,9 @@ async fn start(
     })
 }
 
-/// Returns one cluster's CPU time per operation over all rounds.
-fn cpu(measured: &[Measured], name: &str) -> anyhow::Result<f64> {
-    let runs = measured.iter().filter(|run| run.name.starts_with(name));
-    let (mut used, mut operations) = (0.0, 0);
-    for run in runs {
-        let each = run.server_cpu_us_per_operation;
-        used += each.context("no CPU time was measured")? * run.operations as f64;
-        operations += run.operations;
-    }
-    anyhow::ensure!(operations > 0, "no operation succeeded");
-    Ok(used / operations as f64)
-}
-
 fn print(args: &TlsArgs, measured: Vec<Measured>) -> anyhow::Result<()> {
-    let (plain, tls) = (cpu(&measured, "plain")?, cpu(&measured, "tls")?);
+    let plain = cpu_per_operation(&measured, "plain")?;
+    let tls = cpu_per_operation(&measured, "tls")?;
     let compared = Compared {
         measured,
         plain_cpu_us_per_operation: plain,

@@ -24,6 +24,15 @@ pub async fn load(
     namespace: &Namespace,
     rows: impl IntoIterator<Item = (Bytes, Bytes)>,
 ) -> anyhow::Result<u64> {
+    load_expiring(namespace, rows, None).await
+}
+
+/// Like [`load`], and gives all objects this expiry time. That doubles the number of operations in a transaction.
+pub async fn load_expiring(
+    namespace: &Namespace,
+    rows: impl IntoIterator<Item = (Bytes, Bytes)>,
+    expires_at_ms: Option<u64>,
+) -> anyhow::Result<u64> {
     let shards = namespace.route().await?.shard_count();
     let mut waiting: Vec<Batch> = (0..shards).map(|_| Batch::default()).collect();
     let mut sending = JoinSet::new();
@@ -33,11 +42,17 @@ pub async fn load(
         batch.push(key, value);
         count += 1;
         if batch.is_full() {
-            send(namespace, std::mem::take(batch), &mut sending).await?;
+            send(
+                namespace,
+                std::mem::take(batch),
+                expires_at_ms,
+                &mut sending,
+            )
+            .await?;
         }
     }
     for batch in waiting.into_iter().filter(|batch| !batch.rows.is_empty()) {
-        send(namespace, batch, &mut sending).await?;
+        send(namespace, batch, expires_at_ms, &mut sending).await?;
     }
     while let Some(sent) = sending.join_next().await {
         check(sent?)?;
@@ -67,6 +82,7 @@ type Answer = Result<Written, understudy_client::Error>;
 async fn send(
     namespace: &Namespace,
     batch: Batch,
+    expires_at_ms: Option<u64>,
     sending: &mut JoinSet<Answer>,
 ) -> anyhow::Result<()> {
     if sending.len() >= IN_FLIGHT
@@ -76,7 +92,10 @@ async fn send(
     }
     let mut write = namespace.transaction().deadline(DEADLINE);
     for (key, value) in batch.rows {
-        write = write.put(key, value);
+        write = write.put(key.clone(), value);
+        if let Some(at_ms) = expires_at_ms {
+            write = write.expire_at(key, at_ms);
+        }
     }
     sending.spawn(write.send());
     Ok(())
