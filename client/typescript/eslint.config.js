@@ -1,7 +1,7 @@
 import js from "@eslint/js";
 import typescript from "typescript-eslint";
 
-const nodeGlobals = ["AbortController", "AbortSignal", "Buffer", "URL", "process"];
+const nodeGlobals = ["AbortController", "AbortSignal", "Buffer", "URL", "console", "fetch", "performance", "process"];
 
 export default [
   { ignores: ["dist", "src/generated"] },
@@ -16,7 +16,7 @@ export default [
     },
   },
   {
-    files: ["test/**/*.js"],
+    files: ["test/**/*.js", "bench/*.js"],
     languageOptions: { globals: Object.fromEntries(nodeGlobals.map((name) => [name, "readonly"])) },
   },
 ];

@@ -14,6 +14,9 @@ APPLIED = objects_pb2.ExecuteResponse(outcome={"status": 1, "results": [{"counte
 UNARY = {
     _effects.EXECUTE.path: (objects_pb2.ExecuteRequest, APPLIED),
     _effects.READ.path: (objects_pb2.ReadRequest, objects_pb2.ReadResponse(objects=[{}])),
+    _effects.READ_MANY.path: (objects_pb2.ReadManyRequest, None),
+    _effects.COUNT.path: (objects_pb2.CountRequest, None),
+    _effects.SCAN.path: (objects_pb2.ScanRequest, None),
     _effects.ROUTE.path: (naming_pb2.RouteRequest, None),
 }
 STREAMS = {

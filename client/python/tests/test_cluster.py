@@ -83,12 +83,15 @@ def test_an_idempotency_key_runs_once_across_clients(cluster, connect, shop, pro
     assert shop.get(key).value == 5
 
 
-def test_get_many_reads_each_shard_once(connect, shop, proxy, key):
+@pytest.mark.parametrize("is_old", [False, True])
+def test_get_many_spans_all_shards(connect, shop, proxy, key, is_old):
+    if is_old:
+        proxy.script.append(error("UNIMPLEMENTED", "UNIMPLEMENTED"))
     keys = [f"{key[1:-1]}/{number}" for number in range(40)] + ["a{}b", "a}b{c", "{a}{b}"]
     shop.put(keys[7], "seven")
     found = connect(proxy.address).namespace("shop").get_many([*keys, keys[7]])
     assert [index for index, stored in enumerate(found) if stored] == [7, len(keys)]
-    assert len({tuple(request.keys) for request in proxy.requests}) == 4
+    assert len({tuple(request.keys) for request in proxy.requests}) == (5 if is_old else 1)
     assert shop.get_many([]) == []
 
 

@@ -3,7 +3,7 @@
 import type { CallOptions } from "./call.js";
 import type * as wire from "./generated/understudy/v1/types_pb.js";
 import type { Bytes } from "./input.js";
-import { asBuffer, decodeValue, type Value } from "./object.js";
+import { asBuffer, decodeTime, decodeValue, type Value } from "./object.js";
 import type { Position } from "./position.js";
 
 /** The option `timeoutMs` limits each attempt to reconnect, not the stream. */
@@ -22,7 +22,12 @@ export type ComponentChange = { readonly name: Buffer } & (
 /** An object whose last component is removed is absent. */
 export interface ObjectChange {
   readonly key: Buffer;
+  /** The changed components. There are none if only the time to live has changed. */
   readonly components: readonly ComponentChange[];
+  /** The object's expiry time before the change, if it had one. */
+  readonly oldExpiresAt?: Date;
+  /** The object's expiry time after the change, if it still exists and has one. */
+  readonly expiresAt?: Date;
 }
 
 interface Resumable {
@@ -36,6 +41,10 @@ export interface ChangeEvent extends Resumable {
   readonly shard: number;
   readonly position: Position;
   readonly changes: readonly ObjectChange[];
+  /** True if the objects were deleted because their time to live was over. */
+  readonly expired: boolean;
+  /** True if a cut-off write was merged into objects that had changed since. Only a follower sets it. */
+  readonly merged: boolean;
 }
 
 /** Changes of this shard are missing. The application has to scan the shard again. */
@@ -59,8 +68,15 @@ export interface ProgressEvent extends Resumable {
 /** Converts the changes of keys with the prefix. Objects that the request only read or tested are left out. */
 export function decodeChanges(changes: wire.ObjectChange[], prefix: Buffer): ObjectChange[] {
   return changes
-    .filter(({ key, components }) => components.length > 0 && prefix.equals(key.subarray(0, prefix.length)))
-    .map(({ key, components }) => ({ key: asBuffer(key), components: components.map(decodeComponentChange) }));
+    .filter(({ key }) => prefix.equals(key.subarray(0, prefix.length)))
+    .map(decodeObjectChange)
+    .filter(({ components, oldExpiresAt, expiresAt }) => components.length > 0 || oldExpiresAt !== undefined || expiresAt !== undefined);
+}
+
+function decodeObjectChange(change: wire.ObjectChange): ObjectChange {
+  const [oldExpiresAt, expiresAt] = [decodeTime(change.oldExpiresAtMs), decodeTime(change.expiresAtMs)];
+  const components = change.components.map(decodeComponentChange);
+  return { key: asBuffer(change.key), components, ...(oldExpiresAt && { oldExpiresAt }), ...(expiresAt && { expiresAt }) };
 }
 
 function decodeComponentChange(change: wire.ComponentChange): ComponentChange {

@@ -29,6 +29,8 @@ export class Failure extends Error implements ErrorDetails {
     readonly metadata: Readonly<Record<string, string>>,
     /** True if the attempt used up its time, so that the next attempt needs more. */
     readonly timedOut = false,
+    /** True if the status code says that the server lacks the method. An older node sends no reason with this code. */
+    readonly unimplemented = false,
   ) {
     super(message);
   }

@@ -75,7 +75,8 @@ async function* followShard(source: Source, layout: Layout, shard: number, keyPr
           const changes = decodeChanges(record.changes, keyPrefix);
           if (changes.length === 0) continue;
           reported = trail;
-          yield { shard, trail, event: { kind: "change", shard, position, changes } };
+          const [expired, merged] = [record.kind === LogRecord_Kind.EXPIRED, record.kind === LogRecord_Kind.MERGED];
+          yield { shard, trail, event: { kind: "change", shard, position, changes, expired, merged } };
         }
         if (through && isAhead(through, trail)) trail = extend(trail, toPosition(through));
         if (trail !== reported) yield { shard, trail, event: { kind: "progress" } };

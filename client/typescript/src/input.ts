@@ -10,6 +10,8 @@ export type Integer = bigint | number;
 const KEY_BYTES_MAX = 4096;
 const NAME_BYTES_MAX = 256;
 const VALUE_BYTES_MAX = 1024 * 1024;
+/** The longest time to live is 100 years. */
+export const TTL_MS_MAX = 36_525 * 86_400_000;
 
 export function invalid(field: string, problem: string): NotApplied {
   return new NotApplied({ reason: "FIELD_INVALID", message: `${field} ${problem}`, metadata: { field } });
@@ -47,6 +49,9 @@ export function inRange(field: string, value: number, min: number, max: number):
   if (!Number.isInteger(value) || value < min || value > max) throw invalid(field, `must be an integer from ${min} to ${max}`);
   return value;
 }
+
+/** Refuses 0, which the servers would read as "never expires". */
+export const toTtlMs = (ttlMs: number): number => inRange("ttlMs", ttlMs, 1, TTL_MS_MAX);
 
 /** Refuses unknown options. An ignored option, such as a misspelt `idempotencyKey`, would silently remove a guarantee. */
 export function checkOptions(options: unknown, known: readonly string[]): void {

@@ -4,11 +4,11 @@ import { Call, type CallOptions, type WriteOptions } from "./call.js";
 import { NotApplied, OutcomeUnknown, UpdaterFailed } from "./errors.js";
 import type { StreamOptions } from "./events.js";
 import { follow, type FollowEvent } from "./follow.js";
-import { type Bytes, type Integer, invalid, toKey, tooLarge } from "./input.js";
+import { type Bytes, type Integer, invalid, toKey, tooLarge, toTtlMs } from "./input.js";
 import type { StoredObject } from "./object.js";
-import { Reader, type ScanOptions } from "./reads.js";
+import { type RangeOptions, Reader, type ScanOptions } from "./reads.js";
 import type { Source } from "./reconnect.js";
-import { type ComponentOptions, Transaction } from "./transaction.js";
+import { type ComponentOptions, type ExpireOptions, Transaction, type TtlOptions } from "./transaction.js";
 import { watch, type WatchEvent } from "./watch.js";
 import type { Writer } from "./writer.js";
 import type { Written } from "./written.js";
@@ -36,7 +36,7 @@ export class Namespace {
     return object;
   }
 
-  /** Returns the objects in the order of the keys, with one read for each shard. The result is not a snapshot. */
+  /** Returns the objects in the order of the keys. The result is not a snapshot. */
   async getMany(keys: readonly Bytes[], options: CallOptions = {}): Promise<(StoredObject | undefined)[]> {
     const call = this.#call(options);
     if (!(keys instanceof Array)) throw invalid("keys", "must be an array");
@@ -44,9 +44,10 @@ export class Namespace {
     return keys.length === 0 ? [] : this.#reader.readMany(Array.from(keys, toKey), call);
   }
 
-  /** Replaces the object, with all its components, by one plain value. */
-  async put(key: Bytes, value: Bytes, options: WriteOptions = {}): Promise<Written> {
-    return this.transaction().put(key, value).commit(options);
+  /** Replaces the object, with all its components, by one plain value. Without `ttlMs`, the object never expires. */
+  async put(key: Bytes, value: Bytes, options: WriteOptions & TtlOptions = {}): Promise<Written> {
+    const call = this.#call(options, "idempotencyKey", "ttlMs");
+    return this.transaction().put(key, value, { ttlMs: options.ttlMs }).send(call, options.idempotencyKey, (written) => written);
   }
 
   /** Deletes the object, and returns whether it existed. */
@@ -55,11 +56,24 @@ export class Namespace {
     return this.transaction().delete(key).send(call, options.idempotencyKey, ({ results }) => results[0] as boolean);
   }
 
-  /** Adds to a counter, and returns its new value. An absent counter counts as 0. */
-  async add(key: Bytes, delta: Integer, options: WriteOptions & ComponentOptions = {}): Promise<bigint> {
-    const call = this.#call(options, "idempotencyKey", "name");
-    const transaction = this.transaction().add(key, delta, { name: options.name });
+  /** Adds to a counter, and returns its new value. An absent counter counts as 0. `ttlMs` applies only if the object has none yet. */
+  async add(key: Bytes, delta: Integer, options: WriteOptions & ComponentOptions & TtlOptions = {}): Promise<bigint> {
+    const call = this.#call(options, "idempotencyKey", "name", "ttlMs");
+    const transaction = this.transaction().add(key, delta, { name: options.name, ttlMs: options.ttlMs });
     return transaction.send(call, options.idempotencyKey, ({ results }) => results[0] as bigint);
+  }
+
+  /** Sets or renews the object's time to live, and returns whether the object exists. */
+  async expire(key: Bytes, ttlMs: number, options: WriteOptions & ExpireOptions = {}): Promise<boolean> {
+    const call = this.#call(options, "idempotencyKey", "onlyIfUnset");
+    const transaction = this.transaction().expire(key, ttlMs, { onlyIfUnset: options.onlyIfUnset });
+    return transaction.send(call, options.idempotencyKey, ({ results }) => results[0] as boolean);
+  }
+
+  /** Removes the object's time to live, and returns whether the object exists. */
+  async persist(key: Bytes, options: WriteOptions = {}): Promise<boolean> {
+    const call = this.#call(options, "idempotencyKey");
+    return this.transaction().persist(key).send(call, options.idempotencyKey, ({ results }) => results[0] as boolean);
   }
 
   transaction(): Transaction {
@@ -69,15 +83,22 @@ export class Namespace {
   /**
    * Reads the object, calls `updater`, and writes the result if the object is still unchanged. Otherwise the method starts
    * again, so `updater` may run several times. An idempotency key is refused, because each round has other content.
+   * The object keeps its expiry time, unless `ttlMs` sets a new one.
    */
-  async update(key: Bytes, updater: Updater, options: CallOptions = {}): Promise<Written> {
+  async update(key: Bytes, updater: Updater, options: CallOptions & TtlOptions = {}): Promise<Written> {
     if (typeof updater !== "function") throw invalid("updater", "must be a function");
-    return this.#update(toKey(key), updater, this.#call(options), 0);
+    const call = this.#call(options, "ttlMs");
+    return this.#update(toKey(key), updater, options.ttlMs === undefined ? undefined : toTtlMs(options.ttlMs), call, 0);
   }
 
   /** Yields objects in the order of their keys. The scan reads page by page, and is not a snapshot. */
   scan(options: ScanOptions = {}): AsyncGenerator<StoredObject, void> {
     return this.#reader.scan(options);
+  }
+
+  /** Counts the keys that `scan` would yield. The count is not a snapshot. */
+  count(options: RangeOptions = {}): Promise<number> {
+    return this.#reader.count(options);
   }
 
   /** Yields the changes after `cursor`, or else future changes. The watch begins when its first event is requested. */
@@ -94,7 +115,7 @@ export class Namespace {
     return new Call(this.#writer.sender.timeoutMs, options, otherOptions);
   }
 
-  async #update(key: Buffer, updater: Updater, call: Call, round: number): Promise<Written> {
+  async #update(key: Buffer, updater: Updater, ttlMs: number | undefined, call: Call, round: number): Promise<Written> {
     const [current] = await this.#reader.read([key], call);
     const transaction = current ? this.transaction().ifPosition(key, current.position) : this.transaction().ifAbsent(key);
     let value;
@@ -106,13 +127,13 @@ export class Namespace {
       throw new UpdaterFailed({ reason: cause.reason, message: "a write inside the updater has an unknown outcome", cause });
     }
     if (value === null) transaction.delete(key);
-    else transaction.set(key, "", value);
+    else transaction.set(key, "", value, { ttlMs });
     // The next round is part of `finish`, so that `OutcomeUnknown.retry` also continues after a failed condition.
     return transaction.send(call, undefined, async (written, call) => {
       if (written.applied) return written;
       await call.backOff(round);
       if (!call.canRetry()) throw new NotApplied({ reason: "CONTENDED", message: "other writers kept changing the object until the deadline" });
-      return this.#update(key, updater, call, round + 1);
+      return this.#update(key, updater, ttlMs, call, round + 1);
     });
   }
 

@@ -19,6 +19,13 @@ export class StoredObject {
     readonly position: Position,
     /** The components, in the order of their names. */
     readonly components: readonly Component[],
+    /** The time at which the object expires, on the cluster's clock. `undefined` means never. */
+    readonly expiresAt?: Date,
+    /**
+     * The remaining time at the moment of the read. 0 means that the object is about to be deleted. It is `undefined` without
+     * `expiresAt`, in a transaction's results, and if the node lacks the cluster's time.
+     */
+    readonly ttlMs?: number,
   ) {}
 
   /** The plain value, which is the component with the empty name. */
@@ -41,7 +48,12 @@ export function decodeValue(value: wire.Value | undefined): Value | undefined {
   return value?.kind.case === "data" ? asBuffer(value.kind.value) : value?.kind.value;
 }
 
+export function decodeTime(unixMs: bigint | undefined): Date | undefined {
+  return unixMs === undefined ? undefined : new Date(Number(unixMs));
+}
+
 export function decodeObject(object: wire.Object$): StoredObject {
   const components = object.components.map(({ name, value }) => ({ name: asBuffer(name), value: decodeValue(value) ?? Buffer.alloc(0) }));
-  return new StoredObject(asBuffer(object.key), toPosition(object.pair), components);
+  const ttlMs = object.ttlMs === undefined ? undefined : Number(object.ttlMs);
+  return new StoredObject(asBuffer(object.key), toPosition(object.pair), components, decodeTime(object.expiresAtMs), ttlMs);
 }

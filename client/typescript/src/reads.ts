@@ -1,7 +1,8 @@
-// Reads and scans the objects of a namespace, at the primaries.
+// Reads, scans and counts the objects of a namespace, at the primaries.
 
 import { Call, type CallOptions } from "./call.js";
 import { NotApplied } from "./errors.js";
+import { Failure } from "./failure.js";
 import { Naming } from "./generated/understudy/v1/naming_pb.js";
 import { Objects } from "./generated/understudy/v1/objects_pb.js";
 import { type Bytes, inRange, toKeyBound } from "./input.js";
@@ -10,14 +11,19 @@ import { retryRead, type Sender, serverDeadlineMs } from "./retry.js";
 import { shardIndex } from "./shards.js";
 
 /** The option `timeoutMs` applies to each page. */
-export interface ScanOptions extends CallOptions {
+export interface RangeOptions extends CallOptions {
   prefix?: Bytes | undefined;
   /** The first key, inclusive. */
   start?: Bytes | undefined;
-  /** The key at which the scan ends, exclusive. */
+  /** The key at which the range ends, exclusive. */
   end?: Bytes | undefined;
-  /** The index of the only shard to scan. */
+  /** The index of the only shard to read. */
   shard?: number | undefined;
+}
+
+export interface ScanOptions extends RangeOptions {
+  /** Scans the same range from its highest key downwards. */
+  reverse?: boolean | undefined;
   /** Returns the objects without their components. */
   keysOnly?: boolean | undefined;
   /** The maximum number of objects in one response, up to 10,000. The default is 1,000. */
@@ -34,6 +40,7 @@ const SHARDS_MAX = 4096;
 const KEYS_PER_READ_MAX = 1000;
 const PAGE_SIZE_MAX = 10_000;
 const CONCURRENT_READS_MAX = 16;
+const RANGE_OPTIONS = ["prefix", "start", "end", "shard"];
 
 export async function readLayout(sender: Sender, namespace: string, call: Call): Promise<Layout> {
   const { namespaceId, shardCount } = await retryRead(sender, call, (attempt) => sender.transport.unary(Naming.method.route, { namespace }, attempt));
@@ -66,6 +73,56 @@ export class Reader {
 
   /** Reads keys of any shards. */
   async readMany(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[]> {
+    const found: (StoredObject | undefined)[] = [];
+    while (found.length < keys.length) {
+      const batch = await this.#readAcrossShards(keys.slice(found.length, found.length + KEYS_PER_READ_MAX), call);
+      if (!batch) return found.concat(await this.#readFromOldNodes(keys.slice(found.length), call));
+      found.push(...batch);
+    }
+    return found;
+  }
+
+  async count(options: RangeOptions): Promise<number> {
+    const { sender } = this;
+    const newCall = () => new Call(sender.timeoutMs, options, RANGE_OPTIONS);
+    let call = newCall();
+    const range = this.#range(options);
+    let total = 0;
+    for (let pageToken: Uint8Array = new Uint8Array(); ; call = newCall()) {
+      const page = await retryRead(sender, call, (attempt) =>
+        sender.transport.unary(Objects.method.count, { ...range, pageToken, deadlineMs: serverDeadlineMs(attempt) }, attempt).catch((error: unknown) => {
+          throw isUnimplemented(error) ? Failure.local("UNIMPLEMENTED", `${attempt.address}: the server cannot count keys`, "no") : error;
+        }),
+      );
+      total += Number(page.count);
+      if (page.pageToken.length === 0) return total;
+      pageToken = page.pageToken;
+    }
+  }
+
+  /** Returns `undefined` if the server does not implement ReadMany. */
+  async #readAcrossShards(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[] | undefined> {
+    const { sender, namespace } = this;
+    try {
+      const response = await retryRead(sender, call, (attempt) =>
+        sender.transport.unary(Objects.method.readMany, { namespace, keys, deadlineMs: serverDeadlineMs(attempt) }, attempt).catch((error: unknown) => {
+          if (!isUnimplemented(error)) throw error;
+        }),
+      );
+      if (!response) return undefined;
+      if (response.objects.length !== keys.length) throw new NotApplied({ reason: "INTERNAL", message: "the response does not have one object for each key" });
+      return response.objects.map(({ object }) => object && decodeObject(object));
+    } catch (error) {
+      if (keys.length < 2 || !hasReason(error, "TOO_LARGE")) throw error;
+      // The objects do not fit into one response.
+      const half = keys.length >> 1;
+      const front = await this.#readAcrossShards(keys.slice(0, half), call);
+      const back = front && (await this.#readAcrossShards(keys.slice(half), call));
+      return front && back && [...front, ...back];
+    }
+  }
+
+  async #readFromOldNodes(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[]> {
     if (this.#layout) {
       try {
         return await this.#readByShard(keys, this.#layout, call);
@@ -79,15 +136,12 @@ export class Reader {
   }
 
   async *scan(options: ScanOptions): AsyncGenerator<StoredObject, void> {
-    const { sender, namespace } = this;
-    const newCall = () => new Call(sender.timeoutMs, options, ["prefix", "start", "end", "shard", "keysOnly", "pageSize"]);
+    const { sender } = this;
+    const newCall = () => new Call(sender.timeoutMs, options, [...RANGE_OPTIONS, "reverse", "keysOnly", "pageSize"]);
     let call = newCall();
     const range = {
-      namespace,
-      prefix: toKeyBound("prefix", options.prefix),
-      start: toKeyBound("start", options.start),
-      end: toKeyBound("end", options.end),
-      shard: options.shard === undefined ? undefined : inRange("shard", options.shard, 0, SHARDS_MAX - 1),
+      ...this.#range(options),
+      reverse: Boolean(options.reverse),
       keysOnly: Boolean(options.keysOnly),
       limit: inRange("pageSize", options.pageSize ?? 1000, 1, PAGE_SIZE_MAX),
     };
@@ -95,10 +149,21 @@ export class Reader {
       const page = await retryRead(sender, call, (attempt) =>
         sender.transport.unary(Objects.method.scan, { ...range, pageToken, deadlineMs: serverDeadlineMs(attempt) }, attempt),
       );
+      if (range.reverse && !page.reversed) throw new NotApplied({ reason: "UNIMPLEMENTED", message: "the node's version cannot scan in reverse" });
       yield* page.objects.map(decodeObject);
       if (page.pageToken.length === 0) return;
       pageToken = page.pageToken;
     }
+  }
+
+  #range(options: RangeOptions) {
+    return {
+      namespace: this.namespace,
+      prefix: toKeyBound("prefix", options.prefix),
+      start: toKeyBound("start", options.start),
+      end: toKeyBound("end", options.end),
+      shard: options.shard === undefined ? undefined : inRange("shard", options.shard, 0, SHARDS_MAX - 1),
+    };
   }
 
   async #readByShard(keys: Buffer[], { shardCount }: Layout, call: Call): Promise<(StoredObject | undefined)[]> {
@@ -131,6 +196,10 @@ export class Reader {
     await Promise.all(Array.from({ length: Math.min(CONCURRENT_READS_MAX, batches.length) }, work));
     return found;
   }
+}
+
+function isUnimplemented(error: unknown): boolean {
+  return error instanceof Failure && (error.unimplemented || error.reason === "UNIMPLEMENTED");
 }
 
 function hasReason(error: unknown, reason: string): boolean {

@@ -10,14 +10,15 @@ import { StatusSchema } from "./generated/google/rpc/status_pb.js";
 export function failureOf(address: string, error: ServiceError): Failure {
   const message = `${address}: ${error.details}`;
   const timedOut = error.code === status.DEADLINE_EXCEEDED;
+  const unimplemented = error.code === status.UNIMPLEMENTED;
   const info = errorInfo(error);
   if (info) {
     // A reason of a later version counts like a lost response.
     const metadata = isKnownReason(info.reason) ? info.metadata : { applied: "unknown" };
-    return new Failure(info.reason, message, metadata, timedOut);
+    return new Failure(info.reason, message, metadata, timedOut, unimplemented);
   }
   // The status code alone proves nothing, because proxies and gRPC itself use the same codes after a request has run.
-  return new Failure("NO_RESPONSE", message, { applied: "unknown" }, timedOut);
+  return new Failure("NO_RESPONSE", message, { applied: "unknown" }, timedOut, unimplemented);
 }
 
 function errorInfo(error: ServiceError): ErrorInfo | undefined {

@@ -3,7 +3,7 @@
 import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { Call, type WriteOptions } from "./call.js";
 import { type Op, OpSchema, type Precondition, PreconditionSchema } from "./generated/understudy/v1/types_pb.js";
-import { type Bytes, checkOptions, type Integer, invalid, toInt64, toKey, toName, tooLarge, toValue } from "./input.js";
+import { type Bytes, checkOptions, type Integer, invalid, toInt64, toKey, toName, tooLarge, toTtlMs, toValue } from "./input.js";
 import { isPosition, type Position, toPosition } from "./position.js";
 import type { Finish, Writer } from "./writer.js";
 import type { Written } from "./written.js";
@@ -12,6 +12,18 @@ export interface ComponentOptions {
   /** The name of the component. The default is the object's plain value. */
   name?: Bytes | undefined;
 }
+
+export interface TtlOptions {
+  /** The object's time to live in milliseconds, from 1 to 100 years. */
+  ttlMs?: number | undefined;
+}
+
+export interface ExpireOptions {
+  /** Keeps a time to live that the object already has. */
+  onlyIfUnset?: boolean | undefined;
+}
+
+type OpKind = NonNullable<MessageInitShape<typeof OpSchema>["kind"]>;
 
 const ITEMS_MAX = 1000;
 const REQUEST_BYTES_MAX = 4 * 1024 * 1024;
@@ -22,6 +34,7 @@ export class Transaction {
   readonly #namespace: string;
   readonly #ops: Op[] = [];
   readonly #preconditions: Precondition[] = [];
+  readonly #implied = new Set<number>();
   #bytes = 0;
 
   /** @internal */
@@ -63,18 +76,20 @@ export class Transaction {
     return this.#condition(key, { case: "atMost", value: { name: this.#name(options), bound: toInt64("bound", bound) } });
   }
 
-  /** Replaces the object, with all its components, by one plain value. */
-  put(key: Bytes, value: Bytes): this {
-    return this.#operation({ case: "put", value: { key: this.#key(key), value: this.#count(toValue(value)) } });
+  /** Replaces the object, with all its components, by one plain value. Without `ttlMs`, the object never expires. */
+  put(key: Bytes, value: Bytes, options: TtlOptions = {}): this {
+    checkOptions(options, ["ttlMs"]);
+    return this.#withTtl(key, options, { case: "put", value: { key: this.#key(key), value: this.#count(toValue(value)) } });
   }
 
   delete(key: Bytes): this {
     return this.#operation({ case: "delete", value: { key: this.#key(key) } });
   }
 
-  /** Sets one component, and keeps the others. */
-  set(key: Bytes, name: Bytes, value: Bytes): this {
-    return this.#operation({ case: "setComponent", value: { key: this.#key(key), name: this.#name({ name }), value: this.#count(toValue(value)) } });
+  /** Sets one component, and keeps the others. Without `ttlMs`, the object keeps its expiry time. */
+  set(key: Bytes, name: Bytes, value: Bytes, options: TtlOptions = {}): this {
+    checkOptions(options, ["ttlMs"]);
+    return this.#withTtl(key, options, { case: "setComponent", value: { key: this.#key(key), name: this.#name({ name }), value: this.#count(toValue(value)) } });
   }
 
   /** Removes one component. */
@@ -82,8 +97,21 @@ export class Transaction {
     return this.#operation({ case: "removeComponent", value: { key: this.#key(key), name: this.#name({ name }) } });
   }
 
-  add(key: Bytes, delta: Integer, options: ComponentOptions = {}): this {
-    return this.#operation({ case: "add", value: { key: this.#key(key), name: this.#name(options), delta: toInt64("delta", delta) } });
+  /** Adds to a counter. `ttlMs` applies only if the object has no time to live yet. */
+  add(key: Bytes, delta: Integer, options: ComponentOptions & TtlOptions = {}): this {
+    const name = this.#name(options, "ttlMs");
+    return this.#withTtl(key, options, { case: "add", value: { key: this.#key(key), name, delta: toInt64("delta", delta) } });
+  }
+
+  /** Sets or renews the object's time to live. An absent object stays absent. */
+  expire(key: Bytes, ttlMs: number, options: ExpireOptions = {}): this {
+    checkOptions(options, ["onlyIfUnset"]);
+    return this.#operation(this.#expiry(key, ttlMs, Boolean(options.onlyIfUnset)));
+  }
+
+  /** Removes the object's time to live. */
+  persist(key: Bytes): this {
+    return this.#operation({ case: "expire", value: { key: this.#key(key) } });
   }
 
   append(key: Bytes, data: Bytes, options: ComponentOptions = {}): this {
@@ -105,7 +133,7 @@ export class Transaction {
   send<T>(call: Call, idempotencyKey: Bytes | undefined, finish: Finish<T>): Promise<T> {
     if (this.#bytes > REQUEST_BYTES_MAX) throw tooLarge("transaction", REQUEST_BYTES_MAX, "bytes");
     const content = { namespace: this.#namespace, ops: [...this.#ops], preconditions: [...this.#preconditions] };
-    return this.#writer.write(content, call, idempotencyKey, finish);
+    return this.#writer.write({ ...content, implied: new Set(this.#implied) }, call, idempotencyKey, finish);
   }
 
   #condition(key: Bytes, kind: NonNullable<MessageInitShape<typeof PreconditionSchema>["kind"]>): this {
@@ -114,22 +142,35 @@ export class Transaction {
     return this;
   }
 
-  #operation(kind: NonNullable<MessageInitShape<typeof OpSchema>["kind"]>): this {
+  #operation(kind: OpKind): this {
     this.#checkCount();
     this.#ops.push(create(OpSchema, { kind }));
     return this;
   }
 
-  #checkCount(): void {
-    if (this.#ops.length + this.#preconditions.length >= ITEMS_MAX) throw tooLarge("transaction", ITEMS_MAX, "operations and conditions");
+  /** Adds both the operation and its time to live, or neither, so that an error never leaves a write that does not expire. */
+  #withTtl(key: Bytes, { ttlMs }: TtlOptions, kind: OpKind): this {
+    if (ttlMs === undefined) return this.#operation(kind);
+    const expiry = this.#expiry(key, ttlMs, kind.case === "add");
+    this.#checkCount(2);
+    this.#implied.add(this.#ops.length + 1);
+    return this.#operation(kind).#operation(expiry);
+  }
+
+  #expiry(key: Bytes, ttlMs: number, onlyIfUnset: boolean): OpKind {
+    return { case: "expire", value: { key: this.#key(key), afterMs: BigInt(toTtlMs(ttlMs)), onlyIfUnset } };
+  }
+
+  #checkCount(added = 1): void {
+    if (this.#ops.length + this.#preconditions.length + added > ITEMS_MAX) throw tooLarge("transaction", ITEMS_MAX, "operations and conditions");
   }
 
   #key(key: Bytes): Buffer {
     return this.#count(toKey(key));
   }
 
-  #name(options: ComponentOptions): Buffer {
-    checkOptions(options, ["name"]);
+  #name(options: ComponentOptions, ...otherOptions: string[]): Buffer {
+    checkOptions(options, ["name", ...otherOptions]);
     return this.#count(toName(options.name));
   }
 

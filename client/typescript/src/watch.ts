@@ -49,11 +49,11 @@ export async function* watch(source: Source, from: string | undefined): AsyncGen
     checkCancelled(source);
     hasReceived = true;
     if (kind.case === "change") {
-      const { shard, pair, changes } = kind.value;
+      const { shard, pair, changes, expired } = kind.value;
       const position = toPosition(pair);
       if (!isAhead(position, cursor.trail(shard))) continue;
       if (moveTo(shard, position)) yield { kind: "gap", shard, cursor: report() };
-      else yield { kind: "change", shard, position, changes: decodeChanges(changes, prefix), cursor: report() };
+      else yield { kind: "change", shard, position, changes: decodeChanges(changes, prefix), expired, merged: false, cursor: report() };
     } else if (kind.case === "gap") {
       moveTo(kind.value.shard, toPosition(kind.value.first));
       yield { kind: "gap", shard: kind.value.shard, cursor: report() };

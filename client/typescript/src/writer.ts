@@ -15,6 +15,8 @@ export interface Content {
   readonly namespace: string;
   readonly ops: Op[];
   readonly preconditions: Precondition[];
+  /** The indexes of the operations that an option `ttlMs` has added. The caller sees no results for them. */
+  readonly implied: ReadonlySet<number>;
 }
 
 /** Turns the outcome into the result of the caller's method. `OutcomeUnknown.retry` runs the same function. */
@@ -49,7 +51,8 @@ export class Writer {
 
   /** `history` describes the id. A "replacement" is new as well, but is not replaced a second time. */
   async #send<T>(write: Write<T>, call: Call, history: "new" | "replacement" | "maybe-sent"): Promise<T> {
-    const { content, id } = write;
+    const { id } = write;
+    const { implied, ...content } = write.content;
     const ending = await retry(this.sender, call, (attempt) => {
       const identity = id.session
         ? { requestId: { clientId: id.session.clientId, sequence: id.sequence }, answeredUpto: id.session.answeredUpto() }
@@ -66,7 +69,7 @@ export class Writer {
         throw this.#unknown(write, { reason: "UNIMPLEMENTED", message: "this version of the library does not know the write's outcome" });
       }
       release(id);
-      return (write.result ??= Promise.resolve(response).then((response) => write.finish(decodeWritten(response), call)));
+      return (write.result ??= Promise.resolve(response).then((response) => write.finish(decodeWritten(response, implied), call)));
     }
 
     const { failure } = ending;

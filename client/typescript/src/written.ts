@@ -31,17 +31,19 @@ const OPERATION_FAILURES = new Map([
   [Outcome_FailedOp.TOO_LARGE, { reason: "TOO_LARGE", problem: "would make a value, an object or the log record too large" }],
 ]);
 
-/** Converts a response. Throws `NotApplied` if an operation could not run. */
-export function decodeWritten({ outcome, pair, duplicate }: ExecuteResponse): Written {
+/** Converts a response, without the results of `implied` operations. Throws `NotApplied` if an operation could not run. */
+export function decodeWritten({ outcome, pair, duplicate }: ExecuteResponse, implied: ReadonlySet<number>): Written {
   const common = { position: toPosition(pair), duplicate };
   if (outcome?.status === Outcome_Status.APPLIED) {
-    return { applied: true, failedCondition: undefined, results: outcome.results.map(decodeResult), ...common };
+    const results = outcome.results.filter((_, index) => !implied.has(index)).map(decodeResult);
+    return { applied: true, failedCondition: undefined, results, ...common };
   }
   if (outcome?.status === Outcome_Status.CONDITION_FAILED) {
     return { applied: false, failedCondition: outcome.failedIndex, results: [], ...common };
   }
   const { reason, problem } = OPERATION_FAILURES.get(outcome?.failed ?? Outcome_FailedOp.UNSPECIFIED) ?? { reason: "FAILED", problem: "could not run" };
-  const operation = String(outcome?.failedIndex);
+  const failedIndex = outcome?.failedIndex ?? 0;
+  const operation = String(failedIndex - [...implied].filter((index) => index <= failedIndex).length);
   throw new NotApplied({ reason, message: `operation ${operation} ${problem}`, metadata: { operation } });
 }
 

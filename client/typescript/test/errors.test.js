@@ -162,7 +162,7 @@ test("closing the client cancels its calls", async (t) => {
   await failure(shop.follow().next(), NotApplied, "CANCELLED");
 });
 
-test("getMany makes one read for each shard", async (t) => {
+test("getMany makes one read for each shard of an older node", async (t) => {
   const read = ({ keys }) => ({ objects: keys.map(() => ({})) });
   const { shop, requests } = await startFake(t, { route: () => ({ shardCount: 3 }), read });
   const keys = Array.from({ length: 50 }, (_, n) => `k${n}`);

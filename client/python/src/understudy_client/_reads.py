@@ -46,7 +46,7 @@ def count(scope: Scope, prefix: Data, start: Data, end: Data) -> Plan[int]:
     total = 0
     while True:
         page = yield from call(scope.core, COUNT, request, scope.deadline(), None)
-        total += page.count
+        total += int(page.count)
         if not page.page_token:
             return total
         request.page_token = page.page_token

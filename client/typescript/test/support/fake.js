@@ -37,7 +37,9 @@ export async function startFake(t, handlers, options = {}) {
   const server = new grpc.Server();
   const requests = {};
   handlers = { route: () => ({ namespaceId: 7n, shardCount: 1 }), ...handlers };
-  for (const method of [Objects.method.execute, Objects.method.read, Objects.method.watch, Naming.method.route, RequestLog.method.follow]) {
+  // A method without a handler is unknown to the server, as it is to an older node.
+  const optional = [Objects.method.readMany, Objects.method.count, Objects.method.scan].filter(({ localName }) => localName in handlers);
+  for (const method of [Objects.method.execute, Objects.method.read, Objects.method.watch, Naming.method.route, RequestLog.method.follow, ...optional]) {
     const seen = (requests[method.localName] = []);
     const respond = (call) => handlers[method.localName](call.request, seen.push(call.request) - 1, call);
     const unary = async (call, done) => {

@@ -1,0 +1,97 @@
+"""Starts three-node clusters of Understudy and etcd on loopback, and stops them afterwards."""
+
+import contextlib
+import http.client
+import json
+import os
+import socket
+import subprocess
+import time
+
+START_SECONDS_MAX = 60
+# Both programs would take variables with their prefix for settings.
+ENVIRONMENT = {
+    name: value for name, value in os.environ.items() if not name.startswith(("UNDERSTUDY_", "ETCD_"))
+}
+
+
+@contextlib.contextmanager
+def understudy(binary, directory):
+    """Yields the nodes' addresses. The namespace `bench` is `in_sync`, with one shard like etcd."""
+    command = [binary, "dev", "--port-base", "0", "--data-dir", f"{directory}/understudy", "-o", "json"]
+    with _running(command, stdout=subprocess.PIPE, text=True) as process:
+        text = ""
+        for line in process.stdout:
+            text += line
+            if line.startswith("}"):
+                break
+        else:
+            raise SystemExit("`understudy dev` ended before it printed its addresses")
+        manager, *nodes = (member["endpoint"] for member in json.loads(text)["members"])
+        create = [
+            binary,
+            "namespace",
+            "create",
+            "bench",
+            "--mode",
+            "in_sync",
+            "--shards",
+            "1",
+            "--endpoints",
+            manager,
+        ]
+        subprocess.run(
+            create, env=ENVIRONMENT, check=True, stdout=subprocess.DEVNULL, timeout=START_SECONDS_MAX
+        )
+        yield [node.removeprefix("http://") for node in nodes]
+
+
+@contextlib.contextmanager
+def etcd(directory):
+    """Yields the members' client addresses."""
+    addresses = _free_addresses(6)
+    clients, peers = addresses[:3], addresses[3:]
+    members = ",".join(f"m{index}=http://{peer}" for index, peer in enumerate(peers))
+    with contextlib.ExitStack() as stack:
+        for index, (client, peer) in enumerate(zip(clients, peers, strict=True)):
+            command = [
+                "etcd",
+                f"--name=m{index}",
+                f"--data-dir={directory}/etcd{index}",
+                f"--initial-cluster={members}",
+            ]
+            command += [f"--{flag}-urls=http://{client}" for flag in ("listen-client", "advertise-client")]
+            command += [f"--{flag}-urls=http://{peer}" for flag in ("listen-peer", "initial-advertise-peer")]
+            stack.enter_context(_running(command, stderr=subprocess.DEVNULL))
+        deadline = time.monotonic() + START_SECONDS_MAX
+        while not all(map(_is_healthy, clients)):
+            if time.monotonic() > deadline:
+                raise SystemExit(f"etcd was not healthy after {START_SECONDS_MAX} s")
+            time.sleep(0.1)
+        yield clients
+
+
+@contextlib.contextmanager
+def _running(command, **options):
+    # `timeout` ends a server even if the benchmark is killed.
+    limited = ["timeout", "--foreground", "-k", "5", "900", *command]
+    with subprocess.Popen(limited, env=ENVIRONMENT, **options) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+def _free_addresses(count):
+    with contextlib.ExitStack() as stack:
+        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [f"127.0.0.1:{server.getsockname()[1]}" for server in servers]
+
+
+def _is_healthy(address):
+    try:
+        with contextlib.closing(http.client.HTTPConnection(address, timeout=2)) as connection:
+            connection.request("GET", "/health")
+            return connection.getresponse().status == 200
+    except (OSError, http.client.HTTPException):
+        return False

@@ -1,0 +1,71 @@
+// Starts three-node clusters of Understudy and etcd on loopback.
+
+import { execFile, spawn } from "node:child_process";
+import { once } from "node:events";
+import { createServer } from "node:net";
+import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
+import { promisify } from "node:util";
+
+const START_MS_MAX = 60_000;
+// Both programs would take variables with their prefix for settings.
+const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !/^(UNDERSTUDY|ETCD)_/.test(name)));
+const servers = [];
+
+/** Returns the nodes' addresses. The namespace `bench` is `in_sync` and has one shard, as etcd has one log. */
+export async function startUnderstudy(binary, directory) {
+  const child = start([binary, "dev", "--port-base", "0", "--data-dir", `${directory}/understudy`, "-o", "json"], ["ignore", "pipe", "inherit"]);
+  let text = "";
+  for await (const line of createInterface(child.stdout)) {
+    text += line;
+    if (line === "}") break;
+  }
+  if (!text.endsWith("}")) throw new Error("`understudy dev` ended before it printed its addresses");
+  const [manager, ...nodes] = JSON.parse(text).members.map((member) => member.endpoint);
+  const create = ["namespace", "create", "bench", "--mode", "in_sync", "--shards", "1", "--endpoints", manager];
+  await promisify(execFile)(binary, create, { env, timeout: START_MS_MAX });
+  return nodes;
+}
+
+/** Returns the members' client addresses. */
+export async function startEtcd(directory) {
+  const urls = await freeUrls(6);
+  const [clients, peers] = [urls.slice(0, 3), urls.slice(3)];
+  const members = peers.map((peer, index) => `m${index}=${peer}`).join(",");
+  clients.forEach((client, index) => {
+    const command = ["etcd", `--name=m${index}`, `--data-dir=${directory}/etcd${index}`, `--initial-cluster=${members}`];
+    command.push(`--listen-client-urls=${client}`, `--advertise-client-urls=${client}`);
+    command.push(`--listen-peer-urls=${peers[index]}`, `--initial-advertise-peer-urls=${peers[index]}`);
+    start(command, "ignore");
+  });
+  const deadline = Date.now() + START_MS_MAX;
+  for (const client of clients) {
+    while (!(await fetch(`${client}/health`, { signal: AbortSignal.timeout(2000) }).then(({ ok }) => ok, () => false))) {
+      if (Date.now() > deadline) throw new Error(`etcd was not healthy after ${START_MS_MAX} ms`);
+      await sleep(100);
+    }
+  }
+  return clients;
+}
+
+export async function stopAll() {
+  for (const { child, exited } of servers) {
+    child.kill();
+    await exited;
+  }
+}
+
+/** `timeout` ends a server even if the benchmark is killed. */
+function start(command, stdio) {
+  const child = spawn("timeout", ["--foreground", "-k", "5", "900", ...command], { env, stdio });
+  servers.push({ child, exited: once(child, "exit") });
+  return child;
+}
+
+async function freeUrls(count) {
+  const listeners = Array.from({ length: count }, () => createServer().listen(0, "127.0.0.1"));
+  await Promise.all(listeners.map((listener) => once(listener, "listening")));
+  const urls = listeners.map((listener) => `http://127.0.0.1:${listener.address().port}`);
+  await Promise.all(listeners.map((listener) => once(listener.close(), "close")));
+  return urls;
+}
