@@ -2,6 +2,7 @@
 //! trace and the invariant checks.
 
 use super::event::{Event, Packet};
+use super::expiry::ManagersClock;
 use super::faults::{Moment, Trigger};
 use super::network::{Endpoint, Network};
 use super::releases::Releases;
@@ -32,6 +33,7 @@ pub struct Env {
     pub network: Network,
     pub trace: Trace,
     pub invariants: Invariants,
+    pub managers_clock: ManagersClock,
     /// The first violation found.
     pub violation: Option<Violation>,
     /// The number of replicas that failed because their data contradicted the log or a read failed.
@@ -95,6 +97,7 @@ impl Env {
             network: Network::new(seed),
             trace,
             invariants: Invariants::default(),
+            managers_clock: ManagersClock::default(),
             violation: None,
             failed_replicas: 0,
             hosts: BTreeMap::new(),
@@ -175,6 +178,17 @@ impl Env {
         self.queue.now()
     }
 
+    /// Returns how far the machine's wall clock is ahead of real time.
+    pub fn wall_error_ms(&self, machine: Endpoint) -> i64 {
+        let expiry = self.world.expiry.as_ref();
+        expiry.map_or(0, |it| it.wall_error_ms(machine, self.now_us()))
+    }
+
+    /// Reads the machine's wall clock.
+    pub fn wall_ms_of(&self, machine: Endpoint) -> u64 {
+        wall_ms(self.now_us()).saturating_add_signed(self.wall_error_ms(machine))
+    }
+
     pub fn after(&mut self, delay_us: u64, event: Event) {
         self.queue.after(delay_us, event);
     }
@@ -183,6 +197,8 @@ impl Env {
     pub fn pop(&mut self) -> Option<Event> {
         let event = self.queue.pop();
         self.invariants.set_time(self.queue.now());
+        let bounds = self.managers_clock.bounds(self.queue.now());
+        self.invariants.set_managers_clock(bounds);
         event
     }
 
@@ -261,7 +277,7 @@ impl Clock {
     }
 }
 
-/// Returns the simulated wall clock in milliseconds since 1970, starting at an arbitrary date.
+/// Returns the real time in milliseconds since 1970, starting at an arbitrary date.
 pub fn wall_ms(now_us: u64) -> u64 {
     1_795_000_000_000 + now_us / 1_000
 }

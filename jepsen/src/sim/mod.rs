@@ -6,6 +6,7 @@
 //! - `node`, `managers` and `client` are the simulated counterparts of the real processes.
 //! - `workload` generates the clients' requests, and `programs` models other programs that use the cluster.
 //! - `network`, `node/disk.rs`, `faults`, `lasting`, `stop` and `recovery` inject faults.
+//! - `expiry` adds times to live and wrong wall clocks.
 //! - `checks` verifies invariants, `rest` verifies that an idle cluster changes nothing, `timeout` limits the wait for
 //!   convergence, and `history` records what clients observed.
 
@@ -16,6 +17,7 @@ mod client;
 mod distribution;
 mod env;
 mod event;
+mod expiry;
 mod faults;
 mod future;
 mod history;

@@ -57,6 +57,10 @@ pub struct Statistics {
     pub broken: u64,
     /// The requests of which a client learned that they never run.
     pub never: u64,
+    /// The objects that were deleted for their time.
+    pub expired: u64,
+    /// The orphans that were merged into changed objects.
+    pub merged: u64,
     pub virtual_us: u64,
 }
 

@@ -52,6 +52,8 @@ const SEEDS_PER_DELTA: u64 = 4;
 const SEEDS_PER_BREAK: u64 = 16;
 const SEEDS_PER_NEVER: u64 = 16;
 const SEEDS_PER_CONSENT: u64 = 2;
+const SEEDS_PER_EXPIRED: u64 = 1;
+const SEEDS_PER_MERGE: u64 = 100;
 
 /// The seeds to run, and how to run them.
 #[derive(Clone, Copy, Debug)]
@@ -101,6 +103,8 @@ impl Summary {
             ("broken copies", sum.broken, SEEDS_PER_BREAK),
             ("requests that never ran", sum.never, SEEDS_PER_NEVER),
             ("updates with consent", sum.consented, SEEDS_PER_CONSENT),
+            ("expired objects", sum.expired, SEEDS_PER_EXPIRED),
+            ("merged orphans", sum.merged, SEEDS_PER_MERGE),
         ];
         let is_rare = |(_, count, seeds_per): &(&str, u64, u64)| *count < seeds / seeds_per;
         let rare = required.into_iter().find(is_rare);
@@ -136,6 +140,8 @@ impl Summary {
         sum.declined += one.declined;
         sum.broken += one.broken;
         sum.never += one.never;
+        sum.expired += one.expired;
+        sum.merged += one.merged;
         sum.virtual_us += one.virtual_us;
         if report.result != SeedResult::Clean {
             self.failed.push((seed, future, report.result.clone()));

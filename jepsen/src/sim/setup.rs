@@ -175,6 +175,11 @@ impl Cluster {
             true => ReplicationMode::InSync,
             false => ReplicationMode::Lazy,
         };
+        // The namespaces are created before the feature level allows merging. The nodes take the policy from the world.
+        let conflicts = match self.conflicts[half] {
+            ConflictPolicy::Merge => ConflictPolicy::ReapplyIfUnchanged,
+            policy => policy,
+        };
         Command::CreateNamespace {
             name: name.to_string(),
             shards: self.shards / 2,
@@ -182,7 +187,7 @@ impl Cluster {
                 copies: self.copies as u32,
                 mode,
                 min_in_sync: self.min_in_sync,
-                conflicts: self.conflicts[half],
+                conflicts,
                 replication_format: self.formats[half],
                 primary_near_writers: self.near_writers,
                 ..NamespaceSettings::default()

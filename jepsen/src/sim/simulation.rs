@@ -221,6 +221,8 @@ impl Simulation {
             consented: self.env.invariants.consents().0 as u64,
             declined: self.env.invariants.consents().1 as u64,
             broken: self.env.failed_replicas,
+            expired: self.env.invariants.expired_objects() as u64,
+            merged: self.env.invariants.merged() as u64,
             virtual_us: self.env.now_us(),
         };
         let result = match (self.env.violation.take(), converged) {
@@ -248,6 +250,7 @@ impl Simulation {
         self.slow_down();
         self.managers.start(&mut self.env);
         for host in &self.hosts {
+            self.env.managers_clock.add_drift(host.clock.drift_ppm);
             self.env
                 .after(1_000, Event::StartNode { node: host.number });
         }
@@ -302,6 +305,7 @@ impl Simulation {
         if self.env.violation.is_none() {
             self.check_everything();
             self.check_history();
+            self.check_counters();
         }
         Ok(())
     }

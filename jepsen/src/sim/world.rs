@@ -9,12 +9,14 @@
 //! A new situation needs a documented field in [`World`], a line in [`World::draw`] with its own random stream, so that
 //! the other situations stay unchanged, and the code that acts on it.
 
+use super::expiry::Expiry;
 use super::faults::{FaultMix, FollowUps};
 use super::lasting::{Brokenness, Lasting};
 use super::programs::Programs;
 use super::recovery::FormerManagers;
 use super::rest::Rest;
 use super::setup::Cluster;
+use super::simulation::START_US;
 use super::stop::StopAll;
 use crate::dice::{Purpose, SeededRng};
 use std::fmt;
@@ -62,6 +64,8 @@ pub struct World {
     pub dense: bool,
     /// The run ends with a long idle phase, in which nothing may change.
     pub rest: Option<Rest>,
+    /// Objects expire, counters are merged, and wall clocks may be wrong. Plain worlds can have this situation too.
+    pub expiry: Option<Expiry>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -97,6 +101,7 @@ enum Part {
     Gateway,
     FreshReaders,
     NarrowLinks,
+    Expiry,
 }
 
 impl World {
@@ -141,8 +146,14 @@ impl World {
         };
         let spare = cluster.min_in_sync > 1;
         let nodes = cluster.nodes;
+        let expiry = Expiry::is_enabled(seed).then(|| {
+            let mut rng = rng(Part::Expiry);
+            Expiry::draw_policies(&mut rng, &mut cluster.conflicts);
+            Expiry::draw(&mut rng, nodes, cluster.managers, START_US + faults_us)
+        });
         World {
             seed,
+            expiry,
             faults_us,
             faults: enabled(Part::Faults).map_or(planned, |mut rng| FaultMix::draw(&mut rng)),
             slow_links: enabled(Part::SlowLinks)
@@ -179,6 +190,7 @@ impl World {
             given_up || self.faults.declares_stores_lost() || self.former.is_some();
         needs_operator
             || self.uses_keys()
+            || self.expiry.is_some()
             || self.dense
             || self.programs.is_some()
             || self.recreations > 0
@@ -269,6 +281,9 @@ impl fmt::Display for World {
         }
         if let Some(rest) = &self.rest {
             write!(f, "\n{rest:?}")?;
+        }
+        if let Some(expiry) = &self.expiry {
+            write!(f, "\n{expiry:?}")?;
         }
         Ok(())
     }

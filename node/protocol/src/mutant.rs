@@ -1,7 +1,7 @@
 //! The list of mutants: deliberate bugs that the feature `mutants` compiles in, to prove that the checks detect them.
 //!
 //! A process activates at most one mutant, before its first step (`--mutant NAME` or `UNDERSTUDY_MUTANT`). Without the feature,
-//! [`Mutant::on`] is constantly false. I1 to I14 are the invariants in docs/protocol.md.
+//! [`Mutant::on`] is constantly false. I1 to I15 are the invariants in docs/protocol.md.
 //!
 //! The production code does not mention mutants. Each mutant has *hooks*: functions in the `mistakes.rs` beside the code that it breaks.
 //! `build.rs` compiles a copy of the sources in which the hooks wrap expressions of that code. To add a mutant:
@@ -131,6 +131,12 @@ mutants! {
     OperationOnWhatIsDurable = "operation-on-what-is-durable";
     /// A replica that found corruption counts as healthy after it is reopened.
     TrustDamagedCopy = "trust-damaged-copy";
+    /// A primary deletes the objects that are due by its own wall clock (I15).
+    ExpireByWallClock = "expire-by-wall-clock";
+    /// A new leader sends the managers' time before it has made up the time without a leader (I15).
+    ClockBeforeStep = "clock-before-step";
+    /// A time to live counts from the earliest time that the managers' clock can show (I15).
+    TtlFromEarliest = "ttl-from-earliest";
 }
 
 #[cfg(feature = "mutants")]

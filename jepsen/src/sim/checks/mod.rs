@@ -2,15 +2,17 @@
 //! history. I2, I13 and so on are the invariants of docs/protocol.md.
 
 mod availability;
+mod expiry;
 mod values;
 
 pub use availability::{Disturbances, ExpectedFailover};
 
 use crate::sim::node::Host;
 use crate::sim::simulation::Simulation;
+use bytes::Bytes;
 use understudy_proto::{CopyId, ShardId};
 use understudy_protocol::invariants::{Holder, ShardReports, Violation, unconverged};
-use understudy_protocol::object::Value;
+use understudy_protocol::object::{Object, Value};
 use understudy_protocol::record::conflict::is_reserved;
 use understudy_protocol::shard::effect::Report;
 use understudy_protocol::store::Stored;
@@ -86,7 +88,8 @@ impl Simulation {
                     .or_else(|| self.unassigned_copy(shard, row))
                     .or_else(|| self.stuck_open_cut(shard, row))
                     .or_else(|| self.orphans_left(shard))
-                    .or_else(|| self.damaged_copy(shard, row)),
+                    .or_else(|| self.damaged_copy(shard, row))
+                    .or_else(|| self.due_object(shard)),
             });
         reason.or_else(|| self.distribution_lag())
     }
@@ -187,26 +190,25 @@ impl Simulation {
         Some(replica.report())
     }
 
+    /// Returns the objects on the disk of the shard's primary, including the reserved ones.
+    fn objects_of_primary(&self, shard: ShardId) -> Vec<(Bytes, Object)> {
+        let row = self.managers.tables().shard(shard);
+        let Some(primary) = row.and_then(|row| row.primary) else {
+            return Vec::new();
+        };
+        let host = &self.hosts[self.env.hosts[&primary.node]];
+        let replica = host.process.as_ref().and_then(|it| it.replica(shard));
+        let generation = replica.map_or(0, |replica| replica.meta().live.generation);
+        let store = &host.disk.store;
+        let page = store.objects_after(shard, generation, None, usize::MAX);
+        page.map(|page| page.items).unwrap_or_default()
+    }
+
     /// Checks the final values against the history that the clients observed.
     pub(in crate::sim) fn check_history(&mut self) {
         let mut values = Vec::new();
         for number in 0..self.layout.shards {
-            let shard = self.shard(number);
-            let row = self.managers.tables().shard(shard);
-            let Some(primary) = row.and_then(|row| row.primary) else {
-                continue;
-            };
-            let host = &self.hosts[self.env.hosts[&primary.node]];
-            let generation = host
-                .process
-                .as_ref()
-                .and_then(|process| process.replica(shard))
-                .map_or(0, |replica| replica.meta().live.generation);
-            let page = host
-                .disk
-                .store
-                .objects_after(shard, generation, None, usize::MAX);
-            let objects = page.map(|page| page.items).unwrap_or_default();
+            let objects = self.objects_of_primary(self.shard(number));
             for (_, object) in objects.into_iter().filter(|(key, _)| !is_reserved(key)) {
                 for component in object.components {
                     if let Value::Data(data) = component.value {

@@ -119,6 +119,7 @@ impl Client {
         if world.fresh_readers && number >= READERS_FROM {
             workload.read_fresh();
         }
+        workload.ttl_max_ms = world.expiry.as_ref().map(|expiry| expiry.ttl_max_ms);
         let mut rng = SeededRng::new(seed, Purpose::Clients, 500 + number as u64);
         Client {
             number,

@@ -3,7 +3,7 @@
 
 use super::{Client, ClusterLayout};
 use crate::sim::env::Env;
-use crate::sim::workload::{Condition, Level, Operation, Step};
+use crate::sim::workload::{Condition, Level, Operation, SUM_PREFIX, Step};
 use bytes::Bytes;
 use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::{LogPosition, NamespaceId, RequestId, Sequence, ShardId};
@@ -72,6 +72,7 @@ impl Client {
         let operations: Vec<Operation> = keys
             .iter()
             .take(usize::from(overwrites))
+            .filter(|key| !key.starts_with(SUM_PREFIX))
             .map(|key| Operation::Put {
                 key: key.clone(),
                 value: format!("decided by {} with {}", self.number, self.sequence),
@@ -263,6 +264,16 @@ fn to_op(operation: &Operation) -> Op {
             name: bytes(component),
             data: bytes(data),
         },
+        Operation::Expire {
+            key,
+            ttl_ms,
+            only_if_unset,
+        } => Op::Expire {
+            key: bytes(key),
+            after_ms: *ttl_ms,
+            at_ms: 0,
+            only_if_unset: *only_if_unset,
+        },
         Operation::Get { key } => Op::Get { key: bytes(key) },
     }
 }
@@ -290,6 +301,24 @@ fn precondition(condition: &Condition) -> Precondition {
         Condition::Absent { key, absent } => Precondition::Absent {
             key: bytes(key),
             absent: *absent,
+        },
+        Condition::AtLeast {
+            key,
+            component,
+            bound,
+        } => Precondition::AtLeast {
+            key: bytes(key),
+            name: bytes(component),
+            bound: *bound,
+        },
+        Condition::AtMost {
+            key,
+            component,
+            bound,
+        } => Precondition::AtMost {
+            key: bytes(key),
+            name: bytes(component),
+            bound: *bound,
         },
     }
 }

@@ -70,11 +70,15 @@ impl Publisher {
 
     pub fn publish(&mut self, env: &mut Env) {
         if self.update.is_none() && !self.resting {
-            let request = self.request();
+            let mut request = self.request();
             let consent = self.rng.permille(CONSENT_PERMILLE).then(|| Consent {
                 time: Duration::from_millis(self.rng.between(200, 2_500)),
                 willing: self.rng.permille(200),
             });
+            // An update that needs consent cannot change a time to live.
+            if let (Some(expiry), None) = (&env.world.expiry, consent) {
+                request = self.with_times_to_live(request, expiry.ttl_max_ms);
+            }
             let (number, sequence) = (self.number + 1, request.id.sequence);
             env.note(format_args!("p{number} publishes #{sequence} {consent:?}"));
             self.update = Some(Update {
@@ -135,6 +139,19 @@ impl Publisher {
             false => Vec::new(),
         };
         Request::new(id, super::NAMESPACE, ops, conditions, Sequence(0))
+    }
+
+    /// Gives each object that the request writes a time to live.
+    fn with_times_to_live(&mut self, request: Request, ttl_max_ms: u64) -> Request {
+        let expire = |op: &Op| Op::Expire {
+            key: op.key().clone(),
+            after_ms: self.rng.between(1, ttl_max_ms),
+            at_ms: 0,
+            only_if_unset: false,
+        };
+        let expires: Vec<Op> = request.ops.iter().map(expire).collect();
+        let (ops, conditions) = ([request.ops, expires].concat(), request.preconditions);
+        Request::new(request.id, super::NAMESPACE, ops, conditions, Sequence(0))
     }
 
     /// Creates the next of a few keys, and deletes the previous one.

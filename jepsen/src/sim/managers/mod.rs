@@ -144,6 +144,7 @@ impl Managers {
             self.apply(number, usize::MAX, env);
         }
         for member in &self.members {
+            env.managers_clock.add_drift(member.clock.drift_ppm);
             let (manager, run) = (member.number, member.run);
             env.after(0, Event::ManagerTick { manager, run });
         }
@@ -188,7 +189,12 @@ impl Managers {
         let from = Endpoint::Manager(number);
         let to = |id: NodeId, env: &Env| env.endpoint(id);
         match action {
-            Action::Propose(command) => self.propose(number, None, command, env),
+            Action::Propose(command) => {
+                if matches!(command, Command::RaiseClock { step: true, .. }) {
+                    env.managers_clock.on_step(env.wall_error_ms(from));
+                }
+                self.propose(number, None, command, env);
+            }
             Action::AnswerHeartbeat(answer) => {
                 if let Some(endpoint) = to(answer.process.node, env) {
                     env.send(from, endpoint, Packet::HeartbeatAnswer(answer));
@@ -222,7 +228,11 @@ impl Managers {
             TICK_US * env.tick_factor,
             Event::ManagerTick { manager, run },
         );
-        let wall_ms = wall_ms(env.now_us());
+        let machine = member.endpoint();
+        if member.leading.is_some() {
+            env.managers_clock.on_leading(env.wall_error_ms(machine));
+        }
+        let wall_ms = env.wall_ms_of(machine);
         self.step_controller(manager, Input::Tick { wall_ms }, env);
     }
 

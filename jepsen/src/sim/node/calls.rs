@@ -23,6 +23,9 @@ use understudy_protocol::time::{Duration, Instant};
 /// The timeout for replicating a fence, the record that keeps a request id from ever running.
 const FENCE_TIMEOUT: Duration = Duration::from_millis(1_000);
 
+/// The timeout of a read at the primary that waits for the deletion of due objects.
+const DELETION_TIMEOUT: Duration = Duration::from_millis(300);
+
 /// A call that waits for a replica's response.
 #[derive(Clone, Debug)]
 pub enum PendingCall {
@@ -231,13 +234,33 @@ impl Running {
         caller
     }
 
-    pub fn read(
+    /// Handles a read that waits only if the primary must first delete due objects.
+    pub fn on_read(
+        &mut self,
+        from: Endpoint,
+        call: u64,
+        shard: ShardId,
+        (keys, level): (Vec<bytes::Bytes>, ReadLevel),
+        platform: &mut Platform,
+    ) {
+        match self.read(shard, &keys, level, platform).transpose() {
+            Some(answer) => platform.send(from, Packet::Answered { call, answer }),
+            None => {
+                let deadline = platform.now() + DELETION_TIMEOUT;
+                let read = (keys, Freshness::Unexpired, deadline);
+                self.on_fresh_read(from, call, shard, read, platform);
+            }
+        }
+    }
+
+    /// Returns `None` if a read at the primary has met a due object.
+    fn read(
         &mut self,
         shard: ShardId,
         keys: &[bytes::Bytes],
         level: ReadLevel,
         platform: &mut Platform,
-    ) -> Result<CallResult, Failure> {
+    ) -> Result<Option<CallResult>, Failure> {
         let Some(replica) = self.copies.get(shard) else {
             return Err(self.not_primary(shard));
         };
@@ -246,6 +269,9 @@ impl Running {
         let answer = replica.read(&context, keys, level)?;
         if level == ReadLevel::Primary {
             replica.check_primary(&context)?;
+            if replica.has_due_object(&context, &answer) {
+                return Ok(None);
+            }
         }
         let report = replica.report();
         let (id, now) = (self.id, platform.now());
@@ -268,10 +294,10 @@ impl Running {
             platform,
         );
         let found = answer.objects.iter().map(Option::is_some).collect();
-        Ok(CallResult::Read {
+        Ok(Some(CallResult::Read {
             token: answer.token,
             found,
-        })
+        }))
     }
 
     pub fn on_read_answer(
@@ -301,7 +327,7 @@ impl Running {
                 platform.env.check(checked);
             }
             let cutoff_us = match &freshness {
-                Freshness::Session(_) => None,
+                Freshness::Session(_) | Freshness::Unexpired | Freshness::PrimaryAt(_) => None,
                 Freshness::Bounded(staleness) => {
                     // The age reported in the response is a guarantee too.
                     let age = answer.age.map_or(*staleness, |age| age.min(*staleness));
@@ -327,7 +353,7 @@ impl Running {
         cutoff_us: Option<u64>,
         platform: &mut Platform,
     ) {
-        let invariants = &platform.env.invariants;
+        let invariants = &mut platform.env.invariants;
         let fresh = invariants.on_fresh_read(self.id, shard, keys, answer, cutoff_us);
         let assignment = self.copies.get(shard).and_then(Replica::assignment);
         let committed = match assignment.is_some_and(|row| row.in_sync.is_some()) {

@@ -248,7 +248,7 @@ fn written_keys(record: &Record, scope: &Scope) -> Vec<Bytes> {
 }
 
 fn values(object: Object) -> Values {
-    let components = object.components.into_iter();
+    let components = object.visible_components().iter().cloned();
     Values {
         written_at: object.last.pair,
         components: components.map(|c| (c.name, c.value)).collect(),

@@ -2,14 +2,14 @@
 
 use super::disk::Disk;
 use super::links::Links;
-use crate::sim::env::{Clock, Env, wall_ms};
+use crate::sim::env::{Clock, Env};
 use crate::sim::event::Packet;
 use crate::sim::network::Endpoint;
 use understudy_proto::{Epoch, ShardId};
 use understudy_protocol::control::NodeControl;
 use understudy_protocol::shard::effect::{self, Context};
 use understudy_protocol::testing::{KnownClients, TestFunctions};
-use understudy_protocol::time::{Duration, Instant};
+use understudy_protocol::time::{ClusterTime, Duration, Instant};
 
 /// The resources that a process can use while it handles one event.
 pub struct Platform<'a> {
@@ -22,6 +22,10 @@ pub struct Platform<'a> {
 impl Platform<'_> {
     pub fn now(&self) -> Instant {
         self.clock.read(self.env.now_us())
+    }
+
+    pub fn wall_ms(&self) -> u64 {
+        self.env.wall_ms_of(Endpoint::Node(self.node))
     }
 
     pub fn send(&mut self, to: Endpoint, packet: Packet) {
@@ -47,6 +51,10 @@ impl effect::Lease for Leases<'_> {
         self.0.beacon_lease(now)
     }
 
+    fn cluster_time(&self, now: Instant) -> Option<ClusterTime> {
+        self.0.cluster_time(now)
+    }
+
     fn is_retired(&self) -> bool {
         self.0.is_retired()
     }
@@ -61,7 +69,7 @@ pub fn context<'a>(
 ) -> Context<'a> {
     Context {
         now: platform.now(),
-        wall_ms: wall_ms(platform.env.now_us()),
+        wall_ms: platform.wall_ms(),
         stored: &platform.disk.store,
         lease: leases,
         clients,

@@ -9,7 +9,7 @@ use super::links::Links;
 use super::platform::{Leases, Platform, context};
 use super::scrub::{PAGE_BYTES, Scrubs};
 use super::start_check::check_at_start;
-use crate::sim::env::{Env, wall_ms};
+use crate::sim::env::Env;
 use crate::sim::event::Packet;
 use crate::sim::faults::Moment;
 use crate::sim::network::Endpoint;
@@ -198,7 +198,7 @@ impl Running {
         let progress = platform
             .disk
             .makes_progress(platform.env.now_us(), INTERVAL.0 * 2);
-        let wall = wall_ms(platform.env.now_us());
+        let wall = platform.wall_ms();
         if let Some((manager, request)) = self.control.next_heartbeat(now, wall, progress)
             && let Some(endpoint) = platform.env.endpoint(manager)
         {
@@ -309,10 +309,7 @@ impl Running {
                 keys,
                 level,
                 freshness: None,
-            } => {
-                let answer = self.read(shard, &keys, level, platform);
-                platform.send(from, Packet::Answered { call, answer });
-            }
+            } => self.on_read(from, call, shard, (keys, level), platform),
             Packet::Read {
                 call,
                 shard,

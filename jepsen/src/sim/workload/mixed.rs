@@ -2,7 +2,7 @@
 //! reads, retries under the same id, and an occasional reuse of an id for other content.
 //!
 //! Each seed draws its own weights, some of them zero, because a run that only appends finds other bugs than one that
-//! does everything.
+//! does everything. In some worlds, about half of the updates use times to live and shared counters instead.
 
 use super::{Condition, LastWrite, Level, Operation, Step};
 use crate::dice::{Purpose, SeededRng};
@@ -11,6 +11,9 @@ use understudy_proto::shard_of_key::shard_index;
 
 const KEYS_PER_SHARD: u64 = 4;
 const COMPONENTS: [&str; 3] = ["", "a", "b"];
+/// The prefix of the objects that updates only ever add to, so that the final values can be checked.
+pub const SUM_PREFIX: &str = "sum";
+const COUNTER: &str = "n";
 
 #[derive(Debug)]
 pub struct MixedWorkload {
@@ -26,6 +29,8 @@ pub struct MixedWorkload {
     staleness_ms: &'static [u64],
     last_writes: BTreeMap<String, LastWrite>,
     last_key: Option<String>,
+    /// The longest time to live, if the workload uses any.
+    pub ttl_max_ms: Option<u64>,
 }
 
 impl MixedWorkload {
@@ -62,6 +67,7 @@ impl MixedWorkload {
             staleness_ms: &[1, 120, 200, 300, 500, 1_000, 3_000],
             last_writes: BTreeMap::new(),
             last_key: None,
+            ttl_max_ms: None,
         }
     }
 
@@ -95,6 +101,9 @@ impl MixedWorkload {
 
     fn update(&mut self, operations: u64) -> Step {
         let tag = self.rng.pick(&self.tags).clone();
+        if let Some(ttl_max_ms) = self.ttl_max_ms.filter(|_| self.rng.permille(550)) {
+            return self.expiring_update(&tag, ttl_max_ms);
+        }
         let conditions = match self.rng.permille(250) {
             true => vec![self.condition(&tag)],
             false => Vec::new(),
@@ -110,6 +119,69 @@ impl MixedWorkload {
             operations,
             conditions,
             copies,
+        }
+    }
+
+    /// Draws an update of a cache, a rate limiter, a stock or a sum.
+    fn expiring_update(&mut self, tag: &str, ttl_max_ms: u64) -> Step {
+        let key = self.key(tag);
+        self.last_key = Some(key.clone());
+        let ttl_ms = self.rng.between(1, ttl_max_ms);
+        let expire = |ttl_ms, only_if_unset| Operation::Expire {
+            key: key.clone(),
+            ttl_ms,
+            only_if_unset,
+        };
+        let add = |key: &str, delta| Operation::Add {
+            key: key.to_string(),
+            component: COUNTER.to_string(),
+            delta,
+        };
+        let (key, component) = (key.clone(), COUNTER.to_string());
+        let (operations, condition) = match self.rng.weighted(&[6, 2, 3, 1, 2, 3, 1, 8]) {
+            0 => {
+                let value = self.value();
+                (
+                    vec![Operation::Put { key, value }, expire(ttl_ms, false)],
+                    None,
+                )
+            }
+            1 => (vec![self.operation(tag), expire(ttl_ms, false)], None),
+            2 => (vec![expire(ttl_ms, false)], None),
+            3 => (vec![expire(0, false)], None),
+            4 => (vec![add(&key, 1), expire(ttl_ms, true)], None),
+            5 => {
+                let operations = vec![add(&key, 1), expire(ttl_ms, true)];
+                let bound = self.rng.below(3) as i64;
+                (
+                    operations,
+                    Some(Condition::AtMost {
+                        key,
+                        component,
+                        bound,
+                    }),
+                )
+            }
+            6 => {
+                let (operations, bound) = (vec![add(&key, -1)], 1);
+                (
+                    operations,
+                    Some(Condition::AtLeast {
+                        key,
+                        component,
+                        bound,
+                    }),
+                )
+            }
+            _ => {
+                let delta = self.rng.between(1, 1_000) as i64;
+                (vec![add(&format!("{SUM_PREFIX}{{{tag}}}"), delta)], None)
+            }
+        };
+        Step::Update {
+            operations,
+            conditions: condition.into_iter().collect(),
+            copies: 0,
         }
     }
 
@@ -179,7 +251,7 @@ impl MixedWorkload {
                 let delta = self.rng.between(1, 20) as i64 - 5;
                 Operation::Add {
                     key,
-                    component: "n".to_string(),
+                    component: COUNTER.to_string(),
                     delta,
                 }
             }

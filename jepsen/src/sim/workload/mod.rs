@@ -4,7 +4,7 @@
 
 mod mixed;
 
-pub use mixed::MixedWorkload;
+pub use mixed::{MixedWorkload, SUM_PREFIX};
 
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +38,12 @@ pub enum Operation {
         component: String,
         data: String,
     },
+    /// Sets the object's time to live, or removes it if `ttl_ms` is 0.
+    Expire {
+        key: String,
+        ttl_ms: u64,
+        only_if_unset: bool,
+    },
     Get {
         key: String,
     },
@@ -61,6 +67,16 @@ pub enum Condition {
     Absent {
         key: String,
         absent: bool,
+    },
+    AtLeast {
+        key: String,
+        component: String,
+        bound: i64,
+    },
+    AtMost {
+        key: String,
+        component: String,
+        bound: i64,
     },
 }
 
@@ -116,6 +132,7 @@ impl Operation {
             | Operation::Remove { key, .. }
             | Operation::Add { key, .. }
             | Operation::Append { key, .. }
+            | Operation::Expire { key, .. }
             | Operation::Get { key } => key,
         }
     }

@@ -241,7 +241,7 @@ pub(super) fn check_subscriber_state(
         }
     }
     let values = objects.into_iter().map(|(key, object)| {
-        let components = object.components.into_iter();
+        let components = object.visible_components().iter().cloned();
         (key, components.map(|c| (c.name, c.value)).collect())
     });
     let expected: BTreeMap<Bytes, Vec<(Bytes, Value)>> = values.collect();

@@ -13,6 +13,7 @@ mod i10_consent;
 mod i12_position;
 mod i13_convergence;
 mod i14_most_advanced;
+mod i15_expiry;
 mod i1_one_primary;
 mod i2_leases;
 mod i3_versions;
@@ -26,6 +27,7 @@ mod i8_refusals;
 mod i9_session;
 
 mod branches;
+mod counters;
 mod reconciled;
 mod shadow;
 
@@ -38,10 +40,12 @@ pub use shadow::CopyShadow;
 use crate::assignment::InSyncSet;
 use crate::object::{Object, Value};
 use crate::policy::ConflictPolicy;
+use crate::record::Body;
 use crate::request::Request;
 use crate::shard::ReadAnswer;
 use crate::shard::effect::WriteAnswer;
 use crate::store::{Batch, StoreChange, Stored};
+use crate::time::ClusterTime;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -114,7 +118,9 @@ pub struct Invariants {
     never_run: i8_once::NeverRun,
     attempts: i8_refusals::OpenAttempts,
     consents: i10_consent::Consents,
+    expiries: i15_expiry::Expiries,
     deltas: usize,
+    merged: usize,
     /// Shards whose namespace was deleted.
     deleted: BTreeSet<ShardId>,
     now_us: u64,
@@ -124,6 +130,11 @@ impl Invariants {
     /// Sets the current time, for drivers that have a clock.
     pub fn set_time(&mut self, now_us: u64) {
         self.now_us = now_us;
+    }
+
+    /// Sets bounds on what the managers' clock can show now, for drivers that know them.
+    pub fn set_managers_clock(&mut self, bounds: ClusterTime) {
+        self.expiries.clock = Some(bounds);
     }
 
     /// Checks a batch that a replica has emitted. Its records exist from now on, even if the batch never becomes
@@ -142,6 +153,10 @@ impl Invariants {
                     self.consents.on_formed(batch.shard, &known.record)?;
                     if is_new {
                         self.attempts.on_formed(copy, batch.shard, &known.record)?;
+                        self.expiries.on_formed(&known.record, &self.branches)?;
+                        let body = &known.record.body;
+                        let is_merged = matches!(body, Body::Request(it) if it.merged.is_some());
+                        self.merged += usize::from(is_merged);
                     }
                 }
             }
@@ -170,6 +185,9 @@ impl Invariants {
         i12_position::check_decrease(copy, shard, before, shadow.position(), &touched)?;
         i5_fold::touched_objects(copy, shard, shadow, &touched, stored)?;
         i8_once::touched_entries(copy, shard, shadow, &touched, stored)?;
+        if !touched.keys.is_empty() || touched.installed {
+            self.expiries.check_index(copy, shard, shadow)?;
+        }
         for orphan in &touched.orphans_gone {
             self.reconciled.check_dropped(
                 copy,
@@ -422,7 +440,7 @@ impl Invariants {
     /// Checks the response to a read of an in_sync shard. `newest` means that the read level requires the primary's
     /// latest state.
     pub fn on_committed_read(
-        &self,
+        &mut self,
         process: ProcessId,
         shard: ShardId,
         newest: bool,
@@ -430,7 +448,11 @@ impl Invariants {
         objects: &[(Bytes, Option<Object>)],
     ) -> Checked {
         self.committed
-            .check_read(process, shard, newest, token, objects)
+            .check_read(process, shard, newest, token, objects)?;
+        match self.rows.get(&shard).filter(|_| newest) {
+            Some(row) => self.expiries.check_no_return(shard, row, token, objects),
+            None => Ok(()),
+        }
     }
 
     /// Checks a change of the shard's row in the managers' tables.
@@ -537,6 +559,13 @@ impl Invariants {
         i8_once::all_entries(copy, shard, shadow, stored)
     }
 
+    /// Checks the bounds of all requests in the replica's log, and the sums of the counters whose keys have
+    /// `sum_prefix`. Requests must only ever add to those objects.
+    pub fn check_counters(&self, copy: CopyId, shard: ShardId, sum_prefix: &[u8]) -> Checked {
+        let end = self.position(copy, shard);
+        counters::check_counters(&self.branches, shard, end, sum_prefix)
+    }
+
     /// Checks that no acknowledged write of the shard is lost.
     pub fn check_acknowledged(&mut self, shard: ShardId) -> Checked {
         let row = self.rows.entry(shard).or_default();
@@ -574,6 +603,16 @@ impl Invariants {
     /// branches.
     pub fn expiry_counts(&self) -> (usize, usize) {
         self.branches.expiry_counts()
+    }
+
+    /// Returns the number of objects that were deleted for their time, over all branches.
+    pub fn expired_objects(&self) -> usize {
+        self.expiries.expired
+    }
+
+    /// Returns the number of orphans that were merged into changed objects, over all branches.
+    pub fn merged(&self) -> usize {
+        self.merged
     }
 
     /// Returns the number of records in all orphan logs.

@@ -379,3 +379,22 @@ fn pending_assignment_requests_do_not_starve_others() {
         assert_eq!(request.asks.len(), 2);
     }
 }
+
+#[test]
+fn a_node_continues_the_last_time_that_a_leader_sent() {
+    let mut node = node();
+    let mut exchange = |ms: u64, clock_ms: u64| {
+        let (to, request) = beat(&mut node, ms);
+        let mut response = answer(&request, 1, all(&[]));
+        if let HeartbeatOutcome::Taken(taken) = &mut response.outcome {
+            taken.clock_ms = clock_ms;
+        }
+        node.on_answer(at(ms + 30), to, response);
+        let time = node.cluster_time(at(ms + 50))?;
+        Some((time.earliest_ms, time.latest_ms))
+    };
+    assert_eq!(exchange(1_000, 0), None);
+    assert_eq!(exchange(1_200, 70_000), Some((70_020, 70_052)));
+    assert_eq!(exchange(1_400, 0), Some((70_220, 70_252)));
+    assert_eq!(exchange(1_600, 90_000), Some((90_020, 90_052)));
+}

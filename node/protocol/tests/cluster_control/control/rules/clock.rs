@@ -148,3 +148,35 @@ fn a_new_leader_steps_the_tables_clock_only_near_the_nodes_median() {
         "{clock}: raised by what was measured"
     );
 }
+
+/// Returns the time that the leader sends with its response to the next heartbeat.
+fn sent_clock_ms(harness: &mut LeaderHarness) -> u64 {
+    match harness.beat(1) {
+        Some(HeartbeatOutcome::Taken(taken)) => taken.clock_ms,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_leader_sends_no_time_until_it_has_made_its_step() {
+    let mut harness = LeaderHarness::new();
+    assert_eq!(sent_clock_ms(&mut harness), 0);
+    harness.step(Input::Tick { wall_ms: 30_000 });
+    assert_eq!(sent_clock_ms(&mut harness), 30_000);
+
+    // The tables' clock stands still for the ten seconds without a leader.
+    harness.now = harness.now + Duration::from_millis(10_000);
+    harness.elect();
+    for n in 1..=3 {
+        harness.beat(n);
+    }
+    assert_eq!(sent_clock_ms(&mut harness), 0);
+    harness.step(Input::Tick { wall_ms: 3_600_000 });
+    assert_eq!(
+        sent_clock_ms(&mut harness),
+        0,
+        "the wall clock is too far off"
+    );
+    harness.step(Input::Tick { wall_ms: 40_000 });
+    assert_eq!(sent_clock_ms(&mut harness), 40_000);
+}

@@ -1,0 +1,164 @@
+//! I15: no object expires before its time on the managers' clock. In an in_sync shard, an expired object does not come
+//! back. The index of expiry times matches the objects.
+//!
+//! The driver supplies bounds on the managers' clock, which it derives without the nodes' readings. A time to live must
+//! count from no earlier than the lower bound, and a deletion needs an expiry time up to the upper bound. A driver
+//! without bounds gets all checks but these two.
+//!
+//! # Why it holds
+//!
+//! `shard/primary/object_expiry.rs` has the argument for deletions, and `ttl.rs` the one for the index.
+
+use super::{Branches, Checked, CopyShadow, Row, Violation};
+use crate::object::Object;
+use crate::record::conflict::is_reserved;
+use crate::record::{Body, Record, RequestBody};
+use crate::request::Op;
+use crate::time::ClusterTime;
+use crate::ttl::{index_key, is_expiry_name, is_index_key};
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use understudy_proto::{CopyId, LogPosition, ShardId};
+
+#[derive(Debug, Default)]
+pub(super) struct Expiries {
+    pub clock: Option<ClusterTime>,
+    /// The number of objects that records deleted for their time, over all branches.
+    pub expired: usize,
+    /// The shards in which a record has set an expiry time.
+    shards: BTreeSet<ShardId>,
+    /// The newest position at which a read at the primary found the key absent.
+    absent_at: BTreeMap<(ShardId, Bytes), LogPosition>,
+}
+
+fn violation(shard: ShardId, what: impl std::fmt::Display) -> Checked {
+    Err(Violation::new("I15", format!("shard {shard}: {what}")))
+}
+
+impl Expiries {
+    /// Checks a record at the moment at which its primary forms it.
+    pub(super) fn on_formed(&mut self, record: &Record, branches: &Branches) -> Checked {
+        let Body::Request(body) = &record.body else {
+            return Ok(());
+        };
+        if body.changes.iter().any(|it| it.expiry().1.is_some()) {
+            self.shards.insert(record.shard);
+        }
+        match record.is_expiry_of_objects() {
+            true => self.check_deletions(record, body, branches),
+            false => self.check_times_to_live(record, body),
+        }
+    }
+
+    fn check_times_to_live(&self, record: &Record, body: &RequestBody) -> Checked {
+        // A reapplied request keeps the expiry times of its first run.
+        let Some(clock) = self.clock.filter(|_| body.earlier.is_empty()) else {
+            return Ok(());
+        };
+        for op in &body.ops {
+            if let Op::Expire {
+                after_ms: after_ms @ 1..,
+                at_ms,
+                ..
+            } = op
+                && *at_ms < clock.earliest_ms + after_ms
+            {
+                let (position, key) = (record.position, op.key());
+                let short_ms = clock.earliest_ms + after_ms - at_ms;
+                let what = format!(
+                    "at {position} the {after_ms} ms to live of {key:?} end at least {short_ms} ms early"
+                );
+                return violation(record.shard, what);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_deletions(
+        &mut self,
+        record: &Record,
+        body: &RequestBody,
+        branches: &Branches,
+    ) -> Checked {
+        let (shard, position) = (record.shard, record.position);
+        if !body.earlier.is_empty() {
+            let what = format!("{position} reapplies an expiry that a failover cut off");
+            return violation(shard, what);
+        }
+        for key in body.ops.iter().map(Op::key) {
+            let Some(at_ms) = expiry_time_before(record, key, branches) else {
+                let what = format!("{position} expires {key:?}, which has no expiry time");
+                return violation(shard, what);
+            };
+            if let Some(clock) = self.clock.filter(|clock| clock.latest_ms < at_ms) {
+                let early_ms = at_ms - clock.latest_ms;
+                let what = format!("{position} expires {key:?} at least {early_ms} ms early");
+                return violation(shard, what);
+            }
+            self.expired += 1;
+        }
+        Ok(())
+    }
+
+    /// Checks that a read at the primary of an in_sync shard has no expiring object that an earlier read found gone.
+    pub(super) fn check_no_return(
+        &mut self,
+        shard: ShardId,
+        row: &Row,
+        token: LogPosition,
+        objects: &[(Bytes, Option<Object>)],
+    ) -> Checked {
+        if !self.shards.contains(&shard) {
+            return Ok(());
+        }
+        for (key, object) in objects {
+            let absent_at = self.absent_at.entry((shard, key.clone())).or_default();
+            let Some(object) = object else {
+                *absent_at = token.max(*absent_at);
+                continue;
+            };
+            let is_older = object.last.pair <= *absent_at && !row.precedes_forced(*absent_at);
+            if is_older && object.expires_at_ms().is_some() {
+                let what = format!("{key:?} was gone at {absent_at}, and is back at {token}");
+                return violation(shard, what);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the replica has exactly the index entries of its objects. I5 shows that its disk equals the shadow.
+    pub(super) fn check_index(&self, copy: CopyId, shard: ShardId, shadow: &CopyShadow) -> Checked {
+        if !self.shards.contains(&shard) {
+            return Ok(());
+        }
+        let objects = shadow.objects.iter().filter(|(key, _)| !is_reserved(key));
+        let expected: BTreeSet<Bytes> = objects
+            .filter_map(|(key, object)| Some(index_key(object.expires_at_ms()?, key)))
+            .collect();
+        let entries = shadow.objects.keys().filter(|key| is_index_key(key));
+        let actual: BTreeSet<Bytes> = entries.cloned().collect();
+        let Some(entry) = expected.symmetric_difference(&actual).next() else {
+            return Ok(());
+        };
+        let fault = match actual.contains(entry) {
+            true => "has the surplus entry",
+            false => "lacks the entry",
+        };
+        let at = shadow.applied_upto();
+        violation(
+            shard,
+            format!("at {at} the index of {copy} {fault} {entry:?}"),
+        )
+    }
+}
+
+/// Returns the expiry time that the records before `record` gave the object. The old value that `record` states is not
+/// trusted.
+fn expiry_time_before(record: &Record, key: &Bytes, branches: &Branches) -> Option<u64> {
+    let previous = |it: &Record| Some(&branches.get(it.shard, it.previous)?.record);
+    let earlier = std::iter::successors(previous(record), |it| previous(it));
+    let mut changes = earlier.flat_map(Record::changes);
+    let last = changes
+        .find(|it| it.key == key && it.components.iter().any(|part| is_expiry_name(&part.name)))?;
+    last.expiry().1
+}
