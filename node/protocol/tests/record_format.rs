@@ -196,15 +196,17 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         proptest::option::of(outcome()),
     )
         .prop_map(
-            |(id, fingerprint, ops, preconditions, outcome, changes, earlier, merged)| RequestBody {
-                merged: merged.filter(|_| !earlier.is_empty()),
-                id,
-                fingerprint,
-                ops,
-                preconditions,
-                outcome,
-                changes,
-                earlier,
+            |(id, fingerprint, ops, preconditions, outcome, changes, earlier, merged)| {
+                RequestBody {
+                    merged: merged.filter(|_| !earlier.is_empty()),
+                    id,
+                    fingerprint,
+                    ops,
+                    preconditions,
+                    outcome,
+                    changes,
+                    earlier,
+                }
             },
         )
 }
@@ -879,6 +881,85 @@ fn reapplied_request_lists_its_earlier_positions_first() {
     assert_eq!(again[at..again.len() - 8], first[first_at..first.len() - 8]);
     let (decoded, _) = Record::decode(&put_again().encode().bytes).unwrap();
     assert_eq!(decoded, put_again());
+}
+
+#[test]
+fn merged_request_ends_with_its_outcome_on_this_branch() {
+    let mut merged = put_again();
+    if let Body::Request(body) = &mut merged.body {
+        body.merged = Some(applied([OpResult::Existed(true), OpResult::Counter(5)]));
+    }
+    let encoded = merged.encode();
+    let (bytes, again) = (hex(&encoded.bytes), hex(&put_again().encode().bytes));
+    assert_eq!(&bytes[8..12], "0107");
+    let outcome = concat!(
+        "0102", // applied, with two results
+        "02",   // existed
+        "030a", // counter: 5
+    );
+    let fields_of_kind_5 = &again[12..again.len() - 8];
+    assert_eq!(
+        bytes[12..bytes.len() - 8],
+        format!("{fields_of_kind_5}{outcome}")
+    );
+    assert_eq!(Record::decode(&encoded.bytes).unwrap().0, merged);
+}
+
+#[test]
+fn the_bytes_of_a_put_with_a_time_to_live_are_pinned() {
+    let key = Bytes::from_static(b"k");
+    let ops = vec![
+        Op::Put {
+            key: key.clone(),
+            value: Bytes::from_static(b"v"),
+        },
+        Op::Expire {
+            key,
+            after_ms: 100,
+            at_ms: 300,
+            only_if_unset: true,
+        },
+    ];
+    let mut record = put();
+    let id = record.request_id().unwrap();
+    let mut request = Request::new(id, NamespaceId(1), ops, Vec::new(), Sequence(0));
+    request.fingerprint = 0x1122_3344_5566_7788;
+    let (body, written) = perform(request, record.position, |_| Ok::<_, ()>(None)).unwrap();
+    record.body = Body::Request(Box::new(body));
+    let encoded = record.encode();
+    let bytes = hex(&encoded.bytes);
+    let after_fingerprint = bytes.find("1122334455667788").unwrap() + 16;
+    assert_eq!(
+        &bytes[after_fingerprint..bytes.len() - 8],
+        concat!(
+            "02",                         // two operations
+            "01016b0176",                 // put k = v
+            "08016b64ac0201",             // expire k after 100 ms, at 300, only if unset
+            "00",                         // no preconditions
+            "01020102",                   // applied: did not exist, existed
+            "02",                         // two object changes
+            "016b0002",                   // k, absent before, two components
+            "0003000176",                 // the plain value is set to v
+            "81020301d804",               // the hidden component is set to 300
+            "0cffff74000000000000012c6b", // the key of the index entry
+            "0001",                       // absent before, one component
+            "00030000",                   // the plain value is set to no bytes
+        )
+    );
+    assert_eq!(Record::decode(&encoded.bytes).unwrap().0, record);
+    let object = written.after[0].1.clone().unwrap();
+    assert_eq!(
+        hex(&object.encode()),
+        concat!(
+            "01",                                   // format
+            "0102",                                 // the last writer's log position
+            "0123456789ab7def8123456789abcdefac02", // its request id
+            "02",                                   // two components
+            "000102000176",                         // the plain value, its position, v
+            "8102010201d804",                       // the hidden name's length, the position, 300
+        )
+    );
+    assert_eq!(Object::decode(object.encode()).unwrap(), object);
 }
 
 #[test]

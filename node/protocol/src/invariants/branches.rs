@@ -23,6 +23,9 @@ pub struct LoggedRecord {
 pub struct Branches {
     records: BTreeMap<(ShardId, LogPosition), LoggedRecord>,
     reapplied: usize,
+    merged: usize,
+    /// For each discarded orphan, the first record that discarded it.
+    discards: BTreeMap<(ShardId, LogPosition), LogPosition>,
     expired_entries: usize,
     /// The number of conflicts that arose because a dedup entry had expired.
     may_have_run: usize,
@@ -59,12 +62,17 @@ impl Branches {
         match &record.body {
             Body::Request(body) => {
                 self.reapplied += usize::from(!body.earlier.is_empty());
+                self.merged += usize::from(body.merged.is_some());
                 let resolves = body.ops.iter().any(|op| is_conflict_key(op.key()));
                 let applied = matches!(body.outcome, Outcome::Applied(_));
                 self.resolved += usize::from(resolves && applied);
             }
             Body::Conflict(body) => {
                 self.conflicts += 1;
+                if body.change.is_none() {
+                    let orphan = (shard, body.conflict.orphan.position);
+                    self.discards.entry(orphan).or_insert(record.position);
+                }
                 self.may_have_run +=
                     usize::from(body.conflict.reason == ConflictReason::MayHaveRun);
             }
@@ -86,6 +94,15 @@ impl Branches {
         (self.reapplied, self.conflicts)
     }
 
+    /// Returns the number of merged records. They count as reapplied too.
+    pub fn merged(&self) -> usize {
+        self.merged
+    }
+
+    pub fn first_discard(&self, shard: ShardId, orphan: LogPosition) -> Option<LogPosition> {
+        self.discards.get(&(shard, orphan)).copied()
+    }
+
     /// Returns the number of resolved conflicts.
     pub fn resolved_conflicts(&self) -> usize {
         self.resolved
@@ -96,7 +113,12 @@ impl Branches {
     }
 
     pub fn policy(&self, shard: ShardId) -> ConflictPolicy {
-        self.policies.get(&shard).copied().unwrap_or_default()
+        self.known_policy(shard).unwrap_or_default()
+    }
+
+    /// Returns the shard's policy, if it was set.
+    pub fn known_policy(&self, shard: ShardId) -> Option<ConflictPolicy> {
+        self.policies.get(&shard).copied()
     }
 
     /// Returns all log positions from the first record to `end`. The error is the position of a missing record.

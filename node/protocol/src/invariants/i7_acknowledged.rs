@@ -8,7 +8,7 @@
 //! appears with the same outcome and the same operations, or if a conflict contains it. The operations matter because
 //! two attempts of a computed request can differ in nothing else. A lost store keeps its shadow, but counts only while
 //! an open cut lists it. `i7_secondaries.rs` checks that every promotable replica has the records that are kept nowhere
-//! else.
+//! else. A discard record counts as a conflict, and `i7_acknowledged/discarded.rs` checks that the policy allows it.
 //!
 //! An acknowledged write of an in_sync shard must be in the primary's log (I6). If a forced promotion orphaned it, the
 //! rules for lazy shards apply.
@@ -34,6 +34,10 @@
 //!
 //! A secondary that counts towards the durability level `copies` has the record and the start of the responding epoch.
 //! So in the next failover only a replica with the same log can be more advanced, and that one has the record too.
+
+mod discarded;
+
+pub(super) use discarded::check_discard;
 
 use super::{Branches, Checked, CopyShadow, Row, Violation};
 use crate::dedup::DedupEntry;
@@ -138,11 +142,19 @@ impl<'a> AcknowledgedOutcome<'a> {
         }
     }
 
-    /// Returns the operations that changed clients' objects.
-    fn writes(&self) -> impl Iterator<Item = &Op> {
+    /// Returns the operations that changed clients' objects. Each attempt computes its own expiry times, so these are
+    /// left out.
+    fn writes(&self) -> impl Iterator<Item = Op> {
         let applied = matches!(self.outcome, Outcome::Applied(_));
         let ops = self.ops.iter();
         ops.filter(move |op| applied && !is_reserved(op.key()) && !matches!(op, Op::Get { .. }))
+            .cloned()
+            .map(|mut op| {
+                if let Op::Expire { at_ms, .. } = &mut op {
+                    *at_ms = 0;
+                }
+                op
+            })
     }
 
     /// Returns whether nothing is lost if only `other` is kept.

@@ -1,9 +1,9 @@
 //! I8: a request id takes effect at most once, across retries, failovers and reconciliation. Its outcome never changes,
 //! unless a conflict records that.
 //!
-//! This file checks that an id takes effect once along each log, that a reapplied orphan equals the original, that the
-//! dedup entries on disk match the log, and that each response matches its record. A *shadow* is the checker's model of
-//! a replica's disk.
+//! This file checks that an id takes effect once along each log, that the dedup entries on disk match the log, and that
+//! each response matches its record. `i8_once/reapplied.rs` checks that a reapplied or merged orphan equals the
+//! original. A *shadow* is the checker's model of a replica's disk.
 //!
 //! # Why it holds
 //!
@@ -21,21 +21,18 @@
 //! After a broken connection, a client's retry may be rejected because of the first attempt's own effect. The client
 //! must then treat the outcome as *unknown*.
 
+mod reapplied;
+
+pub(super) use reapplied::check_reapplied;
+
 use super::i7_acknowledged::CopyShadows;
 use super::shadow::Touched;
 use super::{Branches, Checked, CopyShadow, Row, Violation};
-use crate::consent::is_open_key;
 use crate::fence::is_fenced;
-use crate::object::Value;
-use crate::outcome::Outcome;
-use crate::policy::ConflictPolicy;
-use crate::record::change::{Change, ObjectChange};
-use crate::record::conflict::{is_conflict_key, is_reserved};
-use crate::record::{Body, Record, RequestBody};
+use crate::record::{Body, Record};
 use crate::request::Request;
 use crate::shard::effect::WriteAnswer;
 use crate::store::Stored;
-use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{CopyId, LogPosition, ProcessId, RequestId, ShardId};
 
@@ -146,144 +143,6 @@ pub(super) fn takes_effect_once(
             let what = format!("{id} took effect with {first} and with {second}");
             Err(violation(copy, shard, what))
         }
-    }
-}
-
-/// Checks that a reapplied request has the same outcome and effect as the original. Each object must have had the same
-/// last writer as the first time, or a reapplied version of that writer.
-pub(super) fn check_reapplied(
-    copy: CopyId,
-    shard: ShardId,
-    record: &Record,
-    branches: &Branches,
-) -> Checked {
-    let Body::Request(reapplied) = &record.body else {
-        return Ok(());
-    };
-    let Some(first_position) = reapplied.earlier.last() else {
-        return Ok(());
-    };
-    let fail = |what: &str| {
-        let (position, id) = (record.position, reapplied.id);
-        let what = format!("{position} records {id} again, which was {first_position}: {what}");
-        Err(violation(copy, shard, what))
-    };
-    let first = branches
-        .get(shard, *first_position)
-        .map(|known| &known.record.body);
-    let Some(Body::Request(first)) = first else {
-        return fail("that was no request");
-    };
-    let content = |body: &RequestBody| {
-        (
-            body.id,
-            body.fingerprint,
-            body.ops.clone(),
-            body.preconditions.clone(),
-        )
-    };
-    if content(first) != content(reapplied) || first.outcome != reapplied.outcome {
-        return fail("it asked for something else or came to something else");
-    }
-    if first.earlier[..] != reapplied.earlier[..reapplied.earlier.len() - 1] {
-        return fail("its earlier positions differ");
-    }
-    if !matches!(first.outcome, Outcome::Applied(_)) {
-        let writes = reapplied.changes.iter().any(ObjectChange::is_write);
-        return match writes {
-            true => fail("it failed and changes something"),
-            false => Ok(()),
-        };
-    }
-    if branches.policy(shard) != ConflictPolicy::ReapplyIfUnchanged {
-        return fail("the policy does not want it applied");
-    }
-    if first.changes.len() != reapplied.changes.len() {
-        return fail("it touches other objects");
-    }
-    for (first, reapplied) in first.changes.iter().zip(&reapplied.changes) {
-        let same_writer = match (first.before, reapplied.before) {
-            (None, None) if !is_reserved(&first.key) => check_same_absence(
-                shard,
-                &first.key,
-                *first_position,
-                record.previous,
-                branches,
-            ),
-            (old, new) if old == new => true,
-            // Any object under a conflict's key refers to the same record.
-            (Some(_), Some(_)) if is_conflict_key(&first.key) => true,
-            // An update that waited for consent may have been opened on the other branch only.
-            _ if is_open_key(&first.key) => true,
-            (Some(old), Some(new)) if old.request == new.request => {
-                let body = |position: LogPosition| match branches
-                    .get(shard, position)
-                    .map(|k| &k.record.body)
-                {
-                    Some(Body::Request(body)) => Some(&**body),
-                    _ => None,
-                };
-                // The writer was reapplied, perhaps on two branches. Both must go back to one original record.
-                let origin = |position: LogPosition| {
-                    Some(*body(position)?.earlier.first().unwrap_or(&position))
-                };
-                body(new.pair).is_some_and(|here| here.earlier.contains(&old.pair))
-                    || origin(new.pair).is_some() && origin(new.pair) == origin(old.pair)
-            }
-            _ => false,
-        };
-        if !same_writer {
-            return fail("an object has another last writer than it found");
-        }
-        let effects = |change: &ObjectChange| -> Vec<_> {
-            let components = change.components.iter();
-            components
-                .map(|c| (c.name.clone(), written_by(&c.change)))
-                .collect()
-        };
-        if first.key != reapplied.key || effects(first) != effects(reapplied) {
-            return fail("it does something else");
-        }
-    }
-    Ok(())
-}
-
-/// Returns whether the branch that ends at `end` has not deleted the object since it diverged from the branch of
-/// `original`, except by reapplying a deletion from that branch.
-fn check_same_absence(
-    shard: ShardId,
-    key: &[u8],
-    original: LogPosition,
-    end: LogPosition,
-    branches: &Branches,
-) -> bool {
-    let path = branches.path(shard, original).unwrap_or_default();
-    let theirs: BTreeSet<LogPosition> = path.into_iter().collect();
-    let origin =
-        |position: LogPosition| match branches.get(shard, position).map(|it| &it.record.body) {
-            Some(Body::Request(body)) => *body.earlier.first().unwrap_or(&position),
-            _ => position,
-        };
-    let mut at = end;
-    while !theirs.contains(&at)
-        && let Some(known) = branches.get(shard, at)
-    {
-        let mut changes = known.record.changes().iter();
-        if changes.any(|change| change.is_write() && change.key == key) {
-            let deleted = origin(at);
-            return theirs.iter().any(|position| origin(*position) == deleted);
-        }
-        at = known.record.previous;
-    }
-    true
-}
-
-/// Returns the new value, delta or appended data of a change, without the old state.
-fn written_by(change: &Change) -> (Option<Value>, Option<i64>, Option<Bytes>) {
-    match change {
-        Change::Set { new, .. } => (new.clone(), None, None),
-        Change::Add { delta, .. } => (None, Some(*delta), None),
-        Change::Append { data, .. } => (None, None, Some(data.clone())),
     }
 }
 

@@ -268,12 +268,12 @@ pub struct Reconciliation {
 pub enum ReconciliationKind {
     /// The primary's log already has the record, or an equivalent record of the same request.
     Stands,
-    /// The record was logged again with its changes.
+    /// The record was logged again with its changes, or was merged.
     Applied,
     /// The request had failed, and its failed outcome was logged again.
     OutcomeOnly,
     Conflict(ConflictReason),
-    /// The namespace's policy discarded the orphan. A record documents that.
+    /// The orphan was discarded, for example because it wrote only expiring objects. A record documents that.
     Discarded,
 }
 

@@ -8,6 +8,13 @@
 //!
 //! While a failover's orphans may still return (an *open cut*), the primary tracks its deletions as it logs them. It
 //! reads the earlier log only as far as an orphan requires.
+//!
+//! An expiry is not tracked, so a mass expiry cannot overflow the index. `deletions/removals.rs` tracks the finer details
+//! that a merge needs.
+
+mod removals;
+
+pub use removals::Removals;
 
 use crate::outcome::Outcome;
 use crate::record::change::{Change, ObjectChange};
@@ -16,6 +23,7 @@ use crate::request::Op;
 use crate::shard::effect::Context;
 use crate::shard::local::LocalCopy;
 use crate::store::StoreError;
+use crate::ttl;
 use std::collections::BTreeMap;
 use understudy_proto::{LogPosition, Version};
 
@@ -28,6 +36,8 @@ const READ_BYTES: usize = 1024 * 1024;
 #[derive(Debug, Default)]
 pub struct Deletions {
     index: Option<DeletionIndex>,
+    /// The removals in the records that `index` has seen.
+    removals: Removals,
 }
 
 /// The last deletion of each object after the position `after`.
@@ -57,6 +67,7 @@ impl Deletions {
     pub fn after(end: LogPosition) -> Deletions {
         Deletions {
             index: Some(DeletionIndex::after(end)),
+            removals: Removals::default(),
         }
     }
 
@@ -64,6 +75,7 @@ impl Deletions {
     pub fn on_logged(&mut self, record: &Record) {
         if let Some(index) = &mut self.index {
             index.on_logged(record);
+            self.removals.add(record);
         }
     }
 
@@ -77,7 +89,7 @@ impl Deletions {
         let begin = || DeletionIndex::after(local.position());
         let index = self.index.get_or_insert_with(begin);
         if index.after > to && to >= index.lower_limit.max(local.base()) {
-            index.read(local, context, to)?;
+            index.read(local, context, to, &mut self.removals)?;
         }
         Ok(index.coverage(local, to))
     }
@@ -101,6 +113,15 @@ impl Deletions {
         self.index
             .as_ref()
             .is_some_and(|index| index.after <= position)
+    }
+
+    /// Whether `removals` has all removals after `position`.
+    pub fn covers_removals(&self, position: LogPosition) -> bool {
+        self.covers(position) && self.removals.is_complete_after(position)
+    }
+
+    pub fn removals(&self) -> &Removals {
+        &self.removals
     }
 }
 
@@ -134,6 +155,9 @@ impl DeletionIndex {
     }
 
     fn add(&mut self, record: &Record) {
+        if record.is_expiry_of_objects() {
+            return;
+        }
         for change in record.changes().iter().filter(|change| deletes(change)) {
             let last = self.last.entry(hash(&change.key)).or_default();
             *last = record.position.max(*last);
@@ -152,6 +176,7 @@ impl DeletionIndex {
         local: &LocalCopy,
         context: &Context<'_>,
         to: LogPosition,
+        removals: &mut Removals,
     ) -> Result<(), StoreError> {
         // If trimming has passed the read cursor, the records in between are lost and the read cannot resume.
         let is_retained = |next: &Version| *next > local.base().version;
@@ -174,6 +199,7 @@ impl DeletionIndex {
                 break;
             }
             self.add(&record);
+            removals.add(&record);
             self.reading = Some((from, record.position.version.next()));
             if self.last.len() > DELETED_MAX {
                 self.last.retain(|_, last| *last > covered_after);
@@ -190,8 +216,10 @@ impl DeletionIndex {
 
 /// Whether the change may delete the object. The last write of every deleted object is such a change.
 fn deletes(change: &ObjectChange) -> bool {
-    let mut components = change.components.iter();
-    components.any(|component| matches!(component.change, Change::Set { new: None, .. }))
+    // A put removes the hidden expiry time, but does not delete the object.
+    let mut components = change.visible_components().iter();
+    !ttl::is_index_key(&change.key)
+        && components.any(|component| matches!(component.change, Change::Set { new: None, .. }))
 }
 
 /// Returns the keys that the request tried to delete while they were absent.

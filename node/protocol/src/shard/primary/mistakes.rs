@@ -13,6 +13,7 @@ use crate::object::Object;
 use crate::record::conflict::ConflictReason;
 use crate::shard::effect::Context;
 use crate::shard::local::LocalCopy;
+use crate::time::ClusterTime;
 use bytes::Bytes;
 use understudy_proto::{CopyId, Epoch, LogPosition};
 
@@ -118,7 +119,7 @@ pub fn on_delta_object(_: (), objects: &mut Vec<(Bytes, Option<Object>)>) {
 }
 
 /// Checks a key that is absent now, and was absent when the orphan executed.
-// in reconcile.rs: `self.check_same_absence(&change.key, position)?`
+// in reconcile/decide.rs: `self.check_same_absence(&change.key, position)?`
 pub fn check_not_deleted(is_same: Result<(), ConflictReason>) -> Result<(), ConflictReason> {
     match Mutant::ApplyOverDeleted.on() {
         true => Ok(()),
@@ -135,4 +136,24 @@ pub fn is_computed(is_computed: bool) -> bool {
 // in distribution/open_updates.rs: match `missing == 0; self.accepted` {
 pub fn is_accepted(all: bool, accepted: usize) -> bool {
     all || (accepted > 0 && Mutant::DecideWithoutAll.on())
+}
+
+/// Returns the time by which objects are due.
+// in object_expiry.rs: .then_some(`time; context.wall_ms`)
+pub fn time_for_deletions(time: ClusterTime, wall_ms: u64) -> ClusterTime {
+    match Mutant::ExpireByWallClock.on() {
+        true => ClusterTime {
+            earliest_ms: wall_ms,
+            latest_ms: wall_ms,
+        },
+        false => time,
+    }
+}
+
+// in object_expiry.rs: *at_ms = `time.latest_ms; time.earliest_ms`.saturating_add(
+pub fn start_of_ttl(latest_ms: u64, earliest_ms: u64) -> u64 {
+    match Mutant::TtlFromEarliest.on() {
+        true => earliest_ms,
+        false => latest_ms,
+    }
 }

@@ -6,7 +6,6 @@
 //! follower's newest stream counts, and on that stream no orphan is reconciled twice.
 
 use super::Primary;
-use crate::record::Record;
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalCopy;
 use crate::shard::message::{Message, Submit, Submitted};
@@ -33,12 +32,11 @@ impl Primary {
             return Ok(());
         };
         let (log, distribution) = (&mut self.log, &self.distribution);
-        let is_blocked = |record: &Record| distribution.blocks_orphan(record);
         let mut reconciled = progress.repeat_results(&submit.orphans);
         let new = &submit.orphans[reconciled.len()..];
         let new = self
             .reconciler
-            .reconcile(local, context, log, new, &is_blocked, out)?;
+            .reconcile(local, context, log, new, distribution, out)?;
         if !new.is_empty() {
             self.expiry.on_reconciled();
         }
@@ -69,10 +67,9 @@ impl Primary {
         }
         let on_all = self.tracker.durable_on_all(local);
         let (log, distribution) = (&mut self.log, &self.distribution);
-        let is_blocked = |record: &Record| distribution.blocks_orphan(record);
         let progressed =
             self.reconciler
-                .reconcile_own(local, context, log, on_all, &is_blocked, out)?;
+                .reconcile_own(local, context, log, on_all, distribution, out)?;
         if progressed {
             self.expiry.on_reconciled();
         }

@@ -53,7 +53,7 @@ pub fn has_same_effect(
 
 /// Whether the request may have called a function. Records do not name the function. But an ordinary request returns an
 /// object only for a `Get`, which a function never generates.
-fn may_be_computed(request: &RequestBody) -> bool {
+pub fn may_be_computed(request: &RequestBody) -> bool {
     let reads = request.ops.iter().any(|op| matches!(op, Op::Get { .. }));
     answer_of(&request.outcome).is_some() && !reads
 }

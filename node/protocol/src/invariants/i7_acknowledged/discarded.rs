@@ -1,0 +1,62 @@
+//! I7 for discarded orphans: an acknowledged write is discarded only for a reason that the namespace's policy allows.
+
+use super::super::{Branches, Checked, Violation};
+use crate::consent::is_open_key;
+use crate::outcome::Outcome;
+use crate::policy::ConflictPolicy;
+use crate::record::change::{Change, ObjectChange};
+use crate::record::conflict::ConflictBody;
+use crate::record::{Body, Record};
+use understudy_proto::{CopyId, ShardId};
+
+/// Checks the first record that discards an orphan. Later ones only log that record again.
+pub fn check_discard(
+    copy: CopyId,
+    shard: ShardId,
+    record: &Record,
+    branches: &Branches,
+) -> Checked {
+    let (Body::Conflict(body), Some(policy)) = (&record.body, branches.known_policy(shard)) else {
+        return Ok(());
+    };
+    let orphan = body.conflict.orphan.position;
+    if body.change.is_some() || branches.first_discard(shard, orphan) != Some(record.position) {
+        return Ok(());
+    }
+    let is_allowed = match policy {
+        ConflictPolicy::Discard => true,
+        ConflictPolicy::HoldForAPerson => false,
+        ConflictPolicy::ReapplyIfUnchanged => wrote_only_expiring(body),
+        ConflictPolicy::Merge => wrote_only_expiring(body) || was_applied_by_retry(body),
+    };
+    if is_allowed {
+        return Ok(());
+    }
+    let position = record.position;
+    let what = format!(
+        "shard {shard} at {copy}: {position} discards {orphan} under the policy {policy:?}"
+    );
+    Err(Violation::new("I7", what))
+}
+
+fn wrote_only_expiring(body: &ConflictBody) -> bool {
+    let is_deletion = |change: &ObjectChange| {
+        let mut components = change.components.iter();
+        components.all(|it| matches!(it.change, Change::Set { new: None, .. }))
+    };
+    let changes = body.conflict.request().changes.iter();
+    let mut objects = changes.zip(&body.conflict.last_writers);
+    objects.all(|(change, here)| match change.expiry() {
+        (_, Some(_)) => true,
+        (Some(_), None) => is_deletion(change) && here.is_none(),
+        (None, None) => !change.is_write() || is_open_key(&change.key),
+    })
+}
+
+fn was_applied_by_retry(body: &ConflictBody) -> bool {
+    body.replaced.as_ref().is_some_and(|entry| {
+        entry.fingerprint == body.conflict.request().fingerprint
+            && entry.conflicts.is_empty()
+            && matches!(entry.outcome, Outcome::Applied(_))
+    })
+}

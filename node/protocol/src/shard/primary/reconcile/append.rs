@@ -1,0 +1,131 @@
+//! Appends the record for the decision on an orphan. All reads happen before the record is logged.
+
+use super::decide::Decision;
+use crate::dedup::DedupEntry;
+use crate::evaluate::Written;
+use crate::object::LastWrite;
+use crate::record::change::ObjectChange;
+use crate::record::conflict::{Conflict, ConflictBody};
+use crate::record::{Body, Record, RequestBody};
+use crate::shard::effect::{Context, Effect};
+use crate::shard::local::LocalCopy;
+use crate::shard::message::ReconciliationKind;
+use crate::shard::primary::log::Log;
+use crate::store::StoreError;
+use crate::ttl;
+use understudy_proto::LogPosition;
+use understudy_proto::limits::RECORD_BYTES_MAX;
+
+/// Returns the kind of the outcome, and the position of the record that has it.
+pub fn log_decision(
+    local: &mut LocalCopy,
+    context: &Context<'_>,
+    log: &mut Log,
+    orphan: Record,
+    decision: Decision,
+    out: &mut Vec<Effect>,
+) -> Result<(ReconciliationKind, LogPosition), StoreError> {
+    let (kind, body, written) = match decision {
+        Decision::Present(outcome_at) => return Ok((ReconciliationKind::Stands, outcome_at)),
+        Decision::Conflict(conflict, replaced) => {
+            return log_conflict(local, context, log, *conflict, replaced, out);
+        }
+        Decision::Apply(changes) => {
+            let mut body = to_log_again(orphan);
+            let last = LastWrite {
+                pair: log.next_position(local),
+                request: body.id,
+            };
+            body.changes = changes;
+            let written = apply_with_index(local, context, &mut body.changes, last)?;
+            (ReconciliationKind::Applied, Body::Request(body), written)
+        }
+        Decision::Merge(merged) => {
+            let mut body = to_log_again(orphan);
+            (body.changes, body.merged) = (merged.changes, Some(merged.outcome));
+            (
+                ReconciliationKind::Applied,
+                Body::Request(body),
+                merged.written,
+            )
+        }
+        Decision::OutcomeOnly => {
+            let mut body = to_log_again(orphan);
+            // A declined update deleted its open-update object, which does not exist on this branch.
+            let changes = body.changes.iter_mut();
+            changes.for_each(|change| change.components.clear());
+            (
+                ReconciliationKind::OutcomeOnly,
+                Body::Request(body),
+                Written::default(),
+            )
+        }
+        Decision::Discard(conflict, replaced) => {
+            let body = Body::Conflict(Box::new(ConflictBody::discarded(*conflict, replaced)));
+            (ReconciliationKind::Discarded, body, Written::default())
+        }
+    };
+    Ok((kind, log.append_own(local, context, body, written, out)))
+}
+
+/// Returns the orphan's request, with the orphan as its newest earlier position.
+fn to_log_again(orphan: Record) -> Box<RequestBody> {
+    let Body::Request(mut body) = orphan.body else {
+        unreachable!("only requests are recorded again")
+    };
+    body.earlier.push(orphan.position);
+    body
+}
+
+/// Applies the changes as the record `last`, and adds the changes to the index of expiry times.
+fn apply_with_index(
+    local: &LocalCopy,
+    context: &Context<'_>,
+    changes: &mut Vec<ObjectChange>,
+    last: LastWrite,
+) -> Result<Written, StoreError> {
+    let mut written = Written::default();
+    for change in changes.iter().filter(|change| change.is_write()) {
+        let current = local.newest(context, &change.key)?;
+        let after = change
+            .apply(current.clone(), last.pair, last.request)
+            .expect("the change was checked against this object");
+        written.push(change.key.clone(), current, after);
+    }
+    for update in ttl::index_updates(changes, last, |key| local.newest(context, key))? {
+        written.push(update.change.key.clone(), update.before, update.after);
+        changes.push(update.change);
+    }
+    Ok(written)
+}
+
+fn log_conflict(
+    local: &mut LocalCopy,
+    context: &Context<'_>,
+    log: &mut Log,
+    conflict: Conflict,
+    replaced: Option<DedupEntry>,
+    out: &mut Vec<Effect>,
+) -> Result<(ReconciliationKind, LogPosition), StoreError> {
+    let (key, kind) = (
+        conflict.key(),
+        ReconciliationKind::Conflict(conflict.reason),
+    );
+    let before = local.newest(context, &key)?;
+    let body = ConflictBody::new(conflict, replaced, before.as_ref());
+    let change = body.change.as_ref().expect("a conflict writes its object");
+    let after = change
+        .apply(before.clone(), log.next_position(local), body.id)
+        .expect("the change was built for this object");
+    let record = local.build_record(context, log.epoch(), Body::Conflict(Box::new(body)));
+    if let Some(existing) = &before
+        && record.encode().bytes.len() > RECORD_BYTES_MAX
+    {
+        return Ok((ReconciliationKind::Stands, existing.last.pair));
+    }
+    let position = record.position;
+    let mut written = Written::default();
+    written.push(key, before, after);
+    log.append(local, context, record, written, out);
+    Ok((kind, position))
+}

@@ -1,0 +1,433 @@
+//! Decides the action for one orphan, by the table in `reconcile.rs`. Deciding only reads the replica's state.
+
+use super::equivalents::{Equivalent, EquivalentRecords};
+use super::expiring::affects_only_expiring;
+use super::merge::{self, History, Merged};
+use crate::consent::is_open_key;
+use crate::dedup::DedupEntry;
+use crate::object::{LastWrite, Object};
+use crate::outcome::Outcome;
+use crate::policy::ConflictPolicy;
+use crate::record::change::{Change, ComponentChange, ObjectChange};
+use crate::record::conflict::{Conflict, ConflictReason, is_conflict_key};
+use crate::record::{Body, Record, RequestBody, RequestRecord};
+use crate::shard::branch;
+use crate::shard::effect::Context;
+use crate::shard::local::LocalCopy;
+use crate::shard::primary::dedup_expiry::may_have_run;
+use crate::shard::primary::deletions::Removals;
+use crate::shard::primary::log::Log;
+use crate::shard::primary::same_effect::has_same_effect;
+use crate::store::StoreError;
+use bytes::Bytes;
+use understudy_proto::LogPosition;
+
+/// The action to take for an orphan.
+pub enum Decision {
+    /// The log already has the record or its outcome, at this position.
+    Present(LogPosition),
+    /// Log the record again with these changes.
+    Apply(Vec<ObjectChange>),
+    /// Log the record again with the changes and results that it has on the current objects.
+    Merge(Box<Merged>),
+    /// Log the failed outcome again.
+    OutcomeOnly,
+    Conflict(Box<Conflict>, Option<DedupEntry>),
+    /// Discard the orphan, and log a record that documents this.
+    Discard(Box<Conflict>, Option<DedupEntry>),
+}
+
+/// The state against which one orphan is checked.
+pub struct OrphanCheck<'a> {
+    pub local: &'a LocalCopy,
+    pub context: &'a Context<'a>,
+    pub log: &'a Log,
+    pub equivalents: &'a EquivalentRecords,
+    pub policy: ConflictPolicy,
+    /// The orphan's position.
+    pub position: LogPosition,
+    /// The epoch starts of the orphan's log.
+    pub branch: &'a [LogPosition],
+    /// The last position that the orphan's log shares with this one.
+    pub diverged_at: LogPosition,
+}
+
+impl OrphanCheck<'_> {
+    pub fn decision(&self, record: &Record) -> Result<Decision, StoreError> {
+        if self.diverged_at == record.position {
+            return Ok(Decision::Present(record.position));
+        }
+        // Extract the original request, and the conflict if the orphan is already a conflict record.
+        let (position, body, prior) = match &record.body {
+            Body::Request(body) => (record.position, &**body, None),
+            Body::Conflict(body) => {
+                let conflict = &body.conflict;
+                (conflict.orphan.position, conflict.request(), Some(&**body))
+            }
+            // These records change no object, and no client requested them.
+            Body::EpochStart | Body::Expiry(_) => return Ok(Decision::Present(LogPosition::ZERO)),
+        };
+        let merges = self.policy == ConflictPolicy::Merge;
+        let applies = merges || self.policy == ConflictPolicy::ReapplyIfUnchanged;
+        let decision = |conflict: Conflict, replaced| {
+            let discards = match prior {
+                // An orphan that is already a conflict or a discard stays one, whatever the current policy is.
+                Some(prior) => prior.change.is_none(),
+                None if applies => affects_only_expiring(body, |key| self.object(key))?,
+                None => self.policy == ConflictPolicy::Discard,
+            };
+            Ok(match discards {
+                true => Decision::Discard(Box::new(conflict), replaced),
+                false => Decision::Conflict(Box::new(conflict), replaced),
+            })
+        };
+        let prior = prior.map(|body| &body.conflict);
+        let dedup = self.local.dedup(self.context, body.id)?;
+        if let Some((_, entry)) = dedup {
+            // The same write may return from the position at which it ran, and from one at which it was logged again.
+            let mut positions = body.earlier.iter().chain([&position]);
+            let is_salvaged = prior.is_some_and(Conflict::lacks_its_record);
+            if positions.any(|at| entry.conflicts.contains(at)) {
+                return Ok(Decision::Present(entry.position));
+            }
+            let is_retry = !self.is_earlier_use_of_key(record, body, &entry)?;
+            if is_retry && has_same_effect(body, is_salvaged, &entry, |at| self.record_at(at))? {
+                return Ok(Decision::Present(entry.position));
+            }
+            let conflict = self.conflict_of(record, prior, ConflictReason::OutcomeConflict)?;
+            if merges && is_retry && prior.is_none() && merge::is_applied_by(body, &entry) {
+                return Ok(Decision::Discard(Box::new(conflict), Some(entry)));
+            }
+            return decision(conflict, Some(entry));
+        }
+        let may_have_run =
+            may_have_run(self.local, self.context, body.id.client, self.diverged_at)?;
+        if let Some(conflict) = prior {
+            // A salvaged conflict keeps the reason that warns of its missing record. It only sets values, so applying
+            // it twice is harmless.
+            let reason = match may_have_run && !conflict.lacks_its_record() {
+                true => ConflictReason::MayHaveRun,
+                false => conflict.reason,
+            };
+            let conflict = self.conflict_of(record, prior, reason)?;
+            return decision(conflict, None);
+        }
+        if may_have_run {
+            let conflict = self.conflict_of(record, None, ConflictReason::MayHaveRun)?;
+            return decision(conflict, None);
+        }
+        if !matches!(body.outcome, Outcome::Applied(_)) {
+            return Ok(Decision::OutcomeOnly);
+        }
+        let reason = match self.rebase_if_unchanged(body, position)? {
+            Ok(changes) if applies => return Ok(Decision::Apply(changes)),
+            Ok(_) => ConflictReason::ByPolicy,
+            Err(reason) => reason,
+        };
+        if merges
+            && self.log.deletions().covers_removals(self.diverged_at)
+            && let Some(merged) = merge::merge(body, self.log.next_position(self.local), self)?
+        {
+            return Ok(Decision::Merge(Box::new(merged)));
+        }
+        let conflict = self.conflict_of(record, None, reason)?;
+        decision(conflict, None)
+    }
+
+    /// Whether the entry belongs to a record that precedes the orphan in the orphan's own log. The idempotency key then
+    /// expired there and was used again, so the orphan is a second write, however similar it is.
+    fn is_earlier_use_of_key(
+        &self,
+        orphan: &Record,
+        body: &RequestBody,
+        entry: &DedupEntry,
+    ) -> Result<bool, StoreError> {
+        if !body.id.client.is_keyed() {
+            return Ok(false);
+        }
+        // The first use is in the shared history, or was orphaned too. It then became a conflict, or was logged again.
+        let precedes = |at: &LogPosition| {
+            *at < orphan.position && branch::contains(self.branch, orphan.position, *at)
+        };
+        if entry.position <= self.diverged_at || entry.conflicts.iter().any(precedes) {
+            return Ok(true);
+        }
+        let first = self.record_at(entry.position)?.map(|record| record.body);
+        let Some(Body::Request(first)) = first else {
+            return Ok(false);
+        };
+        Ok(first.earlier.iter().any(precedes))
+    }
+
+    /// Returns the request's changes rebased onto the current objects, or a conflict reason if any object differs from
+    /// the state that the request saw.
+    fn rebase_if_unchanged(
+        &self,
+        body: &RequestBody,
+        position: LogPosition,
+    ) -> Result<Result<Vec<ObjectChange>, ConflictReason>, StoreError> {
+        let mut changes = Vec::with_capacity(body.changes.len());
+        let (deletions, ran_at) = (self.log.deletions(), body.ran_at(position));
+        for change in &body.changes {
+            let current = self.local.newest(self.context, &change.key)?;
+            let last_write = current.as_ref().map(|object| object.last);
+            let unchanged = match is_conflict_key(&change.key) {
+                true => check_same_conflict(change.before, last_write),
+                // The record closes an open update. That decision stands, whether or not the opening record was
+                // orphaned too.
+                false if is_open_key(&change.key) => Ok(()),
+                false
+                    if creates(change) && deletions.has_noop_delete_after(ran_at, &change.key) =>
+                {
+                    Err(ConflictReason::ObjectChanged)
+                }
+                false if change.before.is_none() && last_write.is_none() => {
+                    self.check_same_absence(&change.key, position)?
+                }
+                false => self.check_same_write(change.before, last_write)?,
+            };
+            if let Err(reason) = unchanged {
+                return Ok(Err(reason));
+            }
+            let rebased = rebase(change, current.as_ref());
+            // A record from another replica may be well-formed and still describe an impossible change.
+            if rebased.is_write()
+                && rebased
+                    .apply(current, self.log.next_position(self.local), body.id)
+                    .is_err()
+            {
+                return Ok(Err(ConflictReason::Undecidable));
+            }
+            changes.push(rebased);
+        }
+        Ok(Ok(changes))
+    }
+
+    /// Checks that an object which the orphan saw as absent is unchanged: this branch has not deleted it since the
+    /// divergence point, except by an equivalent of a record that precedes the orphan.
+    fn check_same_absence(
+        &self,
+        key: &[u8],
+        position: LogPosition,
+    ) -> Result<Result<(), ConflictReason>, StoreError> {
+        let deletions = self.log.deletions();
+        if !deletions.covers(self.diverged_at) {
+            return Ok(Err(ConflictReason::Undecidable));
+        }
+        let Some(deleted) = deletions.last_after(self.diverged_at, key) else {
+            return Ok(Ok(()));
+        };
+        let is_before = |earlier: &LogPosition| branch::contains(self.branch, position, *earlier);
+        if self.equivalents.orphans_of(deleted).any(is_before) {
+            return Ok(Ok(()));
+        }
+        let Some(record) = self.record_at(deleted)? else {
+            return Ok(Err(ConflictReason::Undecidable));
+        };
+        Ok(match record.body {
+            Body::Request(body) if body.earlier.iter().any(is_before) => Ok(()),
+            _ => Err(ConflictReason::ObjectChanged),
+        })
+    }
+
+    /// Checks that the object's last writer is the one that the orphan saw: the same record, or that record logged
+    /// again at another position. The request id alone is not enough, because the request may have run again on this
+    /// branch with other values.
+    fn check_same_write(
+        &self,
+        expected: Option<LastWrite>,
+        actual: Option<LastWrite>,
+    ) -> Result<Result<(), ConflictReason>, StoreError> {
+        let (expected, actual) = match (expected, actual) {
+            (expected, actual) if expected == actual => return Ok(Ok(())),
+            (Some(expected), Some(actual)) if expected.request == actual.request => {
+                (expected, actual)
+            }
+            _ => return Ok(Err(ConflictReason::ObjectChanged)),
+        };
+        self.check_same_record(expected, actual)
+    }
+
+    /// Checks that the record which last wrote the object here is equivalent to the one that the orphan saw. A merged
+    /// record is not, because its object also has the changes of other writes.
+    fn check_same_record(
+        &self,
+        expected: LastWrite,
+        here: LastWrite,
+    ) -> Result<Result<(), ConflictReason>, StoreError> {
+        let equivalent = self.equivalents.between(expected.pair, here.pair);
+        if equivalent.is_some_and(|it| !it.is_merged) {
+            return Ok(Ok(()));
+        }
+        let Some(record) = self.record_at(here.pair)? else {
+            return Ok(Err(ConflictReason::Undecidable));
+        };
+        Ok(match record.body {
+            Body::Request(body)
+                if body.merged.is_none() && body.earlier.contains(&expected.pair) =>
+            {
+                Ok(())
+            }
+            _ => Err(ConflictReason::ObjectChanged),
+        })
+    }
+
+    /// Returns the record at `outcome_at` if it and the orphan both derive from one original record, logged again on two
+    /// branches. An orphan that is an original needs no mapping, because every equivalent record names it in `earlier`.
+    pub fn equivalent_at(
+        &self,
+        orphan: &Record,
+        outcome_at: LogPosition,
+    ) -> Result<Option<Equivalent>, StoreError> {
+        let Body::Request(body) = &orphan.body else {
+            return Ok(None);
+        };
+        if body.earlier.is_empty() || outcome_at == orphan.position {
+            return Ok(None);
+        }
+        let Some(here) = self.request_at(outcome_at)? else {
+            return Ok(None);
+        };
+        // The record in this log may be the original itself.
+        let has_same_origin = here.ran_at(outcome_at) == body.ran_at(orphan.position);
+        Ok(has_same_origin.then_some(Equivalent {
+            position: outcome_at,
+            is_merged: here.merged.is_some() || body.merged.is_some(),
+        }))
+    }
+
+    fn request_at(&self, position: LogPosition) -> Result<Option<RequestBody>, StoreError> {
+        let record = self.record_at(position)?.and_then(Record::into_request);
+        Ok(record.map(|record| record.body))
+    }
+
+    fn record_at(&self, position: LogPosition) -> Result<Option<Record>, StoreError> {
+        self.log.record_at(self.local, self.context, position)
+    }
+
+    /// Builds a conflict from the orphan and the current last writers of its objects. An orphan that is already a
+    /// conflict keeps its original request.
+    fn conflict_of(
+        &self,
+        record: &Record,
+        prior: Option<&Conflict>,
+        reason: ConflictReason,
+    ) -> Result<Conflict, StoreError> {
+        let cut_off = match prior {
+            Some(conflict) => conflict.orphan.clone(),
+            None => as_original(record),
+        };
+        let mut last_writes = Vec::with_capacity(cut_off.body.changes.len());
+        for change in &cut_off.body.changes {
+            let current = self.local.newest(self.context, &change.key)?;
+            last_writes.push(current.map(|object| object.last));
+        }
+        Ok(Conflict::new(reason, cut_off, last_writes))
+    }
+}
+
+impl History for OrphanCheck<'_> {
+    fn object(&self, key: &Bytes) -> Result<Option<Object>, StoreError> {
+        self.local.newest(self.context, key)
+    }
+
+    fn is_shared(&self, here: LogPosition) -> bool {
+        here <= self.diverged_at
+    }
+
+    fn is_same_write(&self, seen: LogPosition, here: LogPosition) -> Result<bool, StoreError> {
+        if seen == here || self.equivalents.between(seen, here).is_some() {
+            return Ok(true);
+        }
+        let request = self.request_at(here)?;
+        Ok(request.is_some_and(|body| body.earlier.contains(&seen)))
+    }
+
+    fn was_seen(&self, here: LogPosition) -> Result<bool, StoreError> {
+        let precedes = |at: &LogPosition| branch::contains(self.branch, self.position, *at);
+        if self.is_shared(here) || self.equivalents.orphans_of(here).any(precedes) {
+            return Ok(true);
+        }
+        let request = self.request_at(here)?;
+        Ok(request.is_some_and(|body| body.earlier.iter().any(precedes)))
+    }
+
+    fn removals(&self) -> &Removals {
+        self.log.deletions().removals()
+    }
+
+    fn ran_at(&self, body: &RequestBody) -> LogPosition {
+        body.ran_at(self.position)
+    }
+
+    fn has_noop_delete_after(&self, ran: LogPosition, key: &[u8]) -> bool {
+        self.log.deletions().has_noop_delete_after(ran, key)
+    }
+
+    fn may_have_reached(&self, at_ms: u64) -> bool {
+        let time = self.context.lease.cluster_time(self.context.now);
+        time.is_none_or(|time| time.latest_ms >= at_ms)
+    }
+}
+
+/// Returns the request at the position where it first ran. So a write becomes one conflict, however often it was logged
+/// again.
+fn as_original(record: &Record) -> RequestRecord {
+    let record = record.clone().into_request();
+    let mut record = record.expect("the orphan is a request record");
+    if let Some(first) = record.body.earlier.first() {
+        record.position = *first;
+        record.body.earlier.clear();
+        record.body.merged = None;
+    }
+    record
+}
+
+fn creates(change: &ObjectChange) -> bool {
+    change.before.is_none() && change.is_write()
+}
+
+/// Checks that the conflict which an orphaned resolution saw still exists. Any object under its key describes the same
+/// orphan, even if it was logged at another position or detected again on this branch. The resolution's other objects
+/// are checked separately.
+fn check_same_conflict(
+    expected: Option<LastWrite>,
+    actual: Option<LastWrite>,
+) -> Result<(), ConflictReason> {
+    if expected.is_some() == actual.is_some() {
+        return Ok(());
+    }
+    Err(ConflictReason::ObjectChanged)
+}
+
+/// Rebases a change onto the current object. The new values are kept, and the old values are taken from this branch, so
+/// that the change can be undone.
+fn rebase(change: &ObjectChange, current: Option<&Object>) -> ObjectChange {
+    let component = |component: &ComponentChange| {
+        let old = current.and_then(|object| object.component(&component.name));
+        let old_position = old.map(|c| c.pair);
+        ComponentChange {
+            name: component.name.clone(),
+            change: match &component.change {
+                Change::Set { new, .. } => Change::Set {
+                    old: old.map(|c| (c.value.clone(), c.pair)),
+                    new: new.clone(),
+                },
+                Change::Add { delta, .. } => Change::Add {
+                    old_position,
+                    delta: *delta,
+                },
+                Change::Append { data, .. } => Change::Append {
+                    old_position,
+                    old_length: old.map_or(0, |c| c.value.size() as u64),
+                    data: data.clone(),
+                },
+            },
+        }
+    };
+    ObjectChange {
+        key: change.key.clone(),
+        before: current.map(|object| object.last),
+        components: change.components.iter().map(component).collect(),
+    }
+}
