@@ -3,7 +3,7 @@
 # A shell that was opened before Rust was installed does not have cargo in its PATH.
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: test build demo setup fmt clippy unit doc instructions processes fuzz mutants black_box upgrade package live libraries stubs released bench-peers
+.PHONY: test build demo setup fmt clippy unit doc instructions processes fuzz mutants black_box upgrade package live libraries conformance shop stubs released bench-peers
 
 test:
 	@bash .ci/run
@@ -19,7 +19,7 @@ demo: build
 setup:
 	@bash .ci/setup
 
-fmt clippy unit doc instructions processes fuzz mutants black_box upgrade package live libraries stubs released:
+fmt clippy unit doc instructions processes fuzz mutants black_box upgrade package live libraries conformance shop stubs released:
 	@bash .ci/run $@
 
 # Runs the benchmarks of docs/benchmarks.md, which are not part of the gate. Example: make bench-peers FLAGS='--rows 1,4'

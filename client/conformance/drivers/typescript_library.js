@@ -1,0 +1,122 @@
+// The driver for the TypeScript library. It runs in a directory in which the library's package is installed.
+
+import { createInterface } from "node:readline";
+import { Client, NotApplied, OutcomeUnknown } from "understudy-client";
+
+/** No call may reach this deadline, because the runner ends calls by injecting errors. */
+const DEADLINE_MS = 200_000;
+
+const [endpoints, attemptTimeoutMs] = process.argv.slice(2);
+const client = new Client(endpoints.split(","), { timeoutMs: DEADLINE_MS, attemptTimeoutMs: Number(attemptTimeoutMs) });
+const unknown = new Map();
+const cancellations = new Map();
+let cursor;
+
+const commands = {
+  write(namespace, command) {
+    const options = { idempotencyKey: command.idempotency_key };
+    if (command.cancellable) {
+      cancellations.set(command.id, new AbortController());
+      options.signal = cancellations.get(command.id).signal;
+    }
+    return report(command, build(namespace.transaction(), command).commit(options));
+  },
+
+  retry(_, command) {
+    return report(command, unknown.get(command.of).retry());
+  },
+
+  cancel(_, command) {
+    cancellations.get(command.of).abort();
+    return {};
+  },
+
+  async get(namespace, command) {
+    const found = await namespace.get(bytes(command.key));
+    return { object: found ? objectJson(found) : null };
+  },
+
+  async scan(namespace, command) {
+    const objects = [];
+    for await (const found of namespace.scan({ prefix: bytes(command.prefix) })) objects.push(objectJson(found));
+    return { objects };
+  },
+
+  async follow(namespace, command) {
+    const events = [];
+    for await (const event of namespace.follow(cursor)) {
+      cursor = event.cursor;
+      if (event.kind === "gap") return { events: [...events, { event: "gap" }] };
+      if (event.kind === "undo") events.push({ event: "undo", after: positionText(event.after) });
+      if (event.kind !== "change") continue;
+      const changes = event.changes.flatMap(({ key, components }) => components.map((change) => changeJson(key, change)));
+      events.push({ event: "change", position: positionText(event.position), changes });
+      if (changes.some(({ key }) => key === command.until)) break;
+    }
+    return { events };
+  },
+};
+
+function build(transaction, command) {
+  for (const op of command.ops) {
+    const key = bytes(op.key);
+    if (op.op === "put") transaction.put(key, bytes(op.value), { ttlMs: op.ttl_ms });
+    else if (op.op === "set") transaction.set(key, bytes(op.name), bytes(op.value));
+    else if (op.op === "add") transaction.add(key, BigInt(op.delta));
+    else if (op.ttl_ms) transaction.expire(key, op.ttl_ms);
+    else transaction.persist(key);
+  }
+  if (command.if_position) {
+    const [epoch, version] = command.if_position.split(".").map(BigInt);
+    transaction.ifPosition(bytes(command.ops[0].key), { epoch, version });
+  }
+  return transaction;
+}
+
+async function report(command, write) {
+  try {
+    const { applied, results, duplicate, position } = await write;
+    const counter = typeof results[0] === "bigint" ? String(results[0]) : null;
+    return { result: applied ? "applied" : "condition_failed", counter, duplicate, position: positionText(position) };
+  } catch (error) {
+    if (error instanceof NotApplied) return { result: "not_applied", reason: error.reason };
+    if (!(error instanceof OutcomeUnknown)) throw error;
+    unknown.set(command.id, error);
+    return { result: "unknown", reason: error.reason };
+  }
+}
+
+function objectJson({ key, position, components, ttlMs }) {
+  const entries = components.map(({ name, value }) => [name.toString("hex"), valueJson(value)]);
+  return { key: key.toString("hex"), position: positionText(position), components: Object.fromEntries(entries), ttl_ms: ttlMs };
+}
+
+function changeJson(key, change) {
+  const effect = change.kind === "add" ? { added: String(change.delta) } : { value: valueJson(change.value) };
+  return { key: key.toString("hex"), name: change.name.toString("hex"), ...effect };
+}
+
+function valueJson(value) {
+  return typeof value === "bigint" ? { counter: String(value) } : (value?.toString("hex") ?? null);
+}
+
+function positionText({ epoch, version }) {
+  return `${epoch}.${version}`;
+}
+
+function bytes(hex) {
+  return Buffer.from(hex, "hex");
+}
+
+async function run(command) {
+  let response;
+  try {
+    response = await commands[command.command](client.namespace(command.namespace), command);
+  } catch (error) {
+    response = { error: String(error) };
+  }
+  process.stdout.write(`${JSON.stringify({ ...response, id: command.id })}\n`);
+}
+
+for await (const line of createInterface({ input: process.stdin })) void run(JSON.parse(line));
+client.close();

@@ -1,0 +1,60 @@
+"""The list of checks. Each is a function that runs one trial, and raises `Violation` if the client fails."""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+
+from ..driver import Client
+from ..trial import Trial
+from . import expiry, failover, follower, keys, lost_responses, outcomes, reasons, sessions, values
+
+
+@dataclass(frozen=True)
+class Check:
+    label: str
+    title: str
+    run: Callable[[Trial], Awaitable[None]]
+    excludes: Callable[[Client], str | None] = lambda _: None
+    """Returns the reason why the check cannot apply to a client, or None."""
+
+    def matches(self, label: str) -> bool:
+        return label in (self.label, self.label.rstrip("abcd"))
+
+
+def _without_sessions(client: Client) -> str | None:
+    return "plain HTTP has no session, and the application chooses its keys" if client.speaks_http else None
+
+
+def _without_cancellation(client: Client) -> str | None:
+    return "plain HTTP has no library that could classify a cancelled call" if client.speaks_http else None
+
+
+def _without_forks(client: Client) -> str | None:
+    return _without_sessions(client) or (None if client.forks else "its runtime cannot continue after a fork")
+
+
+LOST_RESPONSE = Check("1a", "a lost or late response", lost_responses.retried_by_the_client)
+
+CHECKS = [
+    LOST_RESPONSE,
+    Check("1b", "a lost response, and 20,000 other writes", lost_responses.retried_much_later),
+    Check("2a", "a killed primary, lazy", partial(failover.under_load, "lazy", freezes=False)),
+    Check("2b", "a killed primary, in_sync", partial(failover.under_load, "in_sync", freezes=False)),
+    Check("2c", "a frozen primary, lazy", partial(failover.under_load, "lazy", freezes=True)),
+    Check("2d", "a frozen primary, in_sync", partial(failover.under_load, "in_sync", freezes=True)),
+    Check("3", "every reason, alone and after an unknown attempt", reasons.every_reason),
+    Check("4a", "a write that is not applied has no effect", outcomes.not_applied),
+    Check("4b", "a cancelled write is unknown", outcomes.cancelled, _without_cancellation),
+    Check("5", "answered_upto never passes an open request", sessions.answered_upto, _without_sessions),
+    Check("6a", "a closed session fails at most one write", sessions.closed, _without_sessions),
+    Check("6b", "clocks at +2 h and -30 h", sessions.wrong_clocks, _without_sessions),
+    Check("7a", "threads and tasks never share an id", sessions.threads, _without_sessions),
+    Check("7b", "forked processes never share an id", sessions.forks, _without_forks),
+    Check("8a", "one key from several processes and languages", keys.shared),
+    Check("8b", "a key after its age", keys.aged),
+    Check("9a", "binary keys, tags, empty values, 64-bit counters", values.extremes),
+    Check("9b", "epochs above 2^32", values.high_epochs),
+    Check("9c", "a record of 16 MiB", values.largest_record),
+    Check("10", "a follower ends with the objects of a scan", follower.converges),
+    Check("11", "expiry through a failover and a restore", expiry.survives),
+]

@@ -1,0 +1,162 @@
+"""A cluster of real processes on the loopback interface, which checks can kill, freeze and restart."""
+
+import asyncio
+import contextlib
+import json
+import signal
+import socket
+from pathlib import Path
+from typing import Any
+
+from .expect import eventually
+from .store import Store
+
+# No failover may add attempts in a cluster with one node, however busy the machine is.
+STEADY_LEASE_MS = 600_000
+# A failover waits for the lease. A shorter lease would expire by accident on a busy machine.
+FAILOVER_LEASE_MS = 2000
+
+
+class CommandFailed(Exception):
+    """A command of the program understudy has failed."""
+
+
+class Server:
+    """One manager or node, which keeps its ports across restarts."""
+
+    def __init__(self, binary: Path, directory: Path, role: str, name: str) -> None:
+        self.name = name
+        # Bound sockets that do not listen keep the kernel from giving the ports to other programs.
+        self._reservations = [_reserve_port() for _ in range(3)]
+        self.public, self.internal, admin = (f"127.0.0.1:{it.getsockname()[1]}" for it in self._reservations)
+        self.command = [str(binary), role, f"--name={name}", f"--data-dir={directory / name}"]
+        self.command += [f"--listen-public={self.public}", f"--listen-internal={self.internal}"]
+        self.command += [f"--listen-admin={admin}"]
+        self._log = directory / f"{name}.log"
+        self._process: asyncio.subprocess.Process | None = None
+
+    async def start(self) -> None:
+        with self._log.open("ab") as log:
+            self._process = await asyncio.create_subprocess_exec(
+                *self.command, stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log
+            )
+
+    async def kill(self) -> None:
+        if self._process is not None:
+            self._signal(signal.SIGKILL)
+            await self._process.wait()
+            self._process = None
+
+    def freeze(self) -> None:
+        self._signal(signal.SIGSTOP)
+
+    def thaw(self) -> None:
+        self._signal(signal.SIGCONT)
+
+    def check_alive(self) -> None:
+        if self._process is not None and self._process.returncode is not None:
+            raise RuntimeError(f"{self.name} exited with status {self._process.returncode}; see {self._log}")
+
+    async def close(self) -> None:
+        await self.kill()
+        for reservation in self._reservations:
+            reservation.close()
+
+    def _signal(self, number: int) -> None:
+        if self._process is not None:
+            with contextlib.suppress(ProcessLookupError):
+                self._process.send_signal(number)
+
+
+class Cluster:
+    """One manager and some nodes. Each namespace has a copy on every node."""
+
+    def __init__(self, binary: Path, directory: Path, nodes: int) -> None:
+        self.directory = directory
+        self._binary = binary
+        self.manager = Server(binary, directory, "manager", "manager")
+        self.manager.command += [
+            "--id=1",
+            f"--initial-managers=1@{self.manager.internal}/{self.manager.public}",
+            f"--founding-lease-ms={STEADY_LEASE_MS if nodes == 1 else FAILOVER_LEASE_MS}",
+            "--founding-replace-after-ms=600000",
+            "--balance-after-ms=0",
+        ]
+        self.nodes = [Server(binary, directory, "node", f"node-{index}") for index in range(nodes)]
+        for node in self.nodes:
+            node.command += [f"--managers={self.manager.internal}", "--shard-threads=1"]
+        self.store = Store([node.public for node in self.nodes])
+
+    async def start(self) -> None:
+        for server in (self.manager, *self.nodes):
+            await server.start()
+        await self.wait_until_healthy()
+
+    async def close(self) -> None:
+        for server in (*self.nodes, self.manager):
+            await server.close()
+        await self.store.close()
+
+    async def command(self, *arguments: str) -> Any:
+        """Runs a command against the cluster, and returns its output, which is decoded if it is JSON."""
+        options = [f"--endpoints=http://{self.manager.public}", "--output=json", "--deadline-ms=120000"]
+        pipe = asyncio.subprocess.PIPE
+        process = await asyncio.create_subprocess_exec(
+            self._binary, *arguments, *options, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
+        )
+        try:
+            output, errors = await process.communicate()
+        except asyncio.CancelledError:
+            process.kill()
+            await process.wait()
+            raise
+        if process.returncode != 0:
+            raise CommandFailed(f"understudy {' '.join(arguments)}: {errors.decode().strip()}")
+        return json.loads(output) if output.startswith(b"{") else output
+
+    async def create_namespace(self, name: str, *options: str, shards: int = 1) -> None:
+        layout = [f"--copies={len(self.nodes)}", f"--shards={shards}"]
+        await self.command("namespace", "create", name, *layout, *options)
+        await self.wait_until_healthy()
+
+    async def primary(self, namespace: str) -> Server | None:
+        """Returns the primary of the namespace's first shard, or None during a failover."""
+        node_id = (await self.command("cluster", "shards", f"--namespace={namespace}"))["shards"][0][
+            "primary"
+        ]
+        names = {node["id"]: node["name"] for node in (await self.command("cluster", "nodes"))["nodes"]}
+        return next((node for node in self.nodes if node.name == names.get(node_id)), None)
+
+    async def wait_for_primary(self, namespace: str, other_than: Server | None = None) -> Server:
+        found: list[Server] = []
+
+        async def is_found() -> bool:
+            primary = await self.primary(namespace)
+            found.extend([] if primary is None or primary is other_than else [primary])
+            return bool(found)
+
+        await eventually(f"the namespace {namespace} has a primary", is_found)
+        return found[0]
+
+    async def wait_until_healthy(self) -> None:
+        """Waits until all copies are up, and all cut-off writes have been resubmitted."""
+        await eventually("the cluster is healthy", self._is_healthy)
+
+    async def _is_healthy(self) -> bool:
+        for server in (self.manager, *self.nodes):
+            server.check_alive()
+        try:
+            status = await self.command("cluster", "status")
+        except CommandFailed:
+            return False
+        problems = ("shards_without_primary", "shards_short_of_copies", "open_cuts", "orphans")
+        has_all_features = status["feature_level"]["level"] == status["feature_level"]["newest"]
+        is_complete = status["nodes_up"] == len(self.nodes) and not any(status[name] for name in problems)
+        return bool(is_complete and has_all_features)
+
+
+def _reserve_port() -> socket.socket:
+    reservation = socket.socket()
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reservation.bind(("127.0.0.1", 0))
+    return reservation

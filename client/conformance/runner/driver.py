@@ -1,0 +1,137 @@
+"""The runner's side of the protocol with a driver. README.md specifies the commands."""
+
+import asyncio
+import contextlib
+import itertools
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from .expect import Violation, expect_equal
+from .store import Components, Value
+
+# The longest line has the events of a log with some values of 1 MiB, in hexadecimal digits.
+LINE_BYTES_MAX = 256 * 1024 * 1024
+
+Json = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Client:
+    """A client under test: its driver's command, and its properties that checks depend on."""
+
+    name: str
+    command: Sequence[str]
+    speaks_http: bool = False
+    """True for plain HTTP, which has no sessions, and whose follower is a watch."""
+    routes: bool = False
+    """True if the client looks up routes, and so asks a manager whether a namespace is unknown."""
+    forks: bool = False
+
+
+class Call(asyncio.Future[Json]):
+    """A command that a driver is running. Awaiting it returns the response."""
+
+    id: int
+
+
+class Driver:
+    def __init__(self, process: asyncio.subprocess.Process, namespace: str) -> None:
+        self.namespace = namespace
+        self._process = process
+        self._ids = itertools.count(1)
+        self._calls: dict[int, Call] = {}
+        self._reader = asyncio.create_task(self._read())
+
+    @classmethod
+    async def start(
+        cls, client: Client, endpoints: Sequence[str], namespace: str, attempt_ms: int
+    ) -> "Driver":
+        arguments = [*client.command, ",".join(endpoints), str(attempt_ms)]
+        pipe = asyncio.subprocess.PIPE
+        process = await asyncio.create_subprocess_exec(
+            *arguments, stdin=pipe, stdout=pipe, limit=LINE_BYTES_MAX
+        )
+        return cls(process, namespace)
+
+    async def close(self) -> None:
+        self._reader.cancel()
+        for call in self._calls.values():
+            call.cancel()
+        with contextlib.suppress(ProcessLookupError):
+            self._process.kill()
+        await self._process.wait()
+
+    def call(self, command: str, **fields: Any) -> Call:
+        if self._reader.done():
+            raise Violation("the driver has exited")
+        call = Call()
+        call.id = next(self._ids)
+        self._calls[call.id] = call
+        line = {"id": call.id, "command": command, "namespace": self.namespace, **fields}
+        assert self._process.stdin is not None
+        self._process.stdin.write(json.dumps(line).encode() + b"\n")
+        return call
+
+    def write(self, *ops: Json, **options: Any) -> Call:
+        return self.call("write", ops=ops, **{name: it for name, it in options.items() if it is not None})
+
+    async def apply(self, *ops: Json, **options: Any) -> Json:
+        """Runs a write that has to succeed."""
+        response = await self.write(*ops, **options)
+        expect_equal(f"the result of a write ({response.get('reason')})", response["result"], "applied")
+        return response
+
+    async def get(self, key: bytes) -> Json | None:
+        found: Json | None = (await self.call("get", key=key.hex()))["object"]
+        return found
+
+    async def scan(self, prefix: bytes = b"") -> dict[bytes, Components]:
+        objects = (await self.call("scan", prefix=prefix.hex()))["objects"]
+        return {bytes.fromhex(found["key"]): components_of(found) for found in objects}
+
+    async def _read(self) -> None:
+        assert self._process.stdout is not None
+        problem = "the driver has exited"
+        try:
+            while line := await self._process.stdout.readline():
+                response = json.loads(line)
+                call = self._calls.pop(response["id"])
+                if call.done():
+                    continue
+                if "error" in response:
+                    call.set_exception(Violation(f"the driver reports: {response['error']}"))
+                else:
+                    call.set_result(response)
+        except (ValueError, KeyError, TypeError) as error:
+            problem = f"the driver wrote an invalid line: {error!r}"
+        for call in self._calls.values():
+            if not call.done():
+                call.set_exception(Violation(problem))
+
+
+def add(key: bytes, delta: int = 1) -> Json:
+    return {"op": "add", "key": key.hex(), "delta": str(delta)}
+
+
+def put(key: bytes, value: bytes, ttl_ms: int | None = None) -> Json:
+    return {"op": "put", "key": key.hex(), "value": value.hex(), **({"ttl_ms": ttl_ms} if ttl_ms else {})}
+
+
+def set_component(key: bytes, name: bytes, value: bytes) -> Json:
+    return {"op": "set", "key": key.hex(), "name": name.hex(), "value": value.hex()}
+
+
+def value_of(value: str | Json) -> Value:
+    return bytes.fromhex(value) if isinstance(value, str) else int(value["counter"])
+
+
+def components_of(found: Json | None) -> Components:
+    components = {} if found is None else found["components"]
+    return {bytes.fromhex(name): value_of(value) for name, value in components.items()}
+
+
+def position_of(text: str) -> tuple[int, int]:
+    epoch, version = text.split(".")
+    return int(epoch), int(version)
