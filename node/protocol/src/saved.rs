@@ -21,6 +21,7 @@ use crate::store::{
     Contents, CopyProgress, Generation, Meta, NO_GENERATION, Orphan, Staging, StoreChange,
     StoreError, Stored,
 };
+use crate::ttl::is_index_key;
 use bytes::Bytes;
 use kept_log::KeptLog;
 use std::collections::{BTreeMap, VecDeque};
@@ -174,7 +175,8 @@ impl Restoring {
         match part {
             SavedPart::Head(head) => self.begin_increment(head),
             SavedPart::Objects(objects) => {
-                self.objects += objects.len() as u64;
+                let counted = objects.iter().filter(|(key, _)| !is_index_key(key));
+                self.objects += counted.count() as u64;
                 let put = |(key, object)| StoreChange::PutObject {
                     generation,
                     key,
@@ -321,7 +323,10 @@ impl Restoring {
                         format!("shard {shard}: an object is not as record {position} found it");
                     StoreError::Corrupt(what)
                 })?;
-                self.objects = (self.objects + u64::from(after.is_some())).saturating_sub(existed);
+                if !is_index_key(&change.key) {
+                    let exists = u64::from(after.is_some());
+                    self.objects = (self.objects + exists).saturating_sub(existed);
+                }
                 bytes += change.key.len() + after.as_ref().map_or(0, Object::size);
                 written.insert(change.key.clone(), after);
             }

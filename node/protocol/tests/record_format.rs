@@ -817,7 +817,7 @@ fn unknown_format_or_kind_is_refused_with_its_reason() {
         Record::decode(&bytes.into()).unwrap_err().0
     };
     assert_eq!(reseal(4, 3), "record of an unknown format");
-    for reserved in [7, 0, 255] {
+    for reserved in [8, 0, 255] {
         assert_eq!(reseal(5, reserved), "record of an unknown kind");
     }
 }

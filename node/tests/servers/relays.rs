@@ -76,6 +76,7 @@ fn object(value: &str, version: Option<u64>) -> v1::Object {
             pair: version.and_then(position),
             ..v1::Component::default()
         }],
+        ..v1::Object::default()
     }
 }
 

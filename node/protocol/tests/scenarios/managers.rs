@@ -228,6 +228,9 @@ impl World {
         };
         let distribution = args.option("distribution").is_some();
         let paused: Option<bool> = args.number_option("expiry-paused")?;
+        if let Some(policy) = policy {
+            self.invariants.set_policy(SHARD, policy);
+        }
         let known = &mut self.machine_mut(node)?.clients;
         known.expiry_paused = paused.unwrap_or(known.expiry_paused);
         known.distributions.extend(distribution.then_some(SHARD));
