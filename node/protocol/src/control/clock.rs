@@ -35,8 +35,9 @@ pub(super) struct Clock {
     anchor: Option<Anchor>,
     /// Whether this leader has made its one step to the wall clock.
     stepped: bool,
-    /// The target of a proposed step. The step is done when the tables' clock reaches it.
-    step_to: Option<u64>,
+    /// The target of a proposed step, and the time of the proposal. The step is done when the tables' clock reaches the
+    /// target.
+    step_to: Option<Anchor>,
     warned: bool,
     proposed_at: Option<Instant>,
     /// Clients that were active since the last renewal.
@@ -58,11 +59,12 @@ impl Clock {
     /// Returns the time for the nodes, given the tables' clock. Returns 0 until this leader has made its step, because
     /// the clock is behind by the time without a leader. A time to live that counted from it would end too early.
     pub(super) fn reading(&self, tables_ms: u64, now: Instant) -> u64 {
-        if self.step_to.is_none_or(|to| tables_ms < to) {
+        let Some(step) = self.step_to.filter(|to| tables_ms >= to.ms) else {
             return 0;
-        }
+        };
         let measured = self.anchor.map_or(0, |anchor| anchor.ms_at(now));
-        measured.max(tables_ms)
+        // The tables' clock has lost the time that the step took to be applied, and the next leader would make it up.
+        measured.max(tables_ms).max(step.ms_at(now))
     }
 
     /// Records the active clients from a heartbeat. `knows_leader` means that the node knows about this leader, and so
@@ -92,7 +94,7 @@ impl Leader {
         if proposed.is_some_and(|at| ctx.now.since(at) < interval) {
             return;
         }
-        self.clock.stepped |= self.clock.step_to.is_some_and(|to| clock >= to);
+        self.clock.stepped |= self.clock.step_to.is_some_and(|to| clock >= to.ms);
         if !self.clock.stepped {
             self.step_clock(ctx, clock, wall_ms);
             return;
@@ -135,7 +137,10 @@ impl Leader {
             }
             return;
         }
-        self.clock.step_to = Some(wall_ms);
+        self.clock.step_to = Some(Anchor {
+            ms: wall_ms,
+            at: ctx.now,
+        });
         if wall_ms > clock {
             self.raise(ctx, clock, wall_ms, true);
         }

@@ -180,3 +180,21 @@ fn a_leader_sends_no_time_until_it_has_made_its_step() {
     harness.step(Input::Tick { wall_ms: 40_000 });
     assert_eq!(sent_clock_ms(&mut harness), 40_000);
 }
+
+#[test]
+fn the_sent_time_includes_the_delay_of_the_step() {
+    let mut harness = LeaderHarness::new();
+    let (mut out, input) = (Vec::new(), Input::Tick { wall_ms: 30_000 });
+    harness
+        .controller
+        .step(harness.now, &harness.tables, input, &mut out);
+    harness.now = harness.now + Duration::from_millis(200);
+    harness.step(Input::QuorumAcked { sent: harness.now });
+    assert_eq!(sent_clock_ms(&mut harness), 0, "the step is only proposed");
+    for action in out {
+        if let Action::Propose(command @ Command::RaiseClock { .. }) = action {
+            harness.apply(command);
+        }
+    }
+    assert_eq!(sent_clock_ms(&mut harness), 30_200);
+}
