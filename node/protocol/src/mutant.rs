@@ -163,6 +163,7 @@ impl Mutant {
         Mutant::NewLeaderDoesNotWait,
         Mutant::CompareOnlyOutcomes,
         Mutant::FencedRuns,
+        Mutant::CountWhatIsStaged,
     ];
 }
 

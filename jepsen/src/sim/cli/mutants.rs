@@ -67,7 +67,6 @@ const CAUGHT_BY: &[(Mutant, u64)] = &[
     (Mutant::JudgeMembersByOwnCommit, 181),
     (Mutant::TrimWhatJoiningCopyLacks, 296),
     (Mutant::ForgetWhatWasAsked, 431),
-    (Mutant::CountWhatIsStaged, 2640),
     (Mutant::PlaceOnLostStores, 68),
     (Mutant::AnswerIsProgress, 69),
     (Mutant::BelieveOldTables, 59),
