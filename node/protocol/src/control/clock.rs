@@ -58,13 +58,17 @@ const BACKLOG_INTERVAL: Duration = Duration::from_millis(500);
 impl Clock {
     /// Returns the time for the nodes, given the tables' clock. Returns 0 until this leader has made its step, because
     /// the clock is behind by the time without a leader. A time to live that counted from it would end too early.
-    pub(super) fn reading(&self, tables_ms: u64, now: Instant) -> u64 {
+    pub(super) fn reading(&self, tables_ms: u64, now: Instant, skew_limit: Duration) -> u64 {
         let Some(step) = self.step_to.filter(|to| tables_ms >= to.ms) else {
             return 0;
         };
         let measured = self.anchor.map_or(0, |anchor| anchor.ms_at(now));
         // The tables' clock has lost the time that the step took to be applied, and the next leader would make it up.
-        measured.max(tables_ms).max(step.ms_at(now))
+        let checked = step.ms_at(now);
+        // A recovery of the managers can put the tables' clock far ahead, without a comparison with the nodes' clocks.
+        measured
+            .max(tables_ms)
+            .clamp(checked, checked + skew_limit.as_millis())
     }
 
     /// Records the active clients from a heartbeat. `knows_leader` means that the node knows about this leader, and so

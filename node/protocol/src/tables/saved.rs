@@ -177,6 +177,15 @@ impl SavedTables {
                 row.epoch = row.epoch.max(known.unwrap_or_default());
             }
         }
+        // A pause that began after this backup may have protected objects that the later log still has.
+        for paused in newest
+            .namespaces
+            .iter()
+            .filter(|it| it.settings.expiry_paused)
+        {
+            let same = self.namespaces.iter_mut().filter(|it| it.id == paused.id);
+            same.for_each(|namespace| namespace.settings.expiry_paused = true);
+        }
         SavedTables {
             revision: self.revision.max(newest.revision),
             feature_level: self.feature_level.max(newest.feature_level),

@@ -21,6 +21,8 @@ pub struct KnownClients {
     pub log_retention: LogRetention,
     /// The shards that may have subscribers and updates with consent.
     pub distributions: BTreeSet<ShardId>,
+    /// Applies to all shards.
+    pub expiry_paused: bool,
 }
 
 impl Clients for KnownClients {
@@ -51,6 +53,10 @@ impl Clients for KnownClients {
 
     fn log_retention(&self, _: ShardId) -> LogRetention {
         self.log_retention
+    }
+
+    fn is_expiry_paused(&self, _: ShardId) -> bool {
+        self.expiry_paused
     }
 
     fn is_distribution(&self, shard: ShardId) -> bool {

@@ -1,10 +1,8 @@
 //! I7 for discarded orphans: an acknowledged write is discarded only for a reason that the namespace's policy allows.
 
 use super::super::{Branches, Checked, Violation};
-use crate::consent::is_open_key;
 use crate::outcome::Outcome;
 use crate::policy::ConflictPolicy;
-use crate::record::change::{Change, ObjectChange};
 use crate::record::conflict::ConflictBody;
 use crate::record::{Body, Record};
 use understudy_proto::{CopyId, ShardId};
@@ -25,9 +23,8 @@ pub fn check_discard(
     }
     let is_allowed = match policy {
         ConflictPolicy::Discard => true,
-        ConflictPolicy::HoldForAPerson => false,
-        ConflictPolicy::ReapplyIfUnchanged => wrote_only_expiring(body),
-        ConflictPolicy::Merge => wrote_only_expiring(body) || was_applied_by_retry(body),
+        ConflictPolicy::HoldForAPerson | ConflictPolicy::ReapplyIfUnchanged => false,
+        ConflictPolicy::Merge => was_applied_by_retry(body),
     };
     if is_allowed {
         return Ok(());
@@ -37,20 +34,6 @@ pub fn check_discard(
         "shard {shard} at {copy}: {position} discards {orphan} under the policy {policy:?}"
     );
     Err(Violation::new("I7", what))
-}
-
-fn wrote_only_expiring(body: &ConflictBody) -> bool {
-    let is_deletion = |change: &ObjectChange| {
-        let mut components = change.components.iter();
-        components.all(|it| matches!(it.change, Change::Set { new: None, .. }))
-    };
-    let changes = body.conflict.request().changes.iter();
-    let mut objects = changes.zip(&body.conflict.last_writers);
-    objects.all(|(change, here)| match change.expiry() {
-        (_, Some(_)) => true,
-        (Some(_), None) => is_deletion(change) && here.is_none(),
-        (None, None) => !change.is_write() || is_open_key(&change.key),
-    })
 }
 
 fn was_applied_by_retry(body: &ConflictBody) -> bool {

@@ -5,7 +5,7 @@
 //!
 //! # Why no object goes early, and none comes back (I15)
 //!
-//! Only `delete_due` deletes an object for its time. It reads the object's newest state in the same step in which it logs
+//! Only `delete_next_due` deletes an object for its time. It reads the object's newest state in the same step in which it logs
 //! the record, so a renewal either precedes the check or finds the object gone. The check uses the earliest time that the
 //! managers' clock can show, and a time to live counts from the latest. The deletion is visible only as a record is, so in an
 //! `in_sync` shard every later primary has it (I6).
@@ -28,6 +28,7 @@ use crate::time::{ClusterTime, Duration, Instant};
 use crate::ttl::{index_key, parse_index_key};
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::iter::Peekable;
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::OPS_PER_REQUEST_MAX;
@@ -41,6 +42,8 @@ const OBJECTS_PER_MS: u64 = 25;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(1);
 /// The time until the next sweep if a sweep could delete nothing that is due.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The time without sweeps after an orphan was reconciled. The next orphan may renew an object that is due by now.
+const ORPHANS_INTERVAL: Duration = Duration::from_millis(2_000);
 /// The longest time between two looks at the clock, which may step forward.
 const SLEEP_MS_MAX: u64 = 1_000;
 
@@ -51,6 +54,7 @@ pub struct Sweeps {
     /// The earliest expiry time that was known when `next_at` was set.
     planned_for_ms: u64,
     last_at: Instant,
+    not_before: Instant,
     /// The batch and position of the last sweep's record. The next sweep waits until that record is settled.
     last_record: (u64, LogPosition),
 }
@@ -59,11 +63,14 @@ impl Sweeps {
     /// Returns the time of the next sweep, or `None` if the shard has no expiring object.
     pub fn next_at(&self, log: &Log) -> Option<Instant> {
         let is_planned = log.upcoming().earliest_ms()? >= self.planned_for_ms;
-        Some(if is_planned {
-            self.next_at
-        } else {
-            Instant::ZERO
+        Some(match is_planned {
+            true => self.next_at.max(self.not_before),
+            false => self.not_before,
         })
+    }
+
+    pub fn on_reconciled(&mut self, now: Instant) {
+        self.not_before = now + ORPHANS_INTERVAL;
     }
 }
 
@@ -96,13 +103,27 @@ pub fn is_due(object: &Object, time: ClusterTime) -> bool {
         .is_some_and(|at| time.has_reached(at))
 }
 
-/// Logs the deletion of the due objects among `keys`, as many as fit into one record. Returns the record's batch, if there
-/// is a record. The caller must leave out the keys that an open update blocks.
+/// Logs the deletion of the due objects among `keys`. The caller must leave out the keys that an open update blocks.
 pub fn delete_due<'a>(
     local: &mut LocalCopy,
     context: &Context<'_>,
     log: &mut Log,
     keys: impl Iterator<Item = &'a Bytes>,
+    out: &mut Vec<Effect>,
+) -> Result<(), StoreError> {
+    let mut keys = keys.peekable();
+    while delete_next_due(local, context, log, &mut keys, out)?.is_some() && keys.peek().is_some() {
+    }
+    Ok(())
+}
+
+/// Logs the deletion of the next due objects among `keys`, as many as fit into one record. Returns the record's batch, if
+/// there is a record.
+fn delete_next_due<'a>(
+    local: &mut LocalCopy,
+    context: &Context<'_>,
+    log: &mut Log,
+    keys: &mut Peekable<impl Iterator<Item = &'a Bytes>>,
     out: &mut Vec<Effect>,
 ) -> Result<Option<u64>, StoreError> {
     let Some(earliest_ms) = log.upcoming().earliest_ms() else {
@@ -113,15 +134,17 @@ pub fn delete_due<'a>(
         return Ok(None);
     };
     let (mut due, mut bytes) = (BTreeMap::new(), 0);
-    for key in keys {
-        let Some(object) = local.newest(context, key)?.filter(|it| is_due(it, time)) else {
-            continue;
-        };
-        bytes += record_bytes(key, &object);
-        if !due.is_empty() && (bytes > RECORD_BYTES || due.len() == OPS_PER_REQUEST_MAX) {
-            break;
+    while let Some(&key) = keys.peek() {
+        if !due.contains_key(key)
+            && let Some(object) = local.newest(context, key)?.filter(|it| is_due(it, time))
+        {
+            bytes += record_bytes(key, &object);
+            if !due.is_empty() && (bytes > RECORD_BYTES || due.len() == OPS_PER_REQUEST_MAX) {
+                break;
+            }
+            due.insert(key.clone(), object);
         }
-        due.insert(key.clone(), object);
+        keys.next();
     }
     let Some((key, object)) = due.first_key_value() else {
         return Ok(None);
@@ -165,9 +188,8 @@ impl Primary {
             return Ok(LogPosition::ZERO);
         }
         let keys = keys.iter().filter(|key| !self.distribution.blocks_key(key));
-        if delete_due(local, context, &mut self.log, keys, out)?.is_some() {
-            self.replicate(local, context, out)?;
-        }
+        delete_due(local, context, &mut self.log, keys, out)?;
+        self.replicate(local, context, out)?;
         // An earlier record may already have deleted or renewed the objects.
         Ok(local.position())
     }
@@ -211,8 +233,8 @@ impl Primary {
         let allowed =
             (elapsed_ms.max(1) * OBJECTS_PER_MS) as usize + self.log.upcoming_mut().take_added();
         let entries = self.due_entries(local, context, now_ms, allowed.min(OPS_PER_REQUEST_MAX))?;
-        let keys = entries.iter().map(|(_, key)| key);
-        if let Some(batch) = delete_due(local, context, &mut self.log, keys, out)? {
+        let mut keys = entries.iter().map(|(_, key)| key).peekable();
+        if let Some(batch) = delete_next_due(local, context, &mut self.log, &mut keys, out)? {
             self.sweeps.last_record = (batch, local.position());
             if local.is_in_sync() {
                 self.replicate(local, context, out)?;

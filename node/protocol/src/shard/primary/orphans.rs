@@ -39,6 +39,7 @@ impl Primary {
             .reconcile(local, context, log, new, distribution, out)?;
         if !new.is_empty() {
             self.expiry.on_reconciled();
+            self.sweeps.on_reconciled(context.now);
         }
         progress.on_reconciled(&new);
         reconciled.extend(new);
@@ -72,6 +73,7 @@ impl Primary {
                 .reconcile_own(local, context, log, on_all, distribution, out)?;
         if progressed {
             self.expiry.on_reconciled();
+            self.sweeps.on_reconciled(context.now);
         }
         Ok(())
     }

@@ -17,9 +17,7 @@
 //! | The record that would show whether an object changed is gone | conflict, `cannot-be-told` |
 //! | Otherwise | conflict, `object-changed` |
 //!
-//! Unless the policy holds every orphan, a request that wrote only expiring objects is discarded instead of becoming a
-//! conflict (`reconcile/expiring.rs`). `reconcile/decide.rs` checks the conditions, and `reconcile/append.rs` logs the
-//! outcome.
+//! `reconcile/decide.rs` checks the conditions, and `reconcile/append.rs` logs the outcome.
 //!
 //! Each outcome is a record of this log, or refers to one. So an orphan gets the same outcome if it is submitted twice,
 //! by two replicas, or to two primaries.
@@ -64,7 +62,6 @@
 mod append;
 mod decide;
 mod equivalents;
-mod expiring;
 mod merge;
 
 use super::deletions::Coverage;
@@ -200,10 +197,17 @@ impl Reconciler {
         {
             return Ok(None);
         }
-        let keys = record.changes().iter().map(|change| &change.key);
-        let keys = keys.filter(|key| !distribution.blocks_key(key));
-        // The due objects may need several records.
-        while delete_due(local, context, log, keys.clone(), out)?.is_some() {}
+        // An object that the orphan saw absent may have expired on its branch. The others are left alone, because the orphan
+        // may renew them.
+        let absent = record.changes().iter().filter(|it| it.before.is_none());
+        let keys = absent.map(|change| &change.key);
+        delete_due(
+            local,
+            context,
+            log,
+            keys.filter(|key| !distribution.blocks_key(key)),
+            out,
+        )?;
         let check = OrphanCheck {
             local,
             context,

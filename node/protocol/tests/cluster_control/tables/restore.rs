@@ -314,3 +314,12 @@ fn recent_backup_of_a_restored_cluster_reuses_no_revision() {
         tables = second;
     }
 }
+
+#[test]
+fn a_restore_to_a_moment_keeps_a_later_pause_of_expiry() {
+    let (earlier, _) = backup(ReplicationMode::Lazy);
+    let mut newest = earlier.clone();
+    newest.namespaces[0].settings.expiry_paused = true;
+    let saved = earlier.merged_with_newest(newest);
+    assert!(saved.namespaces[0].settings.expiry_paused);
+}

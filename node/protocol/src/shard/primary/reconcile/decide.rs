@@ -1,7 +1,6 @@
 //! Decides the action for one orphan, by the table in `reconcile.rs`. Deciding only reads the replica's state.
 
 use super::equivalents::{Equivalent, EquivalentRecords};
-use super::expiring::affects_only_expiring;
 use super::merge::{self, History, Merged};
 use crate::consent::is_open_key;
 use crate::dedup::DedupEntry;
@@ -69,13 +68,11 @@ impl OrphanCheck<'_> {
         };
         let merges = self.policy == ConflictPolicy::Merge;
         let applies = merges || self.policy == ConflictPolicy::ReapplyIfUnchanged;
+        // An orphan that is already a conflict or a discard stays one, whatever the current policy is.
+        let discards = prior.map_or(self.policy == ConflictPolicy::Discard, |prior| {
+            prior.change.is_none()
+        });
         let decision = |conflict: Conflict, replaced| {
-            let discards = match prior {
-                // An orphan that is already a conflict or a discard stays one, whatever the current policy is.
-                Some(prior) => prior.change.is_none(),
-                None if applies => affects_only_expiring(body, |key| self.object(key))?,
-                None => self.policy == ConflictPolicy::Discard,
-            };
             Ok(match discards {
                 true => Decision::Discard(Box::new(conflict), replaced),
                 false => Decision::Conflict(Box::new(conflict), replaced),

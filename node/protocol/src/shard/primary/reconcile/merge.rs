@@ -9,7 +9,7 @@
 //! | any | no client has deleted or replaced the object or removed the component since, and the object has not expired |
 //! | an addition | the counter exists. If it was absent for the orphan, it is absent or was written after the failover |
 //! | any other change to a component | the component is as the orphan saw it |
-//! | the expiry time | always. If both branches changed the time, the later one is kept |
+//! | the expiry time | it does not become earlier. If both branches changed the time, the later one is kept |
 //!
 //! A `Get` does not prevent a merge. Like the value of a counter, its result is only part of the response.
 
@@ -106,10 +106,14 @@ pub fn merge(
             return Ok(None);
         }
         let (seen, left) = change.expiry();
-        if let Some(time) = current.map(|object| object.expires_at_ms())
-            && (time != seen || left == seen)
-        {
+        let Some(time) = current.map(|object| object.expires_at_ms()) else {
+            continue;
+        };
+        if time != seen || left == seen {
             times_to_keep.insert(&change.key, time);
+        } else if left.unwrap_or(u64::MAX) < time.unwrap_or(u64::MAX) {
+            // The earlier time would also delete the later writes.
+            return Ok(None);
         }
     }
     let request = Request {

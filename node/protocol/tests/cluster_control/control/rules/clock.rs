@@ -198,3 +198,15 @@ fn the_sent_time_includes_the_delay_of_the_step() {
     }
     assert_eq!(sent_clock_ms(&mut harness), 30_200);
 }
+
+#[test]
+fn the_sent_time_stays_near_the_nodes_clocks_if_the_tables_clock_is_far_ahead() {
+    let mut harness = LeaderHarness::new();
+    harness.apply(Command::RaiseClock {
+        from_ms: 0,
+        to_ms: 3_600_000,
+        step: true,
+    });
+    harness.step(Input::Tick { wall_ms: 30_000 });
+    assert_eq!(sent_clock_ms(&mut harness), 90_000);
+}

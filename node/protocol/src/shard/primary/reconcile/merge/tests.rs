@@ -1,6 +1,5 @@
 //! Tests the rules for merging and for expiring objects, on two branches of a log in memory.
 
-use super::super::expiring::affects_only_expiring;
 use super::*;
 use crate::evaluate::perform;
 use crate::outcome::OpResult;
@@ -275,18 +274,11 @@ fn an_addition_does_not_reach_the_successor_of_an_expired_counter() {
 }
 
 #[test]
-fn only_orphans_of_expiring_objects_may_be_discarded() {
-    let is_expiring = |shared: &[Op], orphan: &[Op], later: &[Op]| {
-        let (orphan, here) = diverge(shared, orphan, later);
-        affects_only_expiring(&orphan, |key| here.object(key)).unwrap()
-    };
-    let session = [put("v"), expire(100, false)];
-    assert!(is_expiring(&[], &session, &[]));
-    assert!(is_expiring(&session, &[delete()], &[delete()]));
-    assert!(!is_expiring(&session, &[delete()], &[expire(200, false)]));
-    assert!(!is_expiring(&session, &[put("w")], &[delete()]));
-    assert!(!is_expiring(&session, &[expire(0, false)], &[delete()]));
-    // An addition to a plain value fails, and writes nothing.
-    assert!(is_expiring(&session, &[add("", 1)], &[]));
-    assert!(!is_expiring(&[put("v")], &[add("", 1)], &[]));
+fn a_merge_does_not_shorten_the_life_of_later_writes() {
+    let later = [add("b", 1)];
+    assert!(!merges(&[add("a", 1)], &[expire(100, false)], &later));
+    let expiring = [add("a", 1), expire(200, false)];
+    assert!(!merges(&expiring, &[expire(100, false)], &later));
+    assert!(merges(&expiring, &[expire(300, false)], &later));
+    assert!(merges(&expiring, &[expire(0, false)], &later));
 }
