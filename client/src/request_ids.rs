@@ -3,7 +3,8 @@
 //! Sequence numbers rise from 1 and are never reused. Responses arrive in any order. The client sends `answered_upto`,
 //! the largest n for which all requests up to n are answered, so that servers can drop exactly those dedup entries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use understudy_proto::limits::DEDUP_ENTRIES_PER_CLIENT;
 use understudy_proto::{ClientId, RequestId, Sequence};
 
 /// The set of a client's sequence numbers that have been answered.
@@ -57,6 +58,10 @@ impl Marks {
 /// The maximum number of reserved ids that are known not to have run. Beyond it the oldest count as ids that may have run.
 const RESERVED_MAX: usize = 65_536;
 
+/// The maximum number of ids that a client id issues from a request with an unknown outcome on. A shard keeps twice as
+/// many outcomes of a client by default, which leaves room for the requests that were already in flight.
+const UNKNOWN_SPAN_MAX: usize = DEDUP_ENTRIES_PER_CLIENT / 2;
+
 /// The state of a reserved id under which nothing has run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reserved {
@@ -76,6 +81,8 @@ pub struct RequestIds {
     resumed: bool,
     /// Numbers that the caller got in advance, and under which no finished write can have run.
     reserved: BTreeMap<u64, Reserved>,
+    /// Unanswered numbers whose calls ended with an unknown outcome; at most `UNKNOWN_SPAN_MAX`.
+    unknown: BTreeSet<u64>,
 }
 
 impl RequestIds {
@@ -87,6 +94,7 @@ impl RequestIds {
             marks: Marks::default(),
             resumed: false,
             reserved: BTreeMap::new(),
+            unknown: BTreeSet::new(),
         }
     }
 
@@ -98,6 +106,7 @@ impl RequestIds {
             marks: Marks::default(),
             resumed: true,
             reserved: BTreeMap::new(),
+            unknown: BTreeSet::new(),
         }
     }
 
@@ -153,6 +162,22 @@ impl RequestIds {
         }
     }
 
+    /// Records that a write has ended with an unknown outcome, so that the caller may retry it much later.
+    pub fn on_unknown(&mut self, id: RequestId) {
+        let is_open = id.client == self.client && !self.marks.is_answered(id.sequence.0);
+        if is_open && self.unknown.len() < UNKNOWN_SPAN_MAX {
+            self.unknown.insert(id.sequence.0);
+        }
+    }
+
+    /// Whether new requests need another client id, because their outcomes could displace one that a retry needs. A
+    /// resumed id is never replaced.
+    pub fn is_full(&self) -> bool {
+        let oldest = self.unknown.first();
+        let span = oldest.map_or(0, |oldest| self.next.saturating_sub(*oldest));
+        !self.resumed && span >= UNKNOWN_SPAN_MAX as u64
+    }
+
     /// Records a sequence number that the caller chose, so that later numbers are higher.
     pub fn note_used(&mut self, sequence: Sequence) {
         self.next = self.next.max(sequence.0.saturating_add(1));
@@ -163,6 +188,7 @@ impl RequestIds {
         if id.client == self.client {
             self.marks.answer(id.sequence.0);
             self.reserved.remove(&id.sequence.0);
+            self.unknown.remove(&id.sequence.0);
         }
     }
 

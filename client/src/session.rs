@@ -1,7 +1,8 @@
 //! A session: one client id, its request ids, and its read tokens (the log positions that it has seen in each shard).
 //!
 //! The client generates its id, a UUIDv7, without contacting a server. If the cluster expires the id, the session
-//! continues under a new one, and each request whose outcome is thereby unknown fails with an error.
+//! continues under a new one, and each request whose outcome is thereby unknown fails with an error. The session
+//! also takes a new id before later writes could displace an unknown outcome at the servers.
 
 use crate::error::Error;
 use crate::request_ids::RequestIds;
@@ -122,12 +123,12 @@ impl Session {
     /// The session assumes that only its own writes use the id. Errors are definite until one of those writes may have
     /// run.
     pub fn next_request_id(&self) -> RequestId {
-        self.ids().reserve()
+        self.ids_with_room().reserve()
     }
 
     /// Allocates a request id that the caller does not see before the write is sent.
     pub(crate) fn take_request_id(&self) -> RequestId {
-        self.ids().take()
+        self.ids_with_room().take()
     }
 
     /// Starts a write under an id that the caller chose. Returns true if no earlier write under that id can have run.
@@ -138,6 +139,11 @@ impl Session {
     /// Records that a write for which `begin_write` returned true ended without running.
     pub(crate) fn on_not_run(&self, id: RequestId) {
         self.ids().on_not_run(id);
+    }
+
+    /// Records that a write has ended with an unknown outcome.
+    pub(crate) fn on_unknown(&self, id: RequestId) {
+        self.ids().on_unknown(id);
     }
 
     /// Declares that this request will never be retried or looked up, so that the servers may forget its outcome.
@@ -201,6 +207,15 @@ impl Session {
             Err(Error::Expired { .. }) => self.expire(id.client),
             _ => self.forget(id),
         }
+    }
+
+    /// Returns the ids for a new request, after replacing a client id that is full.
+    fn ids_with_room(&self) -> MutexGuard<'_, RequestIds> {
+        let mut ids = self.ids();
+        if ids.is_full() {
+            *ids = RequestIds::new(make_client_id(self.shared().time_ms()));
+        }
+        ids
     }
 
     fn ids(&self) -> MutexGuard<'_, RequestIds> {

@@ -91,3 +91,23 @@ fn a_reserved_id_counts_as_unused_until_a_write_may_have_run() {
     ids.answer(id);
     assert!(!ids.begin_write(id));
 }
+
+#[test]
+fn a_client_id_is_full_before_later_writes_displace_an_unknown_outcome() {
+    let client = ClientId::from_slice(&[7; 16]).unwrap();
+    for (mut ids, is_replaceable) in [
+        (RequestIds::new(client), true),
+        (RequestIds::resume(client, 1), false),
+    ] {
+        let (running, unknown) = (ids.take(), ids.take());
+        ids.on_unknown(unknown);
+        for _ in 1..5_000 {
+            assert!(!ids.is_full());
+            let later = ids.take();
+            ids.answer(later);
+        }
+        assert_eq!(ids.is_full(), is_replaceable);
+        ids.answer(unknown);
+        assert!(!ids.is_full(), "{running} is open, but its call still runs");
+    }
+}

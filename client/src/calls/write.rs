@@ -597,7 +597,10 @@ impl<'a> OpenRequest<'a> {
     fn close(&mut self, answer: &Result<Written, Error>) {
         match answer {
             Ok(_) => self.session.forget(self.id),
-            Err(Error::OutcomeUnknown { .. }) => self.is_private = false,
+            Err(Error::OutcomeUnknown { .. }) => {
+                self.is_private = false;
+                self.session.on_unknown(self.id);
+            }
             Err(Error::Expired { .. }) => self.session.expire(self.id.client),
             // The request did not run. The caller may still retry under an id that it chose.
             Err(_) => {}
