@@ -14,8 +14,8 @@ NAMESPACES = {
     "sessions": "--mode in_sync --shards 3",
     # Additions commute, so a cut-off addition is merged instead of becoming a conflict.
     "carts": "--mode lazy --cut-off merge --shards 3",
-    # These counters expire, so a cut-off write is applied or discarded, and is never a conflict.
-    "limits": "--mode lazy --shards 3",
+    # No operator should decide about a rate limit, so a cut-off write is discarded.
+    "limits": "--mode lazy --cut-off discard --shards 3",
     # A payment changes the stock and an account in one transaction, which needs them in one shard.
     "orders": "--mode in_sync --shards 1",
 }

@@ -371,12 +371,7 @@ fn run_op(op: &Op, object: &mut WorkingObject, last: LastWrite) -> Result<OpResu
             let exists = !object.components().is_empty();
             let is_set = ttl::split(object.components()).1.is_some();
             let new = (*at_ms != 0).then_some(*at_ms);
-            let keeps = if is_set {
-                *only_if_unset
-            } else {
-                new.is_none()
-            };
-            if exists && !keeps {
+            if exists && !(is_set && *only_if_unset) {
                 object.set_expiry(new, last.pair);
             }
             Ok(OpResult::Existed(exists))
@@ -602,7 +597,10 @@ fn component_changes(working: &WorkingObject) -> Vec<ComponentChange> {
             },
             ChangeKind::Set => {
                 let new = working.value(name).cloned();
-                if old.is_none() && new.is_none() {
+                // Removing an expiry time is a write even if there was none. Otherwise an earlier time, which a failover cut
+                // off, could be applied afterwards.
+                let keeps_object = ttl::is_expiry_name(name) && !working.components().is_empty();
+                if old.is_none() && new.is_none() && !keeps_object {
                     continue;
                 }
                 Change::Set {

@@ -290,6 +290,7 @@ stories! {
     an_object_stays_while_an_open_update_depends_on_it
     an_uncertain_clock_only_delays_expiry
     cut_off_additions_are_merged
+    a_cut_off_time_to_live_does_not_override_a_later_removal
     a_write_first_deletes_all_of_its_due_objects
     cut_off_renewals_are_applied_after_the_first_time_is_over
     a_merged_record_that_is_cut_off_counts_once

@@ -56,9 +56,10 @@ const EXPIRE_INTERVAL: Duration = Duration::from_millis(60_000);
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Clock {
-    /// Returns the time for the nodes, given the tables' clock. Returns 0 until this leader has made its step, because
+    /// Returns the time for the nodes. Returns 0 until this leader has made its step, because
     /// the clock is behind by the time without a leader. A time to live that counted from it would end too early.
-    pub(super) fn reading(&self, tables_ms: u64, now: Instant, skew_limit: Duration) -> u64 {
+    pub(super) fn reading(&self, ctx: &StepContext) -> u64 {
+        let (tables_ms, now) = (ctx.tables.clock_ms(), ctx.now);
         let Some(step) = self.step_to.filter(|to| tables_ms >= to.ms) else {
             return 0;
         };
@@ -68,7 +69,7 @@ impl Clock {
         // A recovery of the managers can put the tables' clock far ahead, without a comparison with the nodes' clocks.
         measured
             .max(tables_ms)
-            .clamp(checked, checked + skew_limit.as_millis())
+            .clamp(checked, checked + ctx.settings.clock_skew_limit.as_millis())
     }
 
     /// Records the active clients from a heartbeat. `knows_leader` means that the node knows about this leader, and so

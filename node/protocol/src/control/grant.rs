@@ -85,11 +85,7 @@ impl Leader {
             full_report_wanted: needs_full_report,
             tables_revision: ctx.tables.revision(),
             registration_floor_ms: ctx.tables.registration_floor_ms(),
-            clock_ms: self.clock.reading(
-                ctx.tables.clock_ms(),
-                ctx.now,
-                ctx.settings.clock_skew_limit,
-            ),
+            clock_ms: self.clock.reading(ctx),
             broken_links: self.health.outages.links_of(process.node),
             store_lost: ctx.tables.is_lost(process.copy()),
             deletable: self

@@ -44,7 +44,7 @@ pub fn has_returned(has_returned: bool) -> bool {
 }
 
 /// Returns the time that the leader sends to a node.
-// in grant.rs: clock_ms: `self.clock.reading(ctx.tables.clock_ms(), ctx.now); ctx.tables.clock_ms()`,
+// in grant.rs: clock_ms: `self.clock.reading(ctx); ctx.tables.clock_ms()`,
 pub fn clock_reading(reading_ms: u64, tables_ms: u64) -> u64 {
     match Mutant::ClockBeforeStep.on() {
         true => reading_ms.max(tables_ms),

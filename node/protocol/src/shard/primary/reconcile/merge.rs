@@ -9,7 +9,7 @@
 //! | any | no client has deleted or replaced the object or removed the component since, and the object has not expired |
 //! | an addition | the counter exists. If it was absent for the orphan, it is absent or was written after the failover |
 //! | any other change to a component | the component is as the orphan saw it |
-//! | the expiry time | it does not become earlier. If both branches changed the time, the later one is kept |
+//! | the expiry time | the object lives as long as on either branch. If both branches changed the time, the later one is kept |
 //!
 //! A `Get` does not prevent a merge. Like the value of a counter, its result is only part of the response.
 
@@ -106,14 +106,10 @@ pub fn merge(
             return Ok(None);
         }
         let (seen, left) = change.expiry();
-        let Some(time) = current.map(|object| object.expires_at_ms()) else {
-            continue;
-        };
-        if time != seen || left == seen {
+        if let Some(time) = current.map(|object| object.expires_at_ms())
+            && (time != seen || left == seen)
+        {
             times_to_keep.insert(&change.key, time);
-        } else if left.unwrap_or(u64::MAX) < time.unwrap_or(u64::MAX) {
-            // The earlier time would also delete the later writes.
-            return Ok(None);
         }
     }
     let request = Request {
@@ -134,12 +130,28 @@ pub fn merge(
     let is_merged = matches!(outcome, Outcome::Applied(_))
         && outcome.size() + body.outcome.size() <= OUTCOMES_BYTES_MAX
         && objects.len() == body.changes.len()
-        && pairs.all(|(first, now)| has_same_changes(first, now));
+        && pairs.all(|(first, now)| has_same_changes(first, now))
+        && shortens_no_life(body, &written);
     Ok(is_merged.then_some(Merged {
         outcome,
         changes,
         written,
     }))
+}
+
+/// Whether each object that remains lives as long as it would on either branch alone. An earlier time would delete the
+/// orphan's write or the later ones.
+fn shortens_no_life(body: &RequestBody, written: &Written) -> bool {
+    let end = |at_ms: Option<u64>| at_ms.unwrap_or(u64::MAX);
+    let changes = body.changes.iter().filter(|change| change.is_write());
+    let states = written.before.iter().zip(&written.after);
+    changes.zip(states).all(|(change, (before, (_, after)))| {
+        let here = before.as_ref().map_or(0, |it| end(it.expires_at_ms()));
+        let needed = here.max(end(change.expiry().1));
+        after
+            .as_ref()
+            .is_none_or(|it| end(it.expires_at_ms()) >= needed)
+    })
 }
 
 /// Returns the operations, changed so that none makes an object expire before its time in `times`.

@@ -282,3 +282,12 @@ fn a_merge_does_not_shorten_the_life_of_later_writes() {
     assert!(merges(&expiring, &[expire(300, false)], &later));
     assert!(merges(&expiring, &[expire(0, false)], &later));
 }
+
+#[test]
+fn a_merge_does_not_shorten_the_life_of_the_orphan() {
+    let later = [add("a", 1), expire(100, false)];
+    assert!(!merges(&[], &[add("b", 1)], &later));
+    assert!(!merges(&[], &[add("a", 1), expire(900, true)], &later));
+    assert!(merges(&[], &[add("a", 1), expire(90, true)], &later));
+    assert!(merges(&[], &[add("a", 1), expire(900, false)], &later));
+}
