@@ -12,6 +12,7 @@ pub mod declined;
 pub mod dedup;
 pub mod detector;
 pub mod evaluate;
+pub mod expiry_pace;
 pub mod features;
 pub mod feed;
 pub mod fence;

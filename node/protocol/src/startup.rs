@@ -393,7 +393,8 @@ fn from_new_values(write: &RecordedWrite<'_>) -> Option<Option<Object>> {
 fn only_removes(change: &ObjectChange) -> bool {
     let removed =
         |component: &ComponentChange| matches!(component.change, Change::Set { new: None, .. });
-    change.components.iter().all(removed)
+    // Removing only the expiry time leaves the object.
+    !change.visible_components().is_empty() && change.components.iter().all(removed)
 }
 
 /// Returns the stored object with the values that its last writer set. Returns `None` if the stored result of an add or

@@ -103,6 +103,15 @@ fn add(key: &'static str, delta: i64) -> Op {
     }
 }
 
+fn expire(key: &'static str, at_ms: u64) -> Op {
+    Op::Expire {
+        key: key.into(),
+        after_ms: 0,
+        at_ms,
+        only_if_unset: false,
+    }
+}
+
 fn append(key: &'static str, data: &'static str) -> Op {
     Op::Append {
         key: key.into(),
@@ -203,6 +212,15 @@ fn object_that_the_window_does_not_determine_is_not_guessed() {
     assert!(findings.must_rebuild() && findings.repairs.is_empty());
     assert!(!findings.mismatches[0].repaired);
     copy.repair(100);
+}
+
+#[test]
+fn a_lost_object_is_noticed_if_its_last_write_only_removed_the_expiry_time() {
+    let mut copy = StoredReplica::new();
+    copy.put("a", "1");
+    copy.run(vec![expire("a", 0)]);
+    copy.lose("a");
+    assert!(copy.check(1).unwrap().must_rebuild());
 }
 
 #[test]
@@ -324,6 +342,7 @@ fn op() -> impl Strategy<Value = Op> {
         }),
         (key(), -2..3i64).prop_map(|(key, delta)| add(key, delta)),
         key().prop_map(|key| append(key, "data")),
+        (key(), 0..3u64).prop_map(|(key, at_ms)| expire(key, at_ms)),
     ]
 }
 

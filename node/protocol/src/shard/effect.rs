@@ -76,6 +76,17 @@ pub trait Pace {
     /// Charges a chunk of about `bytes` to the rate limit.
     fn on_chunk_sent(&self, bytes: u64, now: Instant);
 
+    /// Returns the number of expired objects that a sweep may delete now.
+    fn expiries_allowed(&self, now: Instant) -> usize {
+        let _ = now;
+        usize::MAX
+    }
+
+    /// Charges the deletion of expired objects to the rate limit.
+    fn on_expired(&self, objects: usize, now: Instant) {
+        let _ = (objects, now);
+    }
+
     /// Whether the send queue to node `to` can take more data of this kind.
     fn has_capacity(&self, to: NodeId, bulk: Bulk) -> bool {
         let _ = (to, bulk);

@@ -304,6 +304,7 @@ fn start(
         counts: counts.clone(),
         pace: Arc::new(NodePace::new(
             config.full_copy_bytes_per_second,
+            threads,
             peers.clone(),
         )),
         on_broken: Arc::new(

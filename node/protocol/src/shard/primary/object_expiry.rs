@@ -35,9 +35,12 @@ use understudy_proto::limits::OPS_PER_REQUEST_MAX;
 
 /// The approximate size limit of a record that deletes several objects.
 const RECORD_BYTES: usize = 2 * 1024 * 1024;
-/// The objects that sweeps may delete per millisecond. Each new expiry time allows one more, so sweeps keep up with any
-/// rate of writes.
+/// The objects that a shard's sweeps may delete per millisecond. The node has a limit too (`crate::expiry_pace`). Each new
+/// expiry time allows one more deletion beyond both limits, so sweeps keep up with any rate of writes.
 const OBJECTS_PER_MS: u64 = 25;
+/// A shard that has had no share of the node's limit for this long may delete `STARVED_OBJECTS` anyway.
+const STARVED_AFTER: Duration = Duration::from_millis(1_000);
+const STARVED_OBJECTS: usize = 8;
 /// The shortest time between two sweeps. Small records keep the delay of other writes short.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(1);
 /// The time until the next sweep if a sweep could delete nothing that is due.
@@ -67,6 +70,20 @@ impl Sweeps {
             true => self.next_at.max(self.not_before),
             false => self.not_before,
         })
+    }
+
+    /// Returns the number of objects that the limits of the shard and of the node allow for a sweep now.
+    fn take_allowance(&mut self, context: &Context<'_>) -> usize {
+        let elapsed = context.now.since(self.last_at);
+        let of_shard = (elapsed.as_millis().max(1) * OBJECTS_PER_MS) as usize;
+        let mut allowed = of_shard.min(context.pace.expiries_allowed(context.now));
+        if elapsed >= STARVED_AFTER {
+            allowed = allowed.max(STARVED_OBJECTS);
+        }
+        if allowed > 0 {
+            self.last_at = context.now;
+        }
+        allowed
     }
 
     pub fn on_reconciled(&mut self, now: Instant) {
@@ -228,13 +245,18 @@ impl Primary {
         let time = deletion_time(local, context).filter(|_| self.may_log(local, context));
         // Without a time, only the first page of the index is read. That shows whether any object expires at all.
         let now_ms = time.map_or(0, |time| time.earliest_ms);
-        let elapsed_ms = context.now.since(self.sweeps.last_at).as_millis();
-        self.sweeps.last_at = context.now;
-        let allowed =
-            (elapsed_ms.max(1) * OBJECTS_PER_MS) as usize + self.log.upcoming_mut().take_added();
+        let added = self.log.upcoming_mut().take_added();
+        let allowed = self.sweeps.take_allowance(context) + added;
+        if allowed == 0 {
+            return Ok(SWEEP_INTERVAL);
+        }
         let entries = self.due_entries(local, context, now_ms, allowed.min(OPS_PER_REQUEST_MAX))?;
         let mut keys = entries.iter().map(|(_, key)| key).peekable();
         if let Some(batch) = delete_next_due(local, context, &mut self.log, &mut keys, out)? {
+            let deleted = entries.len() - keys.len();
+            context
+                .pace
+                .on_expired(deleted.saturating_sub(added), context.now);
             self.sweeps.last_record = (batch, local.position());
             if local.is_in_sync() {
                 self.replicate(local, context, out)?;
