@@ -1,7 +1,7 @@
 //! Reads objects of any shards, without a snapshot.
 //!
 //! The client groups the keys by shard and sends one ordinary read for each group. So each read goes directly to a copy
-//! of its shard, uses the session's tokens, and also works with nodes that lack the `ReadMany` call.
+//! of its shard, uses the session's tokens, and also works with nodes that do not implement `ReadMany`.
 
 use super::read::ReadLevel;
 use crate::check;

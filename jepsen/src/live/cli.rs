@@ -35,7 +35,7 @@ pub struct Test {
     /// The durability policy of the namespace
     #[arg(long, value_enum, default_value = "in_sync")]
     namespace_policy: Mode,
-    /// What happens to writes that a failover cut off. For the workloads counter and idempotency
+    /// The policy for writes that a failover cut off. For the workloads counter and idempotency
     #[arg(long, value_enum, value_name = "POLICY", conflicts_with_all = ["upgrade_from", "etcd"])]
     cut_off: Option<CutOff>,
     /// The level of reads [default: session for the workload sessions, else primary]

@@ -6,7 +6,7 @@ use crate::time::{Duration, Instant};
 /// The deletions per millisecond that each data thread adds to the node's rate. With three copies of each shard, they
 /// take about a third of the two processors that a node has for each data thread.
 const OBJECTS_PER_MS_AND_THREAD: u64 = 7;
-/// The longest time for which credit accumulates: two ticks.
+/// The longest time for which credit accumulates. It is longer than the time between two ticks, so no credit is lost.
 const BURST: Duration = Duration::from_millis(40);
 /// The least credit that a sweep may use. Smaller records would cost more for each object.
 const OBJECTS_MIN: u64 = 32;

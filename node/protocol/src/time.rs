@@ -73,7 +73,7 @@ impl Instant {
     }
 }
 
-/// What a node knows of the managers' clock: bounds in milliseconds since 1970.
+/// A node's bounds on the managers' clock, in milliseconds since 1970.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClusterTime {
     pub earliest_ms: u64,

@@ -74,7 +74,7 @@ pub enum Kind {
     ///
     /// The three loads alternate in one cluster, each in its own namespace.
     PutOptions(PutOptionsArgs),
-    /// What a put costs, and how much memory a node needs, as one shard collects idempotency keys
+    /// The cost of a put and the memory of a node, as one shard collects idempotency keys
     Idempotency(IdempotencyArgs),
     /// How long it takes to delete many objects that expire at the same moment, and how much that delays other writes
     Expiry(ExpiryArgs),

@@ -273,7 +273,7 @@ pub enum ReconciliationKind {
     /// The request had failed, and its failed outcome was logged again.
     OutcomeOnly,
     Conflict(ConflictReason),
-    /// The orphan was discarded, for example because it wrote only expiring objects. A record documents that.
+    /// The orphan was discarded by the policy, or because a retry has applied it. A record documents that.
     Discarded,
 }
 

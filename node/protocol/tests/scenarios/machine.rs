@@ -49,7 +49,7 @@ pub struct GrantedLease {
     pub clock: KnownClock,
 }
 
-/// What the process knows of the managers' clock, which shows `CLUSTER_MS` when a scenario begins.
+/// The process's reading of the managers' clock, which shows `CLUSTER_MS` when a scenario begins.
 #[derive(Default)]
 pub struct KnownClock {
     pub is_unknown: bool,

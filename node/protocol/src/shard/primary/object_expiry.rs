@@ -1,6 +1,6 @@
 //! Deletes the objects whose time to live is over (*due* objects), and computes expiry times for new requests.
 //!
-//! A deletion is an internal request with one `Delete` for each object. `delete_due` logs one for the objects that a request
+//! A deletion is an internal request with one `Delete` for each object. `delete_due` logs them for the objects that a request
 //! names, before the request runs. A *sweep* logs one for the next due entries of the index.
 //!
 //! # Why no object goes early, and none comes back (I15)
@@ -36,7 +36,8 @@ use understudy_proto::limits::OPS_PER_REQUEST_MAX;
 /// The approximate size limit of a record that deletes several objects.
 const RECORD_BYTES: usize = 2 * 1024 * 1024;
 /// The objects that a shard's sweeps may delete per millisecond. The node has a limit too (`crate::expiry_pace`). Each new
-/// expiry time allows one more deletion beyond both limits, so sweeps keep up with any rate of writes.
+/// expiry time allows one more deletion beyond both limits, so sweeps keep up with a steady load. A sweep has at most
+/// `OPS_PER_REQUEST_MAX` objects and waits for the last one to settle, so a slow disk or link limits the rate too.
 const OBJECTS_PER_MS: u64 = 25;
 /// A shard that has had no share of the node's limit for this long may delete `STARVED_OBJECTS` anyway.
 const STARVED_AFTER: Duration = Duration::from_millis(1_000);
