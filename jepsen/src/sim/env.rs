@@ -124,7 +124,7 @@ impl Env {
 
     /// Remembers the conflicts that a batch writes.
     pub fn record_conflicts(&mut self, batch: &Batch) {
-        for change in &batch.changes {
+        for change in batch.expanded().iter() {
             let StoreChange::PutObject {
                 key,
                 object: Some(object),

@@ -22,7 +22,7 @@
 //! A reader rejects an unknown format, kind or tag, a varint that is longer than necessary, a count that exceeds the
 //! remaining bytes, and trailing bytes.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use std::fmt;
 use understudy_proto::{ClientId, Sequence};
 use understudy_proto::{Epoch, LogPosition, RequestId, Version};
@@ -40,38 +40,140 @@ impl fmt::Display for Malformed {
 impl std::error::Error for Malformed {}
 
 /// Appends encoded primitives to a buffer.
-pub trait Put: BufMut {
+pub trait Put {
     /// Appends a LEB128 varint of at most 10 bytes.
+    fn put_varint(&mut self, value: u64);
+    /// Appends a signed integer as a zigzag varint.
+    fn put_signed(&mut self, value: i64);
+    fn put_bytes_field(&mut self, bytes: &[u8]);
+    fn put_log_position(&mut self, position: LogPosition);
+    fn put_request_id(&mut self, id: RequestId);
+}
+
+impl Put for Vec<u8> {
+    #[inline]
     fn put_varint(&mut self, mut value: u64) {
         while value >= 0x80 {
-            self.put_u8(value as u8 | 0x80);
+            self.push(value as u8 | 0x80);
             value >>= 7;
         }
-        self.put_u8(value as u8);
+        self.push(value as u8);
     }
 
-    /// Appends a signed integer as a zigzag varint.
+    #[inline]
     fn put_signed(&mut self, value: i64) {
         self.put_varint(((value << 1) ^ (value >> 63)) as u64);
     }
 
+    #[inline]
     fn put_bytes_field(&mut self, bytes: &[u8]) {
         self.put_varint(bytes.len() as u64);
-        self.put_slice(bytes);
+        self.extend_from_slice(bytes);
     }
 
+    #[inline]
     fn put_log_position(&mut self, position: LogPosition) {
         self.put_varint(position.epoch.0);
         self.put_varint(position.version.0);
     }
 
+    #[inline]
     fn put_request_id(&mut self, id: RequestId) {
-        self.put_slice(&id.client.to_bytes());
+        self.extend_from_slice(&id.client.0.to_be_bytes());
         self.put_varint(id.sequence.0);
     }
 }
 
-impl Put for Vec<u8> {}
+/// Decodes the varint at the start of `bytes`, and returns it with its length.
+#[inline]
+fn read_varint(bytes: &[u8]) -> Result<(u64, usize), Malformed> {
+    match *bytes {
+        [byte @ ..0x80, ..] => Ok((byte.into(), 1)),
+        [low, high @ 1..0x80, ..] => Ok((u64::from(low & 0x7f) | u64::from(high) << 7, 2)),
+        _ => read_long_varint(bytes),
+    }
+}
+
+fn read_long_varint(bytes: &[u8]) -> Result<(u64, usize), Malformed> {
+    let mut value = 0u64;
+    for (at, &byte) in bytes.iter().enumerate() {
+        if at == 9 && byte > 1 {
+            return Err(Malformed("number over 64 bits"));
+        }
+        value |= u64::from(byte & 0x7f) << (7 * at);
+        match byte {
+            // Each number has exactly one encoding, so that equal content has equal bytes.
+            0 if at > 0 => return Err(Malformed("number not in its shortest form")),
+            ..0x80 => return Ok((value, at + 1)),
+            _ => {}
+        }
+    }
+    Err(Malformed("truncated"))
+}
+
+/// Decodes primitives from borrowed bytes. It accepts the same input as [`Reader`], and returns `None` for any other.
+#[derive(Debug, Clone)]
+pub struct SliceReader<'a>(&'a [u8]);
+
+impl<'a> SliceReader<'a> {
+    #[inline]
+    pub fn new(bytes: &'a [u8]) -> SliceReader<'a> {
+        SliceReader(bytes)
+    }
+
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    #[inline]
+    pub fn take(&mut self, length: usize) -> Option<&'a [u8]> {
+        self.0.split_off(..length)
+    }
+
+    #[inline]
+    pub fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let (array, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(*array)
+    }
+
+    /// Reads bytes that must equal `expected`.
+    #[inline]
+    pub fn expect<const N: usize>(&mut self, expected: [u8; N]) -> Option<()> {
+        (self.array()? == expected).then_some(())
+    }
+
+    #[inline]
+    pub fn u64(&mut self) -> Option<u64> {
+        self.array().map(u64::from_be_bytes)
+    }
+
+    #[inline]
+    pub fn varint(&mut self) -> Option<u64> {
+        let (value, length) = read_varint(self.0).ok()?;
+        self.take(length).map(|_| value)
+    }
+
+    #[inline]
+    pub fn bytes_field(&mut self) -> Option<&'a [u8]> {
+        let length = usize::try_from(self.varint()?).ok()?;
+        self.take(length)
+    }
+
+    #[inline]
+    pub fn log_position(&mut self) -> Option<LogPosition> {
+        Some(LogPosition::new(self.varint()?, self.varint()?))
+    }
+
+    #[inline]
+    pub fn request_id(&mut self) -> Option<RequestId> {
+        Some(RequestId {
+            client: ClientId(u128::from_be_bytes(self.array()?)),
+            sequence: Sequence(self.varint()?),
+        })
+    }
+}
 
 /// The maximum number of list elements to allocate before they are decoded.
 const LIST_PREALLOC_MAX: usize = 16;
@@ -93,6 +195,7 @@ impl Reader {
         self.remaining() == 0
     }
 
+    #[inline]
     pub fn remaining(&self) -> usize {
         self.bytes.len() - self.at
     }
@@ -122,6 +225,7 @@ impl Reader {
         Ok(array)
     }
 
+    #[inline]
     pub fn u8(&mut self) -> Result<u8, Malformed> {
         Ok(self.array::<1>()?[0])
     }
@@ -130,29 +234,16 @@ impl Reader {
         Ok(u32::from_be_bytes(self.array()?))
     }
 
+    #[inline]
     pub fn u64(&mut self) -> Result<u64, Malformed> {
         Ok(u64::from_be_bytes(self.array()?))
     }
 
+    #[inline]
     pub fn varint(&mut self) -> Result<u64, Malformed> {
-        let mut value = 0u64;
-        for shift in (0..64).step_by(7) {
-            let byte = self.u8()?;
-            let bits = u64::from(byte & 0x7f);
-            if shift == 63 && bits > 1 {
-                return Err(Malformed("number over 64 bits"));
-            }
-            value |= bits << shift;
-            if byte & 0x80 == 0 {
-                // Each number has exactly one encoding, so that equal content has equal bytes.
-                return if byte == 0 && shift > 0 {
-                    Err(Malformed("number not in its shortest form"))
-                } else {
-                    Ok(value)
-                };
-            }
-        }
-        Err(Malformed("number over 64 bits"))
+        let (value, length) = read_varint(&self.bytes[self.at..])?;
+        self.at += length;
+        Ok(value)
     }
 
     pub fn signed(&mut self) -> Result<i64, Malformed> {
@@ -162,6 +253,7 @@ impl Reader {
 
     /// Reads an element count. Each element takes at least one byte, so a count above the remaining bytes is rejected
     /// before it can cause a large allocation.
+    #[inline]
     pub fn count(&mut self) -> Result<usize, Malformed> {
         let count = self.varint()?;
         if count > self.remaining() as u64 {
@@ -214,6 +306,7 @@ impl Reader {
         })
     }
 
+    #[inline]
     pub fn bool(&mut self) -> Result<bool, Malformed> {
         match self.u8()? {
             0 => Ok(false),

@@ -248,6 +248,11 @@ fn run(request: &Request, position: LogPosition, state: &mut RequestedObjects) -
     Outcome::Applied(results)
 }
 
+/// Whether a put with this many bytes of keys and values certainly passes the size limits.
+pub(crate) fn is_far_below_limit(bytes: usize) -> bool {
+    bytes <= RECORD_BYTES_HALF / 2
+}
+
 /// Returns the outcome of a request that is too large as a whole. It names the last operation.
 fn record_too_large(request: &Request) -> Outcome {
     let last = request.ops.len().saturating_sub(1);

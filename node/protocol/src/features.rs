@@ -47,7 +47,12 @@ features! {
     IdempotencyKeys,
     /// Objects may have a time to live.
     Expiry,
+    /// A store's journal has no objects that follow from its records, and RocksDB holds the log in runs of records.
+    PackedLog,
 }
+
+/// Nodes send records and acknowledgements to each other in a packed form.
+pub const PACKED_MESSAGES: Feature = Feature::PackedLog;
 
 /// A namespace may have the policy that merges orphans, and a log may have merged records.
 pub const MERGE: Feature = Feature::Expiry;

@@ -73,6 +73,15 @@ pub struct Object {
 
 const FORMAT: u8 = 1;
 
+impl LastWrite {
+    /// Appends the part of an object's stored form that precedes the components.
+    fn encode_header(self, out: &mut Vec<u8>) {
+        out.push(FORMAT);
+        out.put_log_position(self.pair);
+        out.put_request_id(self.request);
+    }
+}
+
 impl Object {
     /// Creates an object with a single plain value, which is the component with the empty name.
     pub fn plain(value: Bytes, last: LastWrite) -> Object {
@@ -120,16 +129,29 @@ impl Object {
             .map(|c| c.name.len() + c.value.size() + 24)
             .sum();
         let mut out = Vec::with_capacity(size + 48);
-        out.put_u8(FORMAT);
-        out.put_log_position(self.last.pair);
-        out.put_request_id(self.last.request);
+        self.encode_to(&mut out);
+        out.into()
+    }
+
+    /// Appends the stored form.
+    pub fn encode_to(&self, out: &mut Vec<u8>) {
+        self.last.encode_header(out);
         out.put_varint(self.components.len() as u64);
         for component in &self.components {
-            ttl::put_component_name(&mut out, &component.name);
+            ttl::put_component_name(out, &component.name);
             out.put_log_position(component.pair);
-            component.value.encode(&mut out);
+            component.value.encode(out);
         }
-        out.into()
+    }
+
+    /// Appends the stored form of [`Object::plain`].
+    pub fn encode_plain(last: LastWrite, value: &[u8], out: &mut Vec<u8>) {
+        last.encode_header(out);
+        // One component, with the empty name.
+        out.extend_from_slice(&[1, 0]);
+        out.put_log_position(last.pair);
+        out.push(0);
+        out.put_bytes_field(value);
     }
 
     pub fn decode(bytes: Bytes) -> Result<Object, Malformed> {

@@ -243,6 +243,13 @@ impl Results {
     }
 }
 
+impl From<OpResult> for Results {
+    #[inline]
+    fn from(result: OpResult) -> Results {
+        Results(OneOrMany::One(result))
+    }
+}
+
 impl Default for Results {
     fn default() -> Results {
         Results(OneOrMany::Many(Vec::new()))

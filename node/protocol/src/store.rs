@@ -35,8 +35,9 @@ use crate::codec::{Malformed, Put, Reader};
 use crate::dedup::DedupEntry;
 use crate::features::{Feature, FeatureLevel};
 use crate::object::Object;
-use crate::record::EncodedRecord;
+use crate::record::{EncodedRecord, PlainPut};
 use bytes::{BufMut, Bytes};
+use std::borrow::Cow;
 use std::fmt;
 use understudy_proto::{ClientId, Epoch, LogPosition, RequestId, Sequence, ShardId, Version};
 
@@ -282,6 +283,55 @@ pub struct Batch {
     pub changes: Vec<StoreChange>,
 }
 
+impl Batch {
+    /// Returns the changes, with each [`StoreChange::ApplyPut`] replaced by the three changes that it stands for.
+    pub fn expanded(&self) -> Cow<'_, [StoreChange]> {
+        let is_put = |change: &StoreChange| matches!(change, StoreChange::ApplyPut { .. });
+        if !self.changes.iter().any(is_put) {
+            return Cow::Borrowed(&self.changes);
+        }
+        let mut changes = Vec::with_capacity(3 * self.changes.len());
+        for change in &self.changes {
+            let &StoreChange::ApplyPut {
+                generation,
+                ref put,
+            } = change
+            else {
+                changes.push(change.clone());
+                continue;
+            };
+            changes.extend([
+                StoreChange::AppendRecord {
+                    generation,
+                    record: put.record().clone(),
+                },
+                StoreChange::PutObject {
+                    generation,
+                    key: put.shared_key(),
+                    object: Some(put.object()),
+                },
+                StoreChange::PutDedup {
+                    generation,
+                    id: put.id(),
+                    entry: Some(put.entry()),
+                },
+            ]);
+        }
+        Cow::Owned(changes)
+    }
+}
+
+impl StoreChange {
+    /// Returns the record that the change appends to a log, with the log's generation.
+    pub fn appended(&self) -> Option<(Generation, &EncodedRecord)> {
+        match self {
+            StoreChange::AppendRecord { generation, record } => Some((*generation, record)),
+            StoreChange::ApplyPut { generation, put } => Some((*generation, put.record())),
+            _ => None,
+        }
+    }
+}
+
 /// One change in a batch. If a batch changes the same item twice, the order matters.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StoreChange {
@@ -289,6 +339,12 @@ pub enum StoreChange {
     AppendRecord {
         generation: Generation,
         record: EncodedRecord,
+    },
+    /// Appends a plain put to the log of the live generation, and writes the object and the dedup entry that follow
+    /// from it.
+    ApplyPut {
+        generation: Generation,
+        put: PlainPut,
     },
     PutObject {
         generation: Generation,

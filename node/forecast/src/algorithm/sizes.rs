@@ -33,7 +33,7 @@ pub fn volume_of(batch: &Batch) -> Volume {
         rows: 0,
         bytes: 0,
     };
-    for change in &batch.changes {
+    for change in batch.expanded().iter() {
         match change {
             StoreChange::AppendRecord { record, .. } => {
                 volume.updates += 1;

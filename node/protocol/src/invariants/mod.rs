@@ -140,7 +140,7 @@ impl Invariants {
     /// Checks a batch that a replica has emitted. Its records exist from now on, even if the batch never becomes
     /// durable.
     pub fn on_formed(&mut self, copy: CopyId, batch: &Batch) -> Checked {
-        for change in &batch.changes {
+        for change in batch.expanded().iter() {
             if let StoreChange::MoveToOrphans { .. } | StoreChange::RemoveRecord { .. } = change {
                 self.committed.on_undo_formed(copy, batch.shard);
             }

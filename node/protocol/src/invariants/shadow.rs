@@ -101,8 +101,9 @@ impl CopyShadow {
     ) -> Result<Touched, Violation> {
         let mut touched = Touched::default();
         let shard = batch.shard;
-        for change in &batch.changes {
+        for change in batch.expanded().iter() {
             match change {
+                StoreChange::ApplyPut { .. } => unreachable!("the batch is expanded"),
                 StoreChange::AppendRecord { generation, record } => {
                     i4_same_log::same_record(branches, copy, shard, record)?;
                     let installed = touched.installed && self.holds(record.position);

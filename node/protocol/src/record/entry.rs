@@ -89,22 +89,41 @@ pub(super) const KIND_MERGED: u8 = 7;
 /// Length (4), format (1), kind (1), shard (8), epoch (8), version (8).
 const HEADER_LEN: usize = 30;
 /// The size of the trailing CRC-32C.
-const CRC_LEN: usize = 4;
+pub(super) const CRC_LEN: usize = 4;
 
-impl<B: StoredBody> LogEntry<B> {
-    pub fn encode(&self) -> EncodedRecord {
-        let mut out = Vec::with_capacity(self.body.capacity());
-        out.put_u32(0);
-        out.put_u8(self.format as u8);
-        out.put_u8(self.body.kind());
-        out.put_u64(self.shard.0);
-        out.put_u64(self.position.epoch.0);
-        out.put_u64(self.position.version.0);
+impl<B> LogEntry<B> {
+    /// Returns a record with the same header and another body.
+    pub fn with_body<T>(&self, body: T) -> LogEntry<T> {
+        LogEntry {
+            format: self.format,
+            shard: self.shard,
+            position: self.position,
+            previous: self.previous,
+            previous_epoch_start: self.previous_epoch_start,
+            previous_checksum: self.previous_checksum,
+            time_ms: self.time_ms,
+            body,
+        }
+    }
+
+    /// Returns a buffer with everything that precedes the body.
+    pub(super) fn begin_encoding(&self, kind: u8, capacity: usize) -> Vec<u8> {
+        let mut header = [0; HEADER_LEN];
+        (header[4], header[5]) = (self.format as u8, kind);
+        header[6..14].copy_from_slice(&self.shard.0.to_be_bytes());
+        header[14..22].copy_from_slice(&self.position.epoch.0.to_be_bytes());
+        header[22..].copy_from_slice(&self.position.version.0.to_be_bytes());
+        let mut out = Vec::with_capacity(capacity);
+        out.extend_from_slice(&header);
         out.put_log_position(self.previous);
         out.put_log_position(self.previous_epoch_start);
         out.put_u64(self.previous_checksum);
         out.put_varint(self.time_ms);
-        self.body.encode(self.format, &mut out);
+        out
+    }
+
+    /// Adds the length and the CRC to a buffer that ends with the body.
+    pub(super) fn finish_encoding(&self, mut out: Vec<u8>) -> EncodedRecord {
         let length = u32::try_from(out.len() + CRC_LEN - 4).expect("a record is at most 16 MiB");
         out[..4].copy_from_slice(&length.to_be_bytes());
         let checksum = running_checksum(&out);
@@ -115,6 +134,14 @@ impl<B: StoredBody> LogEntry<B> {
             bytes: out.into(),
             checksum,
         }
+    }
+}
+
+impl<B: StoredBody> LogEntry<B> {
+    pub fn encode(&self) -> EncodedRecord {
+        let mut out = self.begin_encoding(self.body.kind(), self.body.capacity());
+        self.body.encode(self.format, &mut out);
+        self.finish_encoding(out)
     }
 
     /// Verifies length, format and CRC, and decodes the record. `bytes` must be exactly one record.

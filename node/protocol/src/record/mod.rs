@@ -10,6 +10,7 @@
 //! | numbers, lists, log positions | [`crate::codec`] |
 //! | frame, header, an epoch start | `entry.rs` |
 //! | a request, also a reapplied one | `request_record.rs` |
+//! | a plain put, read without decoding | `plain_put.rs` |
 //! | its operations, outcome, changes | [`crate::request`], [`crate::outcome`], [`change`] |
 //! | the expiry of dedup entries | [`expiry`] |
 //! | conflicts and discarded requests | [`conflict`] |
@@ -26,10 +27,12 @@ pub mod conflict;
 mod entry;
 pub mod expiry;
 pub(crate) mod operation_values;
+mod plain_put;
 mod request_record;
 pub mod sent;
 
 pub use entry::{EncodedRecord, Format, LogEntry};
+pub use plain_put::{PlainPut, PutView};
 pub use request_record::{RequestBody, RequestRecord};
 
 use crate::codec::{Malformed, Reader};

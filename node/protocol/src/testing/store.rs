@@ -47,7 +47,7 @@ const ENTRIES_COMPARED_EVERY: u64 = 8;
 /// ([`Batch`]).
 fn assert_entries_match_records(batch: &Batch) {
     let (mut derived, mut put, mut appends) = (BTreeMap::new(), BTreeMap::new(), false);
-    for change in &batch.changes {
+    for change in batch.expanded().iter() {
         match change {
             StoreChange::AppendRecord { record, .. } => {
                 let (record, _) = Record::decode(&record.bytes).expect("the record is well-formed");

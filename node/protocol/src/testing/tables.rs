@@ -25,13 +25,14 @@ pub(super) struct MemoryTables {
 
 impl MemoryTables {
     pub fn apply(&mut self, batch: &Batch) {
-        for change in &batch.changes {
+        for change in batch.expanded().iter() {
             self.apply_change(batch.shard, change);
         }
     }
 
     fn apply_change(&mut self, shard: ShardId, change: &StoreChange) {
         match change {
+            StoreChange::ApplyPut { .. } => unreachable!("the batch is expanded"),
             StoreChange::AppendRecord { generation, record } => {
                 self.append(shard, *generation, record);
             }

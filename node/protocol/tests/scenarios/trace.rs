@@ -54,7 +54,7 @@ const LINE_MAX: usize = 120;
 
 pub fn batch(batch: &Batch) -> Vec<String> {
     let head = format!("writes batch {}:", batch.number);
-    let changes: Vec<String> = batch.changes.iter().map(change).collect();
+    let changes: Vec<String> = batch.expanded().iter().map(change).collect();
     let line = format!("{head} {}", changes.join(", "));
     match line.len() {
         ..LINE_MAX => vec![line],
@@ -66,6 +66,7 @@ pub fn batch(batch: &Batch) -> Vec<String> {
 
 fn change(change: &StoreChange) -> String {
     match change {
+        StoreChange::ApplyPut { .. } => unreachable!("the batch is expanded"),
         StoreChange::AppendRecord {
             generation,
             record: r,

@@ -61,11 +61,10 @@ impl TracedWrites {
         let Some(parent) = self.current.take() else {
             return;
         };
-        let record = batch.changes.iter().find_map(|change| match change {
-            StoreChange::AppendRecord { record, .. } => Some(record.position),
-            _ => None,
-        });
-        let Some(position) = record else { return };
+        let record = batch.changes.iter().find_map(StoreChange::appended);
+        let Some(position) = record.map(|(_, record)| record.position) else {
+            return;
+        };
         if self.tracked.len() >= TRACKED_MAX
             && let Some(oldest) = self.tracked.pop_front()
         {

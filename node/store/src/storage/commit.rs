@@ -150,6 +150,7 @@ fn put_change(
     out: &mut Changes,
 ) {
     match change {
+        StoreChange::ApplyPut { .. } => unreachable!("the batch is expanded"),
         StoreChange::AppendRecord { generation, record } => {
             let key = keys::record(shard, *generation, record.position.version);
             out.put(Family::Log, &key, record.bytes.clone());
