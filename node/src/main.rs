@@ -1,12 +1,14 @@
 //! The `understudy` binary: the server roles, a local test cluster, and the client commands.
 
-use mimalloc::MiMalloc;
+mod allocator;
+
+use allocator::Allocator;
 use std::process::ExitCode;
 
 /// A request makes dozens of allocations, many of which another thread frees. The system allocator would spend a tenth
 /// of a server's time on that.
 #[global_allocator]
-static ALLOCATOR: MiMalloc = MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
     understudy_cli::main()
