@@ -265,6 +265,7 @@ impl Peers {
             feature_level: self.directory.read().settings().feature_level.0,
             stop_stage: self.stage.load(Relaxed),
             receipt: batch.receipt.unwrap_or(0),
+            packed: Bytes::new(),
         }
     }
 }

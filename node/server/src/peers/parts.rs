@@ -42,6 +42,7 @@ impl Splitter {
             offset: piece.range.start as u64,
             last: piece.range.end == piece.message_bytes,
             data: encoded.slice(piece.range),
+            packed: false,
         };
         if !part.last {
             self.0.insert(shard, encoded);
