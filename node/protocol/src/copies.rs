@@ -13,7 +13,7 @@ use crate::control::message::{AssignmentRequest, CopyReport, HandOver};
 use crate::shard::effect::{self, Caller, Context, Effect, Input};
 use crate::shard::{Replica, Settings};
 use crate::store::{Saved, StoreError};
-use crate::ticks::Ticks;
+use crate::ticks::{Deadline, Ticks};
 use crate::time::{Duration, Instant};
 use crate::writers::{WriterShares, Writers};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,40 +24,66 @@ use understudy_proto::{Epoch, NodeId, ProcessId, ShardId};
 pub struct Copies {
     me: ProcessId,
     settings: Settings,
-    replicas: BTreeMap<ShardId, Replica>,
-    claims: BTreeMap<ShardId, Epoch>,
-    requests: BTreeMap<ShardId, BTreeSet<AssignmentRequest>>,
+    slots: BTreeMap<ShardId, Box<Slot>>,
     /// The shards that may have changed since the last reports.
-    changed: BTreeSet<ShardId>,
+    changed: Vec<ShardId>,
     writers: Writers,
-    /// The number of delta scans that each shard is running, if any.
-    delta_scans: BTreeMap<ShardId, usize>,
-    catch_ups: CatchUps,
+    load: SharedLoad,
     ticks: Ticks,
 }
 
-/// The replication streams that are sending records from the store. Streams to the same node share one budget
-/// (`shard/primary/window.rs`).
-#[derive(Default, Debug)]
-struct CatchUps {
-    nodes: BTreeMap<ShardId, Vec<NodeId>>,
-    streams: BTreeMap<NodeId, usize>,
+/// One replica, with everything that a step of it reads and updates.
+#[derive(Debug)]
+struct Slot {
+    replica: Replica,
+    claim: Option<Epoch>,
+    requests: BTreeSet<AssignmentRequest>,
+    /// Whether the shard is in `Copies::changed`.
+    is_changed: bool,
+    /// The replica's part of `Copies::load`.
+    delta_scans: usize,
+    catch_up_nodes: Vec<NodeId>,
+    tick: Deadline,
 }
 
-impl CatchUps {
-    fn update(&mut self, shard: ShardId, nodes: Vec<NodeId>) {
-        if nodes == self.nodes.get(&shard).map_or(&[][..], Vec::as_slice) {
-            return;
+impl Slot {
+    fn mark_changed(&mut self, shard: ShardId, changed: &mut Vec<ShardId>) {
+        if !std::mem::replace(&mut self.is_changed, true) {
+            changed.push(shard);
         }
-        for node in self.nodes.remove(&shard).unwrap_or_default() {
-            self.streams.entry(node).and_modify(|streams| *streams -= 1);
-        }
-        for node in &nodes {
-            *self.streams.entry(*node).or_default() += 1;
-        }
-        self.streams.retain(|_, streams| *streams > 0);
-        if !nodes.is_empty() {
-            self.nodes.insert(shard, nodes);
+    }
+
+    fn schedule_tick(&mut self, shard: ShardId, ticks: &mut Ticks) {
+        ticks.schedule(shard, &mut self.tick, self.replica.next_tick());
+    }
+}
+
+/// The work of all replicas that counts against shared limits.
+#[derive(Default, Debug)]
+struct SharedLoad {
+    delta_scans: usize,
+    /// For each node, the number of replication streams that are sending it records from the store
+    /// (`shard/primary/window.rs`).
+    catch_ups: BTreeMap<NodeId, usize>,
+}
+
+impl SharedLoad {
+    fn add(&mut self, slot: &mut Slot) {
+        slot.delta_scans = slot.replica.delta_scans();
+        self.delta_scans += slot.delta_scans;
+        slot.replica.for_each_catch_up(|node| {
+            slot.catch_up_nodes.push(node);
+            *self.catch_ups.entry(node).or_default() += 1;
+        });
+    }
+
+    fn remove(&mut self, slot: &mut Slot) {
+        self.delta_scans -= std::mem::take(&mut slot.delta_scans);
+        while let Some(node) = slot.catch_up_nodes.pop() {
+            self.catch_ups
+                .entry(node)
+                .and_modify(|streams| *streams -= 1);
+            self.catch_ups.retain(|_, streams| *streams > 0);
         }
     }
 }
@@ -97,13 +123,10 @@ impl Copies {
         Copies {
             me,
             settings,
-            replicas: BTreeMap::new(),
-            claims: BTreeMap::new(),
-            requests: BTreeMap::new(),
-            changed: BTreeSet::new(),
+            slots: BTreeMap::new(),
+            changed: Vec::new(),
             writers: Writers::default(),
-            delta_scans: BTreeMap::new(),
-            catch_ups: CatchUps::default(),
+            load: SharedLoad::default(),
             ticks: Ticks::default(),
         }
     }
@@ -112,8 +135,8 @@ impl Copies {
     pub fn set_interval(&mut self, interval: Duration) {
         if self.settings.interval != interval {
             self.settings.interval = interval;
-            for replica in self.replicas.values_mut() {
-                replica.set_interval(interval);
+            for slot in self.slots.values_mut() {
+                slot.replica.set_interval(interval);
             }
         }
     }
@@ -121,18 +144,27 @@ impl Copies {
     /// Opens a replica from its saved state, which may be empty.
     pub fn open(&mut self, shard: ShardId, saved: Saved, now: Instant) {
         let replica = Replica::open(shard, self.me, saved, self.settings.clone(), now);
-        self.ticks.schedule(shard, replica.next_tick());
-        let previous = self.replicas.insert(shard, replica);
+        let mut slot = Box::new(Slot {
+            replica,
+            claim: None,
+            requests: BTreeSet::new(),
+            is_changed: false,
+            delta_scans: 0,
+            catch_up_nodes: Vec::new(),
+            tick: Deadline::default(),
+        });
+        slot.schedule_tick(shard, &mut self.ticks);
+        slot.mark_changed(shard, &mut self.changed);
+        let previous = self.slots.insert(shard, slot);
         assert!(previous.is_none(), "{shard}: the copy is open already");
-        self.changed.insert(shard);
     }
 
     /// Marks an open replica as failed, because the startup check found damage.
     pub fn mark_damaged(&mut self, shard: ShardId, error: StoreError, now: Instant) {
-        if let Some(copy) = self.replicas.get_mut(&shard) {
-            copy.mark_damaged(error, now);
-            self.ticks.schedule(shard, copy.next_tick());
-            self.changed.insert(shard);
+        if let Some(slot) = self.slots.get_mut(&shard) {
+            slot.replica.mark_damaged(error, now);
+            slot.schedule_tick(shard, &mut self.ticks);
+            slot.mark_changed(shard, &mut self.changed);
         }
     }
 
@@ -140,20 +172,20 @@ impl Copies {
     /// its orphans.
     pub fn must_open(&self, shard: ShardId, assignment: &Assignment) -> bool {
         let needed = assignment.lists(self.me.copy()) || assignment.open_cut_lists_me;
-        needed && !self.replicas.contains_key(&shard)
+        needed && !self.slots.contains_key(&shard)
     }
 
     /// Closes a replica, so that other code may write its data in the store, and reports it as gone. Returns false and
     /// does nothing if the shard is claimed, or if its assignment names this store or waits for its orphans.
     pub fn close(&mut self, shard: ShardId, out: &mut Vec<Notice>) -> bool {
         let me = self.me.copy();
-        let assignment = self.replicas.get(&shard).and_then(Replica::assignment);
+        let assignment = self.get(shard).and_then(Replica::assignment);
         let needed = assignment
             .is_some_and(|assignment| assignment.lists(me) || assignment.open_cut_lists_me);
-        if needed || self.claims.contains_key(&shard) {
+        if needed || self.claim(shard).is_some() {
             return false;
         }
-        if let Some(replica) = self.replicas.get(&shard) {
+        if let Some(replica) = self.get(shard) {
             out.push(Notice::Report(CopyReport {
                 present: false,
                 ..report(shard, replica)
@@ -164,18 +196,21 @@ impl Copies {
     }
 
     fn forget(&mut self, shard: ShardId) {
-        self.replicas.remove(&shard);
-        self.requests.remove(&shard);
-        self.changed.remove(&shard);
-        self.delta_scans.remove(&shard);
-        self.catch_ups.update(shard, Vec::new());
-        self.ticks.cancel(shard);
+        if let Some(mut slot) = self.slots.remove(&shard) {
+            self.load.remove(&mut slot);
+            self.ticks.cancel(shard, &mut slot.tick);
+            if slot.is_changed {
+                self.changed.retain(|other| *other != shard);
+            }
+        }
     }
 
     /// Returns the failed replicas that are due for [`Copies::reopen`].
     pub fn due_for_reopen(&self, now: Instant) -> Vec<ShardId> {
-        let is_due = |shard: &ShardId| self.replicas[shard].may_reopen(now);
-        self.ticks.always_due().filter(is_due).collect()
+        let is_due = |shard: &ShardId| self.slots[shard].replica.may_reopen(now);
+        let mut due: Vec<ShardId> = self.ticks.always_due().filter(is_due).collect();
+        due.sort_unstable();
+        due
     }
 
     /// Reopens a failed replica from its saved state. Returns its assignment, which the caller must deliver to it
@@ -186,28 +221,35 @@ impl Copies {
         saved: Result<Saved, StoreError>,
         now: Instant,
     ) -> Option<Assignment> {
-        let copy = self.replicas.get_mut(&shard)?;
-        let assignment = copy.assignment().cloned();
-        self.changed.insert(shard);
-        let opened = copy.reopen(saved, now);
-        self.ticks.schedule(shard, copy.next_tick());
+        let slot = self.slots.get_mut(&shard)?;
+        let assignment = slot.replica.assignment().cloned();
+        slot.mark_changed(shard, &mut self.changed);
+        let opened = slot.replica.reopen(saved, now);
+        slot.schedule_tick(shard, &mut self.ticks);
         opened.then_some(assignment).flatten()
     }
 
     pub fn get(&self, shard: ShardId) -> Option<&Replica> {
-        self.replicas.get(&shard)
+        self.slots.get(&shard).map(|slot| &slot.replica)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (ShardId, &Replica)> {
-        self.replicas
+        self.slots
             .iter()
-            .map(|(shard, replica)| (*shard, replica))
+            .map(|(shard, slot)| (*shard, &slot.replica))
     }
 
     /// Returns the replicas that are due for an [`Input::Tick`]. A tick would change nothing for the others, so
     /// thousands of idle shards cost a thread almost nothing.
     pub fn take_due(&mut self, now: Instant) -> Vec<ShardId> {
-        self.ticks.take_due(now)
+        let due = self.ticks.take_due(now);
+        for shard in &due {
+            self.slots
+                .get_mut(shard)
+                .expect("a closed replica has no tick")
+                .tick = Deadline::default();
+        }
+        due
     }
 
     /// Returns the next time at which [`Copies::take_due`] or [`Copies::take_reports`] has work, or `None` if there is
@@ -221,7 +263,7 @@ impl Copies {
 
     /// Returns the epoch in which the process acts as the shard's primary.
     pub fn claim(&self, shard: ShardId) -> Option<Epoch> {
-        self.claims.get(&shard).copied()
+        self.slots.get(&shard)?.claim
     }
 
     /// Passes one input to the shard's replica. Returns false if there is no such replica.
@@ -232,99 +274,68 @@ impl Copies {
         input: Input,
         out: &mut StepOutput,
     ) -> bool {
-        let Some(replica) = self.replicas.get_mut(&shard) else {
+        let Some(slot) = self.slots.get_mut(&shard) else {
             return false;
         };
         if let Input::Assignment(assignment) = &input
-            && assignment.is_newer_than(replica.assignment())
+            && assignment.is_newer_than(slot.replica.assignment())
         {
-            let obsolete = self.requests.remove(&shard).unwrap_or_default();
+            let obsolete = std::mem::take(&mut slot.requests);
             out.notices
                 .extend(obsolete.into_iter().map(Notice::Withdraw));
         }
         // Routine inputs usually leave the replica's report unchanged.
-        let is_routine = match &input {
+        let is_routine = || match &input {
             Input::Tick => true,
             Input::Message { message, .. } => message.is_periodic(),
             _ => false,
         };
-        let old_report =
-            (is_routine && !self.changed.contains(&shard)).then(|| report(shard, replica));
-        let delta_scans: usize = self.delta_scans.values().sum();
-        let delta_scans = delta_scans - self.delta_scans.get(&shard).unwrap_or(&0);
-        replica.set_shared_load(delta_scans, &self.catch_ups.streams);
-        replica.step(context, input, &mut out.effects);
-        self.catch_ups
-            .update(shard, replica.catch_up_nodes().collect());
-        match replica.delta_scans() {
-            0 => self.delta_scans.remove(&shard),
-            delta_scans => self.delta_scans.insert(shard, delta_scans),
-        };
-        self.ticks.schedule(shard, replica.next_tick());
-        if old_report.is_none_or(|old| old != report(shard, replica)) {
-            self.changed.insert(shard);
+        let old_report = (!slot.is_changed && is_routine()).then(|| report(shard, &slot.replica));
+        let other_scans = self.load.delta_scans - slot.delta_scans;
+        slot.replica
+            .set_shared_load(other_scans, &self.load.catch_ups);
+
+        slot.replica.step(context, input, &mut out.effects);
+
+        self.load.remove(slot);
+        self.load.add(slot);
+        slot.schedule_tick(shard, &mut self.ticks);
+        if old_report.is_none_or(|old| old != report(shard, &slot.replica)) {
+            slot.mark_changed(shard, &mut self.changed);
         }
-        let (claim, promise) = (replica.primary_epoch(), replica.meta().promise);
-        self.update_claim(shard, claim, out);
-        let is_for_managers =
-            |e: &mut Effect| matches!(e, Effect::Request(_) | Effect::Withdraw(_));
-        for effect in out.effects.extract_if(.., is_for_managers) {
-            let requests = self.requests.entry(shard).or_default();
-            match effect {
-                Effect::Request(request) => {
-                    let request = to_managers(request, shard, promise);
-                    if requests.insert(request) {
-                        out.notices.push(Notice::Request(request));
-                    }
-                }
-                Effect::Withdraw(request) => {
-                    let request = to_managers(request, shard, promise);
-                    if requests.remove(&request) {
-                        out.notices.push(Notice::Withdraw(request));
-                    }
-                }
-                _ => unreachable!("only assignment requests were extracted"),
-            }
+        if slot.claim != slot.replica.primary_epoch() {
+            self.writers.forget(shard);
+            update_claim(shard, slot, &mut out.notices);
+        }
+        if out.effects.iter().any(is_for_managers) {
+            pass_on_requests(shard, slot, out);
         }
         true
-    }
-
-    /// Updates the shard's lease claim to match the replica's role.
-    fn update_claim(&mut self, shard: ShardId, claim: Option<Epoch>, out: &mut StepOutput) {
-        if self.claim(shard) == claim {
-            return;
-        }
-        self.writers.forget(shard);
-        match claim {
-            Some(epoch) => {
-                self.claims.insert(shard, epoch);
-                out.notices.push(Notice::Claim(shard, epoch));
-            }
-            None => {
-                self.claims.remove(&shard);
-                // Releasing the claim also withdraws all its requests.
-                self.requests.remove(&shard);
-                out.notices.push(Notice::Release(shard));
-            }
-        }
     }
 
     /// Reports every replica that may have changed since the last call. A replica of a deleted shard is reported one
     /// last time.
     pub fn take_reports(&mut self, out: &mut Vec<Notice>) {
-        for shard in std::mem::take(&mut self.changed) {
-            let replica = &self.replicas[&shard];
-            out.push(Notice::Report(report(shard, replica)));
-            if replica.is_gone() {
+        let mut changed = std::mem::take(&mut self.changed);
+        changed.sort_unstable();
+        for shard in changed.drain(..) {
+            let slot = self
+                .slots
+                .get_mut(&shard)
+                .expect("a closed replica is not listed");
+            slot.is_changed = false;
+            out.push(Notice::Report(report(shard, &slot.replica)));
+            if slot.replica.is_gone() {
                 self.forget(shard);
             }
         }
+        self.changed = changed;
     }
 
     /// Counts an acknowledged update from `site` that is not a duplicate. Only call this for shards whose primary
     /// follows its writers.
     pub fn count_write(&mut self, shard: ShardId, site: &str, now: Instant) {
-        if self.claims.contains_key(&shard) {
+        if self.claim(shard).is_some() {
             self.writers.count(shard, site, now);
         }
     }
@@ -365,6 +376,45 @@ impl Copies {
             // The old primary is not a witness, so it has no grace period.
             grace: None,
         }))
+    }
+}
+
+/// Updates the shard's lease claim to match the replica's new role.
+fn update_claim(shard: ShardId, slot: &mut Slot, out: &mut Vec<Notice>) {
+    slot.claim = slot.replica.primary_epoch();
+    match slot.claim {
+        Some(epoch) => out.push(Notice::Claim(shard, epoch)),
+        None => {
+            // Releasing the claim also withdraws all its requests.
+            slot.requests.clear();
+            out.push(Notice::Release(shard));
+        }
+    }
+}
+
+fn is_for_managers(effect: &Effect) -> bool {
+    matches!(effect, Effect::Request(_) | Effect::Withdraw(_))
+}
+
+/// Turns the assignment requests among the effects into notices, unless they repeat an earlier one.
+fn pass_on_requests(shard: ShardId, slot: &mut Slot, out: &mut StepOutput) {
+    let promise = slot.replica.meta().promise;
+    for effect in out.effects.extract_if(.., |effect| is_for_managers(effect)) {
+        match effect {
+            Effect::Request(request) => {
+                let request = to_managers(request, shard, promise);
+                if slot.requests.insert(request) {
+                    out.notices.push(Notice::Request(request));
+                }
+            }
+            Effect::Withdraw(request) => {
+                let request = to_managers(request, shard, promise);
+                if slot.requests.remove(&request) {
+                    out.notices.push(Notice::Withdraw(request));
+                }
+            }
+            _ => unreachable!("only assignment requests were extracted"),
+        }
     }
 }
 

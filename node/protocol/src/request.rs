@@ -130,22 +130,32 @@ impl Op {
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        let (tag, fields): (u8, [Option<&Bytes>; 3]) = match self {
-            Op::Put { key, value } => (1, [Some(key), Some(value), None]),
-            Op::Delete { key } => (2, [Some(key), None, None]),
-            Op::SetComponent { key, name, value } => (3, [Some(key), Some(name), Some(value)]),
-            Op::RemoveComponent { key, name } => (4, [Some(key), Some(name), None]),
-            Op::Add { key, name, .. } => (5, [Some(key), Some(name), None]),
-            Op::Append { key, name, data } => (6, [Some(key), Some(name), Some(data)]),
-            Op::Get { key } => (7, [Some(key), None, None]),
-            Op::Expire { key, .. } => (8, [Some(key), None, None]),
-        };
-        out.put_u8(tag);
-        for field in fields.into_iter().flatten() {
-            out.put_bytes_field(field);
-        }
+        out.push(match self {
+            Op::Put { .. } => 1,
+            Op::Delete { .. } => 2,
+            Op::SetComponent { .. } => 3,
+            Op::RemoveComponent { .. } => 4,
+            Op::Add { .. } => 5,
+            Op::Append { .. } => 6,
+            Op::Get { .. } => 7,
+            Op::Expire { .. } => 8,
+        });
+        out.put_bytes_field(self.key());
         match self {
-            Op::Add { delta, .. } => out.put_signed(*delta),
+            Op::Delete { .. } | Op::Get { .. } => {}
+            Op::Put { value, .. } => out.put_bytes_field(value),
+            Op::RemoveComponent { name, .. } => out.put_bytes_field(name),
+            Op::SetComponent {
+                name, value: data, ..
+            }
+            | Op::Append { name, data, .. } => {
+                out.put_bytes_field(name);
+                out.put_bytes_field(data);
+            }
+            Op::Add { name, delta, .. } => {
+                out.put_bytes_field(name);
+                out.put_signed(*delta);
+            }
             Op::Expire {
                 after_ms,
                 at_ms,
@@ -154,9 +164,8 @@ impl Op {
             } => {
                 out.put_varint(*after_ms);
                 out.put_varint(*at_ms);
-                out.put_u8(u8::from(*only_if_unset));
+                out.push(u8::from(*only_if_unset));
             }
-            _ => {}
         }
     }
 
@@ -361,7 +370,7 @@ impl Request {
         let sizes = ops.iter().map(Op::size).chain(conditions);
         let size: usize = sizes.map(|size| size + FIELD_OVERHEAD).sum();
         let mut content = Vec::with_capacity(size + 32);
-        content.put_u64(namespace.0);
+        content.extend_from_slice(&namespace.0.to_be_bytes());
         encode_content(&ops, &preconditions, &mut content);
         let fingerprint = xxhash_rust::xxh3::xxh3_64(&content);
         Request {

@@ -108,6 +108,20 @@ impl Meta {
         }
     }
 
+    /// Like `clone_from`, without allocating. An `in_sync` shard changes its metadata with every commit.
+    pub fn set_to(&mut self, other: &Meta) {
+        let mut epoch_starts = std::mem::take(&mut self.live.epoch_starts);
+        epoch_starts.clone_from(&other.live.epoch_starts);
+        *self = Meta {
+            promise: other.promise,
+            live: Contents {
+                epoch_starts,
+                ..other.live
+            },
+            staging: other.staging.clone(),
+        };
+    }
+
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(64);
         let staged = self.staging.as_ref().map(|staging| &staging.contents);

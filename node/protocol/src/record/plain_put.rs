@@ -7,6 +7,7 @@
 //! The object before the put, the object after it and the dedup entry all follow from the record alone. Applying a
 //! plain put therefore reads nothing, and applying it again gives the same result.
 
+use super::Record;
 use super::conflict::is_reserved;
 use super::entry::{CRC_LEN, EncodedRecord, Format, KIND_REQUEST, LogEntry};
 use crate::codec::{Put, SliceReader};
@@ -276,6 +277,10 @@ impl PlainPut {
         let value = self.value.start as usize..self.value.end as usize;
         let last = last_write(self.position(), self.id);
         Object::plain(self.record.bytes.slice(value), last)
+    }
+
+    pub fn decode(&self) -> Record {
+        Record::decode_verified(&self.record).expect("a plain put is a well-formed record")
     }
 
     /// Returns the object before the put.

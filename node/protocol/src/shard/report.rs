@@ -30,8 +30,8 @@ impl Replica {
             ReadLevel::Any => self.check_readable()?,
         }
         let as_primary = level == ReadLevel::Primary;
-        self.local
-            .read_objects(context, keys, as_primary, self.age(context))
+        let age = (!as_primary).then(|| self.age(context)).flatten();
+        self.local.read_objects(context, keys, as_primary, age)
     }
 
     /// Whether the result of a `Primary` read has an object whose time to live is over. The driver then discards the
@@ -210,10 +210,11 @@ impl Replica {
         self.as_primary().map_or(0, |primary| primary.delta_scans())
     }
 
-    /// Returns the nodes that have catch-up records, read from the store, in flight. The nodes are in id order.
-    pub fn catch_up_nodes(&self) -> impl Iterator<Item = NodeId> {
-        let primary = self.as_primary().into_iter();
-        primary.flat_map(|primary| primary.catch_up_nodes())
+    /// Visits the nodes that have catch-up records, read from the store, in flight.
+    pub fn for_each_catch_up(&self, visit: impl FnMut(NodeId)) {
+        if let Some(primary) = self.as_primary() {
+            primary.catch_up_nodes().for_each(visit);
+        }
     }
 
     /// Whether this is a primary with a valid lease from its witnesses.

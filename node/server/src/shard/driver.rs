@@ -17,8 +17,8 @@ use super::environment::{ControlLease, Environment, context, lock};
 use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
 use super::traced::TracedWrites;
-use rustc_hash::FxHashMap;
-use std::collections::{BTreeMap, HashSet};
+use rustc_hash::{FxHashMap, FxHashSet};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -82,12 +82,15 @@ pub(super) struct Driver {
     /// Whether a caller or a peer waits for one of `batches`.
     sync_awaited: bool,
     /// The shards whose remote primary waits for this replica's ack, which therefore must be sent without delay.
-    urgent_acks: HashSet<ShardId>,
+    urgent_acks: FxHashSet<ShardId>,
     next_tick: Instant,
     /// The start of the current iteration or slice.
     slice_start: Instant,
-    /// The time at which the last command finished. Only for statistics.
+    /// The time for the next step. It was read after the previous command had finished, and after the next one had
+    /// arrived.
     now: Instant,
+    /// The wall clock at the start of the slice.
+    wall_ms: u64,
     /// The callers that wait for batches of a restore from backup, by shard and batch number.
     restoring: BTreeMap<(ShardId, u64), oneshot::Sender<Result<(), Failure>>>,
     /// The number of restore batches so far, from which each gets its batch number.
@@ -131,10 +134,11 @@ impl Driver {
             out: StepOutput::default(),
             batches: Vec::new(),
             sync_awaited: false,
-            urgent_acks: HashSet::new(),
+            urgent_acks: FxHashSet::default(),
             next_tick: Instant::ZERO,
             slice_start: Instant::ZERO,
             now: Instant::ZERO,
+            wall_ms: 0,
             restoring: BTreeMap::new(),
             restore_count: 0,
             traced: TracedWrites::default(),
@@ -161,7 +165,7 @@ impl Driver {
             self.next_commands(&mut commands, timer.as_mut()).await;
             self.begin_slice();
             stop = self.handle_all(&mut commands).await;
-            if clock::now() >= self.next_tick {
+            if self.now >= self.next_tick {
                 self.tick().await;
             }
             if self.sync_awaited && !stop {
@@ -169,6 +173,7 @@ impl Driver {
                 // arrived writes share the sync.
                 yield_now().await;
                 self.mailbox.take(&mut commands);
+                self.now = clock::now();
                 stop = self.handle_all(&mut commands).await;
             }
             self.flush();
@@ -181,7 +186,9 @@ impl Driver {
         for command in commands.drain(..) {
             stop |= matches!(command, Command::Stop);
             self.handle(command);
-            self.yield_if_due().await;
+            if self.is_slice_over() {
+                self.next_slice().await;
+            }
         }
         stop
     }
@@ -202,20 +209,22 @@ impl Driver {
         .await;
     }
 
-    /// Flushes and yields if the current slice is used up, so that a long iteration does not block the thread's other
-    /// tasks.
-    async fn yield_if_due(&mut self) {
+    /// Reads the clock for the next step.
+    fn is_slice_over(&mut self) -> bool {
         self.now = clock::now();
-        if self.now.since(self.slice_start) >= SLICE {
-            self.flush();
-            yield_now().await;
-            self.begin_slice();
-        }
+        self.now.since(self.slice_start) >= SLICE
+    }
+
+    /// Flushes and yields, so that a long iteration does not block the thread's other tasks.
+    async fn next_slice(&mut self) {
+        self.flush();
+        yield_now().await;
+        self.begin_slice();
     }
 
     fn begin_slice(&mut self) {
         self.slice_start = clock::now();
-        self.now = self.slice_start;
+        (self.now, self.wall_ms) = (self.slice_start, clock::unix_ms());
         self.progress.store(self.slice_start.0, Relaxed);
     }
 
@@ -229,13 +238,15 @@ impl Driver {
 
     /// Fires the replicas' due timers and does the periodic work.
     async fn tick(&mut self) {
-        let now = clock::now();
+        let now = self.now;
         // `control` is the node's state towards the managers: its lease, and the news for its next heartbeat.
         let heartbeat = lock(&self.environment.control).interval();
         self.replicas.set_interval(heartbeat);
         for shard in self.replicas.take_due(now) {
             self.step(shard, Input::Tick);
-            self.yield_if_due().await;
+            if self.is_slice_over() {
+                self.next_slice().await;
+            }
         }
         self.reopen_failed(now);
         self.traced.forget_old(now);
@@ -260,6 +271,7 @@ impl Driver {
             }
             if let Some(assignment) = self.replicas.reopen(shard, saved, now) {
                 tracing::info!(%shard, "reopened a failed copy; it will be rebuilt with a full copy");
+                self.now = clock::now();
                 self.step(shard, Input::Assignment(assignment));
             }
         }
@@ -273,21 +285,26 @@ impl Driver {
 
     fn no_replica_failure(&self, shard: ShardId) -> Option<Failure> {
         let has_replica = self.replicas.get(shard).is_some();
-        (!has_replica).then(|| {
-            Failure::no(Reason::NotPrimary, "this node has no copy of the shard")
-                .with("shard", shard.to_string())
-        })
+        (!has_replica).then(|| no_replica(shard))
     }
 
     fn replica(&self, shard: ShardId) -> Result<&Replica, Failure> {
-        self.replicas.get(shard).ok_or_else(|| {
-            self.no_replica_failure(shard)
-                .expect("the replica is missing")
-        })
+        self.replicas.get(shard).ok_or_else(|| no_replica(shard))
     }
 
+    /// Runs a query with the current time.
     fn with_context<T>(&self, action: impl FnOnce(&Context<'_>) -> T) -> T {
         let lease = ControlLease(&self.environment.control);
-        action(&context(&self.environment, &lease))
+        action(&context(
+            &self.environment,
+            &lease,
+            clock::now(),
+            self.wall_ms,
+        ))
     }
+}
+
+fn no_replica(shard: ShardId) -> Failure {
+    Failure::no(Reason::NotPrimary, "this node has no copy of the shard")
+        .with("shard", shard.to_string())
 }

@@ -14,7 +14,6 @@ use understudy_protocol::shard::Settings;
 use understudy_protocol::shard::effect::{Clients, Context, Lease};
 use understudy_protocol::store::StoreError;
 use understudy_protocol::time::{ClusterTime, Duration as CoreDuration, Instant};
-use understudy_runtime::clock;
 use understudy_store::storage::Database;
 
 /// The callback for a replica that has failed.
@@ -73,14 +72,16 @@ pub fn condition(database: &Database) -> Condition {
     }
 }
 
-/// Returns the context for one step of a replica, with the current time.
+/// Returns the context for one step of a replica.
 pub(super) fn context<'a>(
     environment: &'a Environment,
     lease: &'a ControlLease<'a>,
+    now: Instant,
+    wall_ms: u64,
 ) -> Context<'a> {
     Context {
-        now: clock::now(),
-        wall_ms: clock::unix_ms(),
+        now,
+        wall_ms,
         stored: &*environment.database,
         lease,
         clients: &*environment.clients,

@@ -1,6 +1,6 @@
 use super::*;
 use crate::evaluate::perform;
-use crate::record::{Body, Record};
+use crate::record::Body;
 use proptest::prelude::*;
 use understudy_proto::{ClientId, NamespaceId, Sequence, ShardId};
 

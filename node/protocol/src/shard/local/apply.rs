@@ -7,6 +7,7 @@ use super::copy::LocalCopy;
 use super::generation::{GenerationState, object_mismatch};
 use super::received::ReceivedRecord;
 use crate::object::Object;
+use crate::record::PlainPut;
 use crate::record::sent::SentRecord;
 use crate::shard::effect::{Context, Difference, Effect};
 use crate::store::{CopyProgress, Generation, StoreChange, StoreError, Stored};
@@ -82,7 +83,7 @@ impl LocalCopy {
             _ => &self.meta.live,
         };
         let state = self.staged.as_mut().unwrap_or(&mut self.live);
-        let mut record_batch = RecordBatch::new(self.shard, state.generation, batch, records.len());
+        let mut record_batch = RecordBatch::new(self.shard, state, batch, records.len());
         let (mut gap, mut differs) = (false, None);
         for sent in records {
             let position = sent.position();
@@ -90,8 +91,17 @@ impl LocalCopy {
                 continue;
             }
             let received = match sent {
-                SentRecord::Record(encoded) => Some(ReceivedRecord::decode(encoded)?),
-                // The subscription told the primary that a staged generation accepts only plain records.
+                SentRecord::Record(encoded) if staged => Some(ReceivedRecord::decode(encoded)?),
+                SentRecord::Record(encoded) => {
+                    match PlainPut::following((state.position, state.checksum), encoded) {
+                        Ok(put) => {
+                            record_batch.apply_put(state, put);
+                            continue;
+                        }
+                        Err(encoded) => Some(ReceivedRecord::decode(encoded)?),
+                    }
+                }
+                // The subscription told the primary that a staged generation accepts only records in their logged form.
                 _ if staged => {
                     gap = true;
                     break;
@@ -127,18 +137,13 @@ impl LocalCopy {
             }
             record_batch.apply(state, context.stored, received, staged)?;
         }
-        let repaired = std::mem::take(&mut record_batch.repaired).into_iter();
-        let repaired = repaired.map(|(position, key)| (position, Difference::Repaired(key)));
-        let rejected = differs.map(|position| (position, Difference::Rejected));
-        out.extend(
-            repaired
-                .chain(rejected)
-                .map(|(position, difference)| Effect::Differs {
-                    pair: position,
-                    difference,
-                }),
-        );
-        if differs.is_some() {
+        for (pair, key) in record_batch.repaired.drain(..) {
+            let difference = Difference::Repaired(key);
+            out.push(Effect::Differs { pair, difference });
+        }
+        if let Some(pair) = differs {
+            let difference = Difference::Rejected;
+            out.push(Effect::Differs { pair, difference });
             // The primary sends no more operations in this epoch, so the states for running them are no longer needed.
             self.live.uncommitted.clear_states();
         }
@@ -157,8 +162,10 @@ impl LocalCopy {
         commit: LogPosition,
         out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
-        let committed = self.apply_commit(context, commit)?;
-        if record_batch.records.is_empty() && committed.is_none() {
+        let (mut changes, epoch_starts) =
+            record_batch.finish(self.staged.as_ref().unwrap_or(&self.live));
+        let committed = self.apply_commit(context, commit, &mut changes)?;
+        if changes.is_empty() && !committed {
             return Ok(false);
         }
         let staged = self.is_staging();
@@ -166,14 +173,8 @@ impl LocalCopy {
             Some(staging) if staged => &mut staging.contents.epoch_starts,
             _ => &mut self.meta.live.epoch_starts,
         };
-        starts.extend(&record_batch.epoch_starts);
-        let begins_epoch = !record_batch.epoch_starts.is_empty();
-        let mut changes = record_batch.into_changes(self.staged.as_ref().unwrap_or(&self.live));
-        if begins_epoch {
-            changes.push(self.put_meta());
-        }
-        let with_meta = committed.is_some() || self.has_delta_staged();
-        changes.extend(committed.into_iter().flatten());
+        starts.extend(&epoch_starts);
+        let with_meta = committed || !epoch_starts.is_empty() || self.has_delta_staged();
         self.count_staged(&changes);
         if with_meta {
             changes.push(self.put_meta());
@@ -183,26 +184,27 @@ impl LocalCopy {
         Ok(true)
     }
 
-    /// Advances the commit point of an `in_sync` shard, at most to the end of the log. Returns the changes to write, or
-    /// `None` if the commit point did not move. The caller must also write the metadata.
+    /// Advances the commit point of an `in_sync` shard, at most to the end of the log. Adds the changes to write, and
+    /// returns whether the commit point moved. The caller must also write the metadata.
     fn apply_commit(
         &mut self,
         context: &Context<'_>,
         commit: LogPosition,
-    ) -> Result<Option<Vec<StoreChange>>, StoreError> {
+        changes: &mut Vec<StoreChange>,
+    ) -> Result<bool, StoreError> {
         let batch = self.batches.next();
         let rebuilding = self.is_staging();
         let state = self.staged.as_mut().unwrap_or(&mut self.live);
         let upto = commit.min(state.position);
         if state.applied.is_none_or(|applied| upto <= applied) {
-            return Ok(None);
+            return Ok(false);
         }
-        let changes = state.commit(self.shard, context.stored, batch, upto, rebuilding)?;
+        state.commit(self.shard, context.stored, batch, upto, rebuilding, changes)?;
         match &mut self.meta.staging {
             Some(staging) if rebuilding => staging.contents.applied = Some(upto),
             _ => self.meta.live.applied = Some(upto),
         }
-        Ok(Some(changes))
+        Ok(true)
     }
 
     /// Advances and persists the commit point of an `in_sync` shard, without new records. Returns whether it moved.
@@ -212,9 +214,10 @@ impl LocalCopy {
         commit: LogPosition,
         out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
-        let Some(mut changes) = self.apply_commit(context, commit)? else {
+        let mut changes = Vec::new();
+        if !self.apply_commit(context, commit, &mut changes)? {
             return Ok(false);
-        };
+        }
         self.count_staged(&changes);
         changes.push(self.put_meta());
         changes.extend(self.switch_when_consistent());
@@ -228,9 +231,10 @@ struct RecordBatch {
     shard: ShardId,
     generation: Generation,
     batch: u64,
-    records: Vec<StoreChange>,
-    /// The keys of the objects that the records wrote, without duplicates.
+    changes: Vec<StoreChange>,
+    /// The keys of the objects that records other than plain puts wrote. Their final states end the batch.
     written: Vec<Bytes>,
+    /// The changes of dedup entries since the last plain put.
     dedup: Vec<StoreChange>,
     epoch_starts: Vec<LogPosition>,
     /// Objects that differed from the primary's and were replaced: the record's position and the key.
@@ -239,12 +243,17 @@ struct RecordBatch {
 
 impl RecordBatch {
     /// Creates a batch with capacity for `records` records.
-    fn new(shard: ShardId, generation: Generation, batch: u64, records: usize) -> RecordBatch {
+    fn new(shard: ShardId, state: &GenerationState, batch: u64, records: usize) -> RecordBatch {
+        // In an `in_sync` shard, the same batch commits about as many records as it appends, and writes the metadata.
+        let capacity = match state.applied {
+            Some(_) => 3 * records + 3,
+            None => records,
+        };
         RecordBatch {
             shard,
-            generation,
+            generation: state.generation,
             batch,
-            records: Vec::with_capacity(records),
+            changes: Vec::with_capacity(capacity),
             written: Vec::new(),
             dedup: Vec::new(),
             epoch_starts: Vec::new(),
@@ -252,7 +261,13 @@ impl RecordBatch {
         }
     }
 
-    /// Applies one record.
+    fn apply_put(&mut self, state: &mut GenerationState, put: PlainPut) {
+        // An earlier record may have expired an entry of the same id.
+        self.changes.append(&mut self.dedup);
+        state.append_put(self.batch, put, &mut self.changes);
+    }
+
+    /// Applies one decoded record.
     ///
     /// A generation that is being rebuilt was read in chunks while the primary kept writing. There, a change applies
     /// only to an object that is in the state which the record expects. Any other object is already newer, or will be
@@ -305,12 +320,10 @@ impl RecordBatch {
                 }
             };
             let key = change.key.clone();
-            if state
+            state
                 .overlay
-                .put_object(self.batch, key.clone(), before, after)
-            {
-                self.written.push(key);
-            }
+                .put_object(self.batch, key.clone(), before, after);
+            self.written.push(key);
         }
         for (id, entry) in record.dedup_after() {
             state.overlay.put_dedup(self.batch, id, entry.clone());
@@ -324,18 +337,21 @@ impl RecordBatch {
         if in_sync {
             state.push_uncommitted(self.shard, stored, record)?;
         }
-        self.records.push(StoreChange::AppendRecord {
+        self.changes.push(StoreChange::AppendRecord {
             generation: self.generation,
             record: encoded,
         });
         Ok(())
     }
 
-    fn into_changes(self, state: &GenerationState) -> Vec<StoreChange> {
-        let mut changes = self.records;
-        changes.extend(state.put_newest(self.written));
+    /// Returns the changes, and the positions of the epoch starts among the records.
+    fn finish(self, state: &GenerationState) -> (Vec<StoreChange>, Vec<LogPosition>) {
+        let mut changes = self.changes;
+        if !self.written.is_empty() {
+            changes.extend(state.put_newest(self.written));
+        }
         changes.extend(self.dedup);
-        changes
+        (changes, self.epoch_starts)
     }
 }
 

@@ -424,7 +424,7 @@ impl LocalCopy {
             _ => None,
         });
         if let Some(meta) = last_meta {
-            self.emitted_meta.clone_from(meta);
+            self.emitted_meta.set_to(meta);
         }
         if self.batches.emit(end_of(&self.live), self.live.generation) {
             self.age.reset();

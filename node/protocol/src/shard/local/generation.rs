@@ -2,13 +2,14 @@
 //! log, and its changes that are not durable or not committed yet. The *overlay* holds the writes that are still in
 //! flight to the disk.
 
-use super::overlay::Overlay;
-use super::uncommitted::Uncommitted;
+use super::overlay::{Overlay, PutEffects};
+use super::uncommitted::{Pending, Uncommitted};
 use crate::dedup::DedupEntry;
 use crate::object::Object;
-use crate::record::{EncodedRecord, Record};
+use crate::record::{EncodedRecord, PlainPut, Record};
 use crate::store::{Contents, Generation, Staged, Staging, StoreChange, StoreError, Stored};
 use bytes::Bytes;
+use std::borrow::Cow;
 use understudy_proto::{LogPosition, RequestId, ShardId};
 
 /// The live generation, or the staged one that a full copy or a delta is filling.
@@ -113,7 +114,7 @@ impl GenerationState {
         key: &[u8],
     ) -> Result<Option<Object>, StoreError> {
         if let Some(state) = self.overlay.newest(key) {
-            return Ok(state.clone());
+            return Ok(state);
         }
         let Some(live) = self.delta_base else {
             return stored.object(shard, self.generation, key);
@@ -147,7 +148,7 @@ impl GenerationState {
         key: &[u8],
     ) -> Result<Option<Object>, StoreError> {
         match self.overlay.durable(key) {
-            Some(state) => Ok(state.clone()),
+            Some(state) => Ok(state),
             None => stored.object(shard, self.generation, key),
         }
     }
@@ -160,7 +161,7 @@ impl GenerationState {
         id: RequestId,
     ) -> Result<Option<(u64, DedupEntry)>, StoreError> {
         match self.overlay.dedup(id) {
-            Some((batch, entry)) => Ok(entry.clone().map(|entry| (batch, entry))),
+            Some((batch, entry)) => Ok(entry.map(|entry| (batch, entry))),
             None => Ok(stored
                 .dedup(shard, self.generation, id)?
                 .map(|entry| (0, entry))),
@@ -209,7 +210,7 @@ impl GenerationState {
         stored: &dyn Stored,
     ) -> Result<(), StoreError> {
         self.uncommitted.clear_states();
-        let records: Vec<Record> = self.uncommitted.records().cloned().collect();
+        let records: Vec<Record> = self.uncommitted.records().map(Cow::into_owned).collect();
         for record in records {
             match self.replay(shard, stored, &record) {
                 Ok(true) => {}
@@ -221,6 +222,23 @@ impl GenerationState {
         }
         self.uncommitted.mark_replayed();
         Ok(())
+    }
+
+    /// Appends a plain put to the log of the live generation, and adds the changes that `batch` must write for it.
+    pub fn append_put(&mut self, batch: u64, put: PlainPut, changes: &mut Vec<StoreChange>) {
+        let generation = self.generation;
+        (self.position, self.checksum) = (put.position(), put.record().checksum);
+        if self.applied.is_none() {
+            self.overlay.put_plain(batch, put.clone(), PutEffects::Both);
+            return changes.push(StoreChange::ApplyPut { generation, put });
+        }
+        // In an `in_sync` shard, the object changes only when the record is committed.
+        let record = put.record().clone();
+        changes.push(StoreChange::AppendRecord { generation, record });
+        changes.push(self.put_dedup(put.id(), Some(put.entry())));
+        self.overlay
+            .put_plain(batch, put.clone(), PutEffects::Entry);
+        self.uncommitted.push_put(put);
     }
 
     /// Adds a record after the commit point. If the resulting object states are being tracked, also replays the record.
@@ -265,7 +283,7 @@ impl GenerationState {
     }
 
     /// Advances the commit point to `upto`, and applies the newly committed records to the objects in log order.
-    /// Returns the changes to write, except for the metadata. If `rebuilding` is set, a transferred object that is not
+    /// Adds the changes to write, except for the metadata. If `rebuilding` is set, a transferred object that is not
     /// in the state which a record expects is skipped.
     pub fn commit(
         &mut self,
@@ -274,7 +292,8 @@ impl GenerationState {
         batch: u64,
         upto: LogPosition,
         rebuilding: bool,
-    ) -> Result<Vec<StoreChange>, StoreError> {
+        changes: &mut Vec<StoreChange>,
+    ) -> Result<(), StoreError> {
         assert!(
             self.applied.is_some_and(|applied| applied < upto) && upto <= self.position,
             "{shard}: the commit point goes from {:?} to {upto}, the log ends at {}",
@@ -282,7 +301,16 @@ impl GenerationState {
             self.position
         );
         let mut written = Vec::new();
-        while let Some(record) = self.uncommitted.pop_committed(upto) {
+        while let Some(pending) = self.uncommitted.pop_committed(upto) {
+            let record = match pending {
+                Pending::Put(put) if !rebuilding => {
+                    changes.push(self.put_object(put.shared_key(), Some(put.object())));
+                    self.overlay.put_plain(batch, put, PutEffects::Object);
+                    continue;
+                }
+                Pending::Put(put) => put.decode(),
+                Pending::Other(record) => record,
+            };
             let Some(id) = record.request_id() else {
                 continue;
             };
@@ -301,22 +329,25 @@ impl GenerationState {
                         }
                     }
                 };
-                let key = change.key.clone();
-                if self.overlay.put_object(batch, key.clone(), before, after) {
-                    written.push(key);
-                }
+                self.overlay
+                    .put_object(batch, change.key.clone(), before, after);
+                written.push(change.key.clone());
             }
         }
         self.applied = Some(upto);
-        Ok(self.put_newest(written).collect())
+        if !written.is_empty() {
+            changes.extend(self.put_newest(written));
+        }
+        Ok(())
     }
 
     /// Returns the changes that write the final state of each key in `written`, in key order.
     pub fn put_newest(&self, mut written: Vec<Bytes>) -> impl Iterator<Item = StoreChange> {
         written.sort_unstable();
+        written.dedup();
         written.into_iter().map(move |key| {
             let newest = self.overlay.newest(&key);
-            let object = newest.expect("the overlay has the key").clone();
+            let object = newest.expect("the overlay has the key");
             self.put_object(key, object)
         })
     }

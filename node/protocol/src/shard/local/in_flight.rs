@@ -80,8 +80,8 @@ impl<K: Ord + Clone, V> InFlight<K, V> {
         (write.batch, &write.value)
     }
 
-    /// Adds a write. If the batch already writes this key, combines the two values with `merge` and returns false.
-    pub fn put(&mut self, batch: u64, key: K, value: V, merge: impl FnOnce(&mut V, V)) -> bool {
+    /// Adds a write. If the batch already writes this key, combines the two values with `merge`.
+    pub fn put(&mut self, batch: u64, key: K, value: V, merge: impl FnOnce(&mut V, V)) {
         let newest = self.queue.back().map_or(0, |write| write.batch);
         assert!(newest <= batch, "batch {batch} comes after {newest}");
         let offset = self.removed + self.queue.len() as u64;
@@ -93,8 +93,7 @@ impl<K: Ord + Clone, V> InFlight<K, V> {
                 let (_, last) = offsets.get_mut();
                 let existing = &mut self.queue[(*last - self.removed) as usize];
                 if existing.batch == batch {
-                    merge(&mut existing.value, value);
-                    return false;
+                    return merge(&mut existing.value, value);
                 }
                 existing.next = Some(offset);
                 *last = offset;
@@ -106,7 +105,6 @@ impl<K: Ord + Clone, V> InFlight<K, V> {
             value,
             next: None,
         });
-        true
     }
 
     /// Removes the writes of all batches up to `number`, which are now durable.
@@ -139,14 +137,11 @@ mod tests {
     fn first_and_last_write_of_a_key_are_kept_until_durable() {
         let mut writes = InFlight::default();
         let replace = |known: &mut char, new: char| *known = new;
-        assert!(writes.put(1, "x", 'a', replace));
-        assert!(writes.put(1, "y", 'b', replace));
-        assert!(writes.put(2, "x", 'c', replace));
-        assert!(
-            !writes.put(2, "x", 'd', replace),
-            "the batch has it already"
-        );
-        assert!(writes.put(4, "x", 'e', replace));
+        writes.put(1, "x", 'a', replace);
+        writes.put(1, "y", 'b', replace);
+        writes.put(2, "x", 'c', replace);
+        writes.put(2, "x", 'd', replace);
+        writes.put(4, "x", 'e', replace);
         assert_eq!(
             (writes.first("x"), writes.last("x")),
             (Some((1, &'a')), Some((4, &'e')))
@@ -164,7 +159,7 @@ mod tests {
         );
         writes.on_persisted(4);
         assert_eq!(writes.last("x"), None);
-        assert!(writes.put(5, "y", 'f', replace));
+        writes.put(5, "y", 'f', replace);
         assert_eq!(writes.last("y"), Some((5, &'f')));
     }
 

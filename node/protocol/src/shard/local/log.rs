@@ -4,9 +4,10 @@
 use super::copy::LocalCopy;
 use crate::evaluate::Written;
 use crate::features::Feature;
-use crate::record::{Body, EncodedRecord, Format, Record};
+use crate::record::{EncodedRecord, Format, LogEntry, PlainPut, Record};
 use crate::shard::effect::{Context, Effect};
 use crate::store::{Generation, StoreChange, StoreError};
+use std::borrow::Cow;
 use understudy_proto::{Epoch, LogPosition};
 
 /// The bounds of the live log, for code that reads it directly from the store.
@@ -56,9 +57,9 @@ impl LocalCopy {
         (self.checksum_in_memory(next.position) == Some(next.checksum)).then_some(next)
     }
 
-    fn uncommitted_after(&self, position: LogPosition) -> Option<&Record> {
-        let mut records = self.live.uncommitted.records();
-        records.find(|record| record.previous == position)
+    fn uncommitted_after(&self, position: LogPosition) -> Option<Cow<'_, Record>> {
+        let next = self.live.uncommitted.get(position.version.next());
+        next.filter(|record| record.previous == position)
     }
 
     /// Reads a durable record from the store. Returns `None` if the record is not durable or was trimmed.
@@ -81,13 +82,13 @@ impl LocalCopy {
     }
 
     /// Builds the next record of the log, without appending it.
-    pub fn build_record(&self, context: &Context<'_>, epoch: Epoch, body: Body) -> Record {
+    pub fn build_record<B>(&self, context: &Context<'_>, epoch: Epoch, body: B) -> LogEntry<B> {
         let last_start = self.meta.live.epoch_starts.last();
         let format = match context.stored.may_use(Feature::ShortRecords) {
             true => Format::Short,
             false => Format::Whole,
         };
-        Record {
+        LogEntry {
             format,
             shard: self.shard,
             position: self.next_position(epoch),
@@ -171,6 +172,13 @@ impl LocalCopy {
             self.live.uncommitted.push(record);
         }
         batch
+    }
+
+    /// Like `append`, for a plain put.
+    pub fn append_put(&mut self, put: PlainPut, out: &mut Vec<Effect>) -> u64 {
+        let mut changes = Vec::with_capacity(1 + usize::from(self.is_in_sync()));
+        self.live.append_put(self.batches.next(), put, &mut changes);
+        self.persist(changes, out)
     }
 
     /// Trims the log up to and including `upto`, if the replica has that record and a later visible one. Returns

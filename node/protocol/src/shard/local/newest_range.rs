@@ -92,10 +92,10 @@ impl LocalCopy {
         ];
         for states in newer {
             for (key, state) in states {
-                if !merged.in_range(key) {
+                if !merged.in_range(&key) {
                     break;
                 }
-                merged.add(key, state.clone());
+                merged.add(&key, state);
             }
         }
         Ok(Found {
@@ -121,13 +121,13 @@ impl LocalCopy {
             keys.extend(page.items.into_iter().map(|(key, _)| key));
             end = keys.last().filter(|_| !page.done).cloned();
         }
-        let in_page = |(key, _): &(&Bytes, _)| end.as_ref().is_none_or(|end| *key <= end);
+        let in_page = |(key, _): &(Bytes, _)| end.as_ref().is_none_or(|end| key <= end);
         let in_flight = self.live.overlay.newest_from(after).take_while(in_page);
         let uncommitted = self.live.uncommitted.newest_from(after).take_while(in_page);
         for (key, state) in in_flight.chain(uncommitted) {
             match state {
-                Some(_) if key > after => keys.insert(key.clone()),
-                _ => keys.remove(key),
+                Some(_) if key > after => keys.insert(key),
+                _ => keys.remove(&key),
             };
         }
         Ok((keys, end))

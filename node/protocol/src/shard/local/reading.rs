@@ -30,7 +30,8 @@ impl LocalCopy {
         let committed = self.live.applied.filter(|_| as_primary);
         let (shard, stored) = (self.shard, context.stored);
         let mut bytes = 0;
-        let objects = keys.iter().map(|key| {
+        let mut objects = Vec::with_capacity(keys.len());
+        for key in keys {
             let object = match committed {
                 Some(_) => self.live.committed(shard, stored, key),
                 None => self.live.durable(shard, stored, key),
@@ -38,13 +39,13 @@ impl LocalCopy {
             let object = object.map_err(|error| storage_failure(&error))?;
             // The values of a thousand keys can add up to gigabytes, which would not fit into a message.
             bytes += object.as_ref().map_or(0, Object::size);
-            match bytes > INTERNAL_MESSAGE_BYTES_MAX {
-                true => Err(too_many_bytes()),
-                false => Ok(object),
+            if bytes > INTERNAL_MESSAGE_BYTES_MAX {
+                return Err(too_many_bytes());
             }
-        });
+            objects.push(object);
+        }
         Ok(ReadAnswer {
-            objects: objects.collect::<Result<_, _>>()?,
+            objects,
             token: committed.unwrap_or(self.visible()),
             age: as_primary.then_some(Duration::ZERO).or(age),
         })
@@ -73,8 +74,8 @@ impl LocalCopy {
         let in_flight = self.live.overlay.newest_from(prefix);
         for (key, newest) in in_flight.take_while(|(key, _)| key.starts_with(prefix)) {
             match newest {
-                Some(object) => matches.insert(key.clone(), object.clone()),
-                None => matches.remove(key),
+                Some(object) => matches.insert(key, object),
+                None => matches.remove(&key),
             };
         }
         Ok(matches.into_iter().collect())
@@ -106,9 +107,10 @@ impl LocalCopy {
     /// Updates the staleness bound, given that the log is visible up to `end`.
     pub fn advance_freshness(&mut self, end: LogPosition) {
         let starts = &self.meta.live.epoch_starts;
-        let starts = &starts[..starts.partition_point(|start| *start <= end)];
-        self.age
-            .advance(|position| branch::contains(starts, end, position));
+        self.age.advance(|position| {
+            let starts = &starts[..starts.partition_point(|start| *start <= end)];
+            branch::contains(starts, end, position)
+        });
     }
 
     /// Returns the time before which the replica has all acknowledged writes, or `None` if unknown.

@@ -5,16 +5,40 @@
 //! reads do not.
 
 use crate::object::Object;
-use crate::record::Record;
+use crate::record::{PlainPut, Record};
 use bytes::Bytes;
+use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
-use understudy_proto::LogPosition;
+use understudy_proto::{LogPosition, Version};
+
+/// An uncommitted record. A plain put stays encoded.
+#[derive(Debug)]
+pub enum Pending {
+    Put(PlainPut),
+    Other(Record),
+}
+
+impl Pending {
+    fn position(&self) -> LogPosition {
+        match self {
+            Pending::Put(put) => put.position(),
+            Pending::Other(record) => record.position,
+        }
+    }
+
+    pub fn record(&self) -> Cow<'_, Record> {
+        match self {
+            Pending::Put(put) => Cow::Owned(put.decode()),
+            Pending::Other(record) => Cow::Borrowed(record),
+        }
+    }
+}
 
 /// The log after the commit point, oldest first.
 #[derive(Debug, Default)]
 pub struct Uncommitted {
-    records: VecDeque<Record>,
+    records: VecDeque<Pending>,
     /// For each key that the records write, the object's state after each write, oldest first. A chain is never empty.
     states: BTreeMap<Bytes, VecDeque<(LogPosition, Option<Object>)>>,
     /// Whether `states` covers all of `records`.
@@ -26,17 +50,39 @@ impl Uncommitted {
         self.records.len()
     }
 
-    pub fn records(&self) -> impl DoubleEndedIterator<Item = &Record> {
-        self.records.iter()
+    pub fn records(&self) -> impl DoubleEndedIterator<Item = Cow<'_, Record>> {
+        self.records.iter().map(Pending::record)
+    }
+
+    /// Returns the record with this version.
+    pub fn get(&self, version: Version) -> Option<Cow<'_, Record>> {
+        let index = version
+            .0
+            .checked_sub(self.records.front()?.position().version.0)?;
+        self.records
+            .get(usize::try_from(index).ok()?)
+            .map(Pending::record)
     }
 
     pub fn push(&mut self, record: Record) {
+        self.push_pending(Pending::Other(record));
+    }
+
+    /// Adds a plain put, and its resulting state if the states are being tracked.
+    pub fn push_put(&mut self, put: PlainPut) {
+        if self.has_states {
+            self.put_state(put.shared_key(), put.position(), Some(put.object()));
+        }
+        self.push_pending(Pending::Put(put));
+    }
+
+    fn push_pending(&mut self, record: Pending) {
+        let position = record.position();
         assert!(
             self.records
                 .back()
-                .is_none_or(|last| last.position < record.position),
-            "{} must follow the last uncommitted record",
-            record.position
+                .is_none_or(|last| last.position() < position),
+            "{position} must follow the last uncommitted record"
         );
         self.records.push_back(record);
     }
@@ -67,38 +113,51 @@ impl Uncommitted {
     }
 
     /// Returns the newest uncommitted state of each key at or after `key`.
-    pub fn newest_from(&self, key: &[u8]) -> impl Iterator<Item = (&Bytes, &Option<Object>)> {
+    pub fn newest_from(&self, key: &[u8]) -> impl Iterator<Item = (Bytes, Option<Object>)> {
         let range = (Bound::Included(key), Bound::Unbounded);
         let chains = self.states.range::<[u8], _>(range);
-        chains.map(|(key, chain)| (key, &chain.back().expect("a chain is never empty").1))
+        chains.map(|(key, chain)| {
+            (
+                key.clone(),
+                chain.back().expect("a chain is never empty").1.clone(),
+            )
+        })
     }
 
     /// Removes and returns the oldest record, if it is at or before the commit point `upto`.
-    pub fn pop_committed(&mut self, upto: LogPosition) -> Option<Record> {
-        self.records
-            .front()
-            .filter(|front| front.position <= upto)?;
-        let record = self.records.pop_front()?;
-        for change in record.changes() {
-            let Some(chain) = self.states.get_mut(&change.key) else {
-                continue;
-            };
-            while chain
-                .front()
-                .is_some_and(|(position, _)| *position <= record.position)
-            {
-                chain.pop_front();
-            }
-            if chain.is_empty() {
-                self.states.remove(&change.key);
+    pub fn pop_committed(&mut self, upto: LogPosition) -> Option<Pending> {
+        let position = self.records.front()?.position();
+        if position > upto {
+            return None;
+        }
+        let pending = self.records.pop_front()?;
+        match &pending {
+            Pending::Put(put) => self.drop_states(put.key(), position),
+            Pending::Other(record) => {
+                for change in record.changes() {
+                    self.drop_states(&change.key, position);
+                }
             }
         }
-        Some(record)
+        Some(pending)
+    }
+
+    /// Drops an object's states up to and including the one after the record at `upto`.
+    fn drop_states(&mut self, key: &[u8], upto: LogPosition) {
+        let Some(chain) = self.states.get_mut(key) else {
+            return;
+        };
+        while chain.front().is_some_and(|(position, _)| *position <= upto) {
+            chain.pop_front();
+        }
+        if chain.is_empty() {
+            self.states.remove(key);
+        }
     }
 
     /// Removes the newest record, which is being undone.
     pub fn pop_undone(&mut self, position: LogPosition) {
-        let last = self.records.pop_back().map(|record| record.position);
+        let last = self.records.pop_back().map(|record| record.position());
         assert_eq!(last, Some(position), "only the newest record can be undone");
         self.clear_states();
     }

@@ -84,10 +84,9 @@ impl Primary {
     }
 
     /// See [`Replica::next_tick`](crate::shard::Replica::next_tick). An idle primary needs a tick only for its next
-    /// heartbeat (pulse), or its next scan for expired data.
+    /// heartbeat (pulse), its next scan for expired data, or a write's deadline.
     pub fn next_tick(&self, local: &LocalCopy) -> Instant {
         let is_idle = self.serving
-            && self.answers.len() == 0
             && !self.hand_over.is_active()
             && local.orphans() == 0
             && self.scrubs.is_idle()
@@ -102,7 +101,9 @@ impl Primary {
             .next_at(&self.log)
             .map_or(scans, |at| at.min(scans));
         let pulse = self.pulses.next_due(local);
-        pulse.min(scans).min(self.distribution.next_tick())
+        let periodic = pulse.min(scans).min(self.distribution.next_tick());
+        let answers = self.answers.next_tick(local);
+        answers.map_or(periodic, |at| at.min(periodic))
     }
 
     pub fn on_tick(

@@ -33,6 +33,8 @@ pub struct Answers {
     /// Responses whose records are settled, and that may still wait for the secondaries' acknowledgements.
     awaiting_acks: Vec<PendingAnswer>,
     next_sweep: Instant,
+    /// No response in `unsettled` has an earlier deadline.
+    earliest_deadline: Instant,
 }
 
 /// A response, with the number of the batch that writes its record.
@@ -109,6 +111,25 @@ impl Answers {
         self.unsettled.len() + self.awaiting_acks.len()
     }
 
+    /// Returns the earliest time at which a tick may send a response. A response that only waits for the disk or the
+    /// commit needs no tick before its deadline.
+    pub fn next_tick(&self, local: &LocalCopy) -> Option<Instant> {
+        match self.has_settled(local) {
+            true => Some(Instant::ZERO),
+            false => self
+                .unsettled
+                .front()
+                .map(|_| self.earliest_deadline.max(self.next_sweep)),
+        }
+    }
+
+    /// Whether any response waits only for the lease or for the secondaries.
+    pub fn has_settled(&self, local: &LocalCopy) -> bool {
+        let oldest = self.unsettled.front();
+        self.is_waiting_for_copies()
+            || oldest.is_some_and(|it| local.is_settled(it.batch, it.answer.pair))
+    }
+
     pub fn is_waiting_for_copies(&self) -> bool {
         !self.awaiting_acks.is_empty()
     }
@@ -137,11 +158,21 @@ impl Answers {
         } else {
             // A retry of an in-flight write may arrive after later writes. Keep the queue in the order in which the
             // records settle.
-            let index = self.unsettled.partition_point(|other| match in_sync {
+            let settles_first = |other: &PendingAnswer| match in_sync {
                 true => other.answer.pair <= pending.answer.pair,
                 false => other.batch <= batch,
-            });
-            self.unsettled.insert(index, pending);
+            };
+            self.earliest_deadline = match self.unsettled.is_empty() {
+                true => pending.deadline,
+                false => pending.deadline.min(self.earliest_deadline),
+            };
+            match self.unsettled.back().is_none_or(settles_first) {
+                true => self.unsettled.push_back(pending),
+                false => {
+                    let index = self.unsettled.partition_point(settles_first);
+                    self.unsettled.insert(index, pending);
+                }
+            }
         }
         settled
     }
@@ -180,6 +211,8 @@ impl Answers {
         self.next_sweep = now + SWEEP_EVERY;
         self.unsettled
             .retain(|pending| pending.keep_or_expire(now, reason, out));
+        let deadlines = self.unsettled.iter().map(|pending| pending.deadline);
+        self.earliest_deadline = deadlines.min().unwrap_or_default();
         // With a lease, `send_ready` would have responded to these at their deadline. So the primary has no lease.
         self.awaiting_acks
             .retain(|pending| pending.keep_or_expire(now, reason, out));

@@ -13,6 +13,7 @@ pub struct CachedRecord {
     pub record: EncodedRecord,
     /// The objects after the record, if the namespace replicates whole objects.
     objects: Objects,
+    objects_bytes: usize,
 }
 
 impl CachedRecord {
@@ -20,6 +21,7 @@ impl CachedRecord {
         CachedRecord {
             record,
             objects: Objects::new(),
+            objects_bytes: 0,
         }
     }
 
@@ -31,17 +33,19 @@ impl CachedRecord {
         written: &Objects,
     ) -> CachedRecord {
         let ran_here = matches!(&record.body, Body::Request(body) if body.earlier.is_empty());
-        let fits = encoded.bytes.len() + size_of(written) <= RECORD_BYTES_MAX;
+        let bytes = size_of(written);
+        let fits = encoded.bytes.len() + bytes <= RECORD_BYTES_MAX;
         let mut cached = CachedRecord::new(encoded);
         if ran_here && fits {
             cached.objects.clone_from(written);
+            cached.objects_bytes = bytes;
         }
         cached
     }
 
     /// Returns an upper bound on the size of any wire form of the record.
     pub fn size(&self) -> u64 {
-        (self.record.bytes.len() + size_of(&self.objects)) as u64
+        (self.record.bytes.len() + self.objects_bytes) as u64
     }
 }
 
@@ -54,8 +58,8 @@ pub struct WireEncoder {
 
 impl WireEncoder {
     /// Converts a record to the form in which `format` sends it.
-    pub fn encode(&mut self, cached: CachedRecord, format: ReplicationFormat) -> SentRecord {
-        let CachedRecord { record, objects } = cached;
+    pub fn encode(&mut self, cached: &CachedRecord, format: ReplicationFormat) -> SentRecord {
+        let (record, objects) = (cached.record.clone(), &cached.objects);
         match format {
             ReplicationFormat::Operation => {
                 let cached_op = self.operations.entry(record.position);
@@ -66,7 +70,7 @@ impl WireEncoder {
                 }
             }
             ReplicationFormat::Object if !objects.is_empty() => {
-                SentRecord::WithObjects(record, objects)
+                SentRecord::WithObjects(record, objects.clone())
             }
             ReplicationFormat::Object | ReplicationFormat::Components => SentRecord::Record(record),
         }

@@ -39,18 +39,20 @@ impl InSyncChanges {
         if !set.can_commit() {
             return None;
         }
-        let required = self.required(local, set).into_iter();
-        let acked = required.map(|copy| tracker.durable(copy));
+        let acked = self.required(local, set).map(|copy| tracker.durable(copy));
         let upto = acked.fold(local.durable(), LogPosition::min);
         (upto >= start).then_some(upto)
     }
 
     /// Returns the other replicas whose acknowledgements a commit requires.
-    fn required(&self, local: &LocalCopy, set: &InSyncSet) -> BTreeSet<CopyId> {
-        let mut required = set.members.clone();
-        required.extend(self.adding.copies());
-        required.remove(&local.id());
-        required
+    fn required<'a>(
+        &'a self,
+        local: &LocalCopy,
+        set: &'a InSyncSet,
+    ) -> impl Iterator<Item = CopyId> + use<'a> {
+        let me = local.id();
+        let all = set.members.iter().chain(self.adding.copies());
+        all.copied().filter(move |copy| *copy != me)
     }
 
     /// Whether commits are blocked until the managers add or remove a member. If such a primary cannot reach the
@@ -59,11 +61,8 @@ impl InSyncChanges {
         let Some(set) = local.in_sync_set() else {
             return false;
         };
-        let required = self.required(local, set);
-        !set.can_commit()
-            || required
-                .iter()
-                .any(|copy| tracker.is_stuck(local, *copy, now))
+        let mut required = self.required(local, set);
+        !set.can_commit() || required.any(|copy| tracker.is_stuck(local, copy, now))
     }
 
     /// Settles the requests that were based on an older assignment. Each was either applied, or never will be.

@@ -79,6 +79,11 @@ impl Deletions {
         }
     }
 
+    /// Whether `on_logged` must be called for new records.
+    pub fn is_kept(&self) -> bool {
+        self.index.is_some()
+    }
+
     /// Reads one more step of the log, if needed to cover all deletions after `to`.
     pub fn extend_to(
         &mut self,

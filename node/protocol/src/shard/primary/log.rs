@@ -13,13 +13,13 @@ use super::trim_points::TrimPoints;
 use super::upcoming::Upcoming;
 use crate::evaluate::Written;
 use crate::policy::ReplicationFormat;
-use crate::record::{Body, Record};
+use crate::record::{Body, PlainPut, Record};
 use crate::shard::branch;
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalCopy;
 use crate::shard::message::{BranchMode, Subscribe};
 use crate::store::StoreError;
-use std::collections::VecDeque;
+use std::collections::{VecDeque, vec_deque};
 use understudy_proto::limits::RECORDS_MESSAGE_MAX;
 use understudy_proto::{CopyId, Epoch, LogPosition};
 
@@ -163,6 +163,29 @@ impl Log {
         batch
     }
 
+    /// Whether `append_put` may be used. The format `Object` sends decoded objects.
+    pub fn takes_plain_puts(&self) -> bool {
+        self.format != ReplicationFormat::Object
+    }
+
+    /// Like `append`, for a plain put. Such a record changes no expiry time.
+    pub fn append_put(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        put: PlainPut,
+        out: &mut Vec<Effect>,
+    ) -> u64 {
+        if self.deletions.is_kept() {
+            self.deletions.on_logged(&put.decode());
+        }
+        let record = put.record().clone();
+        self.trim_points
+            .on_logged(record.position, record.bytes.len(), context.wall_ms);
+        self.push(CachedRecord::new(record));
+        local.append_put(put, out)
+    }
+
     /// Appends a record that the primary creates itself, such as an expiry or the outcome of an orphan. Returns its
     /// position.
     pub fn append_own(
@@ -193,27 +216,28 @@ impl Log {
         after: LogPosition,
         upto: LogPosition,
         bytes_max: usize,
-    ) -> Option<Vec<CachedRecord>> {
+    ) -> Option<vec_deque::Iter<'_, CachedRecord>> {
         // A position's `version` is the record's index in the log.
         let first_version = self.tail.front()?.record.position.version.0;
         let skip = (after.version.0 + 1).checked_sub(first_version)? as usize;
-        let mut bytes = 0;
-        let fits = |cached: &&CachedRecord| {
+        let from = skip.min(self.tail.len());
+        let (mut to, mut bytes) = (from, 0);
+        while let Some(cached) = self.tail.get(to) {
             bytes += cached.size();
-            bytes <= bytes_max as u64 || bytes == cached.size()
-        };
-        let records = self
-            .tail
-            .iter()
-            .skip(skip)
-            .take_while(|cached| cached.record.position <= upto);
-        Some(
-            records
-                .take(RECORDS_MESSAGE_MAX)
-                .take_while(fits)
-                .cloned()
-                .collect(),
-        )
+            let fits = to == from || (bytes <= bytes_max as u64 && to - from < RECORDS_MESSAGE_MAX);
+            if !fits || cached.record.position > upto {
+                break;
+            }
+            to += 1;
+        }
+        Some(self.tail.range(from..to))
+    }
+
+    /// Whether any cached record is durable.
+    pub fn may_evict(&self, durable: LogPosition) -> bool {
+        self.tail
+            .front()
+            .is_some_and(|oldest| oldest.record.position <= durable)
     }
 
     /// Evicts cached records. Keeps all records that are not durable, and a limited amount of those that some follower

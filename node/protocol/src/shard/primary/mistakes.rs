@@ -35,6 +35,12 @@ pub fn stored_entry(entry: Option<(u64, DedupEntry)>) -> Option<(u64, DedupEntry
     entry.filter(|(_, entry)| !(Mutant::FencedRuns.on() && is_fenced(entry)))
 }
 
+/// Makes the mutant that forgets dedup entries apply to all writes.
+// in write.rs: (None, Some(key)) if `log.takes_plain_puts()` =>
+pub fn takes_plain_puts(takes: bool) -> bool {
+    takes && !Mutant::ForgetDedupEntry.on()
+}
+
 // in write.rs: if `context.now >= write.deadline` {
 pub fn is_past_deadline(passed: bool) -> bool {
     passed && !Mutant::RunAfterDeadline.on()

@@ -18,13 +18,12 @@ use super::sent_chunk::SentChunk;
 use super::window::Window;
 use crate::assignment::Assignment;
 use crate::policy::ReplicationFormat;
-use crate::record::sent::SentRecord;
 use crate::shard::effect::{Bulk, Context, Effect};
 use crate::shard::local::LocalCopy;
 use crate::shard::message::{Ack, Echo, Message, NO_STREAM, Records, Subscribe};
 use crate::store::{CopyProgress, StoreError};
 use crate::time::Instant;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use understudy_proto::{CopyId, Epoch, LogPosition, NodeId};
 
 #[derive(Debug, Default)]
@@ -191,8 +190,10 @@ impl Streams {
     /// Stores the number of streams per node that share the limit for records from the store.
     pub fn set_catch_ups(&mut self, catch_ups: &BTreeMap<NodeId, usize>) {
         self.catch_ups.clear();
-        self.catch_ups
-            .extend(catch_ups.iter().map(|(node, streams)| (*node, *streams)));
+        if !catch_ups.is_empty() {
+            self.catch_ups
+                .extend(catch_ups.iter().map(|(node, streams)| (*node, *streams)));
+        }
     }
 
     /// Returns the last record sent to the follower, if further records wait for its acknowledgement.
@@ -334,10 +335,13 @@ impl Streams {
         let steps = local.settings().steps;
         let mut encoder = WireEncoder::default();
         for (copy, follower) in &mut self.followers {
+            follower.held_back = false;
+            if follower.sent >= upto {
+                continue;
+            }
             let format = follower.format(log.format());
             let entry = self.catch_ups.iter().find(|(node, _)| *node == copy.node);
             let streams = entry.map_or(0, |(_, streams)| *streams);
-            follower.held_back = false;
             while !follower.copying && follower.sent < upto {
                 let Some(bytes_max) = follower.window.next_message() else {
                     follower.held_back = true;
@@ -355,18 +359,21 @@ impl Streams {
                     true => bytes_max.min(steps.records_bytes),
                     false => bytes_max,
                 };
-                let records = match log.tail_after(follower.sent, upto, bytes_max) {
-                    Some(records) => records,
+                let from_store;
+                let cached = match log.tail_after(follower.sent, upto, bytes_max) {
+                    Some(cached) => cached,
                     None if !follower.window.is_below_share(steps, streams) => {
                         follower.held_back = true;
                         break;
                     }
                     None => match read_after(local, context, follower.sent) {
                         Ok(records) => {
-                            follower.window.on_store_read(&records);
-                            let last = records.last().map(|cached| cached.record.position);
-                            follower.catch_up_end = follower.catch_up_end.max(last);
-                            records
+                            if let Some(last) = records.back().map(|it| it.record.position) {
+                                follower.window.on_store_read(last);
+                                follower.catch_up_end = follower.catch_up_end.max(Some(last));
+                            }
+                            from_store = records;
+                            from_store.iter()
                         }
                         Err(error) => {
                             // The follower resubscribes when a pulse shows that it lacks records.
@@ -376,15 +383,15 @@ impl Streams {
                         }
                     },
                 };
-                let Some(last) = records.last() else {
+                if cached.len() == 0 {
                     break;
-                };
-                follower.sent = last.record.position;
-                follower.window.on_sent(&records);
-                let records = records
-                    .into_iter()
-                    .map(|cached| encoder.encode(cached, format));
-                let records: Vec<SentRecord> = records.collect();
+                }
+                let mut records = Vec::with_capacity(cached.len());
+                for cached in cached {
+                    follower.sent = cached.record.position;
+                    follower.window.on_sent(cached);
+                    records.push(encoder.encode(cached, format));
+                }
                 let message = Message::Records(Records {
                     epoch: log.epoch(),
                     stream: follower.stream,
@@ -399,7 +406,9 @@ impl Streams {
                 });
             }
         }
-        log.evict(local.durable(), self.sent_to_all(local));
+        if log.may_evict(local.durable()) {
+            log.evict(local.durable(), self.sent_to_all(local));
+        }
         Ok(())
     }
 
@@ -421,7 +430,7 @@ fn read_after(
     local: &LocalCopy,
     context: &Context<'_>,
     after: LogPosition,
-) -> Result<Vec<CachedRecord>, StoreError> {
+) -> Result<VecDeque<CachedRecord>, StoreError> {
     let (shard, generation) = (local.shard(), local.generation());
     let from = after.version.next();
     let bytes_max = local.settings().steps.records_bytes;

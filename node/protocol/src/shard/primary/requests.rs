@@ -79,7 +79,8 @@ impl Primary {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {
-        if self.may_answer(local, context) {
+        let has_work = self.answers.has_settled(local) || self.distribution.waiting_callers() > 0;
+        if has_work && self.may_answer(local, context) {
             self.answers
                 .send_ready(local, &self.tracker, context.now, out);
             self.distribution.send_ready(local, out);

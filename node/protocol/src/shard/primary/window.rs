@@ -92,20 +92,16 @@ impl Window {
             || oldest.is_some_and(|(position, _)| *position <= self.from_store)
     }
 
-    pub fn on_store_read(&mut self, records: &[CachedRecord]) {
-        if let Some(last) = records.last() {
-            self.from_store = last.record.position;
-        }
+    /// Records that the records up to `last` were read from the store.
+    pub fn on_store_read(&mut self, last: LogPosition) {
+        self.from_store = last;
     }
 
-    pub fn on_sent(&mut self, records: &[CachedRecord]) {
-        for cached in records {
-            // Count the full record whatever form is sent, because the credit bounds the data that the follower must
-            // hold.
-            self.in_flight
-                .push_back((cached.record.position, cached.size()));
-            self.bytes += cached.size();
-        }
+    pub fn on_sent(&mut self, cached: &CachedRecord) {
+        // Count the full record whatever form is sent, because the credit bounds the data that the follower must hold.
+        self.in_flight
+            .push_back((cached.record.position, cached.size()));
+        self.bytes += cached.size();
     }
 
     pub fn on_ack(&mut self, position: LogPosition) {

@@ -24,11 +24,11 @@ use crate::features::{COUNTER_BOUNDS, Feature};
 use crate::fence::{is_fence, is_fenced};
 use crate::object::{LastWrite, Object};
 use crate::outcome::Outcome;
-use crate::record::Body;
 use crate::record::conflict::conflict_key;
+use crate::record::{Body, PlainPut};
 use crate::request::{Precondition, Request};
 use crate::shard::effect::{Caller, Context, DurabilityLevel, Effect, Write, WriteAnswer};
-use crate::shard::local::disk_space::reject_if_no_space;
+use crate::shard::local::disk_space::{reject_growth, reject_if_no_space};
 use crate::shard::local::{LocalCopy, storage_failure};
 use crate::store::StoreError;
 use understudy_proto::failure::{Failure, Reason};
@@ -347,13 +347,28 @@ fn execute_and_log(
     out: &mut Vec<Effect>,
 ) -> Result<LoggedAnswer, WriteError> {
     let position = log.next_position(local);
-    let (body, written) = match call_result {
-        None => perform(request, position, |key| local.newest(context, key))?,
+    let plain_key = PlainPut::operands(&request).map(|(key, _)| key.clone());
+    let (body, written) = match (call_result, plain_key) {
+        (None, Some(key)) if log.takes_plain_puts() => {
+            let mut before = local.newest(context, &key)?;
+            let header = local.build_record(context, position.epoch, ());
+            if let Some(put) = PlainPut::run(&header, &request, before.as_ref()) {
+                return Ok(log_put(local, context, log, put, out)?);
+            }
+            perform(request, position, |other| match *other == key {
+                true => Ok(before.take()),
+                false => local.newest(context, other),
+            })?
+        }
+        (None, _) => perform(request, position, |key| local.newest(context, key))?,
         // The objects that the function has read are not read again.
-        Some(CallResult {
-            answer,
-            read_objects: seen,
-        }) => perform_computed(request, answer, position, |key| match seen.get(key) {
+        (
+            Some(CallResult {
+                answer,
+                read_objects: seen,
+            }),
+            _,
+        ) => perform_computed(request, answer, position, |key| match seen.get(key) {
             Some(object) => Ok(object.clone()),
             None => local.newest(context, key),
         })?,
@@ -364,6 +379,21 @@ fn execute_and_log(
     let answer = new_answer(body.outcome.clone(), position);
     let record = local.build_record(context, position.epoch, Body::Request(Box::new(body)));
     let batch = log.append(local, context, record, written, out);
+    Ok(LoggedAnswer { batch, answer })
+}
+
+fn log_put(
+    local: &mut LocalCopy,
+    context: &Context<'_>,
+    log: &mut Log,
+    put: PlainPut,
+    out: &mut Vec<Effect>,
+) -> Result<LoggedAnswer, Failure> {
+    if let Some(failure) = reject_growth(context.stored.disk_space()) {
+        return Err(failure);
+    }
+    let answer = new_answer(put.outcome(), put.position());
+    let batch = log.append_put(local, context, put, out);
     Ok(LoggedAnswer { batch, answer })
 }
 

@@ -1,7 +1,7 @@
 //! Turns the commands in a data thread's mailbox into steps of its replicas.
 
 use super::restore::RESTORE_BASE;
-use super::{Driver, PendingReply};
+use super::{Driver, PendingReply, no_replica};
 use crate::shard::command::{ClientWrite, Command};
 use crate::shard::environment::{condition, lock};
 use tokio::sync::oneshot;
@@ -119,13 +119,12 @@ impl Driver {
     }
 
     fn on_message(&mut self, shard: ShardId, from: NodeId, message: Message) {
-        if let Message::Records(records) = &message
-            && self.replicas.get(shard).is_some()
-        {
-            match records.may_wait {
-                true => self.urgent_acks.remove(&shard),
-                false => self.urgent_acks.insert(shard),
-            };
+        if let Message::Records(records) = &message {
+            if records.may_wait {
+                self.urgent_acks.remove(&shard);
+            } else if self.replicas.get(shard).is_some() {
+                self.urgent_acks.insert(shard);
+            }
         }
         self.traced.on_received(shard, from, &message);
         self.step(shard, Input::Message { from, message });
@@ -141,6 +140,7 @@ impl Driver {
             (self.environment.on_broken)(shard, &error);
             return;
         }
+        self.now = clock::now();
         self.step(shard, Input::Assignment(assignment));
     }
 
@@ -185,29 +185,33 @@ impl Driver {
                 "too many writes are queued for the disk; retry",
             )),
         };
-        if let Some(failure) = refusal.or_else(|| self.no_replica_failure(shard)) {
+        if let Some(failure) = refusal {
             if let PendingReply::Write(responder, ..) = pending {
                 responder.send(Err(failure));
             }
             return;
         }
         let caller = self.register_caller(pending);
-        self.step(
-            shard,
-            Input::Write(effect::Write {
-                caller,
-                request: write.request,
-                copies: write.copies,
-                deadline: write.deadline,
-                consent: write.consent,
-            }),
-        );
+        let input = Input::Write(effect::Write {
+            caller,
+            request: write.request,
+            copies: write.copies,
+            deadline: write.deadline,
+            consent: write.consent,
+        });
+        if !self.step(shard, input)
+            && let Some(PendingReply::Write(responder, ..)) = self.pending.remove(&caller.0)
+        {
+            responder.send(Err(no_replica(shard)));
+        }
     }
 
     fn on_store_report(&mut self, report: StoreReport) {
         match report {
             StoreReport::Persisted(upto) => {
                 for (shard, batch_number) in upto {
+                    // Each step may send responses, so each checks its lease against a new reading.
+                    self.now = clock::now();
                     self.traced.on_synced(shard, batch_number);
                     match batch_number < RESTORE_BASE {
                         true => drop(self.step(

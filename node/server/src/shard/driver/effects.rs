@@ -9,6 +9,9 @@ use understudy_protocol::shard::effect::{Effect, Input};
 use understudy_protocol::shard::message::Message;
 use understudy_store::storage::State;
 
+/// The most batches for which an iteration allocates in advance.
+const BATCHES_EXPECTED_MAX: usize = 256;
+
 impl Driver {
     /// Steps one replica and carries out its effects. Returns false if the shard has no replica here.
     pub(super) fn step(&mut self, shard: ShardId, input: Input) -> bool {
@@ -24,15 +27,19 @@ impl Driver {
             _ => true,
         };
         let lease = ControlLease(&self.environment.control);
-        let context = context(&self.environment, &lease);
+        let context = context(&self.environment, &lease, self.now, self.wall_ms);
         let has_replica = self.replicas.step(&context, shard, input, &mut self.out);
-        self.flush_notices();
-        let mut effects = std::mem::take(&mut self.out.effects);
-        for effect in effects.drain(..) {
-            self.sync_awaited |= awaited && matches!(effect, Effect::Persist(_));
-            self.carry_out(shard, effect);
+        if !self.out.notices.is_empty() {
+            self.flush_notices();
         }
-        self.out.effects = effects;
+        if !self.out.effects.is_empty() {
+            let mut effects = std::mem::take(&mut self.out.effects);
+            for effect in effects.drain(..) {
+                self.sync_awaited |= awaited && matches!(effect, Effect::Persist(_));
+                self.carry_out(shard, effect);
+            }
+            self.out.effects = effects;
+        }
         has_replica
     }
 
@@ -127,7 +134,8 @@ impl Driver {
     /// logs that have advanced.
     pub(super) fn flush(&mut self) {
         if !self.batches.is_empty() {
-            let batches = std::mem::take(&mut self.batches);
+            let empty = Vec::with_capacity(self.batches.len().min(BATCHES_EXPECTED_MAX));
+            let batches = std::mem::replace(&mut self.batches, empty);
             let submitted = match std::mem::take(&mut self.sync_awaited) {
                 true => self.submitter.submit(batches),
                 false => self.submitter.submit_in_background(batches),
