@@ -1,7 +1,8 @@
 //! The server's side of the identity check: refuses a request that is for another cluster or member, and names this process in every
 //! response. `understudy_client::identity` describes the whole mechanism, and has the caller's side.
 
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use std::cell::RefCell;
 use std::fmt;
 use std::sync::Arc;
 use understudy_proto::failure::Failure;
@@ -25,6 +26,15 @@ const CHECK_CLUSTER_THEMSELVES: [&str; 4] = [
 
 /// This call finds out which manager is at an address, so every manager has to respond.
 const GREET: &str = "/understudy.v1.Raft/Greet";
+
+const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_HEADER);
+const MEMBER: HeaderName = HeaderName::from_static(MEMBER_HEADER);
+const MISMATCH: HeaderName = HeaderName::from_static(MISMATCH_HEADER);
+
+thread_local! {
+    /// The ids in this thread's last response, and their headers. Formatting them costs thousands of instructions.
+    static LAST_HEADERS: RefCell<(ServerId, HeaderMap)> = RefCell::default();
+}
 
 /// Returns the ids of this process. Managers and relays learn their cluster only after their ports are open. The default has no ids, and
 /// refuses nothing.
@@ -70,10 +80,22 @@ impl OwnId {
 
     /// Also overwrites what a forwarded response says about another process.
     pub(crate) fn write(&self, response: &mut HeaderMap, mismatch: Option<Mismatch>) {
-        (self.0)().write(response);
+        let own = (self.0)();
+        LAST_HEADERS.with_borrow_mut(|(id, headers)| {
+            if *id != own {
+                *id = own;
+                own.write(headers);
+            }
+            for name in [CLUSTER, MEMBER] {
+                match headers.get(&name) {
+                    Some(value) => response.insert(name, value.clone()),
+                    None => response.remove(name),
+                };
+            }
+        });
         match mismatch.map(Mismatch::as_str) {
-            Some(value) => response.insert(MISMATCH_HEADER, HeaderValue::from_static(value)),
-            None => response.remove(MISMATCH_HEADER),
+            Some(value) => response.insert(MISMATCH, HeaderValue::from_static(value)),
+            None => response.remove(MISMATCH),
         };
     }
 }
@@ -123,6 +145,17 @@ mod tests {
             (manager(THEIRS, 2), GREET, None),
         ] {
             assert_eq!(check(own, expected, path), mismatch, "{expected:?} {path}");
+        }
+    }
+
+    #[test]
+    fn each_response_names_the_current_ids_and_no_others() {
+        let (node, relay) = (ServerId::node(OURS, NodeId(1)), MemberId::Relay);
+        for own in [ServerId::default(), node, node, ServerId::new(None, relay)] {
+            let mut response = HeaderMap::new();
+            ServerId::node(THEIRS, NodeId(2)).write(&mut response);
+            OwnId::new(move || own).write(&mut response, None);
+            assert_eq!(ServerId::read(&response), Ok(own));
         }
     }
 

@@ -13,75 +13,35 @@ mod limits;
 mod listener;
 mod pieces;
 mod port;
+mod server;
 mod write_timeout;
 
 pub use connection::Connection;
 pub use limits::ConnectionLimits;
 pub use listener::Listener;
 pub use port::{Port, connections, http_connections};
+pub use server::{Server, server, server_with};
 
 use crate::access::Guard;
-use crate::config::Network;
 use crate::stop::Stop;
 use counted::GuardLayer;
-use futures::stream::{Stream, unfold};
 use identified::IdentityLayer;
-use port::Detached;
-use std::io;
-use std::time::Duration;
+use std::sync::Arc;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
-use tokio::task::JoinSet;
+use tokio::sync::watch;
 use tonic::service::Routes;
-use tonic::transport::Server;
 
-/// The flow control windows: the data that a client may send ahead on one stream, and on an entire connection.
-///
-/// h2 charges 256 bytes for each buffered frame. It closes the connection, with all its calls, when this overhead
-/// reaches half of the connection window. With these windows, an unread stream of small messages is blocked before that
-/// happens. The smallest request has 60 bytes.
-const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
-const CONNECTION_WINDOW: u32 = 64 * 1024 * 1024;
-const SMALL_FRAME: u32 = 60;
-/// The number of such streams that may be stalled at the same time.
-const UNREAD_STREAMS: u32 = 4;
-const _: () = assert!(
-    UNREAD_STREAMS * (STREAM_WINDOW / SMALL_FRAME) * (256 - SMALL_FRAME) <= CONNECTION_WINDOW / 2
-);
-
-/// The maximum number of calls on one connection that were cancelled before this process accepted them. Beyond it, the
-/// connection is closed with all its calls. A proxy carries the calls of many clients, and they may all cancel when
-/// this process stalls briefly.
-const CANCELLED_CALLS_MAX: usize = 2_000;
-
-/// Returns a gRPC server with the settings that all ports use: dead peers are detected, and a stalled or cancelled call
-/// does not affect others.
-pub fn server() -> Server {
-    server_with(&Network::default())
-}
-
-/// Like `server`, with configured timeouts.
-pub fn server_with(network: &Network) -> Server {
-    Server::builder()
-        .http2_keepalive_interval(Some(Duration::from_secs(5)))
-        .http2_keepalive_timeout(Some(network.transfer_timeout()))
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS_MAX))
-}
-
-/// Serves a gRPC port until `stop` fires, with at most `connections_max` connections at a time.
+/// Serves a gRPC port with at most `connections_max` connections at a time. When `stop` fires, closes the port and
+/// waits for the open calls.
 pub async fn serve(
     server: Server,
     routes: Routes,
     listener: Listener,
     connections_max: usize,
     stop: Stop,
-) -> Result<(), tonic::transport::Error> {
-    let http1 = listener.http1;
-    let services = add_layers(routes, &listener);
-    let incoming = connections(listener, connections_max);
-    serve_incoming(server.accept_http1(http1), services, incoming, stop).await
+) {
+    let runtimes = vec![Handle::current()];
+    serve_on(runtimes, server, routes, listener, connections_max, stop).await;
 }
 
 /// Like `serve`, but distributes the connections over `runtimes` in round-robin order.
@@ -92,35 +52,30 @@ pub async fn serve_on(
     listener: Listener,
     connections_max: usize,
     stop: Stop,
-) -> Result<(), tonic::transport::Error> {
-    let server = server.accept_http1(listener.http1);
-    let services = add_layers(routes, &listener);
+) {
     assert!(
         !runtimes.is_empty(),
         "at least one runtime is needed to serve connections"
     );
+    let server = server.accept_http1(listener.http1);
+    let guarded = GuardLayer::new(routes, Guard::new(listener.access.clone()));
+    let services = IdentityLayer::new(guarded, listener.own_id.clone());
     let mut port = Port::grpc(listener, connections_max);
-    let (mut senders, mut serving) = (Vec::new(), JoinSet::new());
-    for runtime in &runtimes {
-        // The port's connection limit bounds this channel.
-        let (sender, arrivals) = mpsc::unbounded_channel();
-        senders.push(sender);
-        let (options, stop) = (port.options.clone(), stop.clone());
-        let incoming = unfold((arrivals, options), |(mut arrivals, options)| async move {
-            let detached: Detached = arrivals.recv().await?;
-            Some((detached.attach(&options), (arrivals, options)))
-        });
-        let task = serve_incoming(server.clone(), services.clone(), incoming, stop);
-        serving.spawn_on(task, runtime);
-    }
+    let shared = Arc::new((server, services, port.options.clone()));
+    // Each connection holds a receiver until it ends.
+    let closing = watch::Sender::new(());
     let accepting = async {
-        for sender in senders.iter().cycle() {
+        for runtime in runtimes.iter().cycle() {
             let (accepted, _) = port.accept().await;
-            match accepted.detach() {
-                // The send fails only while the process shuts down.
-                Ok(detached) => drop(sender.send(detached)),
-                Err(error) => tracing::debug!(%error, "connection closed right after accept"),
-            }
+            let (detached, shared) = (accepted.detach(), shared.clone());
+            let mut closing = closing.subscribe();
+            runtime.spawn(async move {
+                let (server, services, options) = &*shared;
+                match detached.and_then(|detached| detached.attach(options)) {
+                    Ok(connection) => server.serve(connection, services, &mut closing).await,
+                    Err(error) => tracing::debug!(%error, "connection closed right after accept"),
+                }
+            });
         }
     };
     tokio::select! {
@@ -129,28 +84,8 @@ pub async fn serve_on(
     }
     // Close the port now, so that new clients are refused instead of waiting for the open connections to drain.
     drop(port);
-    while let Some(result) = serving.join_next().await {
-        // The task's runtime may have shut down already.
-        result.unwrap_or(Ok(()))?;
-    }
-    Ok(())
-}
-
-fn add_layers(routes: Routes, listener: &Listener) -> IdentityLayer {
-    let counted = GuardLayer::new(routes.prepare(), Guard::new(listener.access.clone()));
-    IdentityLayer::new(counted, listener.own_id.clone())
-}
-
-async fn serve_incoming(
-    server: Server,
-    services: IdentityLayer,
-    incoming: impl Stream<Item = io::Result<Connection>>,
-    stop: Stop,
-) -> Result<(), tonic::transport::Error> {
-    let until = async move { stop.wait().await };
-    server
-        .serve_with_incoming_shutdown(services, incoming, until)
-        .await
+    closing.send_replace(());
+    closing.closed().await;
 }
 
 #[cfg(test)]
@@ -159,6 +94,44 @@ mod tests {
     use axum::http::StatusCode;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
+    use tokio::sync::Notify;
+
+    #[tokio::test]
+    async fn a_call_ends_at_its_timeout_and_a_stopping_port_finishes_open_calls() {
+        let (began, finish) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+        let signals = (began.clone(), finish.clone());
+        let slow = move || async move {
+            signals.0.notify_one();
+            signals.1.notified().await;
+            (StatusCode::NOT_FOUND, "finished")
+        };
+        let routes = Routes::from(axum::Router::new().fallback(slow));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (stopper, stop) = crate::stop::stopper();
+        let port = Listener::from(listener).with_http1();
+        let served = tokio::spawn(serve(server(), routes, port, 4, stop));
+        let call = move |headers: &'static str| async move {
+            let mut client = TcpStream::connect(address).await.unwrap();
+            let request = format!("GET /slow HTTP/1.1\r\nHost: here\r\n{headers}\r\n");
+            client.write_all(request.as_bytes()).await.unwrap();
+            let mut answer = String::new();
+            client.read_to_string(&mut answer).await.unwrap();
+            answer
+        };
+        let expired = call("grpc-timeout: 10m\r\nConnection: close\r\n").await;
+        assert!(expired.contains("grpc-status: 1\r\n"), "{expired}");
+        assert!(expired.contains("Timeout%20expired"), "{expired}");
+        began.notified().await;
+        let open = tokio::spawn(call(""));
+        began.notified().await;
+        stopper.stop();
+        while TcpStream::connect(address).await.is_ok() {}
+        assert!(!served.is_finished());
+        finish.notify_one();
+        assert!(open.await.unwrap().ends_with("finished"));
+        served.await.unwrap();
+    }
 
     #[tokio::test]
     async fn connections_are_spread_over_the_runtimes_round_robin() {
@@ -189,7 +162,7 @@ mod tests {
         let id = |at: usize| handles[at].id().to_string();
         assert_eq!(served_by, [id(0), id(1), id(0), id(1)]);
         stopper.stop();
-        served.await.unwrap().unwrap();
+        served.await.unwrap();
         assert!(TcpStream::connect(address).await.is_err());
         for runtime in runtimes {
             runtime.shutdown_background();

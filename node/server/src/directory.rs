@@ -3,8 +3,9 @@
 //! The cache may be stale, so no decision relies on it alone. A shard's row only prompts a replica to follow a primary.
 //! The replica checks the row against its revision and its promise.
 
+use foldhash::HashMap;
 use parking_lot::RwLock;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use understudy_proto::{ClientId, CopyId, NamespaceId, NodeId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;

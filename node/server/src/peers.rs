@@ -11,43 +11,49 @@
 //! Receipts count as activity, so a connection gets a keep-alive ping only when nothing has arrived for a while.
 //! Because of the window, little data is queued ahead of that ping, so even a very large record does not make the ping
 //! time out.
+//!
+//! A message waits in an `outbox` as an `outgoing` message, and `encoder` writes the batches. At the receiver, `framing`
+//! finds the batches in the stream, and `decoder` reads their messages. `parts` serves both ends.
 
 mod breaks;
+mod decoder;
+mod encoder;
 mod outbox;
+mod outgoing;
 mod parts;
 
-pub use parts::Joiner;
+pub use decoder::BatchDecoder;
 
 use crate::directory::Directory;
 use breaks::Breaks;
-use bytes::Bytes;
+use encoder::BatchCodec;
 use outbox::{BATCH_DELAY, Outbox};
+use outgoing::Outgoing;
 use parking_lot::RwLock;
-use parts::Splitter;
-use std::collections::HashMap;
+use rustc_hash::FxHashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::{Code, Request, Status, Streaming};
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::no_answer::why_no_answer;
-use understudy_proto::v1::peer_client::PeerClient;
 use understudy_proto::v1::peer_message::Kind;
-use understudy_proto::v1::replication_client::ReplicationClient;
 use understudy_proto::{ClusterId, NodeId, ProcessId, ShardId, v1};
 use understudy_protocol::control::leaving::Stage;
-use understudy_protocol::flow::{Batch, Piece};
+use understudy_protocol::flow::Piece;
 use understudy_protocol::shard::effect::{Bulk, InTransit};
 use understudy_protocol::shard::message::Message;
 use understudy_runtime::channels::Channels;
 use understudy_runtime::identity::{Channel, ServerId};
 
-/// The number of batches buffered between the outbox and the connection.
-const BATCHES_WAITING: usize = 4;
+/// The gRPC method of a stream with receipts.
+pub const SEND_PATH: &str = "/understudy.v1.Peer/Send";
+/// The gRPC method of a stream without receipts, which all releases have.
+pub const DELIVER_PATH: &str = "/understudy.v1.Replication/Deliver";
 /// The delay before a broken stream is reopened.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
@@ -58,10 +64,12 @@ pub struct Peers {
     directory: Arc<RwLock<Directory>>,
     channels: Channels,
     threads: Vec<Handle>,
-    outboxes: RwLock<HashMap<NodeId, Arc<Outbox>>>,
+    outboxes: RwLock<FxHashMap<NodeId, Arc<Outbox>>>,
     sent: SentBytes,
     /// This node's shutdown stage, which every batch carries.
     stage: AtomicU32,
+    /// Whether the cluster's feature level allows packed messages. Updated when a batch is encoded.
+    packs: AtomicBool,
 }
 
 /// The bytes passed to the streams, counted separately for log records, deltas and full copies.
@@ -70,6 +78,26 @@ pub struct SentBytes {
     pub records: AtomicU64,
     pub deltas: AtomicU64,
     pub full_copies: AtomicU64,
+}
+
+impl SentBytes {
+    /// Adds the size of each message to the counter of its kind. Only the first piece carries the message, so it is
+    /// counted once.
+    fn count(&self, pieces: &[Piece<Outgoing>]) {
+        for piece in pieces {
+            let counter = match &piece.message {
+                Some(Outgoing::Packed(message)) if message.is_records() => &self.records,
+                Some(Outgoing::Protobuf(message)) => match message.kind {
+                    Some(Kind::Records(_)) => &self.records,
+                    Some(Kind::Delta(_)) => &self.deltas,
+                    Some(Kind::Chunk(_)) => &self.full_copies,
+                    _ => continue,
+                },
+                _ => continue,
+            };
+            counter.fetch_add(piece.message_bytes as u64, Relaxed);
+        }
+    }
 }
 
 /// Why a stream ended.
@@ -97,23 +125,12 @@ impl Peers {
             outboxes: RwLock::default(),
             sent: SentBytes::default(),
             stage: AtomicU32::new(Stage::Serving as u32),
+            packs: AtomicBool::new(false),
         }
     }
 
     pub fn sent(&self) -> &SentBytes {
         &self.sent
-    }
-
-    /// Adds a message's size to the counter of its kind. Only the first piece carries the message, so it is counted
-    /// once.
-    fn count_bytes(&self, piece: &Piece<v1::PeerMessage>) {
-        let counter = match piece.message.as_ref().and_then(|it| it.kind.as_ref()) {
-            Some(Kind::Records(_)) => &self.sent.records,
-            Some(Kind::Delta(_)) => &self.sent.deltas,
-            Some(Kind::Chunk(_)) => &self.sent.full_copies,
-            _ => return,
-        };
-        counter.fetch_add(piece.message_bytes as u64, Relaxed);
     }
 
     /// Whether the send queue to that node has space for more bulk data of this kind.
@@ -131,7 +148,8 @@ impl Peers {
     /// Queues a message without blocking. `awaited` means that something waits for the message, so it is not delayed
     /// for batching.
     pub fn send(self: &Arc<Self>, to: NodeId, shard: ShardId, message: Message, awaited: bool) {
-        self.outbox(to).push(shard, message, awaited);
+        let may_pack = self.packs.load(Relaxed);
+        self.with_outbox(to, |outbox| outbox.push(shard, message, awaited, may_pack));
     }
 
     /// Announces this node's shutdown stage to other nodes. The caller repeats the call, because an announcement is
@@ -139,14 +157,21 @@ impl Peers {
     pub fn announce_stage(self: &Arc<Self>, others: &[NodeId], stage: Stage) {
         let changed = self.stage.swap(stage as u32, Relaxed) != stage as u32;
         for other in others {
-            self.outbox(*other).announce(changed);
+            self.with_outbox(*other, |outbox| outbox.announce(changed));
         }
     }
 
-    fn outbox(self: &Arc<Self>, to: NodeId) -> Arc<Outbox> {
+    /// Calls `action` with the outbox for that node, which is created on first use.
+    #[inline]
+    fn with_outbox(self: &Arc<Self>, to: NodeId, action: impl FnOnce(&Outbox)) {
         if let Some(outbox) = self.outboxes.read().get(&to) {
-            return outbox.clone();
+            return action(outbox);
         }
+        action(&self.start_outbox(to));
+    }
+
+    #[cold]
+    fn start_outbox(self: &Arc<Self>, to: NodeId) -> Arc<Outbox> {
         let mut outboxes = self.outboxes.write();
         let start = || {
             let outbox = Arc::new(Outbox::default());
@@ -162,7 +187,9 @@ impl Peers {
         loop {
             // A stream is only opened when there is something to send, so a removed node causes no reconnects.
             outbox.wait_until_sendable().await;
-            match self.stream(to, &outbox).await {
+            let end = self.stream(to, &outbox).await;
+            outbox.end_stream();
+            match end {
                 StreamEnd::NotOpened(why) => {
                     tracing::debug!(%to, %why, "cannot open the replication stream to a node")
                 }
@@ -180,7 +207,7 @@ impl Peers {
     }
 
     /// Opens one stream, and runs it until it ends.
-    async fn stream(&self, to: NodeId, outbox: &Outbox) -> StreamEnd {
+    async fn stream(self: &Arc<Self>, to: NodeId, outbox: &Arc<Outbox>) -> StreamEnd {
         let Some(address) = self.directory.read().internal_address(to) else {
             return StreamEnd::NotOpened("its address is not known".to_string());
         };
@@ -189,13 +216,10 @@ impl Peers {
             Ok(channel) => channel,
             Err(why) => return StreamEnd::NotOpened(why),
         };
-        let mut client =
-            PeerClient::new(channel.clone()).max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
-        let (batches, stream) = mpsc::channel(BATCHES_WAITING);
-        let end = match client.send(ReceiverStream::new(stream)).await {
+        let end = match self.call(channel.clone(), SEND_PATH, to, outbox).await {
             Ok(receipts) => {
-                let receipts = take_receipts(receipts.into_inner(), outbox);
-                self.send_until(receipts, to, outbox, batches).await
+                outbox.open_stream();
+                take_receipts(receipts, outbox).await
             }
             Err(status) if status.code() == Code::Unimplemented => {
                 self.stream_without_receipts(channel, to, outbox).await
@@ -210,63 +234,34 @@ impl Peers {
 
     /// Runs the stream to a node of an older release, which has no `Peer` service.
     async fn stream_without_receipts(
-        &self,
+        self: &Arc<Self>,
         channel: Channel,
         to: NodeId,
-        outbox: &Outbox,
+        outbox: &Arc<Outbox>,
     ) -> Result<(), Status> {
+        outbox.end_stream();
         outbox.disable_window();
-        let mut client =
-            ReplicationClient::new(channel).max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
-        let (batches, stream) = mpsc::channel(BATCHES_WAITING);
-        let delivery = async { client.deliver(ReceiverStream::new(stream)).await.map(drop) };
-        self.send_until(delivery, to, outbox, batches).await
+        outbox.open_stream();
+        // The response comes when the stream ends. Its only message is empty, and so reads as a receipt for nothing.
+        let response = self.call(channel, DELIVER_PATH, to, outbox).await?;
+        take_receipts(response, outbox).await
     }
 
-    /// Sends batches until the call ends, and returns how it ended.
-    async fn send_until(
-        &self,
-        call: impl Future<Output = Result<(), Status>>,
+    /// Calls the method at `path` with the batches of the outbox, and waits for the response to begin.
+    async fn call(
+        self: &Arc<Self>,
+        channel: Channel,
+        path: &'static str,
         to: NodeId,
-        outbox: &Outbox,
-        batches: mpsc::Sender<v1::PeerBatch>,
-    ) -> Result<(), Status> {
-        let sending = async {
-            let mut splitter = Splitter::default();
-            while let Ok(permit) = batches.reserve().await {
-                permit.send(self.encode_batch(to, outbox.take(BATCH_DELAY).await, &mut splitter));
-            }
-        };
-        tokio::select! {
-            biased;
-            end = call => end,
-            () = sending => Ok(()),
-        }
-    }
-
-    fn encode_batch(
-        &self,
-        to: NodeId,
-        batch: Batch<v1::PeerMessage>,
-        splitter: &mut Splitter,
-    ) -> v1::PeerBatch {
-        v1::PeerBatch {
-            cluster_id: Bytes::copy_from_slice(&self.cluster.to_bytes()),
-            from_node: self.me.node.0,
-            from_store: Bytes::copy_from_slice(&self.me.store.to_bytes()),
-            from_incarnation: self.me.incarnation.0,
-            to_node: to.0,
-            messages: batch
-                .pieces
-                .into_iter()
-                .inspect(|piece| self.count_bytes(piece))
-                .map(|piece| splitter.encode(piece))
-                .collect(),
-            feature_level: self.directory.read().settings().feature_level.0,
-            stop_stage: self.stage.load(Relaxed),
-            receipt: batch.receipt.unwrap_or(0),
-            packed: Bytes::new(),
-        }
+        outbox: &Arc<Outbox>,
+    ) -> Result<Streaming<v1::PeerReceipt>, Status> {
+        let mut client = Grpc::new(channel).max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
+        let not_ready = |error| Status::unknown(format!("Service was not ready: {error}"));
+        client.ready().await.map_err(not_ready)?;
+        let request = Request::new(outbox.batches(BATCH_DELAY));
+        let (path, peers) = (PathAndQuery::from_static(path), self.clone());
+        let response = client.streaming(request, path, BatchCodec { peers, to });
+        Ok(response.await?.into_inner())
     }
 }
 

@@ -13,7 +13,7 @@ use understudy_wire as wire;
 pub fn of_write(request: &v1::ExecuteRequest) -> Result<RequestId, Failure> {
     let key = &request.idempotency_key;
     if key.is_empty() {
-        return parse(request.request_id.clone());
+        return parse(request.request_id.as_ref());
     }
     if request.request_id.is_some() {
         let why = "a write has either an idempotency key or a request id, not both";
@@ -28,7 +28,7 @@ pub fn of_write(request: &v1::ExecuteRequest) -> Result<RequestId, Failure> {
 
 /// Returns the id of an outcome lookup. Reserved ids are refused, because the lookup may write a fence under its id.
 pub fn of_lookup(request: &v1::GetOutcomeRequest) -> Result<RequestId, Failure> {
-    let id = parse(request.request_id.clone())?;
+    let id = parse(request.request_id.as_ref())?;
     if id.client >= SESSIONS_END && !id.client.is_keyed() {
         let why = "the client id is neither a session's id nor derived from an idempotency key";
         return Err(Failure::field("request_id.client_id", why));
@@ -43,7 +43,7 @@ pub fn is_keyed(request: &v1::ExecuteRequest) -> bool {
     !request.idempotency_key.is_empty() || client.is_some_and(ClientId::is_keyed)
 }
 
-fn parse(id: Option<v1::RequestId>) -> Result<RequestId, Failure> {
+fn parse(id: Option<&v1::RequestId>) -> Result<RequestId, Failure> {
     let id = wire::to_request_id(id)?;
     if id.client.is_keyed() && id.sequence != Sequence(1) {
         let why = "an id that is derived from an idempotency key has the sequence number 1";

@@ -191,8 +191,7 @@ impl Origin {
         let routes = Routes::new(DistributionServer::new(self.clone()));
         let (stopper, stop) = stopper();
         let task = tokio::spawn(async move {
-            let served = serve(server(), routes, Listener::from(listener), 64, stop);
-            served.await.unwrap();
+            serve(server(), routes, Listener::from(listener), 64, stop).await;
         });
         Serving {
             port,

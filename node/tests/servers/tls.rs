@@ -16,13 +16,14 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
+use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use tonic::{Request, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use understudy_proto::no_answer::why_no_answer;
 use understudy_runtime::config::TlsSettings;
-use understudy_runtime::listening::{Connection, Listener, connections, server};
+use understudy_runtime::listening::{Connection, Listener, connections};
 use understudy_runtime::tls::{
     Acceptor, Authority, Caller, Certificate, CertificateRequest, Files, Role, Tls, load,
     read_certificates, read_revoked,
@@ -104,7 +105,7 @@ impl TestServer {
         let listener = Listener::new(port, tls.cloned().map(Acceptor::new));
         let (_reporter, health) = tonic_health::server::health_reporter();
         let serving = tokio::spawn(async move {
-            let served = server()
+            let served = Server::builder()
                 .add_service(health)
                 .serve_with_incoming(connections(listener, 16));
             served.await.unwrap();
@@ -121,7 +122,9 @@ impl TestServer {
         let incoming = incoming.map(|connection| connection.map(SpeaksSecond::new));
         let (_reporter, health) = tonic_health::server::health_reporter();
         let serving = tokio::spawn(async move {
-            let served = server().add_service(health).serve_with_incoming(incoming);
+            let served = Server::builder()
+                .add_service(health)
+                .serve_with_incoming(incoming);
             served.await.unwrap();
         });
         TestServer { address, serving }
@@ -581,7 +584,7 @@ async fn service_gets_the_identity_of_its_caller() {
     let (_reporter, health) = tonic_health::server::health_reporter();
     let health = InterceptedService::new(health, names_caller);
     let listener = Listener::new(port, Some(Acceptor::new(db1)));
-    let serving = server()
+    let serving = Server::builder()
         .add_service(health)
         .serve_with_incoming(connections(listener, 16));
     let mut client = served.client(Some(&alice));

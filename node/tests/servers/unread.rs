@@ -9,6 +9,7 @@ use std::thread;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot};
+use tonic::service::Routes;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 use tonic_health::pb::HealthCheckRequest;
@@ -16,7 +17,8 @@ use tonic_health::pb::health_client::HealthClient;
 use understudy_proto::v1::replication_client::ReplicationClient;
 use understudy_proto::v1::replication_server::{Replication, ReplicationServer};
 use understudy_proto::v1::{DeliverEnd, PeerBatch};
-use understudy_runtime::listening::{connections, server};
+use understudy_runtime::listening::{self, server};
+use understudy_runtime::stop::stopper;
 
 /// A service that reads its stream only after `begin` is notified.
 #[derive(Clone, Default)]
@@ -52,11 +54,9 @@ async fn serve(reader: LateReader) -> (Channel, tokio::runtime::Handle) {
             let handle = tokio::runtime::Handle::current();
             started.send((address, handle)).unwrap();
             let (_reporter, health) = tonic_health::server::health_reporter();
-            let server = server()
-                .add_service(health)
-                .add_service(ReplicationServer::new(reader));
-            let served = server.serve_with_incoming(connections(listener, 16));
-            served.await.unwrap();
+            let routes = Routes::new(health).add_service(ReplicationServer::new(reader));
+            let (_stopper, stop) = stopper();
+            listening::serve(server(), routes, listener.into(), 16, stop).await;
         });
     });
     let (address, handle) = start.await.unwrap();

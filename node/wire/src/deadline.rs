@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 use tonic::Request;
+use tonic::codegen::http::HeaderMap;
 use understudy_proto::limits::{DEADLINE_MS_DEFAULT, DEADLINE_MS_MAX};
 
 /// Returns a request's deadline, with the default and the maximum applied.
+#[inline]
 pub fn deadline_ms(requested: u32) -> u64 {
     match requested {
         0 => DEADLINE_MS_DEFAULT,
@@ -14,12 +16,16 @@ pub fn deadline_ms(requested: u32) -> u64 {
 
 /// Returns the timeout of a gRPC call, with the default and the maximum applied.
 pub fn call_timeout<T>(request: &Request<T>) -> Duration {
-    let header = request.metadata().get("grpc-timeout");
-    let requested = header.and_then(|value| parse_timeout(value.to_str().ok()?));
+    let requested = grpc_timeout(request.metadata().as_ref());
     let default = Duration::from_millis(DEADLINE_MS_DEFAULT);
     requested
         .unwrap_or(default)
         .min(Duration::from_millis(DEADLINE_MS_MAX))
+}
+
+/// Returns the timeout in the `grpc-timeout` header, if there is a valid one.
+pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
+    parse_timeout(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
 /// Parses the `grpc-timeout` header: at most eight digits and a unit.

@@ -1,6 +1,7 @@
 //! Converts ids and log positions to and from messages.
 
 use bytes::Bytes;
+use std::borrow::Borrow;
 use understudy_proto::failure::Failure;
 use understudy_proto::{
     ClientId, Epoch, LogPosition, RequestId, Sequence, StoreId, SubscriberId, Version, v1,
@@ -28,8 +29,10 @@ pub fn request_id(id: RequestId) -> v1::RequestId {
     }
 }
 
-pub fn to_request_id(id: Option<v1::RequestId>) -> Result<RequestId, Failure> {
+#[inline]
+pub fn to_request_id(id: Option<impl Borrow<v1::RequestId>>) -> Result<RequestId, Failure> {
     let id = id.ok_or_else(|| Failure::field("request_id", "a request needs its id"))?;
+    let id = id.borrow();
     let client = ClientId::from_slice(&id.client_id)
         .ok_or_else(|| Failure::field("request_id.client_id", "a client id has 16 bytes"))?;
     if id.sequence == 0 {

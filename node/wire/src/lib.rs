@@ -15,6 +15,7 @@ mod objects;
 pub mod peer;
 mod records;
 pub mod saved;
+pub mod stream;
 pub mod tables;
 
 pub use consent::{
@@ -26,6 +27,6 @@ pub use ids::{
     to_log_position, to_request_id, to_store_id,
 };
 pub use objects::{
-    check_key, check_prefix, common_shard, key_of, object, object_or_absent, outcome, to_call,
-    to_conflict_ref, to_content, to_resolution,
+    check_key, check_prefix, common_shard, execute_response, key_of, object, object_or_absent,
+    outcome, read_response, to_call, to_conflict_ref, to_content, to_resolution,
 };

@@ -11,14 +11,17 @@ use understudy_proto::limits::{
     OPS_PER_REQUEST_MAX, REQUEST_BYTES_MAX, RESOLUTION_OPS_MAX, TTL_MS_MAX, VALUE_BYTES_MAX,
 };
 use understudy_proto::shard_of_key::shard_index;
-use understudy_proto::v1;
+use understudy_proto::{NodeId, ShardId, v1};
 use understudy_protocol::computed::Call;
 use understudy_protocol::declined::{DeclineCause, Declined, Refusal};
 use understudy_protocol::object::{Object, Value};
 use understudy_protocol::outcome::{FailedOp, OpResult, Outcome};
 use understudy_protocol::record::conflict::{ConflictRef, is_reserved};
 use understudy_protocol::request::{Op, Precondition};
+use understudy_protocol::shard::ReadAnswer;
+use understudy_protocol::shard::effect::{DurabilityLevel, WriteAnswer};
 
+#[inline]
 pub fn check_key(field: &str, key: &[u8]) -> Result<(), Failure> {
     if key.is_empty() {
         return Err(Failure::field(field, "a key has at least one byte"));
@@ -32,6 +35,7 @@ pub fn check_key(field: &str, key: &[u8]) -> Result<(), Failure> {
     check_size(field, key.len(), KEY_BYTES_MAX)
 }
 
+#[inline]
 fn check_size(field: &str, size: usize, limit: usize) -> Result<(), Failure> {
     if size > limit {
         Err(Failure::too_large(field, size, limit))
@@ -47,10 +51,10 @@ pub struct Content {
     pub shard_index: u32,
 }
 
-/// Validates and converts the content of a request.
+/// Validates and converts the content of a request. The lists are emptied, and keep their capacity.
 pub fn to_content(
-    ops: Vec<v1::Op>,
-    preconditions: Vec<v1::Precondition>,
+    ops: &mut Vec<v1::Op>,
+    preconditions: &mut Vec<v1::Precondition>,
     requested_shard: Option<u32>,
     shards: u32,
 ) -> Result<Content, Failure> {
@@ -80,8 +84,8 @@ pub fn check_prefix(field: &str, prefix: &[u8]) -> Result<(), Failure> {
 
 /// Validates and converts the resolution of a conflict. It may have no operations, and has to name its shard.
 pub fn to_resolution(
-    ops: Vec<v1::Op>,
-    preconditions: Vec<v1::Precondition>,
+    ops: &mut Vec<v1::Op>,
+    preconditions: &mut Vec<v1::Precondition>,
     requested_shard: Option<u32>,
     shards: u32,
 ) -> Result<Content, Failure> {
@@ -147,19 +151,32 @@ pub fn to_conflict_ref(resolution: v1::Resolution) -> Result<ConflictRef, Failur
 }
 
 fn to_op_lists(
-    ops: Vec<v1::Op>,
-    preconditions: Vec<v1::Precondition>,
+    ops: &mut Vec<v1::Op>,
+    preconditions: &mut Vec<v1::Precondition>,
     count_max: usize,
 ) -> Result<(Vec<Op>, Vec<Precondition>), Failure> {
     let count = ops.len() + preconditions.len();
     check_size("ops", count, count_max)?;
-    let ops = ops.into_iter().map(to_op).collect::<Result<Vec<_>, _>>()?;
-    let preconditions = preconditions
-        .into_iter()
-        .map(to_precondition)
-        .collect::<Result<Vec<_>, _>>()?;
+    let ops = convert_all(ops, to_op)?;
+    let preconditions = convert_all(preconditions, to_precondition)?;
     check_size("ops", ops.iter().map(Op::size).sum(), REQUEST_BYTES_MAX)?;
     Ok((ops, preconditions))
+}
+
+/// Moves the converted elements into a list of exactly their number.
+#[inline]
+fn convert_all<T, U>(
+    list: &mut Vec<T>,
+    convert: impl Fn(T) -> Result<U, Failure>,
+) -> Result<Vec<U>, Failure> {
+    if list.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut converted = Vec::with_capacity(list.len());
+    for element in list.drain(..) {
+        converted.push(convert(element)?);
+    }
+    Ok(converted)
 }
 
 /// Returns the index of the shard that has all keys. Fails if they are in several, or not in the requested one.
@@ -374,6 +391,59 @@ pub fn object_or_absent(key: &Bytes, found: Option<Object>) -> v1::ObjectOrAbsen
     v1::ObjectOrAbsent {
         object: found.map(|found| object(key, found)),
     }
+}
+
+/// Converts the result of a write that `node` ran. `keys` are as for [`outcome`].
+pub fn execute_response(
+    answer: WriteAnswer,
+    keys: &[Bytes],
+    shard: ShardId,
+    node: NodeId,
+) -> v1::ExecuteResponse {
+    v1::ExecuteResponse {
+        outcome: Some(outcome(answer.outcome, keys)),
+        pair: Some(log_position(answer.pair)),
+        shard: shard.0,
+        duplicate: answer.duplicate,
+        conflict: answer.conflict,
+        copies_durable: answer.copies_durable,
+        level: level(answer.level) as i32,
+        primary_node: node.0,
+        primary_address: String::new(),
+    }
+}
+
+pub(crate) fn level(level: DurabilityLevel) -> v1::Level {
+    match level {
+        DurabilityLevel::Primary => v1::Level::Primary,
+        DurabilityLevel::Copies => v1::Level::Copies,
+        DurabilityLevel::InSync => v1::Level::InSync,
+    }
+}
+
+/// Converts the result of a read of `keys` that `node` served. `ttl_ms` stays unset, as in [`object`].
+pub fn read_response(
+    answer: ReadAnswer,
+    keys: &[Bytes],
+    shard: ShardId,
+    node: NodeId,
+) -> v1::ReadResponse {
+    let age_ms = age_ms(&answer);
+    let objects = keys.iter().zip(answer.objects);
+    v1::ReadResponse {
+        objects: objects
+            .map(|(key, found)| object_or_absent(key, found))
+            .collect(),
+        token: Some(log_position(answer.token)),
+        shard: shard.0,
+        node: node.0,
+        age_ms,
+    }
+}
+
+/// The age is rounded up, so that the data never appears fresher than it is.
+pub(crate) fn age_ms(answer: &ReadAnswer) -> Option<u64> {
+    answer.age.map(|age| age.0.div_ceil(1_000))
 }
 
 /// Converts an outcome. `keys` has the key of each operation, for the objects that the request read.

@@ -1,8 +1,10 @@
 //! Encodes and decodes the messages between replicas. Bytes in an unknown format are rejected as malformed, never
-//! guessed at.
+//! guessed at. This module has the protobuf form of every message. [`packed`] has a cheaper form of the frequent ones.
 //!
 //! The fields are copied one to one. The protocol's `shard::message` module explains them. A *fate* on the wire is a
 //! `Reconciliation`: the primary's decision about one orphan.
+
+pub mod packed;
 
 use super::ids::{log_position, request_id, to_log_position};
 use super::records::{self, decode_object, encode_object};

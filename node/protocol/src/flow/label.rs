@@ -41,6 +41,7 @@ pub(super) enum Kind {
 }
 
 impl Label {
+    #[inline]
     pub fn of(message: &Message) -> Label {
         let (priority, kind) = match message {
             Message::Records(sent) => {
@@ -64,6 +65,12 @@ impl Label {
             _ => (Priority::Awaited, Kind::Other),
         };
         Label { priority, kind }
+    }
+
+    /// Whether the message neither affects other queued messages nor counts as catch-up data.
+    #[inline]
+    pub(super) fn is_plain(self) -> bool {
+        self.priority != Priority::CatchUp && !matches!(self.kind, Kind::Branch { .. })
     }
 
     pub(super) fn is_records_of(self, priority: Priority) -> bool {

@@ -6,6 +6,9 @@
 //!
 //! The peer confirms batches of pieces with *receipts*. The *send window* limits the bytes that are not confirmed yet.
 //! A *chunk* is one message of a full copy or a delta.
+//!
+//! Scheduling only matters when there is a backlog. While everything that is queued fits into the window, small messages
+//! wait in one list in the order of their arrival, which costs much less.
 
 use super::label::{Kind, Label, PRIORITIES, Priority};
 use super::window::{self, SendWindow};
@@ -20,10 +23,16 @@ use understudy_proto::limits::{CATCH_UP_BYTES, PEER_QUEUE_BYTES_MAX};
 const BATCH_BYTES: usize = 1024 * 1024;
 /// A waiting priority sends one piece after higher priorities have sent this many times the piece's size.
 const OVERTAKEN_MAX: usize = 32;
+/// The maximum number of unscheduled messages. It limits the time to search them, and the memory that their list keeps.
+const UNSCHEDULED_MAX: usize = 512;
 
 /// The send queue of one connection. `M` is a message in the form that the driver sends.
 #[derive(Debug)]
 pub struct SendQueue<M> {
+    /// Whole messages that together fit into the window, oldest first. Empty unless `shards` is empty.
+    unscheduled: Vec<Piece<M>>,
+    /// The label of each unscheduled message.
+    labels: Vec<Label>,
     /// No queue is empty, and each has exactly one entry in `schedules`.
     shards: BTreeMap<ShardId, ShardQueue<M>>,
     schedules: [Schedule; PRIORITIES.len()],
@@ -89,6 +98,8 @@ struct Unsent {
 impl<M> Default for SendQueue<M> {
     fn default() -> SendQueue<M> {
         SendQueue {
+            unscheduled: Vec::new(),
+            labels: Vec::new(),
             shards: BTreeMap::new(),
             schedules: Default::default(),
             unsent: Unsent::default(),
@@ -105,7 +116,49 @@ impl<M> SendQueue<M> {
     }
 
     /// Queues a message of size `bytes`, or drops it if the queue is full.
+    #[inline]
     pub fn push(&mut self, shard: ShardId, label: Label, bytes: usize, message: M) {
+        let needs_no_schedule = self.shards.is_empty()
+            && label.is_plain()
+            && self.unscheduled.len() < UNSCHEDULED_MAX
+            && self.fits_window(self.unsent.total + bytes);
+        if !needs_no_schedule {
+            self.schedule_all();
+            return self.push_scheduled(shard, label, bytes, message);
+        }
+        self.unsent.total += bytes;
+        self.labels.push(label);
+        self.unscheduled.push(Piece {
+            shard,
+            message: Some(message),
+            range: 0..bytes,
+            message_bytes: bytes,
+        });
+    }
+
+    fn fits_window(&self, bytes: usize) -> bool {
+        self.window
+            .as_ref()
+            .is_some_and(|window| window.fits(bytes))
+    }
+
+    /// Moves the unscheduled messages to the queues of their shards.
+    fn schedule_all(&mut self) {
+        if self.unscheduled.is_empty() {
+            return;
+        }
+        self.unsent.total = 0;
+        let labels = std::mem::take(&mut self.labels);
+        for (piece, label) in std::mem::take(&mut self.unscheduled)
+            .into_iter()
+            .zip(labels)
+        {
+            let message = piece.message.expect("an unscheduled message is whole");
+            self.push_scheduled(piece.shard, label, piece.message_bytes, message);
+        }
+    }
+
+    fn push_scheduled(&mut self, shard: ShardId, label: Label, bytes: usize, message: M) {
         let limit = match label.priority {
             Priority::Awaited => PEER_QUEUE_BYTES_MAX,
             Priority::Live | Priority::CatchUp => PEER_QUEUE_BYTES_MAX / 4 * 3,
@@ -133,11 +186,16 @@ impl<M> SendQueue<M> {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.shards.is_empty()
+        self.unscheduled.is_empty() && self.shards.is_empty()
     }
 
     /// Whether [`SendQueue::take`] has something to send.
+    #[inline]
     pub fn can_send(&self) -> bool {
+        !self.unscheduled.is_empty() || !self.shards.is_empty() && self.can_send_scheduled()
+    }
+
+    fn can_send_scheduled(&self) -> bool {
         let Some(highest) = self.waiting_priorities().next() else {
             return false;
         };
@@ -152,8 +210,38 @@ impl<M> SendQueue<M> {
         }
         let window = self.window.as_ref();
         let batch_bytes = window.map_or(BATCH_BYTES, SendWindow::piece_bytes);
+        let unscheduled = self.take_unscheduled(batch_bytes);
+        let (pieces, bytes) = unscheduled.unwrap_or_else(|| self.take_scheduled(batch_bytes));
+        let window = self.window.as_mut().filter(|_| bytes > 0);
+        let receipt = window.and_then(|window| window.on_sent(bytes, now));
+        Batch { pieces, receipt }
+    }
+
+    /// Takes the oldest unscheduled messages, and returns them with their size. Returns `None` if there are none, if the
+    /// oldest has to be split, or if the window has shrunk too much.
+    fn take_unscheduled(&mut self, batch_bytes: usize) -> Option<(Vec<Piece<M>>, usize)> {
+        let (mut count, mut bytes) = (0, 0);
+        for piece in &self.unscheduled {
+            if bytes + piece.message_bytes > batch_bytes {
+                break;
+            }
+            (count, bytes) = (count + 1, bytes + piece.message_bytes);
+        }
+        if count == 0 || !self.fits_window(self.unsent.total) {
+            return None;
+        }
+        self.unsent.total -= bytes;
+        self.labels.drain(..count);
+        // The batch takes over the list's buffer, so that its messages are not moved.
+        let mut rest = Vec::with_capacity(self.unscheduled.len().next_power_of_two().max(8));
+        rest.extend(self.unscheduled.drain(count..));
+        Some((std::mem::replace(&mut self.unscheduled, rest), bytes))
+    }
+
+    fn take_scheduled(&mut self, batch_bytes: usize) -> (Vec<Piece<M>>, usize) {
+        self.schedule_all();
         let (mut pieces, mut bytes) = (Vec::new(), 0);
-        while self.can_send() {
+        while self.can_send_scheduled() {
             let (priority, shard) = self.next_shard();
             let length = self.next_piece_bytes(shard);
             if !pieces.is_empty() && bytes + length > batch_bytes {
@@ -162,14 +250,15 @@ impl<M> SendQueue<M> {
             bytes += length;
             pieces.push(self.take_piece(priority, shard, length));
         }
-        let window = self.window.as_mut().filter(|_| bytes > 0);
-        let receipt = window.and_then(|window| window.on_sent(bytes, now));
-        Batch { pieces, receipt }
+        (pieces, bytes)
     }
 
     pub fn on_receipt(&mut self, number: u64, now: Instant) {
         if let Some(window) = &mut self.window {
             window.on_receipt(number, now);
+        }
+        if !self.fits_window(self.unsent.total) {
+            self.schedule_all();
         }
     }
 
@@ -185,11 +274,18 @@ impl<M> SendQueue<M> {
 
     /// Returns the position of the shard's first queued record, and the time of the last receipt.
     pub fn in_transit(&self, shard: ShardId) -> Option<InTransit> {
-        let mut messages = self.shards.get(&shard)?.messages.iter();
-        let first = messages.find_map(|queued| match queued.label.kind {
+        let first_record = |label: &Label| match label.kind {
             Kind::Records { first, .. } => first,
             _ => None,
-        })?;
+        };
+        let first = match self.shards.get(&shard) {
+            Some(queue) => queue.messages.iter().find_map(|it| first_record(&it.label)),
+            None => {
+                let unscheduled = self.unscheduled.iter().zip(&self.labels);
+                let mut of_shard = unscheduled.filter(|(piece, _)| piece.shard == shard);
+                of_shard.find_map(|(_, label)| first_record(label))
+            }
+        }?;
         let progress_at = self.window.as_ref()?.last_receipt()?;
         Some(InTransit { first, progress_at })
     }
@@ -394,6 +490,36 @@ mod tests {
         queue.push(ShardId(3), records(Priority::Awaited, 1), 50, "awaited");
         let order = ["earlier", "awaited", "lazy", "chunk", "pulse"];
         assert_eq!(drain(&mut queue), order);
+    }
+
+    #[test]
+    fn messages_are_scheduled_only_when_they_exceed_the_window() {
+        let order = |lazy_bytes| {
+            let mut queue = SendQueue::default();
+            queue.push(ShardId(1), records(Priority::Live, 1), lazy_bytes, "lazy");
+            queue.push(ShardId(2), records(Priority::Awaited, 1), 50, "awaited");
+            queue.push(ShardId(1), records(Priority::Live, 1), 50, "later");
+            drain(&mut queue)
+        };
+        assert_eq!(order(50), ["lazy", "awaited", "later"]);
+        // This message fits into the window, but has to be split.
+        assert_eq!(order(32 * 1024), ["awaited", "lazy", "later"]);
+        assert_eq!(order(MIB), ["awaited", "lazy", "later"]);
+    }
+
+    #[test]
+    fn unscheduled_records_are_in_transit_and_can_be_withdrawn() {
+        let mut queue = SendQueue::default();
+        queue.push(ShardId(1), records(Priority::Live, 1), 50, "sent");
+        assert_eq!(drain(&mut queue), ["sent"]);
+        let first = Some(understudy_proto::LogPosition::new(1, 7));
+        let stale = label(Priority::Live, Kind::Records { stream: 1, first });
+        queue.push(ShardId(1), stale, 50, "stale");
+        assert_eq!(queue.in_transit(ShardId(1)).map(|it| it.first), first);
+        assert!(queue.in_transit(ShardId(2)).is_none());
+        let branch = label(Priority::Awaited, Kind::Branch { stream: 2 });
+        queue.push(ShardId(1), branch, 50, "branch");
+        assert_eq!(drain(&mut queue), ["branch"]);
     }
 
     #[test]

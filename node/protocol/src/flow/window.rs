@@ -91,6 +91,12 @@ impl SendWindow {
         self.outstanding.is_empty() || self.in_flight() < self.size + reserve
     }
 
+    /// Returns whether this many more bytes fit into the window.
+    #[inline]
+    pub fn fits(&self, bytes: usize) -> bool {
+        self.in_flight() + bytes <= self.size
+    }
+
     /// Returns the batch size: the bytes that the link carries in a quarter of [`QUEUE_DELAY`].
     pub fn piece_bytes(&self) -> usize {
         (self.share_of(QUEUE_DELAY) / 4).max(PIECE_BYTES_MIN)
@@ -203,6 +209,7 @@ impl SendWindow {
         (self.size as u64 * time.0 / total.0) as usize
     }
 
+    #[inline]
     fn in_flight(&self) -> usize {
         (self.sent - self.delivered) as usize
     }

@@ -2,7 +2,9 @@
 //! them.
 
 use super::Principal;
-use futures::future::{BoxFuture, pending};
+use crate::on_wake::OnWake;
+use futures::future::pending;
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -22,7 +24,7 @@ pub struct StreamGuard {
     /// The time of the next recheck if the table does not change. `None`: never.
     next_check: Option<Instant>,
     /// Completes at the next recheck. Polled while the stream has nothing to send.
-    wakeup: Option<BoxFuture<'static, ()>>,
+    wakeup: Option<OnWake<dyn Future<Output = ()> + Send>>,
 }
 
 impl StreamGuard {
@@ -37,13 +39,19 @@ impl StreamGuard {
 
     /// Rechecks the rights if that is due, and returns a failure if the response has to end. Requests on the stream may
     /// have run, so the outcome is unknown.
+    #[inline]
     pub fn recheck(&mut self) -> Option<Failure> {
         let is_due = self.next_check.is_some_and(|next| Instant::now() >= next);
         let tables = self.tables.as_ref();
         let is_changed = tables.is_some_and(|tables| tables.has_changed().unwrap_or(true));
-        if !is_due && !is_changed {
-            return None;
+        match is_due || is_changed {
+            true => self.recheck_now(),
+            false => None,
         }
+    }
+
+    #[cold]
+    fn recheck_now(&mut self) -> Option<Failure> {
         // Subscribe first, so that any later change triggers another recheck.
         self.tables = Some(self.principal.changes());
         self.wakeup = None;
@@ -61,19 +69,25 @@ impl StreamGuard {
     }
 
     /// Like `recheck`, for an idle stream. Wakes the task for the next recheck.
+    #[inline]
     pub fn poll_revoked(&mut self, context: &mut Context<'_>) -> Poll<Failure> {
         loop {
-            if let Some(failure) = self.recheck() {
+            let (tables, next) = (&self.tables, self.next_check);
+            let wakeup = self.wakeup.get_or_insert_with(|| wakeup(tables, next));
+            ready!(Pin::new(wakeup).poll(context));
+            if let Some(failure) = self.recheck_now() {
                 return Poll::Ready(failure);
             }
-            let (tables, next) = (&self.tables, self.next_check);
-            let wakeup = self
-                .wakeup
-                .get_or_insert_with(|| Box::pin(until_due(tables.clone(), next)));
-            ready!(wakeup.as_mut().poll(context));
-            self.wakeup = None;
         }
     }
+}
+
+#[cold]
+fn wakeup(
+    tables: &Option<watch::Receiver<()>>,
+    next: Option<Instant>,
+) -> OnWake<dyn Future<Output = ()> + Send> {
+    OnWake::new(Box::pin(until_due(tables.clone(), next)))
 }
 
 async fn until_due(tables: Option<watch::Receiver<()>>, next: Option<Instant>) {

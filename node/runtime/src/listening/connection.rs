@@ -165,8 +165,24 @@ impl Connected for Connection {
 }
 
 impl AsyncRead for Connection {
+    #[inline]
     fn poll_read(
         mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.preface_wait {
+            None => Pin::new(&mut self.stream).poll_read(context, buffer),
+            Some(_) => self.poll_first_bytes(context, buffer),
+        }
+    }
+}
+
+impl Connection {
+    /// Reads while the preface is incomplete, and detects the protocol.
+    #[cold]
+    fn poll_first_bytes(
+        &mut self,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {

@@ -6,19 +6,18 @@ use crate::access::audit::Outcome;
 use crate::access::{Guard, Principal, StreamGuard, status_of, with_challenge};
 use crate::share::{Call, MEMBER, PeerKind};
 use crate::tls::{Caller, Role};
-use axum::Json;
+use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, USER_AGENT};
 use axum::http::{HeaderMap, Request, Response, StatusCode, Version};
 use axum::response::IntoResponse;
+use axum::{BoxError, Json, Router};
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tonic::Status;
-use tonic::body::Body;
-use tonic::codegen::{BoxFuture, Service};
+use tonic::codegen::Service;
 use tonic::service::Routes;
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_wire::json::failure_json;
@@ -27,93 +26,69 @@ use understudy_wire::json::failure_json;
 /// share.
 #[derive(Clone, Debug)]
 pub(super) struct GuardLayer {
-    routes: Routes,
+    routes: Router,
     guard: Guard,
 }
 
 impl GuardLayer {
     pub fn new(routes: Routes, guard: Guard) -> GuardLayer {
+        let routes = routes.prepare().into_axum_router();
         GuardLayer { routes, guard }
     }
-}
 
-impl Service<Request<Body>> for GuardLayer {
-    type Response = Response<ResponseBody>;
-    type Error = Infallible;
-    type Future = BoxFuture<Response<ResponseBody>, Infallible>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Service::<Request<Body>>::poll_ready(&mut self.routes, context)
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    pub async fn call<B>(&mut self, mut request: Request<B>) -> Response<ResponseBody>
+    where
+        B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
+    {
         let is_grpc = is_grpc(request.headers());
         if !(is_grpc && request.version() == Version::HTTP_2) && is_grpc_path(request.uri().path())
         {
-            return respond_with(not_grpc_response());
+            return unguarded(not_grpc_response());
         }
         if self.guard.must_wait(request.uri().path()) {
-            let mut service = self.clone();
-            return Box::pin(async move {
-                service.guard.wait_for_grants().await;
-                service.handle(request, is_grpc).await
-            });
+            // The box keeps the future of other calls small.
+            Box::pin(self.guard.wait_for_grants()).await;
         }
-        self.handle(request, is_grpc)
-    }
-}
-
-impl GuardLayer {
-    fn handle(
-        &mut self,
-        request: Request<Body>,
-        is_grpc: bool,
-    ) -> BoxFuture<Response<ResponseBody>, Infallible> {
-        let refuse = |failure: Failure| match !is_grpc && has_request_id(request.uri().query()) {
-            true => respond_with(refusal(is_grpc, failure.for_callers_id())),
-            false => respond_with(refusal(is_grpc, failure)),
+        let refuse = |request: Request<B>, failure: Failure| match !is_grpc
+            && has_request_id(request.uri().query())
+        {
+            true => unguarded(refusal(is_grpc, failure.for_callers_id())),
+            false => unguarded(refusal(is_grpc, failure)),
         };
         let caller = request.extensions().get::<Caller>();
         let path = request.uri().path();
         let principal = match self.guard.admit(caller, request.headers(), path) {
             Ok(principal) => principal,
-            Err(failure) => return refuse(failure),
+            Err(failure) => return refuse(request, failure),
         };
         let call = match begin_call(&request, &principal) {
             Ok(call) => call,
             Err(failure) => {
                 principal.end_command(|| Outcome::Failed(failure.message.clone()));
-                return refuse(failure);
+                return refuse(request, failure);
             }
         };
-        let (mut parts, body) = request.into_parts();
-        parts.extensions.insert(principal.clone());
-        let answer = match call.clone() {
-            None => self.routes.call(Request::from_parts(parts, body)),
-            Some(call) => {
-                parts.extensions.insert(call.clone());
-                let messages = is_grpc.then(Messages::default);
-                let body = RequestBody {
-                    body,
-                    call,
-                    messages,
-                };
-                self.routes.call(Request::from_parts(parts, body))
-            }
-        };
-        Box::pin(async move {
-            let mut answer = answer.await?;
-            if !principal.was_checked() && is_success(&answer) {
-                let why = "the service did not check the caller's rights";
-                answer = refusal(is_grpc, Failure::unknown(Reason::Internal, why));
-            }
-            principal.end_command(|| outcome(&answer));
-            Ok(with_challenge(answer).map(|body| ResponseBody {
-                body: PacedBody::new(body),
-                guard: (!principal.is_member()).then(|| StreamGuard::new(principal)),
-                is_grpc,
-                _call: call,
-            }))
+        request.extensions_mut().insert(principal.clone());
+        if let Some(call) = &call {
+            request.extensions_mut().insert(call.clone());
+        }
+        let request = request.map(|body| RequestBody {
+            body,
+            call: call.clone(),
+            messages: is_grpc.then(Messages::default),
+        });
+        // A router is always ready.
+        let Ok(mut answer) = self.routes.call(request).await;
+        if !principal.was_checked() && is_success(&answer) {
+            let why = "the service did not check the caller's rights";
+            answer = refusal(is_grpc, Failure::unknown(Reason::Internal, why));
+        }
+        principal.end_command(|| outcome(&answer));
+        with_challenge(answer).map(|body| ResponseBody {
+            body: PacedBody::new(body),
+            guard: (!principal.is_member()).then(|| StreamGuard::new(principal)),
+            is_grpc,
+            _call: call,
         })
     }
 }
@@ -174,24 +149,20 @@ fn not_grpc_response() -> Response<Body> {
 /// Returns an error response for a plain HTTP client, in the format of docs/http.md.
 fn json_error(status: StatusCode, failure: &Failure) -> Response<Body> {
     let refusal = (status, Json(failure_json(failure)));
-    refusal.into_response().map(Body::new)
+    refusal.into_response()
 }
 
-pub(super) fn respond_with(
-    refusal: Response<Body>,
-) -> BoxFuture<Response<ResponseBody>, Infallible> {
-    let refusal = with_challenge(refusal).map(|body| ResponseBody {
+/// Converts a refusal, which needs no further checks.
+pub(super) fn unguarded(refusal: Response<Body>) -> Response<ResponseBody> {
+    with_challenge(refusal).map(|body| ResponseBody {
         body: PacedBody::new(body),
-        guard: None,
-        is_grpc: false,
-        _call: None,
-    });
-    Box::pin(std::future::ready(Ok(refusal)))
+        ..ResponseBody::default()
+    })
 }
 
 /// Counts the call towards its client's share. Returns `None` if it is exempt.
-fn begin_call(
-    request: &Request<Body>,
+fn begin_call<B>(
+    request: &Request<B>,
     principal: &Principal,
 ) -> Result<Option<Arc<Call>>, Failure> {
     let caller = request.extensions().get::<Caller>();
@@ -222,32 +193,35 @@ fn peer_kind(caller: &Caller, principal: &Principal, headers: &HeaderMap) -> Pee
 }
 
 /// A request body whose bytes count towards the client's share.
-struct RequestBody {
-    body: Body,
-    call: Arc<Call>,
+struct RequestBody<B> {
+    body: B,
+    /// `None` if the call is exempt.
+    call: Option<Arc<Call>>,
     /// Tracks gRPC message boundaries. Without it, the entire body is one message.
     messages: Option<Messages>,
 }
 
-impl HttpBody for RequestBody {
+impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for RequestBody<B> {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        if let Some(Ok(frame)) = &frame
+        let this = self.get_mut();
+        let frame = ready!(Pin::new(&mut this.body).poll_frame(context));
+        if let Some(call) = &this.call
+            && let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
         {
-            let messages = self.messages.as_mut();
+            let messages = this.messages.as_mut();
             let complete = messages.map_or(0, |messages| messages.consume(data));
-            if let Err(failure) = self.call.receive(data.len() as u64, complete) {
+            if let Err(failure) = call.receive(data.len() as u64, complete) {
                 return Poll::Ready(Some(Err(failure.into())));
             }
         }
-        Poll::Ready(frame)
+        Poll::Ready(frame.map(|frame| frame.map_err(|error| Status::from_error(error.into()))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -260,6 +234,7 @@ impl HttpBody for RequestBody {
 }
 
 /// A response body. The call counts towards the client's share until the body is sent.
+#[derive(Default)]
 pub(super) struct ResponseBody {
     body: PacedBody,
     /// Rechecks the caller's rights. `None` if no further checks are needed.
@@ -270,8 +245,9 @@ pub(super) struct ResponseBody {
 
 impl ResponseBody {
     /// Ends the response with `failure`. Dropping the inner body notifies its producer.
-    fn end(&mut self, failure: Failure) -> Option<Result<Frame<Bytes>, Status>> {
-        self.body = PacedBody::new(Body::empty());
+    #[cold]
+    fn end(&mut self, failure: Failure) -> Option<Result<Frame<Bytes>, axum::Error>> {
+        self.body = PacedBody::default();
         self.guard = None;
         let mut trailers = HeaderMap::new();
         let added = Status::from(failure).add_header(&mut trailers);
@@ -281,12 +257,13 @@ impl ResponseBody {
 
 impl HttpBody for ResponseBody {
     type Data = Bytes;
-    type Error = Status;
+    type Error = axum::Error;
 
+    #[inline]
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         if let Some(failure) = self.guard.as_mut().and_then(StreamGuard::recheck) {
             return Poll::Ready(self.end(failure));
         }
@@ -358,14 +335,13 @@ mod tests {
 
     #[tokio::test]
     async fn grpc_methods_reject_non_grpc_requests() {
-        let mut routes = GuardLayer::new(Routes::default().prepare(), Guard::default());
+        let mut routes = GuardLayer::new(Routes::default(), Guard::default());
         let mut status = async |version: Version, kind: &str, path: &str| {
             let request = Request::post(path)
                 .version(version)
                 .header(CONTENT_TYPE, kind);
             let request = request.body(Body::empty()).unwrap();
-            let Ok(answer) = routes.call(request).await;
-            answer.status()
+            routes.call(request).await.status()
         };
         let (one, two) = (Version::HTTP_11, Version::HTTP_2);
         let execute = "/understudy.v1.Objects/Execute";

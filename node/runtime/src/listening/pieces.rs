@@ -5,20 +5,19 @@
 //! message's buffer, however large, unless that buffer is still referenced and was [filled
 //! completely](understudy_proto::codec::Exact).
 
+use axum::body::Body;
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::sync::oneshot;
-use tonic::Status;
-use tonic::body::Body;
 
 /// Smaller pieces may be buffered together.
 const LARGE: usize = 16 * 1024;
 
 /// A response body that holds back the next frame until the previous large piece was written.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct PacedBody {
     body: Body,
     /// True once the body has been pending. A response that is complete at once is never delayed.
@@ -65,12 +64,13 @@ impl PacedBody {
 
 impl HttpBody for PacedBody {
     type Data = Bytes;
-    type Error = Status;
+    type Error = axum::Error;
 
+    #[inline]
     fn poll_frame(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let pieces = self.get_mut();
         if let Some(written) = &mut pieces.written {
             // No value is ever sent. The receiver completes when the sender is dropped.

@@ -116,6 +116,7 @@ impl ServerStream {
     }
 
     /// Whether the stream is ready for reads and writes.
+    #[inline]
     pub fn is_open(&self) -> bool {
         matches!(self.state, State::Plain { .. } | State::Encrypted { .. })
     }
@@ -137,7 +138,16 @@ impl ServerStream {
     }
 
     /// Drives protocol detection and the handshake. Ready when the stream is open.
+    #[inline]
     pub fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.is_open() {
+            true => Poll::Ready(Ok(())),
+            false => self.poll_opening(context),
+        }
+    }
+
+    #[cold]
+    fn poll_opening(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             let next = match &mut self.state {
                 State::Plain { .. } | State::Encrypted { .. } => return Poll::Ready(Ok(())),

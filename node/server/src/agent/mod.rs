@@ -241,6 +241,6 @@ async fn serve(
     );
     let routes = with_fallback(routes.routes(), description);
     let listener = listener.with_own_id(OwnId::new(|| ServerId::new(None, MemberId::Agent)));
-    let serving = listening::serve(listening::server(), routes, listener, connections_max, stop);
-    serving.await.map_err(|error| error.to_string())
+    listening::serve(listening::server(), routes, listener, connections_max, stop).await;
+    Ok(())
 }

@@ -17,6 +17,7 @@ use tokio::task::{JoinError, JoinHandle};
 /// The methods that a data thread serves itself, because they are quick and frequent.
 const QUICK: [&str; 3] = ["Execute", "ExecuteStream", "Read"];
 const OBJECTS: &str = "/understudy.v1.Objects/";
+const ETCD_PUT: &str = "/etcdserverpb.KV/Put";
 
 /// Middleware for all routes of a port. Slow calls run on `runtime`.
 pub(super) async fn run_elsewhere(
@@ -36,7 +37,7 @@ pub(super) async fn run_elsewhere(
 
 fn is_quick(path: &str) -> bool {
     let method = path.strip_prefix(OBJECTS);
-    method.is_some_and(|method| QUICK.contains(&method))
+    method.is_some_and(|method| QUICK.contains(&method)) || path == ETCD_PUT
 }
 
 /// A task that is aborted when its caller disconnects, like a call that runs on the connection's own thread.

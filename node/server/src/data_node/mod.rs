@@ -48,7 +48,7 @@ use services::backup::BackupServer;
 use services::distribution::DistributionServer;
 use services::inventory::{InventoryServer, TemporaryServer};
 use services::naming::RoutesServer;
-use services::objects::{ObjectsServer, SCAN_PARTS_MAX};
+use services::objects::{ObjectsServer, SCAN_PARTS_MAX, stream_route};
 use services::replica::{ReplicaServer, ReplicationServer};
 use services::request_log::RequestLogServer;
 use services::usage::UsageServer;
@@ -64,7 +64,6 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tonic::service::{Routes, RoutesBuilder};
-use tonic::transport::Server;
 use understudy_proto::Revision;
 use understudy_proto::limits::{
     DELTA_RECORDS_MIN, DELTA_SCANS_MAX, INTERNAL_MESSAGE_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX,
@@ -92,7 +91,7 @@ use understudy_runtime::data_dir::{DataDir, Role};
 use understudy_runtime::free_space::{StorageOpener, restartable_if_transient};
 use understudy_runtime::identity::{OwnId, ServerId};
 use understudy_runtime::known_managers::KnownManagers;
-use understudy_runtime::listening;
+use understudy_runtime::listening::{self, Server};
 use understudy_runtime::machine::Machine;
 use understudy_runtime::ports::Ports;
 use understudy_runtime::process::{Process, RoleError, stopper};
@@ -442,6 +441,7 @@ async fn serve(
     let routes = routes.routes().into_axum_router();
     let main_runtime = Handle::current();
     let routes = routes
+        .merge(stream_route(node.clone()))
         .merge(over_http.router())
         .merge(etcd_over_http)
         .layer(from_fn_with_state(main_runtime, long_calls::run_elsewhere));

@@ -231,9 +231,14 @@ impl Node {
     /// Sets the remaining time of an expiring object, unless this node has not learned the managers' time yet.
     pub fn fill_ttl(&self, object: &mut v1::Object) {
         if let Some(at_ms) = object.expires_at_ms {
-            let time = self.control().cluster_time(clock::now());
-            object.ttl_ms = time.map(|time| time.remaining_ms(at_ms));
+            object.ttl_ms = self.ttl_ms(at_ms);
         }
+    }
+
+    /// Returns the time that remains until an expiry time, unless this node has not learned the managers' time yet.
+    pub fn ttl_ms(&self, at_ms: u64) -> Option<u64> {
+        let time = self.control().cluster_time(clock::now());
+        time.map(|time| time.remaining_ms(at_ms))
     }
 }
 

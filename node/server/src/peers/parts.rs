@@ -3,9 +3,10 @@
 //! Parts of different shards are interleaved. A shard has at most one incomplete message, and the beginning of its next message
 //! discards that one.
 
+use super::outgoing::Outgoing;
 use bytes::Bytes;
-use prost::Message as _;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
+use understudy_proto::ShardId;
 use understudy_proto::limits::{INTERNAL_MESSAGE_BYTES_MAX, PEER_QUEUE_BYTES_MAX};
 use understudy_proto::v1::peer_message::Kind;
 use understudy_proto::v1::{MessagePart, PeerMessage};
@@ -15,51 +16,76 @@ use understudy_protocol::flow::Piece;
 /// The sender's queue counts only unsent bytes, so its incomplete messages can add up to more than its limit.
 const INCOMPLETE_BYTES_MAX: usize = 4 * PEER_QUEUE_BYTES_MAX;
 
-/// The encoded messages of which the sender has sent a part, by shard.
+/// The encoded messages of which the sender has sent a part, by shard. The flag is set for a packed message.
 #[derive(Default)]
-pub struct Splitter(HashMap<u64, Bytes>);
+pub struct Splitter(BTreeMap<ShardId, (Bytes, bool)>);
 
 /// The incomplete messages at the receiver, by shard.
 #[derive(Default)]
 pub struct Joiner {
-    incomplete: HashMap<u64, Vec<u8>>,
+    incomplete: BTreeMap<ShardId, Vec<u8>>,
     /// The sum of their lengths.
     bytes: usize,
 }
 
+/// An encoded message whose parts have all arrived.
+#[derive(PartialEq, Eq, Debug)]
+pub enum Joined {
+    Packed(Bytes),
+    Protobuf(Bytes),
+}
+
 impl Splitter {
-    /// Converts a piece, which is the send queue's slice of a message, to its wire form: the whole message, or a part.
+    /// Makes a piece, which is the send queue's slice of a message, hold its wire form: the whole message, or a part.
     /// The piece's range refers to the bytes of the encoded message.
-    pub fn encode(&mut self, piece: Piece<PeerMessage>) -> PeerMessage {
-        let shard = piece.shard.0;
-        let in_progress = self.0.remove(&shard);
-        let encoded = match piece.message {
-            Some(message) if piece.range.len() == piece.message_bytes => return message,
-            Some(message) => Bytes::from(message.encode_to_vec()),
+    #[inline]
+    pub fn cut(&mut self, piece: &mut Piece<Outgoing>) {
+        if piece.range.len() < piece.message_bytes {
+            piece.message = Some(self.part(piece));
+        } else if !self.0.is_empty() {
+            self.0.remove(&piece.shard);
+        }
+    }
+
+    fn part(&mut self, piece: &Piece<Outgoing>) -> Outgoing {
+        let in_progress = self.0.remove(&piece.shard);
+        let (encoded, packed) = match &piece.message {
+            Some(message) => (
+                Bytes::from(message.encode_to_vec()),
+                matches!(message, Outgoing::Packed(_)),
+            ),
             None => in_progress.expect("the first piece had the message"),
         };
         let part = MessagePart {
             offset: piece.range.start as u64,
             last: piece.range.end == piece.message_bytes,
-            data: encoded.slice(piece.range),
-            packed: false,
+            data: encoded.slice(piece.range.clone()),
+            packed,
         };
         if !part.last {
-            self.0.insert(shard, encoded);
+            self.0.insert(piece.shard, (encoded, packed));
         }
-        let kind = Some(Kind::Part(part));
-        PeerMessage { shard, kind }
+        let (shard, kind) = (piece.shard.0, Some(Kind::Part(part)));
+        Outgoing::Protobuf(Box::new(PeerMessage { shard, kind }))
     }
 }
 
 impl Joiner {
+    /// Discards the shard's incomplete message, because a whole one has arrived.
+    #[inline]
+    pub fn discard(&mut self, shard: ShardId) {
+        if !self.incomplete.is_empty() {
+            self.remove(shard);
+        }
+    }
+
     /// Returns a complete message, or `None` if more parts have to arrive.
-    pub fn join(&mut self, received: PeerMessage) -> Result<Option<PeerMessage>, Malformed> {
-        let mut encoded = self.incomplete.remove(&received.shard).unwrap_or_default();
-        self.bytes -= encoded.len();
-        let Some(Kind::Part(part)) = &received.kind else {
-            return Ok(Some(received));
-        };
+    pub fn join(
+        &mut self,
+        shard: ShardId,
+        part: &MessagePart,
+    ) -> Result<Option<Joined>, Malformed> {
+        let mut encoded = self.remove(shard);
         if part.offset == 0 {
             encoded.clear();
         }
@@ -73,19 +99,27 @@ impl Joiner {
         encoded.extend_from_slice(&part.data);
         if !part.last {
             self.bytes += length;
-            self.incomplete.insert(received.shard, encoded);
+            self.incomplete.insert(shard, encoded);
             return Ok(None);
         }
-        let message = PeerMessage::decode(Bytes::from(encoded));
-        let message = message.map_err(|_| Malformed("parts that do not form a message"))?;
-        Ok(Some(message))
+        Ok(Some(match part.packed {
+            true => Joined::Packed(encoded.into()),
+            false => Joined::Protobuf(encoded.into()),
+        }))
+    }
+
+    fn remove(&mut self, shard: ShardId) -> Vec<u8> {
+        let encoded = self.incomplete.remove(&shard).unwrap_or_default();
+        self.bytes -= encoded.len();
+        encoded
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use understudy_proto::{ShardId, v1};
+    use prost::Message as _;
+    use understudy_proto::v1;
 
     fn message(shard: u64, bytes: usize) -> PeerMessage {
         let records = v1::Records {
@@ -100,11 +134,31 @@ mod tests {
         let message_bytes = message.encoded_len();
         let pieces = (0..message_bytes).step_by(step).map(|start| Piece {
             shard: ShardId(message.shard),
-            message: (start == 0).then(|| message.clone()),
+            message: (start == 0).then(|| Outgoing::Protobuf(Box::new(message.clone()))),
             range: start..message_bytes.min(start + step),
             message_bytes,
         });
-        pieces.map(|piece| splitter.encode(piece)).collect()
+        let cut = |mut piece| {
+            splitter.cut(&mut piece);
+            match piece.message {
+                Some(Outgoing::Protobuf(message)) => *message,
+                other => panic!("{other:?}"),
+            }
+        };
+        pieces.map(cut).collect()
+    }
+
+    fn join(joiner: &mut Joiner, received: &PeerMessage) -> Result<Option<Joined>, Malformed> {
+        let shard = ShardId(received.shard);
+        if let Some(Kind::Part(part)) = &received.kind {
+            return joiner.join(shard, part);
+        }
+        joiner.discard(shard);
+        Ok(Some(encoded(received)))
+    }
+
+    fn encoded(message: &PeerMessage) -> Joined {
+        Joined::Protobuf(message.encode_to_vec().into())
     }
 
     #[test]
@@ -114,14 +168,16 @@ mod tests {
         let [ones, others, smalls] =
             [&one, &other, &small].map(|it| split(&mut splitter, it, 1_000));
         let interleaved = ones.iter().zip(&others).flat_map(|(a, b)| [a, b]);
-        let withdrawn = ones[..2]
+        let withdrawn = ones[..1]
             .iter()
-            .chain(&smalls)
-            .chain(&ones[..1])
-            .chain(&ones);
-        let joined = interleaved.chain(withdrawn).cloned();
-        let joined: Vec<_> = joined.filter_map(|it| joiner.join(it).unwrap()).collect();
-        assert_eq!(joined, [one.clone(), other, small, one]);
+            .chain(&ones)
+            .chain(&ones[..2])
+            .chain(&smalls);
+        let parts = interleaved.chain(withdrawn);
+        let joined: Vec<_> = parts
+            .filter_map(|it| join(&mut joiner, it).unwrap())
+            .collect();
+        assert_eq!(joined, [&one, &other, &one, &small].map(encoded));
         assert!(splitter.0.is_empty() && joiner.incomplete.is_empty() && joiner.bytes == 0);
     }
 
@@ -129,13 +185,13 @@ mod tests {
     fn a_gap_and_an_oversized_message_are_refused() {
         let mut splitter = Splitter::default();
         let parts = split(&mut splitter, &message(1, 2_500), 1_000);
-        assert!(Joiner::default().join(parts[1].clone()).is_err());
+        assert!(join(&mut Joiner::default(), &parts[1]).is_err());
         let parts = split(
             &mut splitter,
             &message(1, INTERNAL_MESSAGE_BYTES_MAX),
             1 << 20,
         );
         let mut joiner = Joiner::default();
-        assert!(parts.into_iter().any(|part| joiner.join(part).is_err()));
+        assert!(parts.iter().any(|part| join(&mut joiner, part).is_err()));
     }
 }

@@ -5,6 +5,7 @@
 //! its call is cancelled.
 
 use super::command::{ClientWrite, Command, DedupLookup, ReadMode, ShardView};
+use super::delivery::Delivery;
 use super::driver::Driver;
 use super::environment::Environment;
 use super::mailbox::Mailbox;
@@ -19,11 +20,10 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::SHARD_MAILBOX_MAX;
-use understudy_proto::{NodeId, RequestId, Revision, ShardId};
+use understudy_proto::{RequestId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::control::message::{Claim, HandOver};
 use understudy_protocol::shard::effect::{Report, SealedCopy};
-use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::subscriber_call::{
     DistributionReport, SubscriberReply, SubscriberRequest,
 };
@@ -279,22 +279,17 @@ impl ShardHost {
             .push(Command::Delete { shard, revision });
     }
 
+    pub fn new_delivery(&self) -> Delivery {
+        Delivery::new(self.threads.len())
+    }
+
     /// Queues a batch of messages from a peer, so that each thread handles its share in one iteration.
-    pub fn deliver(&self, from: NodeId, messages: Vec<(ShardId, Message)>) {
-        let mut by_thread: Vec<Vec<Command>> = self.threads.iter().map(|_| Vec::new()).collect();
-        for (shard, message) in messages {
-            by_thread[thread_of(shard, self.threads.len())].push(Command::Message {
-                shard,
-                from,
-                message,
-            });
-        }
-        for (thread, commands) in self.threads.iter().zip(by_thread) {
-            if !commands.is_empty() {
-                // A full mailbox drops messages, as a network may. A replica that waits for one retries.
-                thread.mailbox.extend_bounded(commands, SHARD_MAILBOX_MAX);
-            }
-        }
+    pub fn deliver(&self, delivery: &mut Delivery) {
+        delivery.drain(|thread, commands| {
+            // A full mailbox drops messages, as a network may. A replica that waits for one retries.
+            let mailbox = &self.threads[thread].mailbox;
+            mailbox.extend_bounded(commands, SHARD_MAILBOX_MAX);
+        });
     }
 
     /// Seals a replica against earlier epochs. Returns `None` if the node has no such replica.
@@ -365,7 +360,7 @@ impl Drop for ShardHost {
     }
 }
 
-fn thread_of(shard: ShardId, threads: usize) -> usize {
+pub(super) fn thread_of(shard: ShardId, threads: usize) -> usize {
     (shard.0 % threads as u64) as usize
 }
 

@@ -49,14 +49,14 @@ impl<T> Mailbox<T> {
         Ok(())
     }
 
-    /// Queues the items in order up to `limit`, and drops the rest. Wakes the reader only once.
-    pub fn extend_bounded(&self, items: Vec<T>, limit: usize) {
+    /// Moves the items to the queue in order up to `limit`, and leaves the rest. Wakes the reader only once.
+    pub fn extend_bounded(&self, items: &mut Vec<T>, limit: usize) {
         let mut queue = self.0.lock();
         if queue.closed || items.is_empty() {
             return;
         }
         let free = limit.saturating_sub(queue.items.len());
-        queue.items.extend(items.into_iter().take(free));
+        queue.items.extend(items.drain(..free.min(items.len())));
         let reader = queue.reader.take();
         drop(queue);
         wake(reader);
@@ -110,8 +110,8 @@ mod tests {
     #[test]
     fn items_beyond_the_limit_are_dropped_and_order_is_kept() {
         let mailbox = Mailbox::new();
-        mailbox.extend_bounded(vec![1, 2], 4);
-        mailbox.extend_bounded(vec![3, 4, 5], 4);
+        mailbox.extend_bounded(&mut vec![1, 2], 4);
+        mailbox.extend_bounded(&mut vec![3, 4, 5], 4);
         assert_eq!(mailbox.push_bounded(6, 4), Err(6));
         assert_eq!(taken(&mailbox), [1, 2, 3, 4]);
     }
@@ -122,7 +122,7 @@ mod tests {
         mailbox.push(item.clone());
         mailbox.close();
         mailbox.push(item.clone());
-        mailbox.extend_bounded(vec![item.clone()], 4);
+        mailbox.extend_bounded(&mut vec![item.clone()], 4);
         assert_eq!(Arc::strong_count(&item), 1);
         assert!(taken(&mailbox).is_empty());
     }

@@ -4,10 +4,11 @@
 //! `host` is that interface, `command` defines the requests to a thread, and `mailbox` queues them. `driver` is a
 //! thread's loop, whose counterpart in the simulator is the simulated host. `environment` holds the node's resources
 //! that a driver uses. `responder` returns responses to callers. `counts` and `usage` hold statistics, and `traced`
-//! adds spans to traced writes.
+//! adds spans to traced writes. `delivery` sorts the messages from a peer by thread.
 
 mod command;
 mod counts;
+mod delivery;
 mod driver;
 mod environment;
 mod host;
@@ -19,6 +20,7 @@ mod usage;
 
 pub use command::{ClientWrite, DedupLookup, ReadMode, ShardView};
 pub use counts::Counts;
+pub use delivery::Delivery;
 pub use environment::{Environment, condition};
 pub use host::ShardHost;
 pub use pace::NodePace;

@@ -4,7 +4,9 @@
 //! response.
 
 use bytes::Bytes;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use tokio::sync::oneshot;
 use understudy_proto::ShardId;
@@ -97,7 +99,7 @@ pub struct StreamSink {
 
 #[derive(Debug, Default)]
 struct SinkState {
-    replies: Vec<StreamReply>,
+    replies: VecDeque<StreamReply>,
     /// The waker of the sending task, while it waits for a reply.
     waker: Option<Waker>,
     finished: bool,
@@ -120,7 +122,7 @@ impl StreamSink {
     }
 
     pub fn push(&self, reply: StreamReply) {
-        self.update(|state| state.replies.push(reply));
+        self.update(|state| state.replies.push_back(reply));
     }
 
     /// Marks the end of the responses.
@@ -128,21 +130,27 @@ impl StreamSink {
         self.update(|state| state.finished = true);
     }
 
-    /// Takes all collected replies. Returns `None` after the last one.
-    pub fn poll_take(&self, cx: &Context<'_>) -> Poll<Option<Vec<StreamReply>>> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Moves all collected replies into `into`, which must be empty. Returns false after the last reply.
+    pub fn poll_take(&self, cx: &Context<'_>, into: &mut VecDeque<StreamReply>) -> Poll<bool> {
+        let mut state = self.state.lock();
         if !state.replies.is_empty() {
-            return Poll::Ready(Some(std::mem::take(&mut state.replies)));
+            // Swapping keeps both allocations for reuse.
+            std::mem::swap(&mut state.replies, into);
+            return Poll::Ready(true);
         }
         if state.finished {
-            return Poll::Ready(None);
+            return Poll::Ready(false);
         }
-        state.waker = Some(cx.waker().clone());
+        match &mut state.waker {
+            Some(waker) => waker.clone_from(cx.waker()),
+            none => *none = Some(cx.waker().clone()),
+        }
         Poll::Pending
     }
 
+    #[inline]
     fn update(&self, change: impl FnOnce(&mut SinkState)) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         change(&mut state);
         let waker = state.waker.take();
         drop(state);

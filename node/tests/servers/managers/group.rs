@@ -83,8 +83,7 @@ async fn manager(
         .add_service(ClusterService::new(ClusterServer::new(group.clone())));
     let served = tokio::spawn(async move {
         let (_stopper, stop) = stopper();
-        let served = serve(server(), routes, listener.into(), CONNECTIONS_MAX, stop);
-        served.await.unwrap();
+        serve(server(), routes, listener.into(), CONNECTIONS_MAX, stop).await;
     });
     Manager {
         group,

@@ -128,10 +128,7 @@ async fn serve(port: Listener, connections_max: usize, source: InventorySource, 
     };
     let port = port.with_own_id(OwnId::new(move || own));
     let routes = Routes::new(Served::new(InventoryServer { source, node: None }));
-    let served = listening::serve(listening::server(), routes, port, connections_max, stop);
-    if let Err(error) = served.await {
-        tracing::warn!(%error, "inventory service failed");
-    }
+    listening::serve(listening::server(), routes, port, connections_max, stop).await;
 }
 
 /// Fetches the inventory of the node behind `channel`. The error is a message for the operator.

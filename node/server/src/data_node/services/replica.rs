@@ -6,7 +6,8 @@
 
 use crate::data_node::arrivals::StreamMeter;
 use crate::data_node::node::{Node, store_failure};
-use crate::peers::Joiner;
+use crate::peers::BatchDecoder;
+use crate::shard::Delivery;
 use futures::stream::{BoxStream, try_unfold};
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
@@ -28,7 +29,6 @@ use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::Stored;
 use understudy_runtime::clock;
 use understudy_wire::manager_calls::{from_seen_tables, to_seen_tables, with_seen_tables};
-use understudy_wire::peer;
 
 /// The service that receives replication messages from other nodes.
 #[derive(Debug)]
@@ -40,9 +40,9 @@ pub struct ReplicationServer {
 struct Incoming {
     node: Arc<Node>,
     batches: Streaming<PeerBatch>,
-    /// Reassembles messages that the sender split into parts.
-    joiner: Joiner,
-    from: Option<NodeId>,
+    decoder: BatchDecoder,
+    delivery: Delivery,
+    from: Option<CopyId>,
     /// Records the arrival of the sender's traffic.
     meter: Option<Arc<StreamMeter>>,
 }
@@ -62,10 +62,11 @@ impl ReplicationServer {
 impl Incoming {
     fn new(node: Arc<Node>, request: Request<Streaming<PeerBatch>>) -> Incoming {
         Incoming {
+            delivery: node.host.new_delivery(),
             node,
             meter: request.extensions().get().cloned(),
             batches: request.into_inner(),
-            joiner: Joiner::default(),
+            decoder: BatchDecoder::default(),
             from: None,
         }
     }
@@ -74,7 +75,6 @@ impl Incoming {
     /// Returns `None` when the stream has ended.
     async fn next_receipt(&mut self) -> Result<Option<PeerReceipt>, Status> {
         while let Some(batch) = self.batches.message().await? {
-            self.from = Some(NodeId(batch.from_node));
             let number = batch.receipt;
             self.on_batch(batch)?;
             if number != 0 {
@@ -85,7 +85,28 @@ impl Incoming {
     }
 
     fn on_batch(&mut self, batch: PeerBatch) -> Result<(), Status> {
-        let malformed = |why: &str| Status::from(Failure::field("messages", why));
+        let from = match self.from {
+            Some(from) if batch.cluster_id.is_empty() => from,
+            _ => self.accept_sender(&batch)?,
+        };
+        let stage = Stage::from_wire(batch.stop_stage);
+        self.node.stopping_peers.on_stage(from.node, stage);
+        let mut arrival = Arrival::Bytes;
+        let result = self.decoder.decode(from, batch, |shard, message| {
+            arrival = Arrival::Message;
+            self.delivery.push(from.node, shard, message);
+        });
+        if let Some(meter) = &self.meter {
+            meter.on_batch(from.node, arrival);
+        }
+        // Messages before a malformed one are still delivered, because the batch carries the replication heartbeats of
+        // all shards.
+        self.node.host.deliver(&mut self.delivery);
+        result.map_err(|why| malformed(why.0))
+    }
+
+    /// Checks the fields that later batches of the stream may omit, and returns the sender.
+    fn accept_sender(&mut self, batch: &PeerBatch) -> Result<CopyId, Status> {
         check_cluster(&self.node, &batch.cluster_id)?;
         if batch.to_node != self.node.me.node.0 {
             return Err(
@@ -94,39 +115,16 @@ impl Incoming {
         }
         let store = StoreId::from_slice(&batch.from_store)
             .ok_or_else(|| malformed("a store id has 16 bytes"))?;
-        let from = CopyId {
-            node: NodeId(batch.from_node),
-            store,
-        };
         // The sender may have learned of a new feature level before this node did.
         let level = FeatureLevel::from_wire(batch.feature_level);
         self.node.database.raise_feature_level(level);
-        let stage = Stage::from_wire(batch.stop_stage);
-        self.node.stopping_peers.on_stage(from.node, stage);
-        let mut messages = Vec::with_capacity(batch.messages.len());
-        let mut result = Ok(());
-        for part in batch.messages {
-            let joined = self.joiner.join(part);
-            match joined.and_then(|joined| joined.map(|it| peer::decode(from, it)).transpose()) {
-                Ok(message) => messages.extend(message),
-                Err(why) => {
-                    result = Err(malformed(why.0));
-                    break;
-                }
-            }
-        }
-        if let Some(meter) = &self.meter {
-            let arrival = match messages.is_empty() {
-                true => Arrival::Bytes,
-                false => Arrival::Message,
-            };
-            meter.on_batch(from.node, arrival);
-        }
-        // Messages before a malformed one are still delivered, because the batch carries the replication heartbeats of
-        // all shards.
-        self.node.host.deliver(from.node, messages);
-        result
+        let node = NodeId(batch.from_node);
+        Ok(*self.from.insert(CopyId { node, store }))
     }
+}
+
+fn malformed(why: &str) -> Status {
+    Failure::field("messages", why).into()
 }
 
 #[tonic::async_trait]
@@ -161,7 +159,7 @@ impl Peer for ReplicationServer {
 impl Drop for Incoming {
     fn drop(&mut self) {
         if let Some(from) = self.from {
-            self.node.stopping_peers.on_disconnect(from);
+            self.node.stopping_peers.on_disconnect(from.node);
         }
     }
 }

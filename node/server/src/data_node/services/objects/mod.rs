@@ -21,10 +21,10 @@ use crate::data_node::node::Node;
 use prost::Message;
 pub use scan::PARTS_MAX as SCAN_PARTS_MAX;
 use std::sync::Arc;
-use stream::StreamOut;
+pub use stream::route as stream_route;
 use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, Streaming};
-use understudy_proto::failure::Failure;
+use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1;
 use understudy_proto::v1::objects_server::Objects;
 use understudy_protocol::time::Instant;
@@ -156,16 +156,14 @@ impl Objects for ObjectsServer {
         Ok(Response::new(answer.await?))
     }
 
-    type ExecuteStreamStream = StreamOut;
+    type ExecuteStreamStream = futures::stream::Empty<Result<v1::StreamResponse, Status>>;
 
+    /// The router sends this call to [`stream_route`] instead.
     async fn execute_stream(
         &self,
-        request: Request<Streaming<v1::StreamRequest>>,
-    ) -> Result<Response<StreamOut>, Status> {
-        let (caller, call) = (principal_of(&request)?, call_handle(&request));
-        caller.mark_checked();
-        let (node, incoming) = (self.node.clone(), request.into_inner());
-        Ok(Response::new(stream::start(node, caller, incoming, call)))
+        _: Request<Streaming<v1::StreamRequest>>,
+    ) -> Result<Response<Self::ExecuteStreamStream>, Status> {
+        Err(Failure::no(Reason::Internal, "this port has no route for streams").into())
     }
 
     async fn read(

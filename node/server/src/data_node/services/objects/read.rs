@@ -10,7 +10,8 @@ use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::limits::{KEYS_PER_READ_MAX, NAME_BYTES_MAX, SESSION_TOKENS_MAX};
 use understudy_proto::{LogPosition, ShardId, v1};
 use understudy_protocol::shard::{Freshness, ReadAnswer, ReadLevel};
-use understudy_protocol::time::Duration as CoreDuration;
+use understudy_protocol::tables::Namespace;
+use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::access::Principal;
 use understudy_runtime::clock;
 use understudy_wire as wire;
@@ -21,10 +22,17 @@ pub(super) struct CheckedRead {
     pub shard: ShardId,
     pub keys: Vec<Bytes>,
     pub mode: ReadMode,
+    /// Whether another node has to serve the read.
+    pub is_remote: bool,
 }
 
-pub(super) fn check(node: &Node, request: &v1::ReadRequest) -> Result<CheckedRead, Failure> {
-    let namespace = node.namespace(&request.namespace)?;
+/// Validates a read in `namespace`. Its deadline counts from `now`.
+pub(super) fn check(
+    node: &Node,
+    namespace: &Namespace,
+    request: &v1::ReadRequest,
+    now: Instant,
+) -> Result<CheckedRead, Failure> {
     if request.keys.len() > KEYS_PER_READ_MAX {
         return Err(Failure::too_large(
             "keys",
@@ -39,7 +47,7 @@ pub(super) fn check(node: &Node, request: &v1::ReadRequest) -> Result<CheckedRea
     let shard = namespace
         .shard(index)
         .expect("the index is below the count");
-    let mode = mode(request)?;
+    let mode = mode(request, now)?;
     let at_primary = mode.needs_primary();
     let is_remote = match at_primary {
         true => node.other_primary(shard).is_some(),
@@ -60,6 +68,7 @@ pub(super) fn check(node: &Node, request: &v1::ReadRequest) -> Result<CheckedRea
         shard,
         keys: request.keys.clone(),
         mode,
+        is_remote,
     })
 }
 
@@ -82,23 +91,11 @@ pub(super) fn response(
     keys: &[Bytes],
     answer: ReadAnswer,
 ) -> v1::ReadResponse {
-    let objects = keys.iter().zip(answer.objects);
-    v1::ReadResponse {
-        objects: objects
-            .map(|(key, object)| {
-                let mut found = wire::object_or_absent(key, object);
-                if let Some(object) = &mut found.object {
-                    node.fill_ttl(object);
-                }
-                found
-            })
-            .collect(),
-        token: Some(wire::log_position(answer.token)),
-        shard: shard.0,
-        node: node.me.node.0,
-        // The age is rounded up, so that the data never appears fresher than it is.
-        age_ms: answer.age.map(|age| age.0.div_ceil(1_000)),
+    let mut response = wire::read_response(answer, keys, shard, node.me.node);
+    for object in response.objects.iter_mut().flat_map(|it| &mut it.object) {
+        node.fill_ttl(object);
     }
+    response
 }
 
 /// Runs the read on the local replica, or forwards it to the primary.
@@ -108,7 +105,8 @@ pub(super) async fn run(
     request: v1::ReadRequest,
 ) -> Result<v1::ReadResponse, Failure> {
     node.wait_for_namespace(&request.namespace).await;
-    let read = check(node, &request)?;
+    let namespace = node.namespace(&request.namespace)?;
+    let read = check(node, &namespace, &request, clock::now())?;
     let shard = read.shard;
     let primary_only = read.mode.needs_primary();
     let local_failure = match run_locally(node, read).await {
@@ -144,7 +142,7 @@ pub(super) async fn run(
     }
 }
 
-fn mode(request: &v1::ReadRequest) -> Result<ReadMode, Failure> {
+fn mode(request: &v1::ReadRequest, now: Instant) -> Result<ReadMode, Failure> {
     let freshness = match request.level() {
         v1::ReadLevel::Unspecified | v1::ReadLevel::Primary => Freshness::Unexpired,
         v1::ReadLevel::Any => return Ok(ReadMode::Now(ReadLevel::Any)),
@@ -152,7 +150,7 @@ fn mode(request: &v1::ReadRequest) -> Result<ReadMode, Failure> {
         v1::ReadLevel::Bounded => bounded(request.staleness_ms)?,
     };
     let limit = CoreDuration::from_millis(deadline_ms(request.deadline_ms));
-    Ok(ReadMode::Fresh(freshness, clock::now() + limit))
+    Ok(ReadMode::Fresh(freshness, now + limit))
 }
 
 fn session_tokens(request: &v1::ReadRequest) -> Result<Vec<LogPosition>, Failure> {

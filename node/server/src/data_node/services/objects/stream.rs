@@ -3,40 +3,78 @@
 //! One task reads the items and passes them to their shards' threads. The responses collect in a sink, and are sent as
 //! a batch whenever the connection can take a message. An item for another node is forwarded by its own task. A write
 //! that the node retries (`waiting.rs`) also has a task.
+//!
+//! The call has its own route instead of the generated service, so that `wire::stream` can decode and encode it.
+
+mod incoming;
+mod outgoing;
 
 use super::activity::Activity;
 use super::arrival::Arrivals;
 use super::write::{CheckedWrite, Trace};
-use super::{read, waiting, write};
+use super::{ObjectsServer, call_handle, read, waiting, write};
 use crate::data_node::node::Node;
 use crate::shard::responder::{StreamReplyKind, StreamSlot};
 use crate::shard::{ReadResponder, Responder, StreamReply, StreamSink};
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use axum::routing::any;
+use incoming::Incoming;
+use outgoing::Outgoing;
 use prost::Message;
-use std::pin::Pin;
+use std::future::poll_fn;
+use std::mem::take;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use tokio::sync::Semaphore;
-use tonic::{Status, Streaming};
-use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::limits::{PUBLIC_MESSAGE_BYTES_MAX, STREAM_BATCH_MAX, STREAM_IN_FLIGHT_MAX};
+use tokio::task::coop::consume_budget;
+use tonic::Status;
+use tonic::codegen::Service;
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use understudy_proto::failure::Failure;
+use understudy_proto::limits::{STREAM_BATCH_MAX, STREAM_IN_FLIGHT_MAX};
+use understudy_proto::v1::objects_server::ObjectsServer as ObjectsService;
 use understudy_proto::v1::stream_answer::Kind as AnswerKind;
 use understudy_proto::v1::stream_item::Kind as ItemKind;
 use understudy_proto::{ClientId, ShardId, v1};
+use understudy_protocol::tables::Namespace;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
-use understudy_runtime::access::{Principal, Rights};
+use understudy_runtime::access::{Principal, Rights, principal_of};
 use understudy_runtime::clock;
 use understudy_runtime::share::Call;
 use understudy_runtime::traces::Span;
 use understudy_wire as wire;
+use understudy_wire::stream::RequestBatch;
 
-pub type StreamOut =
-    Pin<Box<dyn futures::Stream<Item = Result<v1::StreamResponse, Status>> + Send>>;
+/// Returns the route of the call. It takes precedence over the route for all methods of the service.
+pub fn route(node: Arc<Node>) -> Router {
+    let path = "/understudy.v1.Objects/ExecuteStream";
+    Router::new().route(path, any(open)).with_state(node)
+}
 
-/// The target size of one response message. A larger response is sent alone.
-const ANSWERS_BYTES: usize = 1024 * 1024;
-/// The maximum size of one response, leaving space for its protobuf tag and length. An oversized message would make the
-/// client end the stream, and fail all other items in flight.
-const ANSWER_BYTES_MAX: usize = PUBLIC_MESSAGE_BYTES_MAX - 16;
+async fn open(State(node): State<Arc<Node>>, request: Request) -> Response {
+    let encoding = request.headers().get("grpc-encoding");
+    if encoding.is_some_and(|encoding| encoding != "identity") {
+        // The generated service refuses compression, with the same error as for every other method.
+        let mut service = ObjectsService::new(ObjectsServer::new(node));
+        return service.call(request).await.into_response();
+    }
+    let request = tonic::Request::from_http(request);
+    let (caller, call) = match principal_of(&request) {
+        Ok(caller) => (caller, call_handle(&request)),
+        Err(failure) => return Status::from(failure).into_http(),
+    };
+    // The rights are checked for each item.
+    caller.mark_checked();
+    let outgoing = start(node, caller, Incoming::new(request.into_inner()), call);
+    let mut response = Response::new(Body::new(outgoing));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response
+}
 
 /// The receiving side of one open stream.
 struct Session {
@@ -47,34 +85,32 @@ struct Session {
     permits: Arc<Semaphore>,
     arrivals: Arrivals,
     activity: Activity,
+    /// The time at which the current message was read, or at which its current item got a permit after waiting.
+    now: Instant,
 }
 
 /// Starts a stream. `call`, if present, is the accounting handle that counts the items against the client's limits.
-pub(super) fn start(
+fn start(
     node: Arc<Node>,
     caller: Principal,
-    incoming: Streaming<v1::StreamRequest>,
+    incoming: Incoming,
     call: Option<Arc<Call>>,
-) -> StreamOut {
+) -> Outgoing {
     if let Some(call) = &call {
         call.begin_stream();
     }
     let sink = Arc::new(StreamSink::new(call));
     let permits = Arc::new(Semaphore::new(STREAM_IN_FLIGHT_MAX));
-    let outgoing = Outgoing {
-        node: node.clone(),
-        sink: sink.clone(),
-        permits: permits.clone(),
-        pending: Vec::new().into_iter(),
-        carried_over: None,
-    };
+    let outgoing = Outgoing::new(node.clone(), sink.clone(), permits.clone());
+    let now = clock::now();
     let session = Session {
         node,
         caller,
         sink: sink.clone(),
         permits: permits.clone(),
-        arrivals: Arrivals::new(clock::now()),
+        arrivals: Arrivals::new(now),
         activity: Activity::default(),
+        now,
     };
     tokio::spawn(async move {
         session.receive(incoming).await;
@@ -87,107 +123,7 @@ pub(super) fn start(
             sink.finish();
         }
     });
-    Box::pin(outgoing)
-}
-
-/// The response stream, which the connection polls until the client disconnects or has the last response.
-struct Outgoing {
-    node: Arc<Node>,
-    sink: Arc<StreamSink>,
-    permits: Arc<Semaphore>,
-    /// Replies that were taken from the sink and are not in a message yet.
-    pending: std::vec::IntoIter<StreamReply>,
-    /// The response that did not fit into the previous message.
-    carried_over: Option<v1::StreamAnswer>,
-}
-
-impl futures::Stream for Outgoing {
-    type Item = Result<v1::StreamResponse, Status>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.carried_over.is_none() && self.pending.as_slice().is_empty() {
-            let Some(replies) = ready!(self.sink.poll_take(cx)) else {
-                return Poll::Ready(None);
-            };
-            self.pending = replies.into_iter();
-        }
-        let this = &mut *self;
-        let replies = this.pending.by_ref();
-        let answers = replies.map(|reply| to_stream_answer(&this.node, reply));
-        let answers = fill_message(&mut this.carried_over, answers);
-        self.permits.add_permits(answers.len());
-        if let Some(call) = &self.sink.call {
-            call.on_answered(answers.len());
-        }
-        Poll::Ready(Some(Ok(v1::StreamResponse { answers })))
-    }
-}
-
-impl Drop for Outgoing {
-    fn drop(&mut self) {
-        // No permit will be returned from now on. Closing the semaphore ends the tasks that wait for one.
-        self.permits.close();
-    }
-}
-
-/// Collects as many responses as fit into one message. The first one that does not fit is left in `carried_over`.
-fn fill_message(
-    carried_over: &mut Option<v1::StreamAnswer>,
-    answers: impl Iterator<Item = v1::StreamAnswer>,
-) -> Vec<v1::StreamAnswer> {
-    let mut message = Vec::with_capacity(1 + answers.size_hint().0);
-    let mut bytes = 0;
-    for mut answer in carried_over.take().into_iter().chain(answers) {
-        let mut size = answer.encoded_len();
-        if size > ANSWER_BYTES_MAX {
-            answer.kind = answer.kind.map(|kind| too_large(&kind, size));
-            size = answer.encoded_len();
-        }
-        bytes += size;
-        if bytes > ANSWERS_BYTES && !message.is_empty() {
-            *carried_over = Some(answer);
-            break;
-        }
-        message.push(answer);
-    }
-    message
-}
-
-fn too_large(answer: &AnswerKind, size: usize) -> AnswerKind {
-    let sizes = format!("its answer has {size} bytes, the limit is {ANSWER_BYTES_MAX}");
-    failed(match answer {
-        AnswerKind::Read(_) => {
-            let why = format!("{sizes}; read fewer keys at once, or scan");
-            let failure = Failure::no(Reason::TooLarge, why).with("field", "keys");
-            failure.with("limit", ANSWER_BYTES_MAX.to_string())
-        }
-        // `TOO_LARGE` would tell the client that the write did not run.
-        AnswerKind::Executed(_) | AnswerKind::Failure(_) => {
-            let why = format!("the write ran, but {sizes}; read its objects instead");
-            Failure::unknown(Reason::NotAllowed, why)
-        }
-    })
-}
-
-fn to_stream_answer(node: &Node, reply: StreamReply) -> v1::StreamAnswer {
-    let kind = match reply.kind {
-        StreamReplyKind::Executed(answer) => {
-            AnswerKind::Executed(write::response(node, reply.shard, answer, &reply.keys))
-        }
-        StreamReplyKind::Read(answer) => {
-            AnswerKind::Read(read::response(node, reply.shard, &reply.keys, answer))
-        }
-        StreamReplyKind::Failed(failure) => failed(node.with_primary(reply.shard, failure)),
-        StreamReplyKind::Forwarded(kind) => *kind,
-    };
-    v1::StreamAnswer {
-        tag: reply.tag,
-        kind: Some(kind),
-    }
-}
-
-fn failed(failure: Failure) -> AnswerKind {
-    AnswerKind::Failure(wire::stream_failure(failure))
+    outgoing
 }
 
 /// Passes a write to its shard's thread, which sends the response to `sink`.
@@ -210,27 +146,32 @@ fn submit_write(
 }
 
 impl Session {
-    async fn receive(mut self, mut incoming: Streaming<v1::StreamRequest>) {
-        while let Ok(Some(batch)) = incoming.message().await {
+    async fn receive(mut self, mut incoming: Incoming) {
+        let mut batch = RequestBatch::default();
+        while let Some(message) = poll_fn(|cx| incoming.poll_message(cx)).await
+            && batch.decode(&message).is_ok()
+        {
+            self.now = clock::now();
             // The time that an item waits for a permit counts against its deadline.
-            let arrived = self.arrival_time(batch.sent_us);
-            if let Err(failure) = self.check_batch(batch.items.len()) {
-                for item in batch.items {
+            let arrived = self.arrival_time(batch.sent_us());
+            if let Err(failure) = self.check_batch(batch.items().len()) {
+                for item in batch.items() {
                     if !self.acquire_permit().await {
                         return;
                     }
                     let kind = StreamReplyKind::Failed(failure.clone());
                     self.reply(item.tag, ShardId::ZERO, kind);
                 }
-                continue;
-            }
-            let rights = self.caller.rights();
-            for item in batch.items {
-                if !self.acquire_permit().await {
-                    return;
+            } else {
+                let rights = self.caller.rights();
+                for item in batch.items() {
+                    if !self.acquire_permit().await {
+                        return;
+                    }
+                    self.on_item(item, &rights, arrived);
                 }
-                self.on_item(item, &rights, arrived);
             }
+            batch.clear();
         }
     }
 
@@ -251,7 +192,7 @@ impl Session {
     /// Returns the time from which the deadlines of a message just received count. That time is earlier than now if the
     /// process was stalled, or if the client's send time `sent_us` (0 if absent) shows that the message was delayed.
     fn arrival_time(&mut self, sent_us: u64) -> Instant {
-        let now = clock::now();
+        let now = self.now;
         let earliest = self.node.stall.arrived(now);
         match sent_us {
             0 => earliest,
@@ -260,20 +201,22 @@ impl Session {
     }
 
     /// Waits for a permit, which is returned when the item's response is sent. Returns false if the client is gone.
-    async fn acquire_permit(&self) -> bool {
-        match self.permits.acquire().await {
-            Ok(permit) => {
-                permit.forget();
-                true
-            }
-            Err(_) => false,
+    async fn acquire_permit(&mut self) -> bool {
+        // A long run of items must let the thread's other tasks run.
+        consume_budget().await;
+        if let Ok(permit) = self.permits.try_acquire() {
+            permit.forget();
+            return true;
         }
+        let acquired = self.permits.acquire().await.map(|permit| permit.forget());
+        self.now = clock::now();
+        acquired.is_ok()
     }
 
     /// Authorizes and starts one item. `rights` are the caller's rights at the time when the message arrived.
     fn on_item(
         &mut self,
-        item: v1::StreamItem,
+        item: &mut v1::StreamItem,
         rights: &Result<Rights, Failure>,
         arrived: Instant,
     ) {
@@ -286,7 +229,7 @@ impl Session {
         if let Err(failure) = checked {
             return self.reply(tag, ShardId::ZERO, StreamReplyKind::Failed(failure));
         }
-        match item.kind {
+        match &mut item.kind {
             Some(ItemKind::Execute(request)) => self.execute(tag, request, arrived),
             Some(ItemKind::Read(request)) => self.read(tag, request),
             None => {
@@ -296,19 +239,15 @@ impl Session {
         }
     }
 
-    fn execute(&mut self, tag: u64, request: v1::ExecuteRequest, arrived: Instant) {
+    fn execute(&mut self, tag: u64, request: &mut v1::ExecuteRequest, arrived: Instant) {
         // The stream's metadata belongs to no single request, so this node alone decides whether to trace the request.
-        let trace = Trace::begin(&self.node, &request, None);
-        // `write::check` validates the request later, and rejects an empty id or namespace.
-        let needs_task = waiting::is_requested(&request)
-            || (!request.refuse_forwarding && self.has_remote_primary(&request))
-            || self.node.lacks_namespace(&request.namespace)
-            || write::missing_feature(&self.node, &request).is_some();
+        let trace = Trace::begin(&self.node, request, None);
         // A write that waits for another node or for newer tables must not block other items.
-        if needs_task {
-            return self.execute_in_task(tag, request, arrived, trace);
-        }
-        let write = match write::check(&self.node, request, arrived) {
+        let namespace = self.node.directory.read().namespace(&request.namespace);
+        let Some(namespace) = namespace.filter(|it| !self.may_wait(it, request)) else {
+            return self.execute_in_task(tag, take(request), arrived, trace);
+        };
+        let write = match write::check(&self.node, Ok(namespace), request, arrived) {
             Ok(write) => write,
             Err(failure) => {
                 return self.reply(tag, ShardId::ZERO, StreamReplyKind::Failed(failure));
@@ -343,16 +282,20 @@ impl Session {
     }
 
     fn note_activity(&mut self, client: ClientId) {
-        if !client.is_keyed() && self.activity.on_write(client, std::time::Instant::now()) {
+        if !client.is_keyed() && self.activity.on_write(client, self.now) {
             self.node.sessions.mark_active(client);
         }
     }
 
+    /// Whether the write, which is not validated yet, may have to wait for anything but its shard's thread.
+    fn may_wait(&self, namespace: &Namespace, request: &v1::ExecuteRequest) -> bool {
+        waiting::is_requested(request)
+            || (!request.refuse_forwarding && self.has_remote_primary(namespace, request))
+            || write::missing_feature(&self.node, request).is_some()
+    }
+
     /// Whether the shard's primary is certainly another node.
-    fn has_remote_primary(&self, request: &v1::ExecuteRequest) -> bool {
-        let Ok(namespace) = self.node.namespace(&request.namespace) else {
-            return false;
-        };
+    fn has_remote_primary(&self, namespace: &Namespace, request: &v1::ExecuteRequest) -> bool {
         let key = request.ops.iter().find_map(wire::key_of);
         let shard = key.and_then(|key| {
             namespace.shard(understudy_proto::shard_of_key::shard_index(
@@ -385,22 +328,19 @@ impl Session {
         });
     }
 
-    fn read(&self, tag: u64, request: v1::ReadRequest) {
-        if self.node.lacks_namespace(&request.namespace) {
-            return self.read_in_task(tag, request);
-        }
-        let read = match read::check(&self.node, &request) {
+    fn read(&self, tag: u64, request: &mut v1::ReadRequest) {
+        let namespace = self.node.directory.read().namespace(&request.namespace);
+        let Some(namespace) = namespace else {
+            return self.read_in_task(tag, take(request));
+        };
+        let read = match read::check(&self.node, &namespace, request, self.now) {
             Ok(read) => read,
             Err(failure) => {
                 return self.reply(tag, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
         };
-        let primary_only = read.mode.needs_primary();
-        if primary_only
-            && !request.refuse_forwarding
-            && self.node.other_primary(read.shard).is_some()
-        {
-            return self.read_in_task(tag, request);
+        if read.is_remote && read.mode.needs_primary() && !request.refuse_forwarding {
+            return self.read_in_task(tag, take(request));
         }
         let slot = StreamSlot {
             sink: self.sink.clone(),
@@ -443,92 +383,5 @@ impl Session {
 
     fn reply(&self, tag: u64, shard: ShardId, kind: StreamReplyKind) {
         self.sink.push(StreamReply::new(tag, shard, kind));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Packs the responses into messages, and returns the tags and kinds in each message.
-    fn messages(answers: Vec<AnswerKind>) -> Vec<Vec<(u64, AnswerKind)>> {
-        let answer = |(tag, kind)| v1::StreamAnswer {
-            tag,
-            kind: Some(kind),
-        };
-        let mut answers = (0..).zip(answers).map(answer);
-        let mut held = None;
-        let message = || {
-            let answers = fill_message(&mut held, &mut answers);
-            let message = v1::StreamResponse { answers };
-            assert!(message.encoded_len() <= PUBLIC_MESSAGE_BYTES_MAX);
-            let answers = message.answers.into_iter();
-            let kinds = answers.map(|answer| (answer.tag, answer.kind.expect("a kind")));
-            Some(kinds.collect::<Vec<_>>()).filter(|kinds| !kinds.is_empty())
-        };
-        std::iter::from_fn(message).collect()
-    }
-
-    fn found(bytes: usize) -> v1::ObjectOrAbsent {
-        let key = vec![7; bytes].into();
-        v1::ObjectOrAbsent {
-            object: Some(v1::Object {
-                key,
-                ..Default::default()
-            }),
-        }
-    }
-
-    fn read(bytes: usize) -> AnswerKind {
-        AnswerKind::Read(v1::ReadResponse {
-            objects: vec![found(bytes)],
-            ..Default::default()
-        })
-    }
-
-    #[test]
-    fn large_answers_are_spread_over_messages_and_none_is_lost() {
-        let sizes = [10, 600_000, 600_000, 3_000_000, 10, 10];
-        let messages = messages(sizes.map(read).into());
-        let tags = messages
-            .iter()
-            .map(|message| message.iter().map(|(tag, _)| *tag).collect());
-        let expected: [&[u64]; 4] = [&[0, 1], &[2], &[3], &[4, 5]];
-        assert_eq!(tags.collect::<Vec<Vec<u64>>>(), expected);
-    }
-
-    #[test]
-    fn an_oversized_response_becomes_a_failure_and_the_others_are_sent() {
-        let large = PUBLIC_MESSAGE_BYTES_MAX;
-        let result = v1::OpResult {
-            kind: Some(v1::op_result::Kind::Object(found(large))),
-        };
-        let executed = AnswerKind::Executed(v1::ExecuteResponse {
-            outcome: Some(v1::Outcome {
-                results: vec![result],
-                ..Default::default()
-            }),
-            ..Default::default()
-        });
-        let messages = messages(vec![read(1), read(large), executed, read(2)]);
-        let [message] = &messages[..] else {
-            panic!("{} messages", messages.len());
-        };
-        let failure_of = |kind: &AnswerKind| match kind {
-            AnswerKind::Failure(failure) => {
-                (failure.reason.clone(), failure.metadata["applied"].clone())
-            }
-            _ => Default::default(),
-        };
-        let failures: Vec<(String, String)> =
-            message.iter().map(|(_, kind)| failure_of(kind)).collect();
-        let none = (String::new(), String::new());
-        let expected = [
-            none.clone(),
-            ("TOO_LARGE".into(), "no".into()),
-            ("NOT_ALLOWED".into(), "unknown".into()),
-            none,
-        ];
-        assert_eq!(failures, expected);
     }
 }

@@ -19,8 +19,9 @@ use understudy_proto::{ClientId, NodeId, Sequence, ShardId, v1};
 use understudy_protocol::features::{COUNTER_BOUNDS, Feature};
 use understudy_protocol::record::conflict::resolution;
 use understudy_protocol::request::{Op, Request as ShardRequest};
-use understudy_protocol::shard::effect::{DurabilityLevel, WriteAnswer};
+use understudy_protocol::shard::effect::WriteAnswer;
 use understudy_protocol::store::Stored;
+use understudy_protocol::tables::Namespace;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::access::Principal;
 use understudy_runtime::clock;
@@ -89,16 +90,18 @@ pub(super) fn deadline_of(request: &v1::ExecuteRequest, arrived: Instant) -> Ins
     arrived + CoreDuration::from_millis(deadline_ms(request.deadline_ms))
 }
 
-/// Validates a write and converts it for its shard. The write's deadline counts from `arrived`.
+/// Validates a write and moves its operations into a request for its shard. `namespace` is the result of looking up the
+/// write's namespace. The write's deadline counts from `arrived`.
 pub(super) fn check(
     node: &Node,
-    request: v1::ExecuteRequest,
+    namespace: Result<Arc<Namespace>, Failure>,
+    request: &mut v1::ExecuteRequest,
     arrived: Instant,
 ) -> Result<CheckedWrite, Failure> {
     // In a distribution, a write may require the subscribers' consent before it takes effect.
-    let consent = wire::to_consent(&request)?;
-    let id = request_ids::of_write(&request)?;
-    let namespace = node.namespace(&request.namespace)?;
+    let consent = wire::to_consent(request)?;
+    let id = request_ids::of_write(request)?;
+    let namespace = namespace?;
     if request.copies >= COPIES_MAX {
         return Err(Failure::field(
             "copies",
@@ -115,11 +118,11 @@ pub(super) fn check(
     }
     let track_site = namespace.settings.primary_near_writers && !site.is_empty();
     let site = track_site.then(|| site.as_str().into());
-    let deadline = deadline_of(&request, arrived);
+    let deadline = deadline_of(request, arrived);
     // Any process may retry a keyed write. So no caller can release its outcome, or know that an attempt is the first.
     let is_keyed = id.client.is_keyed();
     let floor = Sequence(if is_keyed { 0 } else { request.answered_upto });
-    if let Some((mut function_call, index)) = wire::to_call(&request, namespace.shards)? {
+    if let Some((mut function_call, index)) = wire::to_call(request, namespace.shards)? {
         node.check_calls()?;
         function_call.first_attempt &= !is_keyed;
         let shard = namespace
@@ -137,14 +140,18 @@ pub(super) fn check(
         let keys = Vec::new();
         return Ok(CheckedWrite { shard, write, keys });
     }
-    let conflict = request.resolves.map(wire::to_conflict_ref).transpose()?;
+    let conflict = request
+        .resolves
+        .take()
+        .map(wire::to_conflict_ref)
+        .transpose()?;
     let parse_ops = match conflict {
         Some(_) => wire::to_resolution,
         None => wire::to_content,
     };
     let content = parse_ops(
-        request.ops,
-        request.preconditions,
+        &mut request.ops,
+        &mut request.preconditions,
         request.shard,
         namespace.shards,
     )?;
@@ -235,30 +242,15 @@ pub(super) fn response(
     answer: WriteAnswer,
     keys: &[Bytes],
 ) -> v1::ExecuteResponse {
-    let level = match answer.level {
-        DurabilityLevel::Primary => v1::Level::Primary,
-        DurabilityLevel::Copies => v1::Level::Copies,
-        DurabilityLevel::InSync => v1::Level::InSync,
-    };
-    let mut outcome = wire::outcome(answer.outcome, keys);
-    for result in &mut outcome.results {
+    let mut response = wire::execute_response(answer, keys, shard, node.me.node);
+    for result in response.outcome.iter_mut().flat_map(|it| &mut it.results) {
         if let Some(v1::op_result::Kind::Object(found)) = &mut result.kind
             && let Some(object) = &mut found.object
         {
             node.fill_ttl(object);
         }
     }
-    v1::ExecuteResponse {
-        outcome: Some(outcome),
-        pair: Some(wire::log_position(answer.pair)),
-        shard: shard.0,
-        duplicate: answer.duplicate,
-        conflict: answer.conflict,
-        copies_durable: answer.copies_durable,
-        level: level as i32,
-        primary_node: node.me.node.0,
-        primary_address: String::new(),
-    }
+    response
 }
 
 /// Runs the write on the local replica, or forwards it to the primary. If the write asks the node to wait, it is retried
@@ -289,7 +281,7 @@ pub(super) async fn run(
 pub(super) async fn attempt(
     node: &Node,
     caller: &Principal,
-    request: v1::ExecuteRequest,
+    mut request: v1::ExecuteRequest,
     for_forwarding: Option<Cow<'_, v1::ExecuteRequest>>,
     arrived: Instant,
     trace: &Trace,
@@ -298,7 +290,9 @@ pub(super) async fn attempt(
     if let Some((feature, name)) = missing_feature(node, &request) {
         node.require_feature(feature, name).await?;
     }
-    let write = check(node, request, arrived)?;
+    let namespace = node.namespace(&request.namespace);
+    let write = check(node, namespace, &mut request, arrived)?;
+    drop(request);
     let (shard, deadline) = (write.shard, write.write.deadline);
     let local_failure = match run_locally(node, caller, write, trace.span.clone()).await {
         Ok(answer) => return Ok(answer),

@@ -1,0 +1,146 @@
+//! Serves HTTP/2 and HTTP/1 on accepted connections, with hyper.
+//!
+//! tonic's server would do the same, but it polls a shutdown signal whenever a connection has work, and wraps each body
+//! in further boxes. A stream of small messages would pay for both with every message.
+
+use super::connection::Connection;
+use super::counted::ResponseBody;
+use super::identified::IdentityLayer;
+use crate::config::Network;
+use crate::on_wake::OnWake;
+use axum::http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio::time::Sleep;
+use tonic::transport::server::Connected;
+use tonic::{Status, TimeoutExpired};
+use understudy_wire::deadline::grpc_timeout;
+
+/// The flow control windows: the data that a client may send ahead on one stream, and on an entire connection.
+///
+/// h2 charges 256 bytes for each buffered frame. It closes the connection, with all its calls, when this overhead
+/// reaches half of the connection window. With these windows, an unread stream of small messages is blocked before that
+/// happens. The smallest request has 60 bytes.
+const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
+const CONNECTION_WINDOW: u32 = 64 * 1024 * 1024;
+const SMALL_FRAME: u32 = 60;
+/// The number of such streams that may be stalled at the same time.
+const UNREAD_STREAMS: u32 = 4;
+const _: () = assert!(
+    UNREAD_STREAMS * (STREAM_WINDOW / SMALL_FRAME) * (256 - SMALL_FRAME) <= CONNECTION_WINDOW / 2
+);
+
+/// The maximum number of calls on one connection that were cancelled before this process accepted them. Beyond it, the
+/// connection is closed with all its calls. A proxy carries the calls of many clients, and they may all cancel when
+/// this process stalls briefly.
+const CANCELLED_CALLS_MAX: usize = 2_000;
+
+/// The HTTP settings of a port.
+#[derive(Clone, Debug)]
+pub struct Server(Builder<TokioExecutor>);
+
+/// Returns a gRPC server with the settings that all ports use: dead peers are detected, and a stalled or cancelled call
+/// does not affect others.
+pub fn server() -> Server {
+    server_with(&Network::default())
+}
+
+/// Like `server`, with configured timeouts.
+pub fn server_with(network: &Network) -> Server {
+    let mut builder = Builder::new(TokioExecutor::new());
+    // Without a timer, hyper would wait for the headers of an HTTP/1 request indefinitely.
+    builder.http1().timer(TokioTimer::new());
+    builder
+        .http2()
+        .timer(PingTimer)
+        .keep_alive_interval(Duration::from_secs(5))
+        .keep_alive_timeout(network.transfer_timeout())
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_pending_accept_reset_streams(CANCELLED_CALLS_MAX)
+        // One connection may carry the calls of many clients, which their shares limit.
+        .max_concurrent_streams(None)
+        .max_local_error_reset_streams(None);
+    Server(builder)
+}
+
+impl Server {
+    pub fn initial_stream_window_size(mut self, bytes: u32) -> Server {
+        self.0.http2().initial_stream_window_size(bytes);
+        self
+    }
+
+    pub fn initial_connection_window_size(mut self, bytes: u32) -> Server {
+        self.0.http2().initial_connection_window_size(bytes);
+        self
+    }
+
+    pub(super) fn accept_http1(self, accept: bool) -> Server {
+        match accept {
+            true => self,
+            false => Server(self.0.http2_only()),
+        }
+    }
+
+    /// Serves a connection until it ends. When `closing` changes or its sender is dropped, the connection accepts no
+    /// new calls, and ends after the open ones.
+    pub(super) async fn serve(
+        &self,
+        connection: Connection,
+        services: &IdentityLayer,
+        closing: &mut watch::Receiver<()>,
+    ) {
+        let caller = connection.connect_info();
+        let service = service_fn(|mut request: Request<Incoming>| {
+            request.extensions_mut().insert(caller.clone());
+            respond(services.clone(), request)
+        });
+        let mut serving = pin!(self.0.serve_connection(TokioIo::new(connection), service));
+        let mut closing = Some(OnWake::new(Box::pin(closing.changed())));
+        let served = poll_fn(|context| {
+            let closed = closing.take_if(|closing| Pin::new(closing).poll(context).is_ready());
+            if closed.is_some() {
+                serving.as_mut().graceful_shutdown();
+            }
+            serving.as_mut().poll(context)
+        });
+        if let Err(error) = served.await {
+            tracing::debug!(%error, "connection failed");
+        }
+    }
+}
+
+/// Runs a call, and cancels it if its response has not begun within its `grpc-timeout`.
+async fn respond(
+    mut services: IdentityLayer,
+    request: Request<Incoming>,
+) -> Result<Response<ResponseBody>, Infallible> {
+    let Some(timeout) = grpc_timeout(request.headers()) else {
+        return Ok(services.call(request).await);
+    };
+    let response = tokio::time::timeout(timeout, services.call(request)).await;
+    Ok(response.unwrap_or_else(|_| Status::cancelled(TimeoutExpired(()).to_string()).into_http()))
+}
+
+/// The timer for HTTP/2 pings, which hyper polls whenever the connection has work.
+struct PingTimer;
+
+impl hyper::rt::Sleep for OnWake<Sleep> {}
+
+impl hyper::rt::Timer for PingTimer {
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn hyper::rt::Sleep>> {
+        self.sleep_until(self.now() + duration)
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn hyper::rt::Sleep>> {
+        let sleep = tokio::time::sleep_until(deadline.into());
+        Box::pin(OnWake::new(Box::pin(sleep)))
+    }
+}

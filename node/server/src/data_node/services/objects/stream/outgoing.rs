@@ -1,0 +1,328 @@
+//! The response body of a stream: encodes the replies that have collected in the stream's sink as gRPC messages.
+
+use super::incoming::HEADER_LEN;
+use crate::data_node::node::Node;
+use crate::data_node::services::objects::{read, write};
+use crate::shard::responder::StreamReplyKind;
+use crate::shard::{StreamReply, StreamSink};
+use axum::http::{HeaderMap, HeaderValue};
+use bytes::Bytes;
+use http_body::{Body, Frame};
+use prost::Message;
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use tokio::sync::Semaphore;
+use tonic::Status;
+use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
+use understudy_proto::v1;
+use understudy_proto::v1::stream_answer::Kind as AnswerKind;
+use understudy_wire as wire;
+use understudy_wire::stream::{DIRECT_BYTES_MAX, Origin, encode_executed, encode_read};
+
+/// The target size of one response message. A larger response is sent alone.
+const ANSWERS_BYTES: usize = 1024 * 1024;
+/// The maximum size of one response, leaving space for its protobuf tag and length. An oversized message would make the
+/// client end the stream, and fail all other items in flight.
+const ANSWER_BYTES_MAX: usize = PUBLIC_MESSAGE_BYTES_MAX - 16;
+const _: () = assert!(ANSWERS_BYTES + DIRECT_BYTES_MAX <= PUBLIC_MESSAGE_BYTES_MAX);
+/// The maximum capacity of the encoding buffer that is kept between two messages.
+const BUFFER_BYTES_KEPT: usize = 4 * 1024;
+/// The maximum capacity of a queue of replies that is kept while the queue is empty.
+const REPLIES_KEPT: usize = 16;
+
+/// The response body, which the connection polls until the client disconnects or has the last response.
+pub(super) struct Outgoing {
+    node: Arc<Node>,
+    sink: Arc<StreamSink>,
+    permits: Arc<Semaphore>,
+    /// Replies that were taken from the sink and are not in a message yet.
+    pending: VecDeque<StreamReply>,
+    builder: MessageBuilder,
+    has_ended: bool,
+}
+
+impl Outgoing {
+    pub fn new(node: Arc<Node>, sink: Arc<StreamSink>, permits: Arc<Semaphore>) -> Outgoing {
+        Outgoing {
+            node,
+            sink,
+            permits,
+            pending: VecDeque::new(),
+            builder: MessageBuilder::default(),
+            has_ended: false,
+        }
+    }
+
+    /// Encodes as many pending replies as fit into one message, and returns their permits.
+    #[inline(never)]
+    fn next_message(&mut self) -> Bytes {
+        self.builder.begin();
+        while !self.builder.is_full()
+            && let Some(reply) = self.pending.front()
+        {
+            if self.builder.add_directly(&self.node, reply) {
+                self.pending.pop_front();
+            } else if let Some(reply) = self.pending.pop_front() {
+                self.builder.add(to_stream_answer(&self.node, reply));
+            }
+        }
+        if self.pending.is_empty() && self.pending.capacity() > REPLIES_KEPT {
+            self.pending = VecDeque::new();
+        }
+        let (message, count) = self.builder.finish();
+        self.permits.add_permits(count);
+        if let Some(call) = &self.sink.call {
+            call.on_answered(count);
+        }
+        message
+    }
+
+    /// Returns the trailers with the status OK, or `None` if they were returned before.
+    #[cold]
+    fn end(&mut self) -> Option<Frame<Bytes>> {
+        let mut trailers = HeaderMap::new();
+        trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
+        let had_ended = std::mem::replace(&mut self.has_ended, true);
+        (!had_ended).then(|| Frame::trailers(trailers))
+    }
+}
+
+impl Body for Outgoing {
+    type Data = Bytes;
+    type Error = std::convert::Infallible;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let this = self.get_mut();
+        let is_idle = this.pending.is_empty() && this.builder.carried_over.is_none();
+        if is_idle && !ready!(this.sink.poll_take(cx, &mut this.pending)) {
+            return Poll::Ready(this.end().map(Ok));
+        }
+        Poll::Ready(Some(Ok(Frame::data(this.next_message()))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.has_ended
+    }
+}
+
+impl Drop for Outgoing {
+    fn drop(&mut self) {
+        // No permit will be returned from now on. Closing the semaphore ends the tasks that wait for one.
+        self.permits.close();
+    }
+}
+
+/// Builds one `StreamResponse` after another, each with its gRPC header.
+#[derive(Default)]
+struct MessageBuilder {
+    buffer: Vec<u8>,
+    /// The number of responses in `buffer`.
+    count: usize,
+    /// The response that did not fit, with which the next message begins.
+    carried_over: Option<v1::StreamAnswer>,
+}
+
+impl MessageBuilder {
+    fn begin(&mut self) {
+        self.buffer.extend_from_slice(&[0; HEADER_LEN]);
+        if self.carried_over.is_some()
+            && let Some(answer) = self.carried_over.take()
+        {
+            self.add(answer);
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.carried_over.is_some() || self.buffer.len() >= ANSWERS_BYTES
+    }
+
+    /// Adds a common, small reply without converting it to the generated types. Returns false for any other reply.
+    fn add_directly(&mut self, node: &Node, reply: &StreamReply) -> bool {
+        let origin = Origin {
+            tag: reply.tag,
+            shard: reply.shard,
+            node: node.me.node,
+        };
+        let is_added = match &reply.kind {
+            StreamReplyKind::Executed(answer) => encode_executed(&mut self.buffer, origin, answer),
+            StreamReplyKind::Read(answer) => {
+                let ttl_ms = |at_ms| node.ttl_ms(at_ms);
+                encode_read(&mut self.buffer, origin, &reply.keys, answer, ttl_ms)
+            }
+            StreamReplyKind::Failed(_) | StreamReplyKind::Forwarded(_) => false,
+        };
+        self.count += usize::from(is_added);
+        is_added
+    }
+
+    /// Adds any response, or carries it over if it does not fit.
+    fn add(&mut self, mut answer: v1::StreamAnswer) {
+        let mut size = answer.encoded_len();
+        if size > ANSWER_BYTES_MAX {
+            answer.kind = answer.kind.map(|kind| too_large(&kind, size));
+            size = answer.encoded_len();
+        }
+        if self.count > 0 && self.buffer.len() + size > ANSWERS_BYTES {
+            self.carried_over = Some(answer);
+            return;
+        }
+        // Concatenated messages equal one message with all their responses.
+        let answers = vec![answer];
+        self.buffer
+            .reserve(1 + prost::length_delimiter_len(size) + size);
+        let encoded = v1::StreamResponse { answers }.encode(&mut self.buffer);
+        encoded.expect("a vector grows as needed");
+        self.count += 1;
+    }
+
+    /// Returns the message and the number of its responses.
+    fn finish(&mut self) -> (Bytes, usize) {
+        let len = (self.buffer.len() - HEADER_LEN) as u32;
+        self.buffer[1..HEADER_LEN].copy_from_slice(&len.to_be_bytes());
+        let message = match self.buffer.capacity() > BUFFER_BYTES_KEPT {
+            true => std::mem::take(&mut self.buffer).into(),
+            false => Bytes::copy_from_slice(&self.buffer),
+        };
+        self.buffer.clear();
+        (message, std::mem::take(&mut self.count))
+    }
+}
+
+fn too_large(answer: &AnswerKind, size: usize) -> AnswerKind {
+    let sizes = format!("its answer has {size} bytes, the limit is {ANSWER_BYTES_MAX}");
+    failed(match answer {
+        AnswerKind::Read(_) => {
+            let why = format!("{sizes}; read fewer keys at once, or scan");
+            let failure = Failure::no(Reason::TooLarge, why).with("field", "keys");
+            failure.with("limit", ANSWER_BYTES_MAX.to_string())
+        }
+        // `TOO_LARGE` would tell the client that the write did not run.
+        AnswerKind::Executed(_) | AnswerKind::Failure(_) => {
+            let why = format!("the write ran, but {sizes}; read its objects instead");
+            Failure::unknown(Reason::NotAllowed, why)
+        }
+    })
+}
+
+fn to_stream_answer(node: &Node, reply: StreamReply) -> v1::StreamAnswer {
+    let kind = match reply.kind {
+        StreamReplyKind::Executed(answer) => {
+            AnswerKind::Executed(write::response(node, reply.shard, answer, &reply.keys))
+        }
+        StreamReplyKind::Read(answer) => {
+            AnswerKind::Read(read::response(node, reply.shard, &reply.keys, answer))
+        }
+        StreamReplyKind::Failed(failure) => failed(node.with_primary(reply.shard, failure)),
+        StreamReplyKind::Forwarded(kind) => *kind,
+    };
+    v1::StreamAnswer {
+        tag: reply.tag,
+        kind: Some(kind),
+    }
+}
+
+fn failed(failure: Failure) -> AnswerKind {
+    AnswerKind::Failure(wire::stream_failure(failure))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Packs the responses into messages, and returns the tags and kinds in each message.
+    fn messages(answers: Vec<AnswerKind>) -> Vec<Vec<(u64, AnswerKind)>> {
+        let answer = |(tag, kind)| v1::StreamAnswer {
+            tag,
+            kind: Some(kind),
+        };
+        let mut answers = (0..).zip(answers).map(answer);
+        let mut builder = MessageBuilder::default();
+        let message = || {
+            builder.begin();
+            while !builder.is_full()
+                && let Some(answer) = answers.next()
+            {
+                builder.add(answer);
+            }
+            let (framed, count) = builder.finish();
+            let (header, message) = framed.split_at(HEADER_LEN);
+            assert_eq!(header, &(message.len() as u64).to_be_bytes()[3..]);
+            assert!(message.len() <= PUBLIC_MESSAGE_BYTES_MAX);
+            assert!(builder.buffer.capacity() <= BUFFER_BYTES_KEPT);
+            let answers = v1::StreamResponse::decode(message).unwrap().answers;
+            assert_eq!(answers.len(), count);
+            let kinds = (answers.into_iter()).map(|it| (it.tag, it.kind.expect("a kind")));
+            Some(kinds.collect::<Vec<_>>()).filter(|kinds| !kinds.is_empty())
+        };
+        std::iter::from_fn(message).collect()
+    }
+
+    fn found(bytes: usize) -> v1::ObjectOrAbsent {
+        let key = vec![7; bytes].into();
+        v1::ObjectOrAbsent {
+            object: Some(v1::Object {
+                key,
+                ..Default::default()
+            }),
+        }
+    }
+
+    fn read(bytes: usize) -> AnswerKind {
+        AnswerKind::Read(v1::ReadResponse {
+            objects: vec![found(bytes)],
+            ..Default::default()
+        })
+    }
+
+    #[test]
+    fn large_answers_are_spread_over_messages_and_none_is_lost() {
+        let sizes = [10, 600_000, 600_000, 3_000_000, 10, 10];
+        let messages = messages(sizes.map(read).into());
+        let tags = messages
+            .iter()
+            .map(|message| message.iter().map(|(tag, _)| *tag).collect());
+        let expected: [&[u64]; 4] = [&[0, 1], &[2], &[3], &[4, 5]];
+        assert_eq!(tags.collect::<Vec<Vec<u64>>>(), expected);
+    }
+
+    #[test]
+    fn an_oversized_response_becomes_a_failure_and_the_others_are_sent() {
+        let large = PUBLIC_MESSAGE_BYTES_MAX;
+        let result = v1::OpResult {
+            kind: Some(v1::op_result::Kind::Object(found(large))),
+        };
+        let executed = AnswerKind::Executed(v1::ExecuteResponse {
+            outcome: Some(v1::Outcome {
+                results: vec![result],
+                ..Default::default()
+            }),
+            ..Default::default()
+        });
+        let messages = messages(vec![read(1), read(large), executed, read(2)]);
+        let [message] = &messages[..] else {
+            panic!("{} messages", messages.len());
+        };
+        let failure_of = |kind: &AnswerKind| match kind {
+            AnswerKind::Failure(failure) => {
+                (failure.reason.clone(), failure.metadata["applied"].clone())
+            }
+            _ => Default::default(),
+        };
+        let failures: Vec<(String, String)> =
+            message.iter().map(|(_, kind)| failure_of(kind)).collect();
+        let none = (String::new(), String::new());
+        let expected = [
+            none.clone(),
+            ("TOO_LARGE".into(), "no".into()),
+            ("NOT_ALLOWED".into(), "unknown".into()),
+            none,
+        ];
+        assert_eq!(failures, expected);
+    }
+}
