@@ -3,7 +3,7 @@
 # A shell that was opened before Rust was installed does not have cargo in its PATH.
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: test build demo setup fmt clippy unit doc instructions processes fuzz mutants black_box upgrade package live libraries conformance shop stubs released bench-peers
+.PHONY: test build demo setup fmt clippy unit doc instructions processes fuzz mutants black_box upgrade package live libraries conformance shop stubs released counts check-counts bench-peers
 
 test:
 	@bash .ci/run
@@ -21,6 +21,15 @@ setup:
 
 fmt clippy unit doc instructions processes fuzz mutants black_box upgrade package live libraries conformance shop stubs released:
 	@bash .ci/run $@
+
+# Counts the instructions of one operation in the release build. Example: make counts FLAGS='--workloads lazy --functions 20'
+counts: setup
+	@[ -n "$(findstring --binary,$(FLAGS))$(findstring --help,$(FLAGS))" ] || cargo build --release --locked --package understudy-node
+	@python3 -B node/benches/counts $(FLAGS)
+
+# The same, but fails if a total is more than 5 % above node/benches/counts/expected-release.json.
+check-counts: override FLAGS += --check
+check-counts: counts
 
 # Runs the benchmarks of docs/benchmarks.md, which are not part of the gate. Example: make bench-peers FLAGS='--rows 1,4'
 bench-peers: setup

@@ -26,7 +26,7 @@ const LAYERS: &[(&str, &str, &str)] = &[
     // A data node reaches the disk only through the store.
     ("server", "proto protocol client etcd runtime store wire", "rocksdb openraft"),
     // The demo and the benchmarks see a cluster as any client does.
-    ("devcluster", "proto forecast client runtime", "openraft"),
+    ("devcluster", "proto forecast client etcd runtime", "openraft"),
     ("cli", "proto protocol forecast client etcd runtime store managers server devcluster wire", "rocksdb openraft"),
     ("node", "cli", HEAVY),
 ];

@@ -142,7 +142,7 @@ pub async fn fill<C: Caller>(callers: Vec<C>, data: &Arc<Dataset>) -> anyhow::Re
     filled.into_iter().collect()
 }
 
-/// The result of one measurement. CPU times and byte counts are per request, except for `resident_bytes`.
+/// The result of one measurement. CPU times and byte counts are per request, except for memory.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Measured {
     pub per_second: f64,
@@ -167,6 +167,9 @@ pub struct Measured {
     /// The total memory of all servers at the end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resident_bytes: Option<f64>,
+    /// The mean memory of one of Understudy's nodes at the end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_resident_bytes: Option<f64>,
     /// The duration of an operation that spans several requests, such as a failover or a complete list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub took_ms: Option<f64>,
@@ -194,6 +197,7 @@ where
         sent_bytes: usage.sent_bytes.map(|bytes| bytes / requests),
         stored_bytes: usage.stored_bytes.map(|bytes| bytes / requests),
         resident_bytes: Some(usage.resident_bytes as f64),
+        node_resident_bytes: usage.node_resident_bytes,
         ..Measured::default()
     })
 }

@@ -8,14 +8,13 @@
 //! ```
 //!
 //! `subjects` lists the measurements, each a system with a load, and `rows` says which of them are compared. `runner` starts the
-//! systems and runs the workload of `load`. `understudy`, `redis` (with `resp`), `etcd` and `echo` adapt one system each. The etcd client
-//! (`etcd_clients`) also runs against Understudy, with the loads of `etcd_loads` and `etcd_watches`.
+//! systems and runs the workload of `load`. `understudy`, `redis` (with `resp`), `etcd` and `minimal` adapt one system each. The etcd
+//! client (`etcd_clients`) also runs against Understudy, with the loads of `etcd_loads` and `etcd_watches`.
 //!
 //! For Understudy, the bytes sent come from the metric `understudy_sent_record_bytes_total`, and the bytes stored from
 //! `understudy_store_bytes_total`.
 
 mod at_rest;
-mod echo;
 mod etcd;
 mod etcd_clients;
 mod etcd_loads;
@@ -23,11 +22,13 @@ mod etcd_watches;
 mod growth;
 mod load;
 mod loaded;
+mod minimal;
 mod redis;
 mod resp;
 mod rows;
 mod runner;
 mod servers;
+mod steal;
 mod subjects;
 mod understudy;
 mod usage;
@@ -43,6 +44,7 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
+use steal::CpuTimes;
 use subjects::{ORDER, Subject};
 use tokio::signal::unix::{SignalKind, signal};
 use understudy_jepsen::{note, say};
@@ -71,12 +73,15 @@ enum Kind {
 
 #[derive(Args)]
 struct Compare {
-    /// Only these rows, 1 to 16
-    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=16))]
+    /// Only these rows, 1 to 17
+    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=17))]
     rows: Vec<u8>,
     /// Leases in row 14 and watches in row 15, in whole hundreds; row 16 has ten times as many keys
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(100..=50_000))]
     many: u32,
+    /// Discard a round in which the host took more than this share of the processors' time away (steal in /proc/stat)
+    #[arg(long, default_value_t = 5, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
+    steal_max: u8,
     #[command(flatten)]
     common: Common,
 }
@@ -178,6 +183,8 @@ struct Report<T> {
 
 #[derive(Serialize)]
 struct Rows {
+    /// The number of rounds that had too much steal time, and are not part of `rows`.
+    discarded_rounds: u32,
     rows: Vec<RowResult>,
 }
 
@@ -209,37 +216,71 @@ impl Compare {
         let subjects: Vec<Subject> = ORDER.iter().filter(needed).copied().collect();
         let mut results = vec![Vec::new(); subjects.len()];
         let mut runner = Runner::new(paths, self.common.timing(), many);
-        for round in 1..=self.common.rounds {
-            for (subject, results) in subjects.iter().zip(&mut results) {
-                let measured = measure(&mut runner, *subject).await?;
-                let (per_second, p50) = (measured.per_second, measured.p50_ms);
-                match measured.took_ms {
-                    Some(took) => note!("round {round}: {subject:?}: {took:.0} ms"),
-                    None => note!(
-                        "round {round}: {subject:?}: {per_second:.0} a second, p50 {p50:.2} ms"
-                    ),
-                }
+        let (rounds, steal_max) = (self.common.rounds, self.steal_max);
+        let mut discarded_rounds = 0;
+        for round in 1..=rounds {
+            let before = CpuTimes::read()?;
+            let measured = measure_round(&mut runner, &subjects, round).await?;
+            let steal = CpuTimes::read()?.steal_percent_since(before);
+            note!("round {round}: {steal:.1} % steal");
+            if steal > f64::from(steal_max) {
+                discarded_rounds += 1;
+                continue;
+            }
+            for (results, measured) in results.iter_mut().zip(measured) {
                 results.push(measured);
             }
-            runner.stop();
         }
+        ensure!(
+            discarded_rounds < rounds,
+            "every round had more than {steal_max} % steal; try again later, or raise --steal-max"
+        );
         let results_of = |subject: Subject| {
             let at = subjects.iter().position(|one| *one == subject);
             at.map_or(&[][..], |at| results[at].as_slice())
         };
         let rows: Vec<RowResult> = rows.iter().map(|row| row.fill(results_of)).collect();
         match self.common.json {
-            true => self.common.print_json(programs, Rows { rows }),
+            true => self.common.print_json(
+                programs,
+                Rows {
+                    discarded_rounds,
+                    rows,
+                },
+            ),
             false => {
                 say!(
                     "{}\n\n{}",
                     programs.join("\n"),
                     rows::table(&rows).trim_end()
                 );
+                say!(
+                    "Discarded for more than {steal_max} % steal: {discarded_rounds} of {rounds} rounds."
+                );
                 Ok(())
             }
         }
     }
+}
+
+/// Measures each subject once, and stops the last system.
+async fn measure_round(
+    runner: &mut Runner,
+    subjects: &[Subject],
+    round: u32,
+) -> anyhow::Result<Vec<Measured>> {
+    let mut results = Vec::new();
+    for subject in subjects {
+        let measured = measure(runner, *subject).await?;
+        let (per_second, p50) = (measured.per_second, measured.p50_ms);
+        match measured.took_ms {
+            Some(took) => note!("round {round}: {subject:?}: {took:.0} ms"),
+            None => note!("round {round}: {subject:?}: {per_second:.0} a second, p50 {p50:.2} ms"),
+        }
+        results.push(measured);
+    }
+    runner.stop();
+    Ok(results)
 }
 
 /// Measures a subject. After an error it restarts the system and retries once, so that one failed request does not waste the run.

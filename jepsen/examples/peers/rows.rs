@@ -38,6 +38,13 @@ const COST: &[Figure] = &[
     Figure::Memory,
 ];
 
+const LARGE_VALUES: &[Figure] = &[
+    Figure::DiskRate,
+    Figure::ValueRate,
+    Figure::ServerCpu,
+    Figure::NodeMemory,
+];
+
 pub const ROWS: &[Row] = &[
     Row {
         number: 1,
@@ -64,6 +71,7 @@ pub const ROWS: &[Row] = &[
         lines: &[
             ("understudy, in_sync", IN_SYNC),
             ("redis, fsync always, WAIT 2", REDIS_WAIT),
+            ("etcd, on two of three disks", ETCD_PUT),
         ],
         figures: SPEED,
     },
@@ -94,10 +102,10 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         number: 6,
-        title: "a put beside a bare call of the same size, 64 clients",
+        title: "lazy puts beside the least that three nodes must do, 64 clients",
         lines: &[
             ("understudy, lazy", LAZY),
-            ("tonic, unary echo", Subject::Echo),
+            ("minimal server", Subject::Minimal),
         ],
         figures: SPEED,
     },
@@ -121,13 +129,13 @@ pub const ROWS: &[Row] = &[
         number: 9,
         title: "values of 16 KiB, 64 clients",
         lines: &[("understudy, lazy", LAZY_16), ("one writer", WRITER_16)],
-        figures: &[Figure::DiskRate, Figure::ValueRate],
+        figures: LARGE_VALUES,
     },
     Row {
         number: 9,
         title: "values of 256 KiB, 64 clients",
         lines: &[("understudy, lazy", LAZY_256), ("one writer", WRITER_256)],
-        figures: &[Figure::DiskRate, Figure::ValueRate],
+        figures: LARGE_VALUES,
     },
     Row {
         number: 10,
@@ -196,6 +204,18 @@ pub const ROWS: &[Row] = &[
             Figure::Memory,
         ],
     },
+    Row {
+        number: 17,
+        title: "lazy puts of 256 B over many keys, 64 clients",
+        lines: &[("1,000,000 keys", LAZY_MILLION), ("10,000 keys", LAZY)],
+        figures: &[
+            Figure::PerSecond,
+            Figure::P50,
+            Figure::P99,
+            Figure::ServerCpu,
+            Figure::NodeMemory,
+        ],
+    },
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -213,6 +233,7 @@ enum Figure {
     /// Server CPU usage as a percentage of one core.
     ServerShare,
     Memory,
+    NodeMemory,
     Elapsed,
 }
 
@@ -232,6 +253,7 @@ impl Figure {
             Figure::ValueRate => ("MB/s of values", "value_mb_per_second"),
             Figure::ServerShare => ("server CPU %", "server_cpu_percent"),
             Figure::Memory => ("MB in memory", "resident_mb"),
+            Figure::NodeMemory => ("MB of a node", "node_resident_mb"),
             Figure::Elapsed => ("ms in all", "took_ms"),
         }
     }
@@ -253,6 +275,7 @@ impl Figure {
                 .server_cpu_us
                 .map(|us| us * measured.per_second / 1e4),
             Figure::Memory => measured.resident_bytes.map(|bytes| bytes / 1e6),
+            Figure::NodeMemory => measured.node_resident_bytes.map(|bytes| bytes / 1e6),
             Figure::Elapsed => measured.took_ms,
         }
     }

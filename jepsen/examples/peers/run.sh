@@ -2,7 +2,6 @@
 #   bash jepsen/examples/peers/run.sh [FLAGS of the program, such as --rows 1,4 --json, or at-rest, or growth]
 # Redis and etcd are taken from PATH, or else installed from Debian or Ubuntu packages, whose services are then disabled. Everything is
 # built in release mode. The data directories are below the target directory, so that they are on a disk.
-# built as a release, and the data lie beside it, so that they are on a disk.
 set -euo pipefail
 
 cd "$(dirname "${BASH_SOURCE[0]}")/../../.."
@@ -53,8 +52,8 @@ stop_services() { # PACKAGES that were just installed
 
 # `growth` measures only Understudy.
 [[ ${1:-} == growth ]] || install_packages
-# One cargo call builds both programs, so that shared dependencies are compiled once.
-build=(--package understudy-jepsen --example peers)
+# One cargo call builds all programs, so that shared dependencies are compiled once.
+build=(--package understudy-jepsen --features understudy-jepsen/minimal-server --example peers --example minimal_server)
 [[ " $*" == *" --binary"* ]] || build+=(--package understudy-node --bin understudy)
 cargo build --release --locked "${build[@]}"
 data=$target/peers

@@ -1,10 +1,11 @@
 //! Measures one subject at a time. Only one system runs at any moment, and each starts with empty directories.
 
-use crate::echo;
 use crate::etcd::Etcd;
 use crate::etcd_clients::Op;
 use crate::etcd_loads::{Load, Target};
 use crate::load::{Caller, Dataset, Measured, Timing, Window, fill, measure, workers};
+use crate::loaded;
+use crate::minimal::Minimal;
 use crate::redis::{self, Redis};
 use crate::subjects::{CLIENTS, Server, Subject};
 use crate::understudy::{self, Mode, Understudy};
@@ -12,7 +13,6 @@ use crate::usage::Usage;
 use crate::writer;
 use std::path::PathBuf;
 use std::sync::Arc;
-use understudy_devcluster::measure::echo::EchoProcess;
 
 pub const VALUE_BYTES: usize = 256;
 const KIB: usize = 1024;
@@ -70,12 +70,13 @@ impl Runner {
                 op,
             } => self.understudy(clients, in_flight, op).await,
             Subject::UnderstudyLarge { value_kib } => self.large(value_kib * KIB).await,
+            Subject::UnderstudyLoaded { keys } => self.loaded(keys).await,
             Subject::Redis { clients, op } => self.redis(clients, op).await,
             Subject::RedisPipeline { in_flight } => self.redis_pipeline(in_flight).await,
             Subject::Etcd { clients, op } => self.etcd(clients, op).await,
             Subject::EtcdApi(server, load) => self.etcd_api(server, load).await,
             Subject::Native => self.native().await,
-            Subject::Echo => self.echo().await,
+            Subject::Minimal => self.minimal().await,
             Subject::Writer { value_kib } => self.writer(value_kib * KIB).await,
         }
     }
@@ -117,6 +118,19 @@ impl Runner {
             value_bytes: Some((COPIES * value_bytes) as f64),
             ..measured
         })
+    }
+
+    /// Loads `keys` objects into a new cluster, and measures puts that overwrite them.
+    async fn loaded(&mut self, keys: u64) -> anyhow::Result<Measured> {
+        let (timing, data) = (self.timing, loaded::data(keys));
+        self.stop();
+        let understudy = self.use_understudy().await?;
+        let name = Mode::Lazy.name();
+        understudy.create_namespace(name, Mode::Lazy, 0).await?;
+        loaded::load(understudy, name, keys).await?;
+        let put = understudy::Op::Put;
+        let callers = understudy.callers(CLIENTS, 1, name, put).await?;
+        run(callers, &data, timing, || understudy.usage()).await
     }
 
     async fn redis(&mut self, clients: usize, op: redis::Op) -> anyhow::Result<Measured> {
@@ -189,14 +203,12 @@ impl Runner {
         run(callers, &data, timing, || understudy.usage()).await
     }
 
-    async fn echo(&mut self) -> anyhow::Result<Measured> {
+    async fn minimal(&mut self) -> anyhow::Result<Measured> {
         self.stop();
-        let echo = EchoProcess::start(&self.paths.understudy)?;
-        let callers = echo::callers(&echo, CLIENTS).await?;
-        run(callers, &self.data, self.timing, || async {
-            Usage::read(&[echo.pid()])
-        })
-        .await
+        let minimal = Minimal::start(&self.paths.data).await?;
+        let callers = minimal.callers(CLIENTS).await?;
+        let usage = || async { Usage::read(&minimal.servers.pids()) };
+        run(callers, &self.data, self.timing, usage).await
     }
 
     /// Measures the disk alone. Between two syncs the writer appends as many bytes as the clients have in flight.

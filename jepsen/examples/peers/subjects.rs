@@ -15,6 +15,10 @@ pub enum Subject {
     UnderstudyLarge {
         value_kib: usize,
     },
+    /// Puts by `CLIENTS` clients into a new cluster that holds this many objects.
+    UnderstudyLoaded {
+        keys: u64,
+    },
     Redis {
         clients: usize,
         op: redis::Op,
@@ -31,8 +35,8 @@ pub enum Subject {
     EtcdApi(Server, Load),
     /// Puts by Understudy's own client into the namespace that backs the etcd API.
     Native,
-    /// A gRPC echo call, as a baseline for the cost of the transport.
-    Echo,
+    /// Lazy puts by `CLIENTS` clients to the minimal server, as a baseline for the cost of a replicated put.
+    Minimal,
     /// Sequential writes and syncs to a file, without a server.
     Writer {
         value_kib: usize,
@@ -87,6 +91,7 @@ pub const TRANSACTION: Subject = understudy(CLIENTS, 1, understudy::Op::Transact
 pub const READ: Subject = understudy(CLIENTS, 1, understudy::Op::Get);
 pub const LAZY_16: Subject = Subject::UnderstudyLarge { value_kib: 16 };
 pub const LAZY_256: Subject = Subject::UnderstudyLarge { value_kib: 256 };
+pub const LAZY_MILLION: Subject = Subject::UnderstudyLoaded { keys: 1_000_000 };
 pub const REDIS_SET: Subject = redis(CLIENTS, redis::Op::Set);
 pub const REDIS_ALONE: Subject = redis(1, redis::Op::Set);
 pub const REDIS_WAIT: Subject = redis(CLIENTS, redis::Op::SetEverywhere);
@@ -100,12 +105,12 @@ pub const WRITER_256: Subject = Subject::Writer { value_kib: 256 };
 
 /// The order of measurement. Compared subjects are close together, with as few system starts as that allows. `LAZY` comes directly after a
 /// start, so that its byte counts exclude compaction.
-pub const ORDER: [Subject; 35] = [
+pub const ORDER: [Subject; 36] = [
     ETCD_PUT,
     REDIS_SET,
     LAZY,
     TRANSACTION,
-    Subject::Echo,
+    Subject::Minimal,
     LAZY_OF_FEW,
     IN_SYNC,
     REDIS_PIPELINE,
@@ -117,6 +122,7 @@ pub const ORDER: [Subject; 35] = [
     READ,
     ETCD_GET,
     ETCD_ALONE,
+    LAZY_MILLION,
     WRITER_16,
     LAZY_16,
     WRITER_256,

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use understudy_client::v1::{NamespacePolicy, namespace_policy};
 use understudy_client::{Client, Cluster, Level, Namespace, Settings};
 use understudy_devcluster::local_cluster::{LocalCluster, Member, Shape};
-use understudy_devcluster::measure::{metrics::scrape, temp_dir};
+use understudy_devcluster::measure::{metrics::scrape, procfs, temp_dir};
 
 const MANAGERS: u16 = 3;
 pub const NODES: usize = 3;
@@ -242,7 +242,10 @@ impl Understudy {
             "understudy_store_bytes_total",
         ];
         let [sent, stored] = scrape(&self.admin_ports(), names).await?;
+        let resident = self.pids_of("node").into_iter().map(procfs::rss);
+        let resident: u64 = resident.sum::<anyhow::Result<_>>()?;
         Ok(Usage {
+            node_resident_bytes: Some(resident as f64 / NODES as f64),
             sent_bytes: Some(sent / (NODES - 1) as f64),
             stored_bytes: Some(stored / NODES as f64),
             ..Usage::read(&self.pids())?

@@ -13,6 +13,8 @@ pub struct Usage {
     pub disk_bytes: u64,
     /// The current memory of all servers. It is not cumulative.
     pub resident_bytes: u64,
+    /// The current mean resident set size of Understudy's nodes.
+    pub node_resident_bytes: Option<f64>,
     /// Bytes sent to each secondary, if the system reports them.
     pub sent_bytes: Option<f64>,
     /// Bytes written to each replica's store, if the system reports them.
@@ -27,6 +29,7 @@ impl Usage {
             client_cpu: procfs::cpu_time_with_children(&[std::process::id()])?,
             disk_bytes: procfs::written_bytes(pids)?,
             resident_bytes: procfs::pss(pids)?,
+            node_resident_bytes: None,
             sent_bytes: None,
             stored_bytes: None,
         })
@@ -39,6 +42,7 @@ impl Usage {
             client_cpu: self.client_cpu.saturating_sub(before.client_cpu),
             disk_bytes: self.disk_bytes.saturating_sub(before.disk_bytes),
             resident_bytes: self.resident_bytes,
+            node_resident_bytes: self.node_resident_bytes,
             sent_bytes: diff(self.sent_bytes, before.sent_bytes),
             stored_bytes: diff(self.stored_bytes, before.stored_bytes),
         }

@@ -78,6 +78,8 @@ pub enum Kind {
     Idempotency(IdempotencyArgs),
     /// How long it takes to delete many objects that expire at the same moment, and how much that delays other writes
     Expiry(ExpiryArgs),
+    /// Throughput and latency of puts through the etcd v3 API of a running cluster
+    Etcd(EtcdArgs),
 }
 
 #[derive(clap::Args, Clone, Debug)]
@@ -278,6 +280,41 @@ pub struct ExpiryArgs {
     pub rate: u32,
     #[command(flatten)]
     pub cluster: ClusterArgs,
+}
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct EtcdArgs {
+    /// All nodes of a cluster on which `understudy etcd enable` has run, http://host:port
+    #[arg(long, required = true, value_delimiter = ',', value_name = "LIST")]
+    pub endpoints: Vec<String>,
+    /// Clients. Each has its own connection and one put in flight
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=2_000))]
+    clients: u32,
+    /// Bytes of a value
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=1_048_576))]
+    value_size: u32,
+    /// How many different keys
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
+    keys: u64,
+    /// Seconds of the measurement, which follows a warm-up of 2 seconds
+    #[arg(long, default_value_t = 10.0, value_name = "SECONDS")]
+    duration: f64,
+    /// How the result is printed
+    #[arg(long, short = 'o', value_name = "HOW", default_value = "table")]
+    pub output: Output,
+}
+
+impl EtcdArgs {
+    pub fn workload(&self) -> Workload {
+        Workload {
+            clients: self.clients,
+            in_flight: 1,
+            value_size: self.value_size,
+            keys: self.keys,
+            duration: self.duration,
+            ..Workload::default()
+        }
+    }
 }
 
 #[derive(clap::Args, Clone, Debug)]

@@ -7,6 +7,7 @@ mod args;
 mod backup;
 mod catch_up;
 mod costs;
+mod etcd;
 mod expiry;
 mod failover;
 mod floor;
@@ -59,6 +60,7 @@ async fn measure(args: &Args) -> anyhow::Result<()> {
         Some(Kind::PutOptions(args)) => put_options::run(args).await,
         Some(Kind::Idempotency(args)) => idempotency::run(args).await,
         Some(Kind::Expiry(args)) => expiry::run(args).await,
+        Some(Kind::Etcd(args)) => etcd::run(args).await,
         Some(Kind::EchoServer(args)) => floor::echo::serve(args).await,
     }
 }

@@ -1,0 +1,98 @@
+"""Starts one manager and three nodes on free loopback ports."""
+
+import http.client
+import json
+import random
+import socket
+import time
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from errors import CountError
+from processes import TIMEOUT_SECONDS, Process, Sandbox, run
+
+NODES = 3
+
+_HOST = "127.0.0.1"
+_PORTS_PER_PROCESS = 3
+# Below the ephemeral ports, so that no outgoing connection takes a port before its server has started.
+_PORTS = range(20_000, 32_000)
+
+
+class Cluster:
+    def __init__(self, sandbox: Sandbox, binary: Path, *, profiled: bool) -> None:
+        self._binary = str(binary)
+        manager_port, *node_ports = _free_port_bases(1 + NODES)
+        self._manager_url = f"http://{_HOST}:{manager_port}"
+        self.node_urls = [f"http://{_HOST}:{port}" for port in node_ports]
+
+        def start(role: str, name: str, port: int, *flags: str) -> Process:
+            common = [f"--name={name}", f"--port-base={port}", f"--data-dir={sandbox.directory / name}"]
+            command = [self._binary, role, *common, *flags]
+            return sandbox.start(name, command, profiled=profiled and role == "node")
+
+        internal = f"{_HOST}:{manager_port + 1}"
+        # The leases are long, because the nodes start in real time and many times slower than usual.
+        leases = ("--founding-lease-ms=30000", "--founding-heartbeat-interval-ms=2000")
+        self.manager = start(
+            "manager", "manager", manager_port, "--id=1", f"--initial-managers=1@{internal}", *leases
+        )
+        # One data thread is the default on two processors. It is fixed, so that all machines count alike.
+        self.nodes = [
+            start("node", f"node-{number}", port, f"--managers={internal}", "--shard-threads=1")
+            for number, port in enumerate(node_ports, 1)
+        ]
+        self._admin_ports = {node: port + 2 for node, port in zip(self.nodes, node_ports, strict=True)}
+        self.wait_until_healthy()
+
+    def command(self, *arguments: str) -> str:
+        return run([self._binary, *arguments, f"--endpoints={self._manager_url}"])
+
+    def wait_until_healthy(self) -> None:
+        """Waits until all nodes are up, and every shard has a primary and all its replicas."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while True:
+            for process in (self.manager, *self.nodes):
+                process.check_running()
+            try:
+                return self._check_healthy()
+            except CountError as error:
+                if time.monotonic() > deadline:
+                    raise CountError(f"the cluster did not become healthy: {error}") from error
+            time.sleep(0.2)
+
+    def _check_healthy(self) -> None:
+        status = json.loads(self.command("cluster", "status", "--output=json"))
+        wanted = {"nodes_up": NODES, "shards_without_primary": 0, "shards_short_of_copies": 0}
+        for key, value in wanted.items():
+            if status[key] != value:
+                raise CountError(f"{key} is {status[key]}")
+
+    def metric(self, node: Process, name: str) -> float:
+        try:
+            connection = http.client.HTTPConnection(_HOST, self._admin_ports[node], timeout=TIMEOUT_SECONDS)
+            with closing(connection):
+                connection.request("GET", "/metrics")
+                lines = connection.getresponse().read().decode().splitlines()
+        except (OSError, http.client.HTTPException) as error:
+            raise CountError(f"cannot read the metrics of {node.name}: {error}") from error
+        values = [float(line.split()[-1]) for line in lines if line.startswith((f"{name} ", name + "{"))]
+        if not values:
+            raise CountError(f"{node.name} has no metric {name}")
+        return sum(values)
+
+
+def _free_port_bases(count: int) -> list[int]:
+    """Returns the first ports of `count` disjoint ranges. They stay bound until all have been found."""
+    bases: list[int] = []
+    with ExitStack() as bound:
+        for base in random.sample(_PORTS, 200):
+            try:
+                for port in range(base, base + _PORTS_PER_PROCESS):
+                    bound.enter_context(socket.socket()).bind((_HOST, port))
+            except OSError:
+                continue
+            bases.append(base)
+            if len(bases) == count:
+                return bases
+    raise CountError(f"no free ports between {_PORTS.start} and {_PORTS.stop}")

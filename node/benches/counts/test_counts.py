@@ -1,0 +1,153 @@
+"""Tests the parser, the attribution to stages and the comparison. No test needs valgrind."""
+
+import random
+import tempfile
+import unittest
+from collections import Counter
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import expected
+import stages
+from callgrind import Profile, parse
+from counts import summarize, table
+from errors import CountError
+
+DRIVER = "understudy_server::shard::driver::Driver::run::{{closure}}"
+PRIMARY = "understudy_protocol::shard::primary::requests::<impl Primary>::on_write"
+
+SAMPLE = f"""# callgrind format
+cmd:  understudy node --name=node-1
+events: Ir
+summary: 220
+
+ob=(1) /usr/bin/understudy
+fl=(1) ???
+fn=(1) {DRIVER}
+0 10
+cfn=(2) {PRIMARY}
+calls=2 0
+0 110
+cob=(2) libc.so.6
+cfi=(2) memcpy.S
+cfn=(3) memcpy
+calls=1 40
+* 100
+
+fn=(2)
+0 20
+cfn=(3)
+calls=3 40
++1 60
+cfn=(4) mi_malloc
+calls=4 0
+-1 30
+
+fn=(3)
+40 150
++2
++3 10
+
+fn=(4)
+0 20
+cfn=(5) mi_malloc_small
+calls=4 0
+0 10
+
+fn=(5)
+0 10
+
+totals: 220
+"""
+
+
+def sample() -> Profile:
+    return parse(SAMPLE.splitlines())
+
+
+class Parsing(unittest.TestCase):
+    def test_the_cost_of_a_call_is_not_the_callers_own(self) -> None:
+        profile = sample()
+        self.assertEqual((profile.own[DRIVER], profile.own["memcpy"], profile.own.total()), (10, 160, 220))
+        self.assertEqual((profile.inclusive[PRIMARY, "memcpy"], profile.calls[PRIMARY, "memcpy"]), (60, 3))
+
+    def test_a_truncated_profile_is_rejected(self) -> None:
+        with self.assertRaisesRegex(CountError, "truncated"):
+            parse(SAMPLE.splitlines()[:-1])
+
+    def test_an_undefined_name_is_reported_with_its_line(self) -> None:
+        with self.assertRaisesRegex(CountError, "line 2 "):
+            parse(["events: Ir", "fn=(9)"])
+
+    def test_corrupt_input_raises_no_other_error(self) -> None:
+        rng = random.Random(1)
+        for _ in range(2_000):
+            text = list(SAMPLE)
+            for _ in range(3):
+                text[rng.randrange(len(text))] = rng.choice(["", "\n", "=", " ", "(", "x", "7"])
+            with suppress(CountError):
+                parse("".join(text).splitlines())
+
+
+class Attribution(unittest.TestCase):
+    def test_a_shared_function_is_divided_among_the_stages_of_its_callers(self) -> None:
+        costs = stages.attribute(sample())[0]
+        self.assertAlmostEqual(costs[stages.PRIMARY], 110)
+        self.assertAlmostEqual(costs[stages.DRIVER], 110)
+
+    def test_calls_within_the_allocator_are_not_allocations(self) -> None:
+        self.assertEqual(stages.allocations(sample()), 4)
+
+    def test_polls_of_the_stepped_clock_are_ignored(self) -> None:
+        own = Counter({"main": 5, "stepped_wait_epoll": 7, "epoll_wait": 9})
+        profile = Profile(own, Counter({("stepped_wait_epoll", "epoll_wait"): 9}))
+        self.assertEqual(stages.attribute(profile)[1], {"main": 5})
+
+    def test_stages_add_up_to_the_total_in_any_call_graph(self) -> None:
+        rng = random.Random(2)
+        names = [DRIVER, PRIMARY, *"abcdef"]
+        for _ in range(200):
+            own = Counter({name: rng.randrange(100) for name in names})
+            calls = Counter({(rng.choice(names), rng.choice(names)): rng.randrange(100) for _ in range(12)})
+            self.assertAlmostEqual(sum(stages.attribute(Profile(own, calls))[0].values()), own.total())
+
+    def test_only_data_and_writer_threads_are_in_the_total(self) -> None:
+        threads = [(name, sample()) for name in ("data-0", "writer", "drainer", "rocksdb:low", "log")]
+        counts = summarize(threads, 2, client=False)
+        self.assertEqual((counts.total, counts.stages[stages.STORE], counts.allocations), (220, 110, 4))
+        self.assertEqual((counts.maintenance, counts.other_threads), (220, 110))
+        self.assertEqual(next(iter(counts.functions)), "memcpy")
+        client = summarize(threads, 2, client=True)
+        self.assertRegex(table({"lazy": counts, "client": client}), r"\| total +\| +220 \| +550 \|")
+
+
+class Comparison(unittest.TestCase):
+    def setUp(self) -> None:
+        self.file = Path(self.enterContext(tempfile.TemporaryDirectory())) / "expected.json"
+        self.limit: expected.Totals = {"total": 60_000, "allocations": 20}
+
+    def test_a_rise_of_five_percent_passes(self) -> None:
+        self.assertEqual(expected.rises({"total": 63_000, "allocations": 21}, self.limit), [])
+
+    def test_a_larger_rise_of_either_total_fails(self) -> None:
+        self.assertEqual(len(expected.rises({"total": 63_001, "allocations": 20}, self.limit)), 1)
+        rises = expected.rises({"total": 100, "allocations": 22}, self.limit)
+        self.assertEqual(rises, ["allocations rose by 10.0 %, from 20 to 22"])
+
+    def test_a_fall_is_noticed(self) -> None:
+        self.assertFalse(expected.has_fallen({"total": 59_000, "allocations": 20}, self.limit))
+        self.assertTrue(expected.has_fallen({"total": 50_000, "allocations": 20}, self.limit))
+
+    def test_an_update_keeps_the_other_workloads(self) -> None:
+        counts = summarize([("data-0", sample())], 1, client=False)
+        expected.update(self.file, {"lazy": counts, "read": counts})
+        expected.update(self.file, {"read": replace(counts, total=7)})
+        totals = {name: entry["total"] for name, entry in expected.read(self.file).items()}
+        self.assertEqual(totals, {"lazy": 220, "read": 7})
+
+    def test_a_malformed_file_is_rejected(self) -> None:
+        for text in ("", "[]", '{"lazy": 1}', '{"lazy": {"total": 0, "allocations": 1}}'):
+            self.file.write_text(text)
+            with self.assertRaises(CountError):
+                expected.read(self.file)
