@@ -66,6 +66,7 @@ mod scenarios {
 
 use scenarios::{script::Script, walk::Load, walk::Walk, world::World};
 use std::path::{Path, PathBuf};
+use understudy_protocol::features::Feature;
 
 /// Relative to the package directory, in which Cargo starts a test.
 const DIR: &str = "scenarios";
@@ -313,6 +314,62 @@ fn every_scenario_file_is_listed() {
         "not in the list of stories of tests/scenarios.rs: {unlisted:?}"
     );
 }
+
+/// The scenarios run at the first feature level, which has no plain puts. With them, only the order of the changes in a
+/// batch may differ.
+#[test]
+fn plain_puts_change_no_scenario() {
+    let mut differences = Vec::new();
+    let excluded = [OVERWRITE_IN_A_BATCH, DEPEND_ON_RECORD_SIZES].concat();
+    for name in STORIES.iter().filter(|name| !excluded.contains(name)) {
+        let text = std::fs::read_to_string(path_of(name)).unwrap();
+        let mut world = World::new();
+        world.level = Feature::ShortRecords.level();
+        if !text.contains("level ") {
+            let difference = Script::parse(&text).unwrap().first_difference(&mut world);
+            differences.extend(difference.map(|it| format!("{name}: {it}")));
+        }
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+/// The scenarios in which one batch writes an object twice. The general path omits the first write.
+const OVERWRITE_IN_A_BATCH: &[&str] = &[
+    "a_damaged_copy_that_is_deleted_is_sound_again",
+    "a_failover_in_the_middle_of_a_delta",
+    "a_request_is_worked_out_by_its_primary",
+    "a_secondary_takes_records_only_in_order",
+    "in_sync_answers_when_every_member_has_it",
+];
+
+/// The scenarios whose output depends on the size of a record, which is smaller at the level of plain puts.
+const DEPEND_ON_RECORD_SIZES: &[&str] = &[
+    "a_copy_is_completed_with_the_log_that_it_lacks",
+    "a_delta_leaves_a_candidate",
+    "a_delta_waits_for_the_slowest",
+    "a_full_copy_begins_where_a_copy_stands_that_is_nearly_a_secondary",
+    "a_full_copy_begins_where_the_slowest_stands",
+    "a_full_copy_without_a_chunk_ends_with_its_epoch",
+    "a_full_disk_does_not_stop_a_shard_for_good",
+    "a_full_disk_keeps_no_copy_from_being_complete",
+    "a_full_disk_takes_deletes",
+    "a_large_conflict_is_not_put_again",
+    "a_rebuilt_copy_keeps_its_orphans",
+    "a_secondary_leads_though_it_takes_a_full_copy",
+    "a_store_that_was_given_up_gives_back_all",
+    "an_old_copy_leads_though_it_takes_a_new_one",
+    "an_old_copy_leads_when_there_is_no_other",
+    "an_old_copy_on_a_full_disk_says_that_it_has_given_all",
+    "the_log_is_kept_as_its_namespace_says",
+    "the_log_is_trimmed_by_need_and_size",
+    "what_a_primary_holds_back_is_not_lost",
+    "what_a_trimmed_log_deleted_cannot_be_told",
+    "what_nothing_tells_of_is_a_conflict",
+    "who_has_everything_again_is_not_left_behind",
+    "who_took_a_full_copy_stays_a_secondary",
+    "who_was_not_heard_yet_has_what_was_before",
+    "who_was_not_heard_yet_is_waited_for",
+];
 
 /// Runs `text` as a scenario and returns the error, or `None` if it passes.
 fn error_of(text: &str) -> Option<String> {

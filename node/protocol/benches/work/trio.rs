@@ -10,6 +10,7 @@ use understudy_proto::{
 };
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::computed::BuiltIn;
+use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::request::{Op, Request};
 use understudy_protocol::shard::effect::{Caller, Context, Effect, Input, Lease, Unbounded, Write};
 use understudy_protocol::shard::message::Message;
@@ -65,6 +66,7 @@ impl Member {
             steps: Default::default(),
         };
         let mut disk = MemoryStore::new();
+        disk.feature_level = FeatureLevel::KNOWN;
         let saved = disk.open_shard(SHARD).expect("an empty disk opens");
         Member {
             id,

@@ -27,7 +27,9 @@ impl World {
             if self.machines.contains_key(&node) {
                 return Err(format!("n{node} is there"));
             }
-            self.machines.insert(node, Machine::new(node));
+            let mut machine = Machine::new(node);
+            machine.store.feature_level = self.level;
+            self.machines.insert(node, machine);
             self.start(node)?;
         }
         Ok(())

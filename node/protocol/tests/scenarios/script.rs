@@ -87,6 +87,30 @@ impl Script {
         }
         Ok(())
     }
+
+    /// Runs the commands, and returns the first one whose output has other words than expected, in whatever order.
+    pub fn first_difference(&self, world: &mut World) -> Option<String> {
+        let words = |lines: &[String]| {
+            let words = lines.iter().flat_map(|line| line.split([' ', ',', ':']));
+            let mut words: Vec<String> = words
+                .filter(|it| !it.is_empty())
+                .map(String::from)
+                .collect();
+            words.sort_unstable();
+            words
+        };
+        self.parts.iter().find_map(|part| {
+            let Part::Command(command) = part else {
+                return None;
+            };
+            let result = world.run(&command.text);
+            let actual = world.take_trace();
+            let is_same = result.is_ok()
+                && world.violation().is_none()
+                && words(&actual) == words(&command.expected);
+            (!is_same).then(|| format!("line {}: {}: {actual:#?}", command.line, command.text))
+        })
+    }
 }
 
 /// Prints the current scenario line if a replica panics.

@@ -14,6 +14,7 @@ use understudy_proto::failure::Failure;
 use understudy_proto::limits::{DELTA_RECORDS_MIN, DELTA_SCANS_MAX};
 use understudy_proto::{Epoch, LogPosition, NodeId};
 use understudy_protocol::assignment::Assignment;
+use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::invariants::{Checked, Commit, Holder, Invariants};
 use understudy_protocol::request::Request;
 use understudy_protocol::shard::effect::{
@@ -25,6 +26,8 @@ use understudy_protocol::testing::Part;
 use understudy_protocol::time::{Duration, Instant};
 
 pub struct World {
+    /// The feature level of new machines.
+    pub level: FeatureLevel,
     pub(super) now: Instant,
     pub(super) settings: Settings,
     pub(super) machines: BTreeMap<NodeId, Machine>,
@@ -79,6 +82,7 @@ enum Damage {
 impl World {
     pub fn new() -> World {
         World {
+            level: FeatureLevel::RELEASED,
             now: Instant::ZERO,
             settings: Settings {
                 interval: Duration::from_millis(100),
