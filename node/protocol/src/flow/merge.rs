@@ -33,10 +33,14 @@ fn continues(earlier: &Records, later: &Records) -> bool {
         && earlier.commit <= later.commit
 }
 
-/// The response to a beacon renews a lease, so it is never dropped.
+/// An ack with the response to a beacon renews a lease, so it is never dropped. An ack without one makes an idle primary
+/// send a pulse, for which a read may be waiting. So only another such ack replaces it.
 fn supersedes(earlier: &Ack, later: &Ack) -> bool {
     let key = |ack: &Ack| (ack.epoch, ack.stream, ack.copy, ack.revision);
-    key(earlier) == key(later) && earlier.beacon.is_none() && earlier.position <= later.position
+    key(earlier) == key(later)
+        && earlier.beacon.is_none()
+        && later.beacon.is_none()
+        && earlier.position <= later.position
 }
 
 #[cfg(test)]
@@ -128,5 +132,13 @@ mod tests {
             change(&mut earlier);
             assert_eq!(before(earlier), None);
         }
+    }
+
+    #[test]
+    fn a_request_for_a_pulse_is_not_superseded_by_the_response_to_a_beacon() {
+        let (sent, lease) = (Instant(1), Duration(1));
+        let beacon = Some(BeaconAnswer { sent, lease });
+        let later = Ack { beacon, ..ack(5) };
+        assert_eq!(merged(Message::Ack(ack(5)), Message::Ack(later)), None);
     }
 }
