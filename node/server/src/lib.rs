@@ -7,6 +7,7 @@ pub mod relay;
 // The components of a data node.
 pub mod data_threads;
 pub mod directory;
+mod framing;
 pub mod peers;
 mod request_ids;
 pub mod shard;

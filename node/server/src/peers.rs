@@ -12,8 +12,8 @@
 //! Because of the window, little data is queued ahead of that ping, so even a very large record does not make the ping
 //! time out.
 //!
-//! A message waits in an `outbox` as an `outgoing` message, and `encoder` writes the batches. At the receiver, `framing`
-//! finds the batches in the stream, and `decoder` reads their messages. `parts` serves both ends.
+//! A message waits in an `outbox` as an `outgoing` message, and `encoder` writes the batches. At the receiver,
+//! `decoder` reads their messages. `parts` serves both ends.
 
 mod breaks;
 mod decoder;
@@ -29,7 +29,7 @@ use breaks::Breaks;
 use encoder::BatchCodec;
 use outbox::{BATCH_DELAY, Outbox};
 use outgoing::Outgoing;
-use parking_lot::RwLock;
+use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard};
 use rustc_hash::FxHashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
@@ -147,9 +147,10 @@ impl Peers {
 
     /// Queues a message without blocking. `awaited` means that something waits for the message, so it is not delayed
     /// for batching.
+    #[inline]
     pub fn send(self: &Arc<Self>, to: NodeId, shard: ShardId, message: Message, awaited: bool) {
         let may_pack = self.packs.load(Relaxed);
-        self.with_outbox(to, |outbox| outbox.push(shard, message, awaited, may_pack));
+        self.outbox(to).push(shard, message, awaited, may_pack);
     }
 
     /// Announces this node's shutdown stage to other nodes. The caller repeats the call, because an announcement is
@@ -157,21 +158,23 @@ impl Peers {
     pub fn announce_stage(self: &Arc<Self>, others: &[NodeId], stage: Stage) {
         let changed = self.stage.swap(stage as u32, Relaxed) != stage as u32;
         for other in others {
-            self.with_outbox(*other, |outbox| outbox.announce(changed));
+            self.outbox(*other).announce(changed);
         }
     }
 
-    /// Calls `action` with the outbox for that node, which is created on first use.
+    /// Returns the outbox for that node, which is created on first use.
     #[inline]
-    fn with_outbox(self: &Arc<Self>, to: NodeId, action: impl FnOnce(&Outbox)) {
-        if let Some(outbox) = self.outboxes.read().get(&to) {
-            return action(outbox);
+    fn outbox(self: &Arc<Self>, to: NodeId) -> MappedRwLockReadGuard<'_, Arc<Outbox>> {
+        loop {
+            if let Ok(outbox) = RwLockReadGuard::try_map(self.outboxes.read(), |all| all.get(&to)) {
+                return outbox;
+            }
+            self.start_outbox(to);
         }
-        action(&self.start_outbox(to));
     }
 
     #[cold]
-    fn start_outbox(self: &Arc<Self>, to: NodeId) -> Arc<Outbox> {
+    fn start_outbox(self: &Arc<Self>, to: NodeId) {
         let mut outboxes = self.outboxes.write();
         let start = || {
             let outbox = Arc::new(Outbox::default());
@@ -179,7 +182,7 @@ impl Peers {
             thread.spawn(self.clone().run(to, outbox.clone()));
             outbox
         };
-        outboxes.entry(to).or_insert_with(start).clone()
+        outboxes.entry(to).or_insert_with(start);
     }
 
     async fn run(self: Arc<Self>, to: NodeId, outbox: Arc<Outbox>) {

@@ -17,6 +17,7 @@ mod prefixes;
 mod relays;
 mod repeated;
 mod shares;
+mod streams;
 mod tls;
 mod traces;
 mod unread;

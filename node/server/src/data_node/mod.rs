@@ -49,7 +49,7 @@ use services::distribution::DistributionServer;
 use services::inventory::{InventoryServer, TemporaryServer};
 use services::naming::RoutesServer;
 use services::objects::{ObjectsServer, SCAN_PARTS_MAX, stream_route};
-use services::replica::{ReplicaServer, ReplicationServer};
+use services::replica::ReplicaServer;
 use services::request_log::RequestLogServer;
 use services::usage::UsageServer;
 use sessions::Sessions;
@@ -74,9 +74,7 @@ use understudy_proto::v1::distribution_server::DistributionServer as Distributio
 use understudy_proto::v1::inventory_server::InventoryServer as InventoryService;
 use understudy_proto::v1::naming_server::NamingServer as NamingService;
 use understudy_proto::v1::objects_server::ObjectsServer as ObjectsService;
-use understudy_proto::v1::peer_server::PeerServer as PeerService;
 use understudy_proto::v1::replica_server::ReplicaServer as ReplicaService;
-use understudy_proto::v1::replication_server::ReplicationServer as ReplicationService;
 use understudy_proto::v1::request_log_server::RequestLogServer as RequestLogService;
 use understudy_proto::v1::usage_server::UsageServer as UsageService;
 use understudy_protocol::control::NodeControl;
@@ -564,18 +562,12 @@ fn add_public(routes: &mut RoutesBuilder, node: &Arc<Node>) {
 fn internal_routes(node: &Arc<Node>) -> Routes {
     let limit = INTERNAL_MESSAGE_BYTES_MAX;
     let inventory = InventoryServer::new(node.clone());
-    let replication = ReplicationService::new(ReplicationServer::new(node.clone()))
-        .max_decoding_message_size(limit)
-        .max_encoding_message_size(limit);
     let replica = ReplicaService::new(ReplicaServer::new(node.clone()))
         .max_decoding_message_size(limit)
         .max_encoding_message_size(limit);
-    let peer =
-        PeerService::new(ReplicationServer::new(node.clone())).max_decoding_message_size(limit);
-    Routes::new(arrivals::Metered::new(replication, node.clone()))
-        .add_service(arrivals::Metered::new(peer, node.clone()))
-        .add_service(replica)
-        .add_service(InventoryService::new(inventory))
+    let routes = Routes::new(replica).add_service(InventoryService::new(inventory));
+    let replication = services::replication::routes(node.clone());
+    routes.into_axum_router().merge(replication).into()
 }
 
 /// Builds the server for other nodes. Its flow-control windows can be large, because their streams are always read.

@@ -2,6 +2,7 @@
 
 use prost::Message as _;
 use understudy_proto::{ShardId, v1};
+use understudy_protocol::flow::Piece;
 use understudy_protocol::shard::message::Message;
 use understudy_wire::peer::{self, packed::PackedMessage};
 
@@ -10,6 +11,9 @@ pub enum Outgoing {
     Packed(PackedMessage),
     Protobuf(Box<v1::PeerMessage>),
 }
+
+// A piece is moved several times on its way through the queue. The compiler moves up to 128 bytes without a call.
+const _: () = assert!(size_of::<Piece<Outgoing>>() <= 128);
 
 impl Outgoing {
     /// Uses the packed form if `may_pack` is set and the message has one.

@@ -41,8 +41,9 @@ const LEASED: u8 = 2;
 const HAS_ECHO: u8 = 4;
 const HELD_BACK: u8 = 8;
 
-/// The size of the largest pulse: kind, flags, two streams and 13 varints.
-const HEAD_BYTES_MAX: usize = 2 + 2 * 8 + 13 * 10;
+/// The maximum size of a message without its records. It keeps a queued message small. Only a message with unusually
+/// large numbers exceeds it, and is then sent as protobuf.
+const HEAD_BYTES_MAX: usize = 63;
 /// The maximum number of records to allocate before they are read.
 const RECORDS_PREALLOC_MAX: usize = 256;
 
@@ -60,6 +61,7 @@ pub struct PackedMessage {
 #[derive(Debug)]
 struct Head {
     bytes: [u8; HEAD_BYTES_MAX],
+    /// Exceeds `HEAD_BYTES_MAX` if the fields do not fit. The largest message has 148 bytes.
     length: u8,
 }
 
@@ -69,23 +71,26 @@ impl PackedMessage {
     #[inline]
     pub fn take(shard: ShardId, message: &mut Message) -> Option<PackedMessage> {
         let is_as_logged = |record: &SentRecord| matches!(record, SentRecord::Record(_));
-        let mut packed = PackedMessage {
-            head: Head {
-                bytes: [0; HEAD_BYTES_MAX],
-                length: 0,
-            },
-            records: Vec::new(),
+        let mut head = Head {
+            bytes: [0; HEAD_BYTES_MAX],
+            length: 0,
         };
-        match message {
+        match &*message {
             Message::Records(sent) if sent.records.iter().all(is_as_logged) => {
-                packed.head.put_records(shard, sent);
-                packed.records = std::mem::take(&mut sent.records);
+                head.put_records(shard, sent)
             }
-            Message::Ack(ack) => packed.head.put_ack(shard, ack),
-            Message::Pulse(pulse) => packed.head.put_pulse(shard, pulse),
+            Message::Ack(ack) => head.put_ack(shard, ack),
+            Message::Pulse(pulse) => head.put_pulse(shard, pulse),
             _ => return None,
         }
-        Some(packed)
+        if usize::from(head.length) > HEAD_BYTES_MAX {
+            return None;
+        }
+        let records = match message {
+            Message::Records(sent) => std::mem::take(&mut sent.records),
+            _ => Vec::new(),
+        };
+        Some(PackedMessage { head, records })
     }
 
     pub fn is_records(&self) -> bool {
@@ -171,7 +176,9 @@ impl Head {
     #[inline]
     fn put_array<const N: usize>(&mut self, array: [u8; N]) {
         let at = usize::from(self.length);
-        self.bytes[at..at + N].copy_from_slice(&array);
+        if let Some(space) = self.bytes.get_mut(at..at + N) {
+            space.copy_from_slice(&array);
+        }
         self.length += N as u8;
     }
 

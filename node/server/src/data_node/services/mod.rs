@@ -7,6 +7,7 @@ pub mod inventory;
 pub mod naming;
 pub mod objects;
 pub mod replica;
+pub mod replication;
 pub mod request_log;
 mod restore;
 pub mod usage;

@@ -1,167 +1,28 @@
-//! The internal services of a data node. They receive messages from other replicas, and calls from the managers'
-//! leader, such as seals and hand-overs of the primary role.
+//! The service that receives calls from the managers' leader, such as seals and hand-overs of the primary role.
 //!
-//! A call for another cluster or node is refused. A message that fails to decode ends its stream, and the sender opens
-//! a new one.
+//! A call for another cluster or node is refused.
 
-use crate::data_node::arrivals::StreamMeter;
 use crate::data_node::node::{Node, store_failure};
-use crate::peers::BatchDecoder;
-use crate::shard::Delivery;
-use futures::stream::{BoxStream, try_unfold};
 use std::sync::Arc;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
+use understudy_proto::ClusterId;
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::v1::peer_server::Peer;
 use understudy_proto::v1::replica_server::Replica;
-use understudy_proto::v1::replication_server::Replication;
-use understudy_proto::v1::{ControlRequest, ControlResponse, DeliverEnd, PeerBatch, PeerReceipt};
-use understudy_proto::{ClusterId, CopyId, NodeId, StoreId};
-use understudy_protocol::control::Arrival;
+use understudy_proto::v1::{ControlRequest, ControlResponse};
 use understudy_protocol::control::describe::{
     DescribeAnswer, DescribeRequest, DescribedCopy, LogEnd, list_beyond,
 };
-use understudy_protocol::control::leaving::Stage;
 use understudy_protocol::control::message::{
     self, HandOverAnswer, HandOverOutcome, HandOverRequest, SealAnswer, SealOutcome, SealRequest,
 };
-use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::Stored;
 use understudy_runtime::clock;
 use understudy_wire::manager_calls::{from_seen_tables, to_seen_tables, with_seen_tables};
-
-/// The service that receives replication messages from other nodes.
-#[derive(Debug)]
-pub struct ReplicationServer {
-    node: Arc<Node>,
-}
-
-/// One stream from another node.
-struct Incoming {
-    node: Arc<Node>,
-    batches: Streaming<PeerBatch>,
-    decoder: BatchDecoder,
-    delivery: Delivery,
-    from: Option<CopyId>,
-    /// Records the arrival of the sender's traffic.
-    meter: Option<Arc<StreamMeter>>,
-}
 
 /// The service that the managers' leader calls.
 #[derive(Debug)]
 pub struct ReplicaServer {
     node: Arc<Node>,
-}
-
-impl ReplicationServer {
-    pub fn new(node: Arc<Node>) -> ReplicationServer {
-        ReplicationServer { node }
-    }
-}
-
-impl Incoming {
-    fn new(node: Arc<Node>, request: Request<Streaming<PeerBatch>>) -> Incoming {
-        Incoming {
-            delivery: node.host.new_delivery(),
-            node,
-            meter: request.extensions().get().cloned(),
-            batches: request.into_inner(),
-            decoder: BatchDecoder::default(),
-            from: None,
-        }
-    }
-
-    /// Processes batches until one requests a receipt, which tells the sender how far its batches were received.
-    /// Returns `None` when the stream has ended.
-    async fn next_receipt(&mut self) -> Result<Option<PeerReceipt>, Status> {
-        while let Some(batch) = self.batches.message().await? {
-            let number = batch.receipt;
-            self.on_batch(batch)?;
-            if number != 0 {
-                return Ok(Some(PeerReceipt { number }));
-            }
-        }
-        Ok(None)
-    }
-
-    fn on_batch(&mut self, batch: PeerBatch) -> Result<(), Status> {
-        let from = match self.from {
-            Some(from) if batch.cluster_id.is_empty() => from,
-            _ => self.accept_sender(&batch)?,
-        };
-        let stage = Stage::from_wire(batch.stop_stage);
-        self.node.stopping_peers.on_stage(from.node, stage);
-        let mut arrival = Arrival::Bytes;
-        let result = self.decoder.decode(from, batch, |shard, message| {
-            arrival = Arrival::Message;
-            self.delivery.push(from.node, shard, message);
-        });
-        if let Some(meter) = &self.meter {
-            meter.on_batch(from.node, arrival);
-        }
-        // Messages before a malformed one are still delivered, because the batch carries the replication heartbeats of
-        // all shards.
-        self.node.host.deliver(&mut self.delivery);
-        result.map_err(|why| malformed(why.0))
-    }
-
-    /// Checks the fields that later batches of the stream may omit, and returns the sender.
-    fn accept_sender(&mut self, batch: &PeerBatch) -> Result<CopyId, Status> {
-        check_cluster(&self.node, &batch.cluster_id)?;
-        if batch.to_node != self.node.me.node.0 {
-            return Err(
-                Failure::no(Reason::NotAllowed, "the messages are for another node").into(),
-            );
-        }
-        let store = StoreId::from_slice(&batch.from_store)
-            .ok_or_else(|| malformed("a store id has 16 bytes"))?;
-        // The sender may have learned of a new feature level before this node did.
-        let level = FeatureLevel::from_wire(batch.feature_level);
-        self.node.database.raise_feature_level(level);
-        let node = NodeId(batch.from_node);
-        Ok(*self.from.insert(CopyId { node, store }))
-    }
-}
-
-fn malformed(why: &str) -> Status {
-    Failure::field("messages", why).into()
-}
-
-#[tonic::async_trait]
-impl Replication for ReplicationServer {
-    async fn deliver(
-        &self,
-        request: Request<Streaming<PeerBatch>>,
-    ) -> Result<Response<DeliverEnd>, Status> {
-        let mut incoming = Incoming::new(self.node.clone(), request);
-        while incoming.next_receipt().await?.is_some() {}
-        Ok(Response::new(DeliverEnd {}))
-    }
-}
-
-#[tonic::async_trait]
-impl Peer for ReplicationServer {
-    type SendStream = BoxStream<'static, Result<PeerReceipt, Status>>;
-
-    async fn send(
-        &self,
-        request: Request<Streaming<PeerBatch>>,
-    ) -> Result<Response<Self::SendStream>, Status> {
-        let incoming = Incoming::new(self.node.clone(), request);
-        let receipts = try_unfold(incoming, |mut incoming| async move {
-            let receipt = incoming.next_receipt().await?;
-            Ok(receipt.map(|receipt| (receipt, incoming)))
-        });
-        Ok(Response::new(Box::pin(receipts)))
-    }
-}
-
-impl Drop for Incoming {
-    fn drop(&mut self) {
-        if let Some(from) = self.from {
-            self.node.stopping_peers.on_disconnect(from.node);
-        }
-    }
 }
 
 impl ReplicaServer {
@@ -282,7 +143,7 @@ async fn describe(node: &Node, request: DescribeRequest) -> Result<Option<Descri
     }))
 }
 
-fn check_cluster(node: &Node, bytes: &[u8]) -> Result<(), Status> {
+pub(super) fn check_cluster(node: &Node, bytes: &[u8]) -> Result<(), Status> {
     match ClusterId::from_slice(bytes) {
         Some(cluster) if cluster == node.cluster => Ok(()),
         Some(_) => Err(Failure::no(Reason::NotAllowed, "the call is from another cluster").into()),

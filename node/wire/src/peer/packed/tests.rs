@@ -104,7 +104,13 @@ prop_compose! {
 
 fn message() -> impl Strategy<Value = (ShardId, Message)> {
     let of_shard = |shard| (Just(shard), prop_oneof![records(shard), ack(), pulse()]);
-    number().prop_map(ShardId).prop_flat_map(of_shard)
+    let fits = |(shard, message): &(ShardId, Message)| {
+        PackedMessage::take(*shard, &mut message.clone()).is_some()
+    };
+    number()
+        .prop_map(ShardId)
+        .prop_flat_map(of_shard)
+        .prop_filter("the head is too large", fits)
 }
 
 fn pack(messages: &[(ShardId, Message)]) -> Vec<u8> {
@@ -182,24 +188,31 @@ proptest! {
 }
 
 #[test]
-fn the_largest_pulse_fits_the_head() {
-    let position = LogPosition::new(u64::MAX, u64::MAX);
-    let (stream, sent) = (u64::MAX, Instant(u64::MAX));
-    let pulse = Message::Pulse(Pulse {
-        epoch: Epoch(u64::MAX),
-        position,
-        base: position,
-        echo: Some(Echo { stream, sent }),
-        commit: position,
-        stream,
-        beacon: Some(Beacon {
-            sent,
-            lease: Duration(u64::MAX),
-            leased: true,
-        }),
-        held_back_after: Some(position),
-    });
-    assert_eq!(pack(&[(ShardId(u64::MAX), pulse)]).len(), HEAD_BYTES_MAX);
+fn a_pulse_is_packed_unless_its_numbers_are_unusually_large() {
+    let is_packed = |small: u64, large: u64| {
+        let position = LogPosition::new(small, large);
+        let (stream, sent) = (u64::MAX, Instant(large));
+        let pulse = Message::Pulse(Pulse {
+            epoch: Epoch(small),
+            position,
+            base: position,
+            echo: Some(Echo { stream, sent }),
+            commit: position,
+            stream,
+            beacon: Some(Beacon {
+                sent,
+                lease: Duration(large),
+                leased: true,
+            }),
+            held_back_after: Some(position),
+        });
+        let mut taken = pulse.clone();
+        let packed = PackedMessage::take(ShardId(small), &mut taken);
+        assert_eq!(taken, pulse);
+        packed.is_some()
+    };
+    assert!(is_packed(100, 10_000_000_000));
+    assert!(!is_packed(u64::MAX, u64::MAX));
 }
 
 #[test]

@@ -6,7 +6,6 @@
 //!
 //! The call has its own route instead of the generated service, so that `wire::stream` can decode and encode it.
 
-mod incoming;
 mod outgoing;
 
 use super::activity::Activity;
@@ -14,6 +13,7 @@ use super::arrival::Arrivals;
 use super::write::{CheckedWrite, Trace};
 use super::{ObjectsServer, call_handle, read, waiting, write};
 use crate::data_node::node::Node;
+use crate::framing::MessageReader;
 use crate::shard::responder::{StreamReplyKind, StreamSlot};
 use crate::shard::{ReadResponder, Responder, StreamReply, StreamSink};
 use axum::Router;
@@ -22,7 +22,6 @@ use axum::extract::{Request, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
-use incoming::Incoming;
 use outgoing::Outgoing;
 use prost::Message;
 use std::future::poll_fn;
@@ -34,7 +33,7 @@ use tonic::Status;
 use tonic::codegen::Service;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use understudy_proto::failure::Failure;
-use understudy_proto::limits::{STREAM_BATCH_MAX, STREAM_IN_FLIGHT_MAX};
+use understudy_proto::limits::{PUBLIC_MESSAGE_BYTES_MAX, STREAM_BATCH_MAX, STREAM_IN_FLIGHT_MAX};
 use understudy_proto::v1::objects_server::ObjectsServer as ObjectsService;
 use understudy_proto::v1::stream_answer::Kind as AnswerKind;
 use understudy_proto::v1::stream_item::Kind as ItemKind;
@@ -68,7 +67,8 @@ async fn open(State(node): State<Arc<Node>>, request: Request) -> Response {
     };
     // The rights are checked for each item.
     caller.mark_checked();
-    let outgoing = start(node, caller, Incoming::new(request.into_inner()), call);
+    let incoming = MessageReader::new(request.into_inner(), PUBLIC_MESSAGE_BYTES_MAX);
+    let outgoing = start(node, caller, incoming, call);
     let mut response = Response::new(Body::new(outgoing));
     response
         .headers_mut()
@@ -93,7 +93,7 @@ struct Session {
 fn start(
     node: Arc<Node>,
     caller: Principal,
-    incoming: Incoming,
+    incoming: MessageReader,
     call: Option<Arc<Call>>,
 ) -> Outgoing {
     if let Some(call) = &call {
@@ -146,9 +146,9 @@ fn submit_write(
 }
 
 impl Session {
-    async fn receive(mut self, mut incoming: Incoming) {
+    async fn receive(mut self, mut incoming: MessageReader) {
         let mut batch = RequestBatch::default();
-        while let Some(message) = poll_fn(|cx| incoming.poll_message(cx)).await
+        while let Ok(Some(message)) = poll_fn(|cx| incoming.poll_message(cx, || ())).await
             && batch.decode(&message).is_ok()
         {
             self.now = clock::now();

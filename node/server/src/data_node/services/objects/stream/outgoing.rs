@@ -1,12 +1,12 @@
 //! The response body of a stream: encodes the replies that have collected in the stream's sink as gRPC messages.
 
-use super::incoming::HEADER_LEN;
 use crate::data_node::node::Node;
 use crate::data_node::services::objects::{read, write};
+use crate::framing::HEADER_LEN;
 use crate::shard::responder::StreamReplyKind;
 use crate::shard::{StreamReply, StreamSink};
 use axum::http::{HeaderMap, HeaderValue};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use http_body::{Body, Frame};
 use prost::Message;
 use std::collections::VecDeque;
@@ -30,6 +30,8 @@ const ANSWER_BYTES_MAX: usize = PUBLIC_MESSAGE_BYTES_MAX - 16;
 const _: () = assert!(ANSWERS_BYTES + DIRECT_BYTES_MAX <= PUBLIC_MESSAGE_BYTES_MAX);
 /// The maximum capacity of the encoding buffer that is kept between two messages.
 const BUFFER_BYTES_KEPT: usize = 4 * 1024;
+/// The size of the buffer that small messages share, so that they need no allocation.
+const SHARED_BYTES: usize = 1024;
 /// The maximum capacity of a queue of replies that is kept while the queue is empty.
 const REPLIES_KEPT: usize = 16;
 
@@ -51,7 +53,7 @@ impl Outgoing {
             sink,
             permits,
             pending: VecDeque::new(),
-            builder: MessageBuilder::default(),
+            builder: MessageBuilder::new(),
             has_ended: false,
         }
     }
@@ -119,9 +121,10 @@ impl Drop for Outgoing {
 }
 
 /// Builds one `StreamResponse` after another, each with its gRPC header.
-#[derive(Default)]
 struct MessageBuilder {
     buffer: Vec<u8>,
+    /// Small messages are copied here. The memory is reused once the connection has written them.
+    shared: BytesMut,
     /// The number of responses in `buffer`.
     count: usize,
     /// The response that did not fit, with which the next message begins.
@@ -129,6 +132,15 @@ struct MessageBuilder {
 }
 
 impl MessageBuilder {
+    fn new() -> MessageBuilder {
+        MessageBuilder {
+            buffer: Vec::new(),
+            shared: BytesMut::with_capacity(SHARED_BYTES),
+            count: 0,
+            carried_over: None,
+        }
+    }
+
     fn begin(&mut self) {
         self.buffer.extend_from_slice(&[0; HEADER_LEN]);
         if self.carried_over.is_some()
@@ -185,9 +197,13 @@ impl MessageBuilder {
     fn finish(&mut self) -> (Bytes, usize) {
         let len = (self.buffer.len() - HEADER_LEN) as u32;
         self.buffer[1..HEADER_LEN].copy_from_slice(&len.to_be_bytes());
-        let message = match self.buffer.capacity() > BUFFER_BYTES_KEPT {
-            true => std::mem::take(&mut self.buffer).into(),
-            false => Bytes::copy_from_slice(&self.buffer),
+        let message = if self.buffer.capacity() > BUFFER_BYTES_KEPT {
+            std::mem::take(&mut self.buffer).into()
+        } else if self.buffer.len() > SHARED_BYTES / 2 {
+            Bytes::copy_from_slice(&self.buffer)
+        } else {
+            self.shared.extend_from_slice(&self.buffer);
+            self.shared.split().freeze()
         };
         self.buffer.clear();
         (message, std::mem::take(&mut self.count))
@@ -242,7 +258,7 @@ mod tests {
             kind: Some(kind),
         };
         let mut answers = (0..).zip(answers).map(answer);
-        let mut builder = MessageBuilder::default();
+        let mut builder = MessageBuilder::new();
         let message = || {
             builder.begin();
             while !builder.is_full()
