@@ -153,6 +153,9 @@ pub struct Measured {
     pub server_cpu_us: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_cpu_us: Option<f64>,
+    /// The part of `server_cpu_us` that Understudy spends on drain, flush and compaction.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub maintenance_cpu_us: Option<f64>,
     /// Bytes written to disk, summed over all servers.
     pub disk_bytes: f64,
     /// The size of the value times the number of replicas.
@@ -193,6 +196,7 @@ where
         p99_ms: latencies.quantile_ms(0.99),
         server_cpu_us: Some(micros_each(usage.server_cpu, latencies.count())),
         client_cpu_us: Some(micros_each(usage.client_cpu, latencies.count())),
+        maintenance_cpu_us: (usage.maintenance_cpu).map(|cpu| micros_each(cpu, latencies.count())),
         disk_bytes: usage.disk_bytes as f64 / requests,
         sent_bytes: usage.sent_bytes.map(|bytes| bytes / requests),
         stored_bytes: usage.stored_bytes.map(|bytes| bytes / requests),

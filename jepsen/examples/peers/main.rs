@@ -1,15 +1,16 @@
 //! Compares Understudy with Redis and etcd on this machine, in one run. `make bench-peers` installs them and starts this program.
 //!
 //! ```text
-//! peers                    all rows of figures, with ratios; takes about 15 minutes
+//! peers                    all rows of figures, with ratios; takes about 30 minutes
 //! peers --rows 1,4 --json
+//! peers --baseline OLD     also measures the program OLD in every round
 //! peers at-rest            idle resource usage, also with many objects, shards and clients
 //! peers growth             how costs grow with many watches, many objects and large objects
 //! ```
 //!
-//! `subjects` lists the measurements, each a system with a load, and `rows` says which of them are compared. `runner` starts the
-//! systems and runs the workload of `load`. `understudy`, `redis` (with `resp`), `etcd` and `minimal` adapt one system each. The etcd
-//! client (`etcd_clients`) also runs against Understudy, with the loads of `etcd_loads` and `etcd_watches`.
+//! `subjects` lists the measurements, each a system with a load, and `rows` says which of them are compared. `rounds` repeats them.
+//! `runner` starts the systems and runs the workload of `load`. `understudy`, `redis` (with `resp`), `etcd` and `minimal` adapt one system
+//! each. The etcd client (`etcd_clients`) also runs against Understudy, with the loads of `etcd_loads` and `etcd_watches`.
 //!
 //! For Understudy, the bytes sent come from the metric `understudy_sent_record_bytes_total`, and the bytes stored from
 //! `understudy_store_bytes_total`.
@@ -25,6 +26,7 @@ mod loaded;
 mod minimal;
 mod redis;
 mod resp;
+mod rounds;
 mod rows;
 mod runner;
 mod servers;
@@ -37,14 +39,14 @@ mod writer;
 use anyhow::{Context, ensure};
 use at_rest::{IdleBench, Sizes};
 use clap::{Args, Parser, Subcommand};
-use load::{Measured, Timing};
+use load::Timing;
+use rounds::Comparison;
 use rows::{ROWS, Row, RowResult};
 use runner::{Paths, Runner};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
-use steal::CpuTimes;
 use subjects::{ORDER, Subject};
 use tokio::signal::unix::{SignalKind, signal};
 use understudy_jepsen::{note, say};
@@ -56,6 +58,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Measure Understudy beside Redis and etcd, all on this machine
 #[derive(Parser)]
 #[command(name = "peers", args_conflicts_with_subcommands = true)]
+#[command(mut_arg("rounds", |rounds| rounds.default_value("5")))]
 struct Arguments {
     #[command(subcommand)]
     kind: Option<Kind>,
@@ -79,9 +82,12 @@ struct Compare {
     /// Leases in row 14 and watches in row 15, in whole hundreds; row 16 has ten times as many keys
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(100..=50_000))]
     many: u32,
-    /// Discard a round in which the host took more than this share of the processors' time away (steal in /proc/stat)
+    /// Discard and repeat a round in which the host took more than this share of the processors' time (steal in /proc/stat)
     #[arg(long, default_value_t = 5, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
     steal_max: u8,
+    /// Another build of Understudy's program, which every round measures as well
+    #[arg(long, value_name = "PROGRAM")]
+    baseline: Option<PathBuf>,
     #[command(flatten)]
     common: Common,
 }
@@ -107,7 +113,7 @@ struct Common {
     /// How long each measurement takes, after a second of warming up
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// How often everything is measured; medians are told
+    /// How often everything is measured; the results are medians
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// One JSON document instead of a table
@@ -183,8 +189,10 @@ struct Report<T> {
 
 #[derive(Serialize)]
 struct Rows {
-    /// The number of rounds that had too much steal time, and are not part of `rows`.
-    discarded_rounds: u32,
+    /// The number of rounds in `rows`.
+    kept_rounds: usize,
+    /// The number of further rounds, which had too much steal time.
+    discarded_rounds: usize,
     rows: Vec<RowResult>,
 }
 
@@ -206,44 +214,36 @@ impl Compare {
             many.is_multiple_of(etcd_loads::PER_STREAM),
             "--many must be a multiple of 100"
         );
-        let (paths, programs) = self.common.paths_and_versions()?;
+        let (paths, mut programs) = self.common.paths_and_versions()?;
         let selection = |row: &&Row| self.rows.is_empty() || self.rows.contains(&row.number);
         let rows: Vec<&Row> = ROWS.iter().filter(selection).collect();
         let needed = |subject: &&Subject| {
             let mut lines = rows.iter().flat_map(|row| row.lines);
             lines.any(|(_, one)| one == *subject)
         };
-        let subjects: Vec<Subject> = ORDER.iter().filter(needed).copied().collect();
-        let mut results = vec![Vec::new(); subjects.len()];
-        let mut runner = Runner::new(paths, self.common.timing(), many);
-        let (rounds, steal_max) = (self.common.rounds, self.steal_max);
-        let mut discarded_rounds = 0;
-        for round in 1..=rounds {
-            let before = CpuTimes::read()?;
-            let measured = measure_round(&mut runner, &subjects, round).await?;
-            let steal = CpuTimes::read()?.steal_percent_since(before);
-            note!("round {round}: {steal:.1} % steal");
-            if steal > f64::from(steal_max) {
-                discarded_rounds += 1;
-                continue;
-            }
-            for (results, measured) in results.iter_mut().zip(measured) {
-                results.push(measured);
-            }
+        let runner = |paths| Runner::new(paths, self.common.timing(), many);
+        let mut baseline = None;
+        if let Some(program) = &self.baseline {
+            programs.push(format!("baseline: {}", version_of(program)?));
+            baseline = Some(runner(Paths {
+                understudy: program.clone(),
+                ..paths.clone()
+            }));
         }
-        ensure!(
-            discarded_rounds < rounds,
-            "every round had more than {steal_max} % steal; try again later, or raise --steal-max"
-        );
-        let results_of = |subject: Subject| {
-            let at = subjects.iter().position(|one| *one == subject);
-            at.map_or(&[][..], |at| results[at].as_slice())
+        let comparison = Comparison {
+            subjects: ORDER.iter().filter(needed).copied().collect(),
+            runner: runner(paths),
+            baseline,
         };
-        let rows: Vec<RowResult> = rows.iter().map(|row| row.fill(results_of)).collect();
+        let (count, steal_max) = (self.common.rounds as usize, self.steal_max);
+        let rounds = comparison.run(count, steal_max).await?;
+        let (kept_rounds, discarded_rounds) = (rounds.kept.len(), rounds.discarded);
+        let rows: Vec<RowResult> = rows.iter().map(|row| row.fill(&rounds)).collect();
         match self.common.json {
             true => self.common.print_json(
                 programs,
                 Rows {
+                    kept_rounds,
                     discarded_rounds,
                     rows,
                 },
@@ -255,44 +255,12 @@ impl Compare {
                     rows::table(&rows).trim_end()
                 );
                 say!(
-                    "Discarded for more than {steal_max} % steal: {discarded_rounds} of {rounds} rounds."
+                    "Rounds kept: {kept_rounds}. Rounds discarded for more than {steal_max} % steal: {discarded_rounds}."
                 );
                 Ok(())
             }
         }
     }
-}
-
-/// Measures each subject once, and stops the last system.
-async fn measure_round(
-    runner: &mut Runner,
-    subjects: &[Subject],
-    round: u32,
-) -> anyhow::Result<Vec<Measured>> {
-    let mut results = Vec::new();
-    for subject in subjects {
-        let measured = measure(runner, *subject).await?;
-        let (per_second, p50) = (measured.per_second, measured.p50_ms);
-        match measured.took_ms {
-            Some(took) => note!("round {round}: {subject:?}: {took:.0} ms"),
-            None => note!("round {round}: {subject:?}: {per_second:.0} a second, p50 {p50:.2} ms"),
-        }
-        results.push(measured);
-    }
-    runner.stop();
-    Ok(results)
-}
-
-/// Measures a subject. After an error it restarts the system and retries once, so that one failed request does not waste the run.
-async fn measure(runner: &mut Runner, subject: Subject) -> anyhow::Result<Measured> {
-    let error = match runner.measure(subject).await {
-        Ok(measured) => return Ok(measured),
-        Err(error) => error,
-    };
-    note!("{subject:?} failed, retrying on a new cluster: {error:#}");
-    runner.stop();
-    let retry = runner.measure(subject).await;
-    retry.with_context(|| format!("{subject:?}"))
 }
 
 impl AtRest {

@@ -6,12 +6,15 @@
 
 use crate::etcd_loads::Load;
 use crate::load::Measured;
+use crate::rounds::Rounds;
 use crate::subjects::*;
 use serde::Serialize;
 use std::fmt::Write;
 
 /// The number of replicas in every system.
 const COPIES: f64 = 3.0;
+/// The name of a line that repeats the previous line's measurement with the program of `--baseline`.
+const BASELINE: &str = "  the same, baseline";
 
 pub struct Row {
     pub number: u8,
@@ -42,6 +45,7 @@ const LARGE_VALUES: &[Figure] = &[
     Figure::DiskRate,
     Figure::ValueRate,
     Figure::ServerCpu,
+    Figure::MaintenanceShare,
     Figure::NodeMemory,
 ];
 
@@ -213,6 +217,8 @@ pub const ROWS: &[Row] = &[
             Figure::P50,
             Figure::P99,
             Figure::ServerCpu,
+            Figure::MaintenanceShare,
+            Figure::OnDisk,
             Figure::NodeMemory,
         ],
     },
@@ -232,6 +238,8 @@ enum Figure {
     ValueRate,
     /// Server CPU usage as a percentage of one core.
     ServerShare,
+    /// The percentage of the server CPU time that drain, flush and compaction take.
+    MaintenanceShare,
     Memory,
     NodeMemory,
     Elapsed,
@@ -252,6 +260,7 @@ impl Figure {
             Figure::DiskRate => ("MB/s on disk", "disk_mb_per_second"),
             Figure::ValueRate => ("MB/s of values", "value_mb_per_second"),
             Figure::ServerShare => ("server CPU %", "server_cpu_percent"),
+            Figure::MaintenanceShare => ("RocksDB CPU %", "maintenance_cpu_percent"),
             Figure::Memory => ("MB in memory", "resident_mb"),
             Figure::NodeMemory => ("MB of a node", "node_resident_mb"),
             Figure::Elapsed => ("ms in all", "took_ms"),
@@ -274,6 +283,10 @@ impl Figure {
             Figure::ServerShare => measured
                 .server_cpu_us
                 .map(|us| us * measured.per_second / 1e4),
+            Figure::MaintenanceShare => {
+                let server_cpu = measured.server_cpu_us.filter(|us| *us > 0.0)?;
+                Some(100.0 * measured.maintenance_cpu_us? / server_cpu)
+            }
             Figure::Memory => measured.resident_bytes.map(|bytes| bytes / 1e6),
             Figure::NodeMemory => measured.node_resident_bytes.map(|bytes| bytes / 1e6),
             Figure::Elapsed => measured.took_ms,
@@ -301,31 +314,36 @@ struct Cell {
     #[serde(skip)]
     heading: &'static str,
     median: Option<f64>,
-    /// The first line's figure, divided by this one.
+    /// The first line's figure, divided by this one. For a baseline it is the previous line's figure, divided by this one.
     ratio: Option<f64>,
     rounds: Vec<Option<f64>>,
 }
 
 impl Row {
-    /// Computes the row's cells. `results_of` returns a subject's results, one per round.
-    pub fn fill<'a>(&self, results_of: impl Fn(Subject) -> &'a [Measured]) -> RowResult {
-        let first = results_of(self.lines[0].1);
-        let line = |(at, line): (usize, &(&'static str, Subject))| {
-            let (name, subject) = *line;
-            let own = results_of(subject);
-            let cells = self.figures.iter().map(|figure| {
-                let ratio = ratio(*figure, first, own).filter(|_| at > 0);
-                cell(*figure, own, ratio)
-            });
+    /// Computes the row's cells.
+    pub fn fill(&self, rounds: &Rounds) -> RowResult {
+        let line = |name, own: &[Measured], reference: &[Measured]| {
+            let cells = self.figures.iter();
+            let cells = cells.map(|figure| cell(*figure, own, ratio(*figure, reference, own)));
             Line {
                 name,
                 cells: cells.collect(),
             }
         };
+        let first = rounds.results(self.lines[0].1);
+        let mut lines = Vec::new();
+        for &(name, subject) in self.lines {
+            let (own, baseline) = (rounds.results(subject), rounds.baseline(subject));
+            let reference = if lines.is_empty() { &[] } else { &first[..] };
+            lines.push(line(name, &own, reference));
+            if !baseline.is_empty() {
+                lines.push(line(BASELINE, &baseline, &own));
+            }
+        }
         RowResult {
             row: self.number,
             title: self.title,
-            lines: self.lines.iter().enumerate().map(line).collect(),
+            lines,
         }
     }
 }
@@ -384,6 +402,10 @@ pub fn table(rows: &[RowResult]) -> String {
         text.push('\n');
     }
     text.push_str("In brackets: the first line's figure divided by this one.\n");
+    let mut lines = rows.iter().flat_map(|row| &row.lines);
+    if lines.any(|line| line.name == BASELINE) {
+        text.push_str("For a baseline: the previous line's figure divided by this one.\n");
+    }
     text
 }
 
@@ -408,6 +430,7 @@ fn three_digits(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rounds::Round;
 
     fn measured(per_second: f64) -> Measured {
         Measured {
@@ -430,11 +453,14 @@ mod tests {
         let ours = [100.0, 50.0, 90.0].map(measured);
         let theirs = [200.0, 100.0, 200.0].map(measured);
         let row = &ROWS[1];
-        let found = |subject| match subject == row.lines[0].1 {
-            true => &ours[..],
-            false => &theirs[..],
-        };
-        let filled = row.fill(found);
+        let mut rounds = Rounds::default();
+        for (ours, theirs) in ours.into_iter().zip(theirs) {
+            rounds.kept.push(Round {
+                results: vec![(row.lines[0].1, ours), (row.lines[1].1, theirs)],
+                baseline: Vec::new(),
+            });
+        }
+        let filled = row.fill(&rounds);
         let per_second = |line: usize| &filled.lines[line].cells[0];
         assert_eq!(
             (per_second(0).median, per_second(0).ratio),
@@ -444,6 +470,19 @@ mod tests {
         assert_eq!(per_second(1).ratio, Some(0.5));
         let table = table(&[filled]);
         assert!(table.contains(" 200 (0.500)"), "{table}");
+    }
+
+    #[test]
+    fn a_baseline_is_compared_with_the_line_that_it_repeats() {
+        let mut rounds = Rounds::default();
+        rounds.kept.push(Round {
+            results: vec![(LAZY_MILLION, measured(60.0)), (LAZY, measured(120.0))],
+            baseline: vec![(LAZY_MILLION, measured(20.0)), (LAZY, measured(30.0))],
+        });
+        let row = ROWS.iter().find(|row| row.number == 17).unwrap();
+        let lines = row.fill(&rounds).lines;
+        let ratios: Vec<_> = lines.iter().map(|line| line.cells[0].ratio).collect();
+        assert_eq!(ratios, [None, Some(3.0), Some(0.5), Some(4.0)]);
     }
 
     #[test]

@@ -35,12 +35,25 @@ pub enum Subject {
     EtcdApi(Server, Load),
     /// Puts by Understudy's own client into the namespace that backs the etcd API.
     Native,
-    /// Lazy puts by `CLIENTS` clients to the minimal server, as a baseline for the cost of a replicated put.
+    /// Lazy puts by `CLIENTS` clients to the minimal server, which shows the lowest cost of a replicated put.
     Minimal,
     /// Sequential writes and syncs to a file, without a server.
     Writer {
         value_kib: usize,
     },
+}
+
+impl Subject {
+    pub fn measures_understudy(self) -> bool {
+        matches!(
+            self,
+            Subject::Understudy { .. }
+                | Subject::UnderstudyLarge { .. }
+                | Subject::UnderstudyLoaded { .. }
+                | Subject::EtcdApi(Server::Understudy, _)
+                | Subject::Native
+        )
+    }
 }
 
 /// The system that serves the etcd API.

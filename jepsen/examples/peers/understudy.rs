@@ -242,15 +242,22 @@ impl Understudy {
             "understudy_store_bytes_total",
         ];
         let [sent, stored] = scrape(&self.admin_ports(), names).await?;
-        let resident = self.pids_of("node").into_iter().map(procfs::rss);
+        let nodes = self.pids_of("node");
+        let resident = nodes.iter().copied().map(procfs::rss);
         let resident: u64 = resident.sum::<anyhow::Result<_>>()?;
         Ok(Usage {
+            maintenance_cpu: Some(procfs::cpu_time_of_threads(&nodes, is_maintenance_thread)?),
             node_resident_bytes: Some(resident as f64 / NODES as f64),
             sent_bytes: Some(sent / (NODES - 1) as f64),
             stored_bytes: Some(stored / NODES as f64),
             ..Usage::read(&self.pids())?
         })
     }
+}
+
+/// Whether a node's thread of this name drains, flushes or compacts. `make counts` selects the same threads.
+fn is_maintenance_thread(name: &str) -> bool {
+    matches!(name, "drainer" | "reclaimer") || name.starts_with("rocksdb")
 }
 
 /// Returns the name of a node, its process and its directory. Numbers start at 1.

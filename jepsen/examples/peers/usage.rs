@@ -8,6 +8,8 @@ use understudy_devcluster::measure::procfs;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Usage {
     pub server_cpu: Duration,
+    /// The part of `server_cpu` that Understudy's nodes spend on moving data into and within RocksDB: drain, flush and compaction.
+    pub maintenance_cpu: Option<Duration>,
     /// The CPU time of this process, which runs all clients.
     pub client_cpu: Duration,
     pub disk_bytes: u64,
@@ -26,6 +28,7 @@ impl Usage {
     pub fn read(pids: &[u32]) -> anyhow::Result<Usage> {
         Ok(Usage {
             server_cpu: procfs::cpu_time_with_children(pids)?,
+            maintenance_cpu: None,
             client_cpu: procfs::cpu_time_with_children(&[std::process::id()])?,
             disk_bytes: procfs::written_bytes(pids)?,
             resident_bytes: procfs::pss(pids)?,
@@ -39,6 +42,8 @@ impl Usage {
         let diff = |now: Option<f64>, before: Option<f64>| Some(now? - before?);
         Usage {
             server_cpu: self.server_cpu.saturating_sub(before.server_cpu),
+            maintenance_cpu: (self.maintenance_cpu.zip(before.maintenance_cpu))
+                .map(|(now, before)| now.saturating_sub(before)),
             client_cpu: self.client_cpu.saturating_sub(before.client_cpu),
             disk_bytes: self.disk_bytes.saturating_sub(before.disk_bytes),
             resident_bytes: self.resident_bytes,

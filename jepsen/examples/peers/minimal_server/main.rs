@@ -4,7 +4,7 @@
 //! checksummed record with the old and the new value to a synced log, and responds. The other nodes get the same bytes, and verify, log
 //! and apply them. A background thread writes checkpoints to RocksDB.
 //!
-//! This is a baseline for `peers`, not a store. It has no managers, shards, leases, failover, recovery, permissions, limits or metrics,
+//! This is a reference for `peers`, not a store. It has no managers, shards, leases, failover, recovery, permissions, limits or metrics,
 //! and it keeps all objects in memory. It listens only on loopback, and its queues are bounded only by the closed loop of the load.
 
 mod log;
@@ -28,7 +28,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// The HTTP/2 windows are so large that flow control never delays a run of records.
 const WINDOW_BYTES: u32 = 8 << 20;
 
-/// One node of the baseline server of `make bench-peers`
+/// One node of the minimal server of `make bench-peers`
 #[derive(Parser)]
 struct Arguments {
     /// The node's port on 127.0.0.1

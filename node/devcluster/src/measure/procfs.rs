@@ -18,6 +18,26 @@ pub fn cpu_time_with_children(pids: &[u32]) -> anyhow::Result<Duration> {
     Ok(Duration::from_millis(ticks * TICK_MS))
 }
 
+/// Returns the total user and system time of those running threads of the processes whose names are selected.
+pub fn cpu_time_of_threads(
+    pids: &[u32],
+    is_selected: impl Fn(&str) -> bool,
+) -> anyhow::Result<Duration> {
+    let mut total = 0;
+    for pid in pids {
+        let path = format!("/proc/{pid}/task");
+        let threads = std::fs::read_dir(&path).with_context(|| format!("cannot read {path}"))?;
+        // A thread may exit at any moment.
+        let stats = threads.flatten().map(|thread| thread.path().join("stat"));
+        for stat in stats.flat_map(std::fs::read_to_string) {
+            if name(&stat).is_some_and(&is_selected) {
+                total += ticks(&stat, 2).with_context(|| format!("cannot parse {path}/*/stat"))?;
+            }
+        }
+    }
+    Ok(Duration::from_millis(total * TICK_MS))
+}
+
 /// Returns the resident set size.
 pub fn rss(pid: u32) -> anyhow::Result<u64> {
     Ok(sum(&[pid], "status", |text| field(text, "VmRSS:"))? * 1_024)
@@ -54,6 +74,11 @@ fn ticks(stat: &str, count: usize) -> Option<u64> {
     (0..count).map(|_| fields.next()?.parse::<u64>().ok()).sum()
 }
 
+/// Returns the name of the process or thread in `stat`.
+fn name(stat: &str) -> Option<&str> {
+    Some(stat.split_once('(')?.1.rsplit_once(')')?.0)
+}
+
 /// Returns the number in the line that starts with `name`.
 fn field(text: &str, name: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
@@ -68,6 +93,7 @@ mod tests {
     fn brackets_in_a_process_name_do_not_shift_the_fields() {
         let stat = "7 (a b) c) S 1 7 7 0 -1 4194560 1 2 3 4 250 50 20 5 20 0 1 0 9";
         assert_eq!((ticks(stat, 2), ticks(stat, 4)), (Some(300), Some(325)));
+        assert_eq!(name(stat), Some("a b) c"));
         assert_eq!(ticks("7 (short) S 1 7 7 0 -1 4194560 1 2 3 4 250", 2), None);
     }
 
@@ -83,6 +109,8 @@ mod tests {
     fn the_current_process_can_be_measured() {
         let pid = std::process::id();
         assert!(cpu_time(&[pid]).is_ok());
+        assert!(cpu_time_of_threads(&[pid], |_| true).is_ok());
+        assert!(cpu_time_of_threads(&[pid], |_| false).unwrap().is_zero());
         let (all, anon) = (rss(pid).unwrap(), rss_anon(pid).unwrap());
         assert!(all > anon && anon > 10_000, "{all} {anon}");
     }
