@@ -22,6 +22,8 @@ _PORTS = range(20_000, 32_000)
 class Cluster:
     def __init__(self, sandbox: Sandbox, binary: Path, *, profiled: bool) -> None:
         self._binary = str(binary)
+        # The numbers of threads follow from the number of processors, and must be the same on all machines.
+        sandbox.environment["UNDERSTUDY_MACHINE"] = "processors=2"
         manager_port, *node_ports = _free_port_bases(1 + NODES)
         self._manager_url = f"http://{_HOST}:{manager_port}"
         self.node_urls = [f"http://{_HOST}:{port}" for port in node_ports]
@@ -37,9 +39,8 @@ class Cluster:
         self.manager = start(
             "manager", "manager", manager_port, "--id=1", f"--initial-managers=1@{internal}", *leases
         )
-        # One data thread is the default on two processors. It is fixed, so that all machines count alike.
         self.nodes = [
-            start("node", f"node-{number}", port, f"--managers={internal}", "--shard-threads=1")
+            start("node", f"node-{number}", port, f"--managers={internal}")
             for number, port in enumerate(node_ports, 1)
         ]
         self._admin_ports = {node: port + 2 for node, port in zip(self.nodes, node_ports, strict=True)}

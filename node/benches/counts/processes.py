@@ -156,7 +156,7 @@ def run(command: Sequence[str]) -> str:
 
 def _clean_environment() -> dict[str, str]:
     """Omits the variables that would change a setting, or send a command to another cluster."""
-    prefixes = ("UNDERSTUDY_", "MIMALLOC_", "VALGRIND_OPTS", "TOKIO_")
+    prefixes = ("UNDERSTUDY_", "MIMALLOC_", "VALGRIND_OPTS", "TOKIO_", "GLIBC_TUNABLES", "RUST_LOG")
     return {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
 
 

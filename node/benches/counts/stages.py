@@ -25,9 +25,10 @@ _IGNORED = "ignored"
 # The first match counts. A pattern is matched against the start of a function's path.
 _ENTRY_POINTS = {
     _IGNORED: r"stepped_wait",
-    PEERS: r"understudy_server::(peers|data_node::services::replica)::|hyper::proto::h2::client::",
-    CLIENTS: r"tonic::transport::server::serve_connection|hyper::proto::h2::server::H2Stream"
-    r"|understudy_server::(data_node::services::objects|etcd)::",
+    PEERS: r"understudy_server::(peers|shard::delivery|data_node::services::replica)::"
+    r"|hyper::proto::h2::client::",
+    CLIENTS: r"understudy_runtime::listening::serve_on|tonic::transport::server::serve_connection"
+    r"|hyper::proto::h2::server::H2Stream|understudy_server::data_node::(services::objects|etcd)::",
     PRIMARY: r"understudy_protocol::shard::primary::(write::|.*::on_write\b)",
     SECONDARIES: r"understudy_protocol::shard::(secondary::.*::append|local::apply::append)",
     DRIVER: r"understudy_server::shard::driver::",

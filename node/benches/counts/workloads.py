@@ -64,7 +64,7 @@ def measure(workload: Workload, binary: Path, load_binary: Path, steps: int) -> 
             server.pause()
         clock.advance()
         # With more threads, the client's count would depend on how they share the work.
-        box.environment["TOKIO_WORKER_THREADS"] = "1"
+        box.environment |= {"UNDERSTUDY_MACHINE": "processors=1", "TOKIO_WORKER_THREADS": "1"}
         command = [str(load_binary), *workload.load, *_LOAD, f"--endpoints={','.join(cluster.node_urls)}"]
         load = box.start("load", command, profiled=workload.profiles_client)
         processes = [load, *cluster.nodes, cluster.manager]
