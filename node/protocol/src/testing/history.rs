@@ -3,7 +3,7 @@
 use crate::evaluate::evaluate;
 use crate::object::Object;
 use crate::record::expiry::{ClientExpiry, ExpiryBody};
-use crate::record::{Body, EncodedRecord, Format, Record, RequestBody};
+use crate::record::{Body, EncodedRecord, Format, PlainPut, Record, RequestBody};
 use crate::request::{Op, Precondition, Request};
 use crate::store::{Contents, Generation, Meta, StoreChange};
 use bytes::Bytes;
@@ -28,6 +28,7 @@ pub struct History {
     position: LogPosition,
     checksum: u64,
     requests: u64,
+    format: Format,
 }
 
 impl History {
@@ -44,6 +45,7 @@ impl History {
             position: LogPosition::ZERO,
             checksum: 0,
             requests: 0,
+            format: Format::default(),
         }
     }
 
@@ -156,9 +158,24 @@ impl History {
         self.run(vec![Op::Put { key, value }], vec![])
     }
 
+    /// Like [`History::put`], as one [`StoreChange::ApplyPut`]. The object must be absent or a plain value.
+    pub fn apply_put(
+        &mut self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Vec<StoreChange> {
+        let (previous, generation) = ((self.position, self.checksum), self.generation);
+        let format = std::mem::replace(&mut self.format, Format::Short);
+        self.put(key, value);
+        self.format = format;
+        let record = self.records.last().expect("it was just added").clone();
+        let put = PlainPut::following(previous, record).expect("the record is a plain put");
+        vec![StoreChange::ApplyPut { generation, put }]
+    }
+
     fn log(&mut self, position: LogPosition, body: Body) -> (Record, StoreChange) {
         let record = Record {
-            format: Format::default(),
+            format: self.format,
             shard: self.shard,
             position,
             previous: self.position,

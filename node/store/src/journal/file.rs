@@ -23,6 +23,8 @@ pub(super) struct JournalFile {
     length: u64,
     /// One block longer than a chunk, because a direct write needs a block-aligned address.
     buffer: Vec<u8>,
+    /// The aligned chunk of the buffer has only zeros from here on.
+    used: usize,
 }
 
 impl JournalFile {
@@ -33,6 +35,7 @@ impl JournalFile {
             length: output.file.metadata()?.len(),
             output,
             buffer: vec![0; CHUNK_BYTES + BLOCK_BYTES],
+            used: 0,
         })
     }
 
@@ -40,7 +43,8 @@ impl JournalFile {
         self.length
     }
 
-    /// Writes the concatenated parts at a block-aligned offset, pads them with zeros to a whole block, and syncs.
+    /// Writes the concatenated parts at a block-aligned offset, pads them to a whole block, and syncs. The padding is
+    /// left over from earlier writes. It never begins a block, so it is never taken for a frame.
     pub fn write_synced(&mut self, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
         let end = self.write(offset, parts)?;
         if end > self.length {
@@ -66,10 +70,10 @@ impl JournalFile {
                 let (head, rest) = part.split_at(part.len().min(CHUNK_BYTES - filled));
                 chunk[filled..filled + head.len()].copy_from_slice(head);
                 (part, filled) = (rest, filled + head.len());
+                self.used = self.used.max(filled);
             }
         }
         let blocks = filled.next_multiple_of(BLOCK_BYTES);
-        chunk[filled..blocks].fill(0);
         self.output.write_all_at(&chunk[..blocks], offset)?;
         Ok(offset + blocks as u64)
     }
@@ -77,8 +81,9 @@ impl JournalFile {
     /// Pre-extends the file with zeros for the next frames to overwrite, if the disk has space.
     fn grow(&mut self) -> io::Result<()> {
         let step = self.length.clamp(FIRST_STEP_BYTES, CHUNK_BYTES as u64);
-        let zeros = &mut aligned(&mut self.buffer)[..step as usize];
-        zeros.fill(0);
+        let chunk = aligned(&mut self.buffer);
+        chunk[..std::mem::take(&mut self.used)].fill(0);
+        let zeros = &chunk[..step as usize];
         match self.output.write_all_at(zeros, self.length) {
             Ok(()) => self.length += step,
             Err(error) if crate::wal::is_out_of_space(&error) => {}

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! frame       number (8) | length (4) | crc32c of the payload (4) | crc32c of the salt and these three (4) | payload |
-//! zero padding
+//!             padding of any content
 //! checkpoint  salt (8) | number (8) | file (1) | offset (8)
 //! ```
 //!

@@ -34,7 +34,7 @@ pub use replay::{Replay, has_frames};
 
 use crate::wal::Reached;
 use file::JournalFile;
-use frame::Header;
+use frame::{HEADER_BYTES, Header};
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -122,9 +122,9 @@ impl Journal {
         Ok(self.next.after(&head))
     }
 
-    /// Tests that the disk accepts a synced write, without using more space.
+    /// Tests that the disk accepts a synced write, without using more space. Erases the header of a failed frame.
     pub fn probe(&mut self) -> io::Result<()> {
-        self.files[self.next.file].write_synced(self.next.offset, &[&[0]])
+        self.files[self.next.file].write_synced(self.next.offset, &[&[0; HEADER_BYTES]])
     }
 
     /// Whether the next frame should go to the other file.

@@ -4,6 +4,7 @@
 //! the back, and released ones leave from the front, without a search. Other orders also work, but shift the following
 //! entries.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use understudy_proto::{ClientId, RequestId, Sequence};
@@ -24,6 +25,46 @@ impl<T> Default for ByRequest<T> {
     }
 }
 
+/// The place of one id, found with a single search.
+pub struct Slot<'a, T> {
+    queue: Entry<'a, ClientId, VecDeque<(Sequence, T)>>,
+    sequence: Sequence,
+    at: Result<usize, usize>,
+    length: &'a mut usize,
+}
+
+impl<T> Slot<'_, T> {
+    #[inline]
+    pub fn get(&self) -> Option<&T> {
+        match (&self.queue, self.at) {
+            (Entry::Occupied(queue), Ok(at)) => Some(&queue.get()[at].1),
+            _ => None,
+        }
+    }
+
+    #[inline]
+    pub fn set(self, new: T) {
+        let queue = self.queue.or_insert_with(|| VecDeque::with_capacity(1));
+        match self.at {
+            Ok(at) => queue[at].1 = new,
+            Err(at) if at == queue.len() => queue.push_back((self.sequence, new)),
+            Err(at) => queue.insert(at, (self.sequence, new)),
+        }
+        *self.length += usize::from(self.at.is_err());
+    }
+
+    pub fn remove(self) {
+        if let (Entry::Occupied(mut queue), Ok(at)) = (self.queue, self.at) {
+            queue.get_mut().remove(at);
+            *self.length -= 1;
+            if queue.get().is_empty() {
+                queue.remove();
+            }
+        }
+    }
+}
+
+#[inline]
 fn search<T>(queue: &VecDeque<(Sequence, T)>, sequence: Sequence) -> Result<usize, usize> {
     match queue.back() {
         Some((last, _)) if *last < sequence => Err(queue.len()),
@@ -42,29 +83,19 @@ impl<T> ByRequest<T> {
         Some(&queue[at].1)
     }
 
-    /// Inserts a value, and returns the one that it replaced.
-    pub fn insert(&mut self, id: RequestId, new: T) -> Option<T> {
-        let one = || VecDeque::with_capacity(1);
-        let queue = self.clients.entry(id.client).or_insert_with(one);
-        match search(queue, id.sequence) {
-            Ok(at) => Some(std::mem::replace(&mut queue[at].1, new)),
-            Err(at) => {
-                queue.insert(at, (id.sequence, new));
-                self.length += 1;
-                None
-            }
+    #[inline]
+    pub fn slot(&mut self, id: RequestId) -> Slot<'_, T> {
+        let queue = self.clients.entry(id.client);
+        let at = match &queue {
+            Entry::Occupied(queue) => search(queue.get(), id.sequence),
+            Entry::Vacant(_) => Err(0),
+        };
+        Slot {
+            queue,
+            sequence: id.sequence,
+            at,
+            length: &mut self.length,
         }
-    }
-
-    pub fn remove(&mut self, id: RequestId) -> Option<T> {
-        let queue = self.clients.get_mut(&id.client)?;
-        let at = search(queue, id.sequence).ok()?;
-        let (_, removed) = queue.remove(at)?;
-        self.length -= 1;
-        if queue.is_empty() {
-            self.clients.remove(&id.client);
-        }
-        Some(removed)
     }
 
     pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
@@ -149,8 +180,14 @@ mod tests {
                 .wrapping_add(1_442_695_040_888_963_407);
             let some = id(u128::from(rng >> 33) % 5, (rng >> 40) % 50);
             match (rng >> 50) % 8 {
-                0..4 => assert_eq!(queues.insert(some, step), map.insert(some, step)),
-                4..7 => assert_eq!(queues.remove(some), map.remove(&some)),
+                0..4 => {
+                    assert_eq!(queues.slot(some).get(), map.insert(some, step).as_ref());
+                    queues.slot(some).set(step);
+                }
+                4..7 => {
+                    assert_eq!(queues.slot(some).get(), map.remove(&some).as_ref());
+                    queues.slot(some).remove();
+                }
                 _ if step % 100 == 0 => {
                     queues.retain(|each| each % 3 > 0);
                     map.retain(|_, each| *each % 3 > 0);

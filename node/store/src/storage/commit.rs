@@ -1,10 +1,9 @@
 //! Translates the protocol's batches into changes of stored keys, and commits them as one *round* (group commit).
 
-use super::changes::Changes;
+use super::changes::{self, Changes, LogChange};
 use super::dedup_memtable::DedupFlush;
 use super::keys::{self, Family};
 use super::open::Database;
-use super::recent_objects;
 use super::writer::WriteFailure;
 use bytes::Bytes;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,7 +12,7 @@ use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::features::Feature;
 use understudy_protocol::object::{Component, Object};
 use understudy_protocol::outcome::{OpResult, Outcome};
-use understudy_protocol::store::{Batch, Orphan, Staged, StoreChange, Stored};
+use understudy_protocol::store::{Batch, NO_GENERATION, Orphan, Staged, StoreChange, Stored};
 
 /// Estimates the bytes that a batch adds to a round. Deletions cost almost nothing.
 pub(super) fn weight(batch: &Batch) -> usize {
@@ -28,6 +27,8 @@ fn change_weight(change: &StoreChange) -> usize {
         + match change {
             StoreChange::AppendRecord { record, .. }
             | StoreChange::MoveToOrphans { record, .. } => record.bytes.len(),
+            // The object takes disk space too.
+            StoreChange::ApplyPut { put, .. } => put.record().bytes.len() * 3 / 2,
             StoreChange::PutObject { key, object, .. } => {
                 key.len() + object.as_ref().map_or(0, object_weight)
             }
@@ -41,6 +42,16 @@ fn change_weight(change: &StoreChange) -> usize {
             },
             _ => 0,
         }
+}
+
+/// Estimates the encoded size of a batch whose dedup entries stay in memory.
+fn encoded_bytes(batch: &Batch) -> usize {
+    let bytes = |change: &StoreChange| match change {
+        StoreChange::ApplyPut { put, .. } => changes::OVERHEAD + put.record().bytes.len(),
+        StoreChange::PutDedup { .. } => 0,
+        other => changes::OVERHEAD + change_weight(other),
+    };
+    batch.changes.iter().map(bytes).sum()
 }
 
 fn outcome_weight(entry: &DedupEntry) -> usize {
@@ -61,32 +72,20 @@ fn object_weight(object: &Object) -> usize {
 }
 
 impl Database {
-    /// Records whether the shard's primary is on this node. If so, written objects are cached, because they are soon
-    /// read again.
-    pub fn set_primary(&self, shard: ShardId, is_primary: bool) {
-        match is_primary {
-            true => self.recent_objects.enable(shard),
-            false => self.recent_objects.disable(shard),
-        }
-    }
-
     /// Writes the batches atomically and syncs them. Without batches, writes a probe that tests the disk.
     pub(super) fn write_synced<'a>(
         &self,
         batches: impl Iterator<Item = &'a Batch> + Clone,
     ) -> Result<(), WriteFailure> {
-        let count = batches.clone().map(|batch| batch.changes.len()).sum();
-        let mut out = Changes::with_capacity(count);
+        let mut out = Changes::with_capacity(batches.clone().map(encoded_bytes).sum());
         let may_defer = self.feature_level().has(Feature::EntriesInLog);
         let dedup_flush = self.dedup_memtable.plan_flush(batches.clone(), may_defer);
         put_dedup_flush(&dedup_flush, &mut out);
-        let (mut objects, mut has_drop) = (Vec::new(), false);
+        let mut has_drop = false;
         for batch in batches.clone() {
             let with_dedup = dedup_flush.writes_entries(batch.shard);
             for change in &batch.changes {
-                if with_dedup || !matches!(change, StoreChange::PutDedup { .. }) {
-                    put_change(batch.shard, change, &mut objects, &mut out);
-                }
+                put_change(batch.shard, change, with_dedup, &mut out);
                 has_drop |= matches!(
                     change,
                     StoreChange::DropGeneration { .. } | StoreChange::DropCopy
@@ -98,13 +97,8 @@ impl Database {
         if let Some(new_level) = new_level {
             self.set_durable_level(new_level);
         }
-        match has_drop {
-            true => {
-                // This also evicts objects that this round wrote before the drop.
-                self.recent_objects.clear();
-                self.dropped.store(true, Relaxed);
-            }
-            false => self.recent_objects.put(objects.into_iter()),
+        if has_drop {
+            self.dropped.store(true, Relaxed);
         }
         self.dedup_memtable.on_durable(dedup_flush, batches);
         Ok(())
@@ -139,39 +133,44 @@ fn put_dedup_flush(dedup_flush: &DedupFlush, out: &mut Changes) {
     }
 }
 
-/// The column families in which a generation (one set of a replica's objects, log and dedup entries) has keys.
-const CONTENTS: [Family; 3] = [Family::Objects, Family::Log, Family::Dedup];
+/// The column families besides the log in which a generation (one set of a replica's objects, log and dedup entries)
+/// has keys.
+const CONTENTS: [Family; 2] = [Family::Objects, Family::Dedup];
 
-/// Adds the key changes for one `StoreChange` to `out`, and the written objects to `objects`.
-fn put_change(
-    shard: ShardId,
-    change: &StoreChange,
-    objects: &mut Vec<recent_objects::WrittenObject>,
-    out: &mut Changes,
-) {
+/// Encodes one `StoreChange`. Dedup entries are left out unless `with_dedup` is true.
+fn put_change(shard: ShardId, change: &StoreChange, with_dedup: bool, out: &mut Changes) {
     match change {
-        StoreChange::ApplyPut { .. } => unreachable!("the batch is expanded"),
+        StoreChange::ApplyPut { generation, put } => {
+            out.apply_put(shard, *generation, put);
+            if with_dedup {
+                let key = keys::dedup(shard, *generation, put.id());
+                out.put(Family::Dedup, &key, put.entry().encode());
+            }
+        }
         StoreChange::AppendRecord { generation, record } => {
-            let key = keys::record(shard, *generation, record.position.version);
-            out.put(Family::Log, &key, record.bytes.clone());
+            let append = LogChange::Append(record.position.version, &record.bytes);
+            out.change_log(shard, *generation, append);
         }
         StoreChange::PutObject {
             generation,
             key,
             object,
         } => {
-            let key = keys::object(shard, *generation, key);
-            let value = object.as_ref().map(Object::encode);
-            out.set(Family::Objects, &key, value.clone());
-            objects.push((shard, key, value));
+            let key = keys::inline_object(shard, *generation, key);
+            match object {
+                Some(object) => out.put_with(Family::Objects, &key, |out| object.encode_to(out)),
+                None => out.delete(Family::Objects, &key),
+            }
         }
         StoreChange::PutDedup {
             generation,
             id,
             entry,
         } => {
-            let key = keys::dedup(shard, *generation, *id);
-            out.set(Family::Dedup, &key, entry.as_ref().map(DedupEntry::encode));
+            if with_dedup {
+                let key = keys::dedup(shard, *generation, *id);
+                out.set(Family::Dedup, &key, entry.as_ref().map(DedupEntry::encode));
+            }
         }
         StoreChange::PutMeta(meta) => out.put(Family::Meta, &keys::meta(shard), meta.encode()),
         StoreChange::MoveToOrphans {
@@ -179,8 +178,10 @@ fn put_change(
             record,
             epoch_starts,
         } => {
-            let from = keys::record(shard, *generation, record.position.version);
-            out.delete(Family::Log, &from);
+            if *generation != NO_GENERATION {
+                let remove = LogChange::Remove(record.position.version);
+                out.change_log(shard, *generation, remove);
+            }
             let to = keys::orphan(shard, record.position);
             let orphan = Orphan {
                 record: record.clone(),
@@ -191,16 +192,15 @@ fn put_change(
         StoreChange::RemoveRecord {
             generation,
             version,
-        } => out.delete(Family::Log, &keys::record(shard, *generation, *version)),
+        } => out.change_log(shard, *generation, LogChange::Remove(*version)),
         StoreChange::DropOrphan { position: pair } => {
             out.delete(Family::Orphans, &keys::orphan(shard, *pair));
         }
         StoreChange::TrimLog { generation, upto } => {
-            let mut range = keys::of_generation(shard, *generation);
-            range.to = keys::after(&keys::record(shard, *generation, *upto));
-            out.delete_range(Family::Log, range);
+            out.change_log(shard, *generation, LogChange::Trim(*upto));
         }
         StoreChange::DropGeneration { generation } => {
+            out.change_log(shard, *generation, LogChange::Drop);
             for family in CONTENTS {
                 out.delete_range(family, keys::of_generation(shard, *generation));
             }
@@ -210,6 +210,7 @@ fn put_change(
             out.put(Family::Objects, &key, item.value());
         }
         StoreChange::DropCopy => {
+            out.drop_logs(shard);
             for family in CONTENTS {
                 out.delete_range(family, keys::of_shard(shard));
             }

@@ -15,7 +15,8 @@
 mod tail;
 
 use parking_lot::RwLock;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use rustc_hash::FxHashMap;
+use std::collections::BTreeSet;
 use tail::Tail;
 use understudy_proto::{ClientId, RequestId, Sequence, ShardId, Version};
 use understudy_protocol::dedup::DedupEntry;
@@ -54,8 +55,8 @@ pub struct DedupMemtable(RwLock<Tails>);
 struct Tails {
     limits: Limits,
     /// The live generation of each replica, from its metadata. The default is the first generation.
-    live: HashMap<ShardId, Generation>,
-    by_shard: BTreeMap<ShardId, Tail>,
+    live: FxHashMap<ShardId, Generation>,
+    by_shard: FxHashMap<ShardId, Tail>,
     /// The shards whose tails hold unflushed entries from at or before the mark. The next round flushes them.
     overdue: BTreeSet<ShardId>,
     /// The totals over all tails.
@@ -80,8 +81,8 @@ impl Default for Tails {
     fn default() -> Tails {
         Tails {
             limits: LIMITS,
-            live: HashMap::new(),
-            by_shard: BTreeMap::new(),
+            live: FxHashMap::default(),
+            by_shard: FxHashMap::default(),
             overdue: BTreeSet::new(),
             entry_bytes: 0,
             log_bytes: 0,
@@ -134,13 +135,13 @@ impl DedupMemtable {
                 plan.direct.insert(batch.shard);
             }
         }
-        for shard in plan.direct.clone() {
-            if let Some(tail) = tails.by_shard.get(&shard) {
-                plan.flush(shard, tail, tail.end, None);
+        let mut planned = plan.direct.clone();
+        for shard in &planned {
+            if let Some(tail) = tails.by_shard.get(shard) {
+                plan.flush(*shard, tail, tail.end, None);
             }
         }
         let are_full = tails.are_full();
-        let mut planned = plan.direct.clone();
         for batch in batches {
             if planned.contains(&batch.shard) {
                 continue;
@@ -151,9 +152,8 @@ impl DedupMemtable {
                         true => Some(tail.end),
                         false => tail.flush_target(&tails.limits),
                     };
-                    if let Some(upto) = flush_upto {
-                        plan.flush(batch.shard, tail, upto, Some(upto));
-                    }
+                    let Some(upto) = flush_upto else { continue };
+                    plan.flush(batch.shard, tail, upto, Some(upto));
                 }
                 None => match tail_start(batch) {
                     Some((replica, first)) => {
@@ -261,7 +261,7 @@ impl DedupMemtable {
         tails.overdue.insert(replica.0);
         tails.update(replica.0, |tail, _| {
             for (id, entry) in entries {
-                tail.set(tail.mark, id, entry, true);
+                tail.set(tail.mark, id, entry.map(tail::detached), true);
             }
         });
     }
@@ -354,7 +354,10 @@ impl Tails {
         let (mut has_record, mut has_entry) = (false, false);
         for change in &batch.changes {
             match change {
-                StoreChange::AppendRecord { generation, .. } if *generation == live => {
+                StoreChange::AppendRecord { generation, .. }
+                | StoreChange::ApplyPut { generation, .. }
+                    if *generation == live =>
+                {
                     has_record = true;
                 }
                 StoreChange::PutDedup {
@@ -385,15 +388,14 @@ impl Tails {
 /// Returns the generation and first record of a batch that has dedup entries.
 fn tail_start(batch: &Batch) -> Option<(ShardGeneration, Version)> {
     let target = batch.changes.iter().find_map(|change| match change {
-        StoreChange::PutDedup { generation, .. } => Some(*generation),
-        _ => None,
-    })?;
-    batch.changes.iter().find_map(|change| match change {
-        StoreChange::AppendRecord { generation, record } if *generation == target => {
-            Some(((batch.shard, target), record.position.version))
+        StoreChange::PutDedup { generation, .. } | StoreChange::ApplyPut { generation, .. } => {
+            Some(*generation)
         }
         _ => None,
-    })
+    })?;
+    let mut records = batch.changes.iter().filter_map(StoreChange::appended);
+    let (_, first) = records.find(|(generation, _)| *generation == target)?;
+    Some(((batch.shard, target), first.position.version))
 }
 
 #[cfg(test)]

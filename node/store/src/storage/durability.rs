@@ -1,7 +1,7 @@
 //! Makes a round (group commit) durable in the store's own journal. A store whose feature level does not include the
 //! journal yet uses RocksDB's WAL instead.
 //!
-//! A journal frame holds an encoded RocksDB `WriteBatch`. After the frame's sync its changes are buffered in memory
+//! A journal frame holds one round. After the frame's sync its changes are buffered in memory
 //! (`deferred`). They later go into RocksDB's memtables in bulk, followed by a *checkpoint*: the journal position after
 //! them. Startup replays the frames after the checkpoint that RocksDB has flushed to its SST files.
 //!
@@ -12,7 +12,7 @@
 //!    error. *Never flush a single family.*
 //! 2. Flushes must also be committed in the order in which they began. RocksDB orders two flushes only if both have a
 //!    memtable of the same family. So every write that bypasses the WAL includes a key of `meta`
-//!    ([`Database::write_to_memory`]): the flush with a checkpoint waits for each earlier memtable of `meta`, and so
+//!    (`Rocks::write_to_memory`): the flush with a checkpoint waits for each earlier memtable of `meta`, and so
 //!    for the data that is committed with that memtable.
 //! 3. Independently of rule 2, the store runs one flush at a time (`tuning`), and RocksDB takes flush requests in their
 //!    order. The limit is per database, whatever size the thread pool of the process has.
@@ -21,16 +21,26 @@
 //!
 //! None of these rules depends on the number of processors.
 //!
-//! The batch that raises the feature level is the last in RocksDB's WAL, and carries the first checkpoint.
+//! # Why an older version refuses a newer store, and never misreads it
+//!
+//! The round that raises the feature level to 10 is the last in RocksDB's WAL, and carries the first checkpoint.
+//!
+//! From level 13 on a frame holds the round in the store's own encoding (`changes`), and RocksDB holds the log in runs.
+//! Before that a frame holds a RocksDB `WriteBatch`. An older version checks the format that RocksDB has, replays the
+//! journal, and checks again. It would take a new frame for corruption. So the store keeps writing the old forms until
+//! RocksDB's own files have format 13, and requests a flush to get there. That format never decreases, so no old frame
+//! follows a new one.
 
-use super::changes::{Change, Changes};
+use super::changes::{Change, Changes, Encoded, LogChange};
+use super::deferred::{Bulk, Layer, Origin};
 use super::keys::{self, Family, StoreKey};
 use super::open::{Database, OpenError, from_recovery, from_rocksdb, io_error};
 use super::writer::WriteFailure;
 use crate::journal::{self, Checkpoint, Journal, Replay};
 use crate::wal::{self, Reached, RecoveredWal, RecoveryError};
-use rocksdb::{ErrorKind, ReadOptions, ReadTier, WriteBatch, WriteOptions};
+use rocksdb::{ErrorKind, ReadTier, WriteBatch};
 use std::io;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use understudy_proto::failure::Reason;
 use understudy_protocol::features::{Feature, FeatureLevel};
@@ -50,8 +60,16 @@ pub(super) enum Durability {
     Unknown,
     /// RocksDB's WAL, with the file that records how much of the WAL is durable.
     Wal(Reached),
-    /// The journal, with the time of the last flush request.
-    Journal(Box<Journal>, Option<Instant>),
+    Journal(Box<Journaling>),
+}
+
+#[derive(Debug)]
+pub(super) struct Journaling {
+    journal: Journal,
+    /// The time of the last flush request.
+    flush_at: Option<Instant>,
+    /// True if a start would find format 13 or later without a replay.
+    is_packed: bool,
 }
 
 impl Database {
@@ -65,7 +83,8 @@ impl Database {
                     checkpoint.ok_or_else(|| damaged("its journal checkpoint is invalid"))?;
                 let journal = self.replay(checkpoint)?;
                 logs.retire().map_err(from_recovery)?;
-                Durability::Journal(Box::new(journal), None)
+                // The level was read before the replay.
+                self.use_journal(journal, self.level.durable())
             }
             None => {
                 let has_frames = journal::has_frames(&self.dir);
@@ -80,15 +99,30 @@ impl Database {
         Ok(())
     }
 
+    /// `level` is the format that a start would find without a replay.
+    fn use_journal(&self, journal: Journal, level: FeatureLevel) -> Durability {
+        self.deferred.on_journal_opened();
+        Durability::Journal(Box::new(Journaling {
+            journal,
+            flush_at: None,
+            is_packed: level.has(Feature::PackedLog),
+        }))
+    }
+
     fn replay(&self, from: Checkpoint) -> Result<Journal, OpenError> {
         let mut replay = Replay::begin(&self.dir, from).map_err(from_recovery)?;
         let (rounds, bytes) = replay.size();
         if bytes >= LARGE_REPLAY_BYTES {
             tracing::info!(rounds, bytes, "store: replaying the journal");
         }
-        if let Some((all, checkpoint)) = merge_frames(&mut replay).map_err(from_recovery)? {
-            let written = self.write_to_memory(all, Some(checkpoint));
-            written.map_err(|e| self.on_replay_error(&e))?;
+        let frames = Frames::read(&mut replay).map_err(from_recovery)?;
+        if let Some(checkpoint) = frames.end {
+            // Between two writes RocksDB may start a flush. If that failed on a full disk, RocksDB would reject the
+            // next write, and the store would not open.
+            let written = Bulk::write_at_once(&self.db, frames.batches, &frames.layer, checkpoint);
+            self.dead
+                .extend(written.map_err(|e| self.on_replay_error(&e))?);
+            self.dropped.store(frames.has_drop, Relaxed);
         }
         let journal = replay.finish(self.journal_settings);
         journal.map_err(|e| io_error("open its journal", &e))
@@ -109,10 +143,11 @@ impl Database {
     /// Makes the changes durable and readable. Empty changes are a probe of the disk. `level` is the store's feature
     /// level including these changes.
     pub(super) fn sync(&self, out: Changes, level: FeatureLevel) -> Result<(), WriteFailure> {
+        let out = out.finish();
         let mut durability = self.durability.lock();
         match &mut *durability {
             Durability::Unknown => unreachable!("the store is written only after it is open"),
-            Durability::Journal(journal, flush_at) => self.write_to_journal(out, journal, flush_at),
+            Durability::Journal(state) => self.write_to_journal(out, level, state),
             Durability::Wal(reached) if !level.has(Feature::Journal) => {
                 self.write_to_wal(&out, None, reached)
             }
@@ -120,7 +155,7 @@ impl Database {
                 let journal = Journal::create(&self.dir, self.journal_settings);
                 let journal = journal.map_err(|e| journal_failure(&e))?;
                 self.write_to_wal(&out, Some(journal.checkpoint()), reached)?;
-                *durability = Durability::Journal(Box::new(journal), None);
+                *durability = self.use_journal(journal, level);
                 Ok(())
             }
         }
@@ -128,34 +163,33 @@ impl Database {
 
     fn write_to_wal(
         &self,
-        changes: &Changes,
+        round: &Encoded,
         checkpoint: Option<Checkpoint>,
         reached: &Reached,
     ) -> Result<(), WriteFailure> {
-        let mut out = self.with_checkpoint(self.batch_of(changes), checkpoint);
-        if out.is_empty() {
-            self.put_probe(&mut out);
-        }
-        let mut options = WriteOptions::default();
-        options.set_sync(true);
-        self.db.write_opt(out, &options).map_err(|e| failure(&e))?;
+        self.db.write_to_wal(self.db.batch_of(round), checkpoint)?;
         reached.write(self.db.latest_sequence_number());
-        for (family, change) in changes.iter() {
-            match change {
-                Change::Key(_, Some(_)) => {}
-                Change::Key(key, None) => self.record_deleted(*family, key),
-                Change::Range(range) => self.dead.add(*family, (**range).clone()),
-            }
+        for entry in round.entries() {
+            let range = match entry.change() {
+                Change::Key(key, None) if entry.family == Family::Objects => Some(keys::only(key)),
+                _ => entry.deleted_range(),
+            };
+            self.dead.extend(range.map(|range| (entry.family, range)));
         }
         Ok(())
     }
 
     fn write_to_journal(
         &self,
-        out: Changes,
-        journal: &mut Journal,
-        flush_at: &mut Option<Instant>,
+        out: Encoded,
+        level: FeatureLevel,
+        state: &mut Journaling,
     ) -> Result<(), WriteFailure> {
+        let Journaling {
+            journal,
+            flush_at,
+            is_packed,
+        } = state;
         let is_full = journal.is_full();
         let rotated = match is_full.then(|| self.flushed_checkpoint()).flatten() {
             Some(flushed) => journal.rotate(flushed).map_err(|e| journal_failure(&e))?,
@@ -166,45 +200,34 @@ impl Database {
             return self.probe_rocksdb();
         }
         self.admit_round()?;
-        let checkpoint = journal.write(self.batch_of(&out).data());
+        let may_pack = level.has(Feature::PackedLog);
+        *is_packed = *is_packed || may_pack && self.flushed_level().has(Feature::PackedLog);
+        let (checkpoint, origin) = match *is_packed {
+            true => (journal.write(out.bytes()), Origin::Journaled),
+            false => (
+                journal.write(self.db.batch_of(&out).data()),
+                Origin::Converted,
+            ),
+        };
         let checkpoint = checkpoint.map_err(|e| journal_failure(&e))?;
-        if self.deferred.append(out, checkpoint) {
+        if self.deferred.append(out, origin, checkpoint) {
             // Drain now, so that this round and the next are not in memory together. The round is already durable, and
             // the next round sees a failure.
             let _ = self.drain();
         }
-        if rotated || is_full && flush_at.is_none_or(|at| at.elapsed() >= FLUSH_RETRY) {
+        let awaits_flush = is_full || may_pack && !*is_packed;
+        if rotated || awaits_flush && flush_at.is_none_or(|at| at.elapsed() >= FLUSH_RETRY) {
             *flush_at = Some(Instant::now());
             self.begin_flush();
         }
         Ok(())
     }
 
-    /// The only write that bypasses RocksDB's log. It always changes `meta`, which orders the flushes (rule 2 above).
-    pub(super) fn write_to_memory(
-        &self,
-        mut out: WriteBatch,
-        checkpoint: Option<Checkpoint>,
-    ) -> Result<(), rocksdb::Error> {
-        if checkpoint.is_none() {
-            self.put_probe(&mut out);
-        }
-        let mut options = WriteOptions::default();
-        options.disable_wal(true);
-        self.db
-            .write_opt(self.with_checkpoint(out, checkpoint), &options)
-    }
-
-    fn with_checkpoint(&self, mut out: WriteBatch, checkpoint: Option<Checkpoint>) -> WriteBatch {
-        if let Some(checkpoint) = checkpoint {
-            let key = keys::store(StoreKey::Journal);
-            out.put_cf(self.family(Family::Meta), key, checkpoint.encode());
-        }
-        out
-    }
-
-    fn put_probe(&self, out: &mut WriteBatch) {
-        out.put_cf(self.family(Family::Meta), keys::store(StoreKey::Probe), b"");
+    /// Returns the format in RocksDB's own files, or the lowest one if it is unreadable.
+    fn flushed_level(&self) -> FeatureLevel {
+        let stored = self.db.store_value(StoreKey::Format, ReadTier::Persisted);
+        let bytes = stored.ok().flatten().and_then(|it| it.try_into().ok());
+        FeatureLevel::from_wire(bytes.map_or(0, u32::from_be_bytes))
     }
 
     /// Reads the checkpoint. `Some(None)` means that the stored value is invalid.
@@ -212,10 +235,7 @@ impl Database {
         &self,
         tier: ReadTier,
     ) -> Result<Option<Option<Checkpoint>>, rocksdb::Error> {
-        let mut options = ReadOptions::default();
-        options.set_read_tier(tier);
-        let (meta, key) = (self.family(Family::Meta), keys::store(StoreKey::Journal));
-        let stored = self.db.get_pinned_cf_opt(meta, key, &options)?;
+        let stored = self.db.store_value(StoreKey::Journal, tier)?;
         Ok(stored.map(|bytes| Checkpoint::decode(&bytes)))
     }
 
@@ -233,32 +253,57 @@ impl Database {
     pub(super) fn shrink_journal(&self) -> io::Result<()> {
         // Read the checkpoint under the lock. One from two rotations ago would be mistaken for a current one.
         match (&mut *self.durability.lock(), self.flushed_checkpoint()) {
-            (Durability::Journal(journal, _), Some(flushed)) => journal.shrink(flushed),
+            (Durability::Journal(state), Some(flushed)) => state.journal.shrink(flushed),
             _ => Ok(()),
         }
     }
 }
 
-/// Merges all remaining frames into one batch, and returns it with the checkpoint after them. Between two writes
-/// RocksDB may start a flush. If that failed on a full disk, RocksDB would reject the next write, and the store would
-/// not open.
-fn merge_frames(replay: &mut Replay) -> Result<Option<(WriteBatch, Checkpoint)>, RecoveryError> {
-    let mut all = vec![0; BATCH_HEAD_BYTES];
-    let (mut count, mut last) = (0u32, None);
-    while let Some((payload, checkpoint)) = replay.next_frame()? {
-        let Some((&[.., a, b, c, d], changes)) = payload.split_first_chunk::<BATCH_HEAD_BYTES>()
-        else {
-            return Err(RecoveryError::Damaged(
-                "a journal frame is not a write batch".into(),
-            ));
-        };
-        // RocksDB refuses a batch whose count is wrong.
-        count = count.saturating_add(u32::from_le_bytes([a, b, c, d]));
-        all.extend_from_slice(changes);
-        last = Some(checkpoint);
+/// The frames after a checkpoint.
+struct Frames {
+    /// The frames of formats below 13, merged. They precede the others.
+    batches: WriteBatch,
+    layer: Layer,
+    /// True if the layer drops a generation or a replica.
+    has_drop: bool,
+    /// The checkpoint after the last frame, if there is one.
+    end: Option<Checkpoint>,
+}
+
+impl Frames {
+    fn read(replay: &mut Replay) -> Result<Frames, RecoveryError> {
+        let invalid = || RecoveryError::Damaged("a journal frame has invalid contents".into());
+        let (mut batches, mut count) = (vec![0; BATCH_HEAD_BYTES], 0u32);
+        let (mut layer, mut is_packed, mut has_drop) = (Layer::default(), false, false);
+        let mut end = None;
+        while let Some((payload, checkpoint)) = replay.next_frame()? {
+            end = Some(checkpoint);
+            is_packed |= Encoded::is_format_of(&payload);
+            if is_packed {
+                let round = Encoded::parse(payload).ok_or_else(invalid)?;
+                has_drop |= round.entries().any(|entry| {
+                    matches!(
+                        entry.change(),
+                        Change::DropLogs | Change::Log(_, LogChange::Drop)
+                    )
+                });
+                layer.append(round, Origin::Replayed, checkpoint);
+            } else {
+                let split = payload.split_first_chunk::<BATCH_HEAD_BYTES>();
+                let (&[.., a, b, c, d], changes) = split.ok_or_else(invalid)?;
+                // RocksDB refuses a batch whose count is wrong.
+                count = count.saturating_add(u32::from_le_bytes([a, b, c, d]));
+                batches.extend_from_slice(changes);
+            }
+        }
+        batches[8..BATCH_HEAD_BYTES].copy_from_slice(&count.to_le_bytes());
+        Ok(Frames {
+            batches: WriteBatch::from_data(&batches),
+            layer,
+            has_drop,
+            end,
+        })
     }
-    all[8..BATCH_HEAD_BYTES].copy_from_slice(&count.to_le_bytes());
-    Ok(last.map(|checkpoint| (WriteBatch::from_data(&all), checkpoint)))
 }
 
 fn damaged(detail: &str) -> OpenError {
@@ -267,17 +312,16 @@ fn damaged(detail: &str) -> OpenError {
 
 /// Classifies a failed write. A full disk can recover. Any other failure is final for this process, because after a
 /// failed sync the disk's contents are unknown.
-pub(super) fn failure(error: &rocksdb::Error) -> WriteFailure {
-    let text = error.to_string();
-    let full_texts = ["No space left", "Disk quota exceeded", "Space limit"];
-    let reason = match error.kind() {
-        ErrorKind::Corruption => Reason::StorageCorrupt,
-        _ if full_texts.iter().any(|sign| text.contains(sign)) => Reason::StorageFull,
-        _ => Reason::StorageFailed,
-    };
-    WriteFailure {
-        reason,
-        message: text,
+impl From<rocksdb::Error> for WriteFailure {
+    fn from(error: rocksdb::Error) -> WriteFailure {
+        let message = error.to_string();
+        let full_texts = ["No space left", "Disk quota exceeded", "Space limit"];
+        let reason = match error.kind() {
+            ErrorKind::Corruption => Reason::StorageCorrupt,
+            _ if full_texts.iter().any(|sign| message.contains(sign)) => Reason::StorageFull,
+            _ => Reason::StorageFailed,
+        };
+        WriteFailure { reason, message }
     }
 }
 

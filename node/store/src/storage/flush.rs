@@ -4,7 +4,6 @@
 //! writes until a retry succeeds. So every flush that the store requests is skipped unless it fits. Skipping loses nothing, because the
 //! journal or RocksDB's log still has the data. For flushes that RocksDB starts by itself, see `deferred/drain.rs`.
 
-use super::durability::failure;
 use super::keys::Family;
 use super::open::Database;
 use super::writer::WriteFailure;
@@ -15,7 +14,7 @@ impl Database {
     /// if the flush was skipped for lack of free space.
     pub fn flush_all(&self) -> Result<bool, WriteFailure> {
         self.drain()?;
-        self.flush(true).map_err(|error| failure(&error))
+        Ok(self.flush(true)?)
     }
 
     /// Flushes the memtables of all families. Returns false if the flush was skipped for lack of free space.
@@ -33,6 +32,7 @@ impl Database {
     /// reports what is wrong with the disk.
     pub(super) fn flush_fits(&self) -> bool {
         let bytes: u64 = self
+            .db
             .int_properties("rocksdb.cur-size-all-mem-tables")
             .iter()
             .sum();

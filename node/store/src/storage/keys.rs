@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! objects   shard (8) | generation (4) | object key            the object
-//! log       shard (8) | generation (4) | version (8)           the record
+//! log       shard (8) | generation (4) | version (8)           a run of records from this version on (`runs.rs`)
 //! dedup     shard (8) | generation (4) | client (16) | sequence (8)   the dedup entry
 //! orphans   shard (8) | epoch (8) | version (8)                a record that a failover removed from the log
 //! meta      shard (8)                                          the replica's metadata
@@ -13,8 +13,12 @@
 //! A *generation* numbers one set of a replica's objects, log and dedup entries. A rebuild fills a new generation
 //! beside the live one. Numbers are big-endian, so that keys sort numerically. See also `docs/storage.md`.
 
+use smallvec::SmallVec;
 use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, ShardId, Version};
 use understudy_protocol::store::Generation;
+
+/// A stored key. Only long object keys need a heap allocation.
+pub(super) type Key = SmallVec<[u8; 48]>;
 
 /// A column family.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -102,6 +106,19 @@ pub fn object(shard: ShardId, generation: Generation, key: &[u8]) -> Vec<u8> {
     bytes
 }
 
+/// Like [`object`], usually without an allocation.
+#[inline]
+pub(super) fn inline_object(shard: ShardId, generation: Generation, key: &[u8]) -> Key {
+    let mut bytes = [0; 48];
+    let Some(rest) = bytes.get_mut(GENERATION_END..GENERATION_END + key.len()) else {
+        return Key::from_vec(object(shard, generation, key));
+    };
+    rest.copy_from_slice(key);
+    bytes[..SHARD_END].copy_from_slice(&shard.0.to_be_bytes());
+    bytes[SHARD_END..GENERATION_END].copy_from_slice(&generation.to_be_bytes());
+    Key::from_buf_and_len(bytes, GENERATION_END + key.len())
+}
+
 pub fn record(shard: ShardId, generation: Generation, version: Version) -> [u8; 20] {
     let mut bytes = [0; 20];
     bytes[..SHARD_END].copy_from_slice(&shard.0.to_be_bytes());
@@ -135,6 +152,21 @@ const CLIENT_END: usize = 28;
 pub fn shard_of(key: &[u8]) -> Result<Option<ShardId>, UnknownKey> {
     let shard = ShardId(number(key.get(..SHARD_END).ok_or(UnknownKey)?)?);
     Ok((shard != NO_SHARD).then_some(shard))
+}
+
+/// Returns the shard of a key that this module built, or [`NO_SHARD`].
+#[inline]
+pub(super) fn owner(key: &[u8]) -> ShardId {
+    let shard = key.first_chunk().expect("every key starts with a shard id");
+    ShardId(u64::from_be_bytes(*shard))
+}
+
+pub(super) fn generation_of(key: &[u8]) -> Result<Generation, UnknownKey> {
+    let (_, generation) = key
+        .get(..GENERATION_END)
+        .and_then(parse_dedup_mark)
+        .ok_or(UnknownKey)?;
+    Ok(generation)
 }
 
 /// Returns the object key that follows the shard and generation.
@@ -205,6 +237,14 @@ pub fn end_of(prefix: &[u8]) -> Vec<u8> {
     let last = end.last_mut().expect("only NO_SHARD is all ff");
     *last += 1;
     end
+}
+
+/// Returns the range that contains only this key.
+pub(super) fn only(key: &[u8]) -> KeyRange {
+    KeyRange {
+        from: key.to_vec(),
+        to: after(key),
+    }
 }
 
 /// The first key after this one.

@@ -29,8 +29,8 @@ use super::disk_space::Gauge;
 use super::durability::Durability;
 use super::feature_level::StoredLevel;
 use super::keys::{self, Family, StoreKey};
-use super::recent_objects::RecentObjects;
 use super::reclaim::DeadRanges;
+use super::rocks::Rocks;
 use super::tuning::{DEFAULT_FAMILY, Memory, db_options, families};
 use crate::{journal, wal};
 use bytes::Bytes;
@@ -80,9 +80,6 @@ impl Default for Options {
 
 pub(super) const MIB: usize = 1024 * 1024;
 
-/// The cache of recently written objects gets `cache_bytes` divided by this, in addition to the block cache.
-const RECENT_DIVISOR: usize = 8;
-
 /// Deferred writes are drained when they reach `write_buffer_bytes` divided by this. The maximum is what RocksDB
 /// absorbs in well under a second, because rounds and probes may have to wait for a drain.
 const DEFERRED_DIVISOR: usize = 4;
@@ -93,7 +90,7 @@ const REPLAY_PAGE_BYTES: usize = MIB;
 
 /// One open store. Reads go to it directly (`reader.rs`), writes through the one [`super::Writer`].
 pub struct Database {
-    pub(super) db: DB,
+    pub(super) db: Rocks,
     pub(super) dir: PathBuf,
     pub(super) cache: Cache,
     pub(super) write_buffers: WriteBufferManager,
@@ -114,7 +111,6 @@ pub struct Database {
     pub(super) level: StoredLevel,
     /// The changes that are durable in the journal but not yet in RocksDB.
     pub(super) deferred: Deferred,
-    pub(super) recent_objects: RecentObjects,
     pub(super) dedup_memtable: DedupMemtable,
     /// Released when the process ends, however it ends. Declared last: it is dropped after the store is closed.
     _lock: File,
@@ -168,9 +164,7 @@ impl Database {
     }
 
     pub(super) fn family(&self, family: Family) -> &rocksdb::ColumnFamily {
-        self.db
-            .cf_handle(family.name())
-            .expect("every family was opened")
+        self.db.family(family)
     }
 
     /// Rebuilds the in-memory dedup entries from the records after each dedup mark, the log version up to which a
@@ -200,7 +194,7 @@ impl Database {
             .db
             .property_int_value_cf(self.family(Family::Meta), deleted);
         let dropped = deleted.is_ok_and(|deleted| deleted > Some(0));
-        self.dropped.store(dropped, Relaxed);
+        self.dropped.fetch_or(dropped, Relaxed);
         if self.take_dropped() {
             // The replay brought the dropped data back into the memtables, and every replica is about to be read.
             self.begin_flush();
@@ -236,7 +230,7 @@ fn open_dir(dir: &Path, options: &Options, lock: &File) -> Result<Database, Open
     let families = families(&memory, damage.is_none());
     let db = DB::open_cf_descriptors(&db_options, dir, families).map_err(|e| from_rocksdb(&e))?;
     let database = Database {
-        db,
+        db: Rocks(db),
         durability: Mutex::new(Durability::Unknown),
         journal_settings: journal::Settings {
             // A full file causes a flush, about when the memtables would need one anyway.
@@ -248,7 +242,6 @@ fn open_dir(dir: &Path, options: &Options, lock: &File) -> Result<Database, Open
         deferred: Deferred::new(
             DEFERRED_BYTES_MAX.min(options.write_buffer_bytes / DEFERRED_DIVISOR),
         ),
-        recent_objects: RecentObjects::new(options.cache_bytes / RECENT_DIVISOR),
         dedup_memtable: DedupMemtable::default(),
         dir: dir.to_path_buf(),
         cache: memory.cache,

@@ -153,9 +153,9 @@ impl Backlog {
 impl Database {
     pub fn backlog(&self) -> Backlog {
         // This property excludes flushed memtables that readers still hold.
-        let memtables = self.int_properties("rocksdb.cur-size-all-mem-tables");
+        let memtables = self.db.int_properties("rocksdb.cur-size-all-mem-tables");
         let budget = self.write_buffers.get_buffer_size().max(1) as u64;
-        let max_of = |name| self.int_properties(name).into_iter().max().unwrap_or(0);
+        let max_of = |name| self.db.int_properties(name).into_iter().max().unwrap_or(0);
         Backlog {
             memtables_percent: memtables.iter().sum::<u64>() * 100 / budget,
             files: max_of("rocksdb.num-files-at-level0"),
@@ -166,22 +166,12 @@ impl Database {
     /// Returns how often RocksDB stalled writes by itself. With the store's options it never does.
     pub fn stalls(&self) -> u64 {
         let stalls_of = |family| {
-            let stats = self.property(family, "rocksdb.cf-write-stall-stats");
+            let stats = self.db.property(family, "rocksdb.cf-write-stall-stats");
             let totals = stats.split(", ").filter(|part| part.starts_with("total-"));
             let count = |part: &str| part.rsplit(' ').next()?.trim().parse::<u64>().ok();
             totals.filter_map(count).sum::<u64>()
         };
         Family::ALL.map(stalls_of).into_iter().sum()
-    }
-
-    pub(super) fn int_properties(&self, name: &str) -> [u64; Family::ALL.len()] {
-        let parse = |family| self.property(family, name).trim().parse::<u64>();
-        Family::ALL.map(|family| parse(family).unwrap_or(0))
-    }
-
-    fn property(&self, family: Family, name: &str) -> String {
-        let value = self.db.property_value_cf(self.family(family), name);
-        value.ok().flatten().unwrap_or_default()
     }
 }
 

@@ -262,7 +262,8 @@ impl Queue {
         if !inner.has_capacity() {
             return;
         }
-        let origins: Vec<_> = inner.origins.iter().filter_map(Weak::upgrade).collect();
+        let origins = inner.origins.iter().filter_map(Weak::upgrade);
+        let origins = Vec::from_iter(origins.filter(|origin| origin.is_blocked.load(Relaxed)));
         drop(inner);
         for origin in origins {
             if origin.is_blocked.swap(false, Relaxed) {
@@ -369,16 +370,15 @@ impl Inner {
         (self.writing, self.probe) = (true, false);
         self.rounds += 1;
         let only_one = self.state == State::Full;
-        let mut round = Round::default();
-        while let Some(next) = self.waiting.front() {
-            let fits = !only_one && round.bytes + next.bytes <= self.pace.round_bytes();
-            if !round.batches.is_empty() && !fits {
+        let (bytes_max, mut bytes, mut count) = (self.pace.round_bytes(), 0, 0);
+        for next in &self.waiting {
+            if count > 0 && (only_one || bytes + next.bytes > bytes_max) {
                 break;
             }
-            let next = self.waiting.pop_front().expect("front was there");
-            round.bytes += next.bytes;
-            round.batches.push(next);
+            (bytes, count) = (bytes + next.bytes, count + 1);
         }
+        let batches = self.waiting.drain(..count).collect();
+        let round = Round { batches, bytes };
         self.bytes -= round.bytes;
         // The remaining batches have waited long enough, so they count as arrived.
         let left = self.waiting.len();

@@ -5,24 +5,28 @@
 
 mod dedup;
 mod frozen;
+mod log;
 mod scan;
 mod shards;
 mod sizes;
 mod stored;
+mod stretch;
 
 pub(super) use dedup::read_entry;
+#[cfg(test)]
+pub(super) use frozen::STEPS;
 pub(super) use frozen::{Order, ReadView, STATE_FAMILIES};
 pub use scan::{KeyCount, ObjectRange, Scanned};
 pub use sizes::Sizes;
 
+use super::deferred::Value;
 use super::keys::{self, Family, KeyRange, UnknownKey};
 use super::open::Database;
 use bytes::Bytes;
-use rocksdb::{DBRawIterator, ErrorKind, ReadOptions};
-use understudy_proto::{ShardId, Version};
+use rocksdb::{DBRawIterator, ErrorKind};
+use understudy_proto::ShardId;
 use understudy_protocol::codec::Malformed;
 use understudy_protocol::object::Object;
-use understudy_protocol::record::EncodedRecord;
 use understudy_protocol::store::{Page, StoreError};
 
 impl Database {
@@ -32,11 +36,16 @@ impl Database {
     }
 
     pub(super) fn find(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, rocksdb::Error> {
-        if let Some(value) = self.deferred.get(family, key) {
+        Ok(self.find_value(family, key)?.map(Value::into_stored))
+    }
+
+    /// Looks up a key in a family other than the log.
+    fn find_value(&self, family: Family, key: &[u8]) -> Result<Option<Value>, rocksdb::Error> {
+        if let Some(value) = self.deferred.get(keys::owner(key), family, key) {
             return Ok(value);
         }
         let value = self.db.get_pinned_cf(self.family(family), key)?;
-        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+        Ok(value.map(|value| Value::Stored(Bytes::copy_from_slice(&value))))
     }
 
     /// Like [`ReadView::page`], for a range within the shard.
@@ -53,15 +62,6 @@ impl Database {
     }
 }
 
-/// Returns read options for a range. `fill_cache` allows the blocks that are read to enter the cache and evict others.
-pub(super) fn bounds(range: &KeyRange, fill_cache: bool) -> ReadOptions {
-    let mut options = ReadOptions::default();
-    options.set_iterate_lower_bound(range.from.clone());
-    options.set_iterate_upper_bound(range.to.clone());
-    options.fill_cache(fill_cache);
-    options
-}
-
 pub(super) fn read_object(
     key: &[u8],
     value: &[u8],
@@ -73,28 +73,6 @@ pub(super) fn read_object(
         name.len() + value.len(),
         (Bytes::copy_from_slice(name), object),
     ))
-}
-
-fn decode_record(shard: ShardId, key: &[u8], value: &[u8]) -> Result<EncodedRecord, StoreError> {
-    let version = keys::parse_record(key).map_err(|e| unknown_key(Family::Log, key, e))?;
-    check_record(shard, key, version, Bytes::copy_from_slice(value))
-}
-
-pub(super) fn check_record(
-    shard: ShardId,
-    key: &[u8],
-    version: Version,
-    bytes: Bytes,
-) -> Result<EncodedRecord, StoreError> {
-    EncodedRecord::check(shard, bytes)
-        .and_then(|record| check_key(record.position.version == version, record))
-        .map_err(|e| corrupt(Family::Log, key, e))
-}
-
-fn check_key(matches: bool, record: EncodedRecord) -> Result<EncodedRecord, Malformed> {
-    matches
-        .then_some(record)
-        .ok_or(Malformed("record under another one's key"))
 }
 
 /// A key and its value.

@@ -47,6 +47,12 @@ impl DeadRanges {
         merged.to = range.to.max(std::mem::take(&mut merged.to));
     }
 
+    pub fn extend(&self, ranges: impl IntoIterator<Item = (Family, KeyRange)>) {
+        for (family, range) in ranges {
+            self.add(family, range);
+        }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }

@@ -5,13 +5,12 @@
 //! log, and the receiver replays those records. A consumer that already has the replica up to some record gets only the
 //! later records, if the log still has them.
 
-use super::keys::{self, Family, KeyRange};
+use super::keys::{self, Family};
 use super::open::Database;
-use super::reader::{ReadView, check_record, corrupt, read_entry, read_object, unknown_key};
-use bytes::Bytes;
+use super::reader::{ReadView, corrupt, read_entry, read_object};
 use understudy_proto::{ShardId, Version};
 use understudy_protocol::codec::Malformed;
-use understudy_protocol::record::{EncodedRecord, Record};
+use understudy_protocol::record::Record;
 use understudy_protocol::saved::{LogEnd, SavedHead, SavedPart, SavedShardPart};
 use understudy_protocol::store::{Contents, Generation, Meta, StoreError, Stored};
 
@@ -62,11 +61,7 @@ impl ReadView<'_> {
         let is_full = !head.is_incremental;
         let generation = head.contents.generation;
         let all = keys::of_generation(self.shard(), generation);
-        let after = head.contents.base.version;
-        let records = KeyRange {
-            from: keys::record(self.shard(), generation, after.next()).to_vec(),
-            to: all.to.clone(),
-        };
+        let records = head.contents.base.version.next().0..u64::MAX;
         let shard = self.shard();
         let mut emit = |part| sink((shard, part));
         let mut more = emit(SavedPart::Head(head));
@@ -78,14 +73,10 @@ impl ReadView<'_> {
                     emit(SavedPart::Dedup(entries))
                 })?;
         }
-        let _ =
-            more && self.pages(
-                Family::Log,
-                &records,
-                bytes_max,
-                |key, value| read_record(shard, key, value),
-                |records| emit(SavedPart::Records(records)),
-            )? && emit(SavedPart::End);
+        let emit_records = |records| emit(SavedPart::Records(records));
+        if more && self.record_pages(generation, records, bytes_max, emit_records)? {
+            emit(SavedPart::End);
+        }
         Ok(())
     }
 
@@ -146,11 +137,9 @@ impl ReadView<'_> {
             };
             return Ok((beginning, 0));
         }
-        let at = keys::record(self.shard(), meta.live.generation, version);
-        let damaged = |why| corrupt(Family::Log, &at, why);
-        let bytes = self.get(Family::Log, &at)?;
-        let bytes = bytes.ok_or_else(|| damaged(Malformed("the record is missing")))?;
-        let encoded = check_record(self.shard(), &at, version, bytes)?;
+        let damaged = |why| self.corrupt_record(meta.live.generation, version, why);
+        let encoded = self.record(meta.live.generation, version)?;
+        let encoded = encoded.ok_or_else(|| damaged(Malformed("the record is missing")))?;
         let (record, _) = Record::decode(&encoded.bytes).map_err(damaged)?;
         let end = LogEnd {
             position: encoded.position,
@@ -158,14 +147,4 @@ impl ReadView<'_> {
         };
         Ok((end, record.time_ms))
     }
-}
-
-pub(super) fn read_record(
-    shard: ShardId,
-    key: &[u8],
-    value: &[u8],
-) -> Result<(usize, EncodedRecord), StoreError> {
-    let version = keys::parse_record(key).map_err(|e| unknown_key(Family::Log, key, e))?;
-    let record = check_record(shard, key, version, Bytes::copy_from_slice(value))?;
-    Ok((value.len(), record))
 }

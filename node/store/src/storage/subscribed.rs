@@ -9,7 +9,6 @@
 use super::keys::{self, Family};
 use super::open::Database;
 use super::reader::{ReadView, STATE_FAMILIES, corrupt, read_object};
-use super::saved::read_record;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_proto::large_file::{APART_PREFIX, is_apart};
@@ -246,15 +245,13 @@ impl<'a> Committed<'a> {
         if !is_covered || end.0 - after.version.0 > SUBSCRIBER_RECORDS_MAX {
             return Ok(None);
         }
-        let (shard, generation) = (self.view.shard(), self.meta.live.generation);
-        let range = keys::KeyRange {
-            from: keys::record(shard, generation, after.version.next()).to_vec(),
-            to: keys::record(shard, generation, end.next()).to_vec(),
-        };
+        let (generation, versions) = (
+            self.meta.live.generation,
+            after.version.next().0..end.next().0,
+        );
         let (mut changed, mut bytes, mut read_bytes, mut failure) = (Keys::new(), 0, 0, None);
-        let read = |key: &[u8], value: &[u8]| read_record(shard, key, value);
         self.view
-            .pages(Family::Log, &range, LOG_BYTES, read, |records| {
+            .record_pages(generation, versions, LOG_BYTES, |records| {
                 for encoded in records {
                     read_bytes += encoded.bytes.len();
                     let record = match Record::decode(&encoded.bytes) {

@@ -179,8 +179,11 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
     options.set_soft_pending_compaction_bytes_limit(usize::MAX / 2);
     options.set_hard_pending_compaction_bytes_limit(usize::MAX / 2);
     // Level 0 is not compressed, because the next writes read it and it is soon compacted.
-    let mut compression = [DBCompressionType::Lz4; 7];
-    compression[0] = DBCompressionType::None;
+    // Nor is the log, which is trimmed soon and would be compressed again by each compaction.
+    let mut compression = [DBCompressionType::None; 7];
+    if family != Family::Log {
+        compression[1..].fill(DBCompressionType::Lz4);
+    }
     options.set_compression_per_level(&compression);
     // A compaction uses space before it frees any. With these sizes one compaction fits into the reserve.
     let step = memory.write_buffer_bytes;

@@ -165,10 +165,6 @@ impl Submitter {
     }
 
     fn enqueue(&self, batches: Vec<Batch>, urgency: Urgency) -> Result<(), WriteFailure> {
-        let batches = batches.into_iter().map(|batch| Batch {
-            changes: batch.expanded().into_owned(),
-            ..batch
-        });
         let waiting = |batch| QueuedBatch {
             origin: self.origin.clone(),
             bytes: commit::weight(&batch),

@@ -1,7 +1,9 @@
 //! The contract between a store and a replica. Each test runs on RocksDB (reopened after a clean close and after a
 //! kill), and on the in-memory store.
 
-use crate::world::{Disk, Killed, SHARD, Store, batch, contents, orphan, puts, trim_log, undo};
+use crate::world::{
+    Disk, Killed, KilledUnpacked, SHARD, Store, batch, contents, orphan, puts, trim_log, undo,
+};
 use bytes::Bytes;
 use understudy_proto::{ClientId, Epoch, LogPosition, RequestId, Sequence, ShardId, Version};
 use understudy_protocol::record::Record;
@@ -14,6 +16,7 @@ macro_rules! on_all {
     ($($name:ident)*) => {
         mod rocksdb { $(#[test] fn $name() { super::$name::<super::Disk>() })* }
         mod killed { $(#[test] fn $name() { super::$name::<super::Killed>() })* }
+        mod killed_unpacked { $(#[test] fn $name() { super::$name::<super::KilledUnpacked>() })* }
         mod memory { $(#[test] fn $name() { super::$name::<super::MemoryStore>() })* }
     };
 }
@@ -23,6 +26,7 @@ on_all! {
     an_empty_store_has_nothing
     pages_respect_the_byte_limit_and_resume_after_the_last_item
     last_change_in_a_batch_wins
+    plain_puts_keep_their_order_among_other_changes
     a_trimmed_log_begins_later
     expired_dedup_entries_are_removed
     an_undone_record_is_an_orphan
@@ -154,6 +158,39 @@ fn last_change_in_a_batch_wins<S: Store>() {
     );
     let object = store.stored().object(SHARD, 0, b"k").unwrap();
     assert_eq!(object.as_ref(), history.objects.get(&b"k"[..]));
+}
+
+fn plain_puts_keep_their_order_among_other_changes<S: Store>() {
+    let mut store = S::new();
+    let mut history = write_all(&mut store, 0);
+    let delete = |key: &'static str| vec![Op::Delete { key: key.into() }];
+    let long_key = "k".repeat(200);
+    let changes = [
+        history.put("earlier", "1"),
+        history.apply_put("earlier", "2"),
+        history.apply_put("later", "1"),
+        history.put("later", "2"),
+        history.apply_put("deleted", "1"),
+        history.run(delete("deleted"), vec![]),
+        history.run(delete("again"), vec![]),
+        history.apply_put("again", ""),
+        history.apply_put(long_key, vec![7; 100_000]),
+    ];
+    store.write(batch(SHARD, 2, changes.concat()));
+    for _ in 0..2 {
+        let stored = store.stored();
+        let objects = stored.objects_after(SHARD, 0, None, usize::MAX).unwrap();
+        assert!(objects.items == Vec::from_iter(history.objects.clone()));
+        for (key, object) in objects.items {
+            assert!(stored.object(SHARD, 0, &key) == Ok(Some(object)));
+        }
+        assert_eq!(stored.object(SHARD, 0, b"deleted"), Ok(None));
+        for record in &history.records[1..] {
+            let (id, entry) = Record::decode(&record.bytes).unwrap().0.dedup().unwrap();
+            assert_eq!(stored.dedup(SHARD, 0, id), Ok(Some(entry)));
+        }
+        store.reopen();
+    }
 }
 
 fn a_trimmed_log_begins_later<S: Store>() {

@@ -2,7 +2,7 @@
 //! survive, each batch is atomic, and only the newest batches may be lost.
 
 use crate::machines::{on_each_machine, processors, set_processors};
-use crate::world::{Disk, SHARD, Store, batch, contents, copied, open, puts, small};
+use crate::world::{Disk, SHARD, Store, UNPACKED, batch, contents, copied, open, puts, small};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ on_each_machine! {
 }
 
 fn crash_at_any_stage_leaves_only_complete_batches() {
-    let levels = [FeatureLevel::RELEASED, FeatureLevel::KNOWN];
+    let levels = [FeatureLevel::RELEASED, UNPACKED, FeatureLevel::KNOWN];
     for (level, round) in levels
         .into_iter()
         .flat_map(|it| [(it, 1), (it, 2), (it, 6)])

@@ -2,7 +2,7 @@
 //! silently lose data.
 
 use crate::unreadable;
-use crate::world::{Disk, Killed, SHARD, Store, batch, copied, open, puts, small};
+use crate::world::{Disk, Killed, KilledUnpacked, SHARD, Store, batch, copied, open, puts, small};
 use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -185,7 +185,7 @@ fn missing_record_is_corruption_and_not_the_end_of_the_log() {
 /// A corrupt replica may be the only one and keep serving. A request whose dedup entry is lost would run again.
 #[test]
 fn corrupt_record_does_not_lose_other_dedup_entries() {
-    let mut killed = Killed::new();
+    let mut killed = KilledUnpacked::new();
     for batch in puts(SHARD, 10).1 {
         killed.write(batch);
     }
@@ -213,6 +213,32 @@ fn corrupt_record_does_not_lose_other_dedup_entries() {
         let readable = (2..=11).filter(|version| !versions.contains(version));
         assert_eq!(known.collect::<Vec<_>>(), readable.collect::<Vec<_>>());
     }
+}
+
+#[test]
+fn a_corrupt_record_in_a_run_hides_no_other_record() {
+    let (mut killed, (history, batches)) = (Killed::new(), puts(SHARD, 10));
+    batches.into_iter().for_each(|batch| killed.write(batch));
+    let dir = killed.0.close();
+    raw(dir.path(), |db| {
+        let log = db.cf_handle("log").unwrap();
+        // The first record came with the rise of the level, and has its own key.
+        let key = keys::record(SHARD, 0, Version(2));
+        let mut run = db.get_cf(log, key).unwrap().unwrap();
+        let before = history.records[1..4].iter().map(|it| it.bytes.len());
+        run[before.sum::<usize>() + 40] ^= 1;
+        db.put_cf(log, key, run).unwrap();
+    });
+    let database = open(dir.path());
+    assert!(database.log_damage(SHARD).is_some());
+    for record in &history.records {
+        match database.record(SHARD, 0, record.position.version) {
+            Err(StoreError::Corrupt(_)) => assert_eq!(record.position.version, Version(5)),
+            read => assert_eq!(read, Ok(Some(record.clone()))),
+        }
+    }
+    let known = database.dedup_after(SHARD, 0, None, usize::MAX).unwrap();
+    assert_eq!(known.items.len(), 9);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use crate::machines::on_each_machine;
 use crate::unreadable;
-use crate::world::{Disk, SHARD, Store, batch, copied, open, small};
+use crate::world::{Disk, SHARD, Store, UNPACKED, batch, copied, open, small};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::fs;
@@ -10,12 +10,14 @@ use std::path::Path;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::Stored;
 use understudy_protocol::testing::History;
+use understudy_store::storage::keys::{self, Family, StoreKey};
 use understudy_store::storage::{Database, OpenError, Options};
 
 on_each_machine! {
     repeated_kills_lose_nothing_across_journal_rotations,
     a_power_cut_during_flushes_loses_at_most_the_write_in_progress,
     journal_recovers_a_flush_interrupted_by_a_crash,
+    an_older_version_never_meets_packed_data_during_the_rise,
 }
 
 /// A store, and the history that it must contain.
@@ -28,9 +30,13 @@ struct Journaled {
 impl Journaled {
     /// The first batches go to RocksDB's write-ahead log.
     fn new() -> Journaled {
+        Journaled::at(FeatureLevel::KNOWN)
+    }
+
+    fn at(level: FeatureLevel) -> Journaled {
         let (mut disk, mut history) = (Disk::new(), History::new(SHARD));
         disk.write(batch(SHARD, 1, history.start_epoch()));
-        disk.database.raise_feature_level(FeatureLevel::KNOWN);
+        disk.database.raise_feature_level(level);
         let mut journaled = Journaled {
             disk,
             history,
@@ -45,7 +51,11 @@ impl Journaled {
         for _ in 0..count {
             self.number += 1;
             let value = vec![self.number as u8; value_bytes];
-            let changes = self.history.put(format!("k{}", self.number % 7), value);
+            let key = format!("k{}", self.number % 7);
+            let changes = match self.number % 3 {
+                0 => self.history.put(key, value),
+                _ => self.history.apply_put(key, value),
+            };
             self.disk.write(batch(SHARD, self.number, changes));
         }
     }
@@ -106,6 +116,57 @@ fn a_power_cut_during_flushes_loses_at_most_the_write_in_progress() {
         assert!(records == acknowledged, "{} records", records.len());
     }
     store.assert_stored_in(&open(store.killed().path()));
+}
+
+/// Returns the format that a start reads before its replay, and whether the store has a packed frame or a run of several
+/// records. Each frame must fit into one block.
+fn format_and_packing(dir: &Path) -> (u32, bool) {
+    let (store, names) = (dir.join("store"), Family::ALL.map(Family::name));
+    let db = rocksdb::DB::open_cf_for_read_only(&Default::default(), &store, names, false).unwrap();
+    let family = |family: Family| db.cf_handle(family.name()).unwrap();
+    let format = db.get_cf(family(Family::Meta), keys::store(StoreKey::Format));
+    let number = |bytes: &[u8]| u32::from_be_bytes(bytes[..4].try_into().unwrap());
+    let mut runs = db.iterator_cf(family(Family::Log), rocksdb::IteratorMode::Start);
+    let has_run = runs.any(|run| run.is_ok_and(|(_, run)| number(&run) as usize + 4 != run.len()));
+    let frames = fs::read(store.join("journal.0")).unwrap();
+    let has_frame = frames.chunks(4096).any(|block| block[20] != 0);
+    (number(&format.unwrap().unwrap()), has_run || has_frame)
+}
+
+fn an_older_version_never_meets_packed_data_during_the_rise() {
+    let mut store = Journaled::at(UNPACKED);
+    store.put(3, 10);
+    store.disk.database.flush_all().unwrap();
+    assert_eq!(format_and_packing(store.killed().path()), (12, false));
+    // Without a writer nothing is drained, so the new format is at first only in the journal.
+    let mut dir = store.killed();
+    for step in 0..8 {
+        let database = open(dir.path());
+        database.raise_feature_level(FeatureLevel::KNOWN);
+        for _ in 0..2 {
+            store.number += 1;
+            let changes = store.history.apply_put("key", "value");
+            database
+                .repair(&batch(SHARD, store.number, changes))
+                .unwrap();
+            let image = copied(dir.path());
+            let (format, is_packed) = format_and_packing(image.path());
+            assert!(format >= 13 || !is_packed, "step {step}");
+            let restarted = open(image.path());
+            assert_eq!(restarted.feature_level(), FeatureLevel::KNOWN);
+            store.assert_stored_in(&restarted);
+        }
+        if step == 3 {
+            database.flush_all().unwrap();
+        }
+        let image = copied(dir.path());
+        drop(database);
+        dir = image;
+    }
+    assert_eq!(
+        format_and_packing(dir.path()),
+        (FeatureLevel::KNOWN.0, true)
+    );
 }
 
 /// Copies some sectors of a later write into a journal file.

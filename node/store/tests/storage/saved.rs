@@ -167,8 +167,10 @@ fn uncommitted_records_of_an_in_sync_shard_are_restored_as_records() {
         // The first batch starts the epoch.
         for (number, mut each) in (0..).zip(puts(SHARD, OBJECTS).1) {
             let is_put = |change: &StoreChange| matches!(change, StoreChange::PutObject { .. });
-            each.changes
-                .retain(|change| number <= COMMITTED || !is_put(change));
+            if number > COMMITTED {
+                each.changes = each.expanded().into_owned();
+                each.changes.retain(|change| !is_put(change));
+            }
             from.write(each);
         }
         let mut meta = from.database.open_shard(SHARD).unwrap().meta;

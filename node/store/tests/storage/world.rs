@@ -143,10 +143,7 @@ pub fn small() -> Options {
 }
 
 pub fn open(dir: &Path) -> Arc<Database> {
-    let database = Database::open(dir, &small()).unwrap();
-    // As on a primary: recent writes are read from memory.
-    database.set_primary(SHARD, true);
-    Arc::new(database)
+    Arc::new(Database::open(dir, &small()).unwrap())
 }
 
 impl Disk {
@@ -213,19 +210,24 @@ impl Store for Disk {
     }
 }
 
-/// A store of the newest format that is reopened as after a kill, without a clean close.
-pub struct Killed(pub Disk);
+/// The last level whose journal holds RocksDB's batches, and whose log has one key for each record.
+pub const UNPACKED: FeatureLevel = FeatureLevel(12);
 
-impl Killed {
-    fn of(disk: Disk) -> Killed {
-        disk.database.raise_feature_level(FeatureLevel::KNOWN);
-        Killed(disk)
+/// A store of the given format that is reopened as after a kill, without a clean close.
+pub struct KilledAt<const LEVEL: u32>(pub Disk);
+pub type Killed = KilledAt<{ FeatureLevel::KNOWN.0 }>;
+pub type KilledUnpacked = KilledAt<{ UNPACKED.0 }>;
+
+impl<const LEVEL: u32> KilledAt<LEVEL> {
+    fn of(disk: Disk) -> Self {
+        disk.database.raise_feature_level(FeatureLevel(LEVEL));
+        KilledAt(disk)
     }
 }
 
-impl Store for Killed {
+impl<const LEVEL: u32> Store for KilledAt<LEVEL> {
     fn new() -> Self {
-        Killed::of(Disk::new())
+        Self::of(Disk::new())
     }
 
     fn stored(&self) -> &dyn Stored {
@@ -238,7 +240,7 @@ impl Store for Killed {
 
     /// Reopens a copy of the files, taken while the store is open.
     fn reopen(&mut self) {
-        *self = Killed::of(Disk::of(copied(self.0.dir())));
+        *self = Self::of(Disk::of(copied(self.0.dir())));
     }
 
     fn open_shard(&mut self, shard: ShardId) -> Result<Saved, StoreError> {
@@ -305,12 +307,17 @@ pub fn trim_log(upto: Version) -> StoreChange {
     }
 }
 
-/// Returns the batches that start an epoch and put `count` objects: `k1 = v1` and so on.
+/// Returns the batches that start an epoch and put `count` objects: `k1 = v1` and so on. Every other put is
+/// a single `ApplyPut`.
 pub fn puts(shard: ShardId, count: u64) -> (History, Vec<Batch>) {
     let mut history = History::new(shard);
     let mut batches = vec![batch(shard, 1, history.start_epoch())];
     for number in 1..=count {
-        let changes = history.put(format!("k{number}"), format!("v{number}"));
+        let (key, value) = (format!("k{number}"), format!("v{number}"));
+        let changes = match number % 2 {
+            0 => history.put(key, value),
+            _ => history.apply_put(key, value),
+        };
         batches.push(batch(shard, number + 1, changes));
     }
     (history, batches)

@@ -4,7 +4,6 @@
 use super::{Driver, PendingReply};
 use crate::shard::environment::{ControlLease, context, lock};
 use understudy_proto::ShardId;
-use understudy_protocol::copies::Notice;
 use understudy_protocol::shard::effect::{Effect, Input};
 use understudy_protocol::shard::message::Message;
 use understudy_store::storage::State;
@@ -47,13 +46,6 @@ impl Driver {
     pub(super) fn flush_notices(&mut self) {
         if self.out.notices.is_empty() {
             return;
-        }
-        for notice in &self.out.notices {
-            match notice {
-                Notice::Claim(shard, _) => self.environment.database.set_primary(*shard, true),
-                Notice::Release(shard) => self.environment.database.set_primary(*shard, false),
-                _ => {}
-            }
         }
         let mut control = lock(&self.environment.control);
         for notice in self.out.notices.drain(..) {

@@ -85,27 +85,27 @@ impl Tail {
     }
 
     /// Sets or deletes a request's entry. `shadows` is true if the family may hold an entry for the id.
+    #[inline]
     pub fn set(&mut self, at: Version, id: RequestId, entry: Option<DedupEntry>, shadows: bool) {
-        let recent = RecentEntry {
-            entry: entry.map(detached),
-            added_at: at,
-            shadows,
-        };
-        let old_shadows = self.entries.get(id).map(|old_shadows| old_shadows.shadows);
-        let old = match old_shadows {
-            Some(false) if recent.entry.is_none() => self.entries.remove(id),
-            _ => {
-                let shadows = old_shadows.unwrap_or(recent.shadows);
-                self.entry_bytes += recent.bytes();
-                self.entries.insert(id, RecentEntry { shadows, ..recent })
+        let slot = self.entries.slot(id);
+        if let Some(old) = slot.get() {
+            self.entry_bytes -= old.bytes();
+            if entry.is_none() && !old.shadows {
+                return slot.remove();
             }
+        }
+        let recent = RecentEntry {
+            entry,
+            added_at: at,
+            shadows: slot.get().map_or(shadows, |old| old.shadows),
         };
-        self.entry_bytes -= old.map_or(0, |old| old.bytes());
+        self.entry_bytes += recent.bytes();
+        slot.set(recent);
     }
 
     /// Extends the tail by one batch's records. Their entries are all added at the last record, so a mark between two
     /// of them would skip unflushed entries.
-    fn advance(&mut self, records: &[&EncodedRecord], limits: &Limits) {
+    fn advance<'a>(&mut self, records: impl Iterator<Item = &'a EncodedRecord>, limits: &Limits) {
         for record in records {
             self.end = record.position.version;
             self.log_bytes += record.bytes.len();
@@ -117,34 +117,36 @@ impl Tail {
 
     /// Adds the entries of a durable batch.
     pub fn add_batch(&mut self, batch: &Batch, limits: &Limits) {
-        let appended = batch.changes.iter().filter_map(|change| match change {
-            StoreChange::AppendRecord { record, .. } => Some(record),
-            _ => None,
-        });
+        let (mark, old_bytes) = (self.mark, self.log_bytes);
+        let appended = batch.changes.iter().filter_map(|it| Some(it.appended()?.1));
         // Records up to the mark have no entries: they were appended before the tail existed.
-        let appended = appended.filter(|record| record.position.version > self.mark);
-        let appended: Vec<&EncodedRecord> = appended.collect();
-        let Some(first) = appended.first() else {
+        let appended = appended.filter(|record| record.position.version > mark);
+        self.advance(appended.clone(), limits);
+        if self.log_bytes == old_bytes {
             return;
-        };
-        self.advance(&appended, limits);
+        }
+        let mut records = appended.peekable();
         for change in &batch.changes {
-            let StoreChange::PutDedup { id, entry, .. } = change else {
-                continue;
+            let (id, entry, is_new) = match change {
+                StoreChange::ApplyPut { put, .. } => (put.id(), Some(put.entry()), true),
+                StoreChange::PutDedup { id, entry, .. } => {
+                    // Entries usually come in the order of their records. If not, they count as shadowing.
+                    let is_new = entry.as_ref().is_some_and(|entry| {
+                        let version = entry.position.version;
+                        while records
+                            .next_if(|it| it.position.version < version)
+                            .is_some()
+                        {}
+                        let record = records.peek().filter(|it| it.position.version == version);
+                        record.is_some_and(|record| record.is_new_request())
+                    });
+                    (*id, entry.clone().map(detached), is_new)
+                }
+                _ => continue,
             };
-            let record = entry.as_ref().and_then(|entry| {
-                let at = entry
-                    .position
-                    .version
-                    .0
-                    .checked_sub(first.position.version.0)?;
-                appended.get(usize::try_from(at).ok()?)
-            });
             // A request runs only if it has no entry, so a new request shadows nothing. Sequence number 0 is not a
             // request.
-            let is_first =
-                id.sequence > Sequence(0) && record.is_some_and(|record| record.is_new_request());
-            self.set(self.end, *id, entry.clone(), !is_first);
+            self.set(self.end, id, entry, !is_new || id.sequence == Sequence(0));
         }
     }
 
@@ -156,12 +158,12 @@ impl Tail {
             if encoded.position.version != self.end.next() {
                 self.damage = Some(damaged("records before it are missing, or cannot be read"));
             }
-            self.advance(&[encoded], limits);
+            self.advance(std::iter::once(encoded), limits);
             match Record::decode(&encoded.bytes) {
                 Ok((record, _)) => {
                     for (id, entry) in record.dedup_after() {
                         // The entry may have been flushed already.
-                        self.set(self.end, id, entry, true);
+                        self.set(self.end, id, entry.map(detached), true);
                     }
                 }
                 Err(error) => self.damage = Some(damaged(error.0)),
@@ -180,7 +182,7 @@ impl RecentEntry {
 
 /// Copies an entry whose outcome shares its bytes with a record or a whole message, so that it does not keep them
 /// alive.
-fn detached(entry: DedupEntry) -> DedupEntry {
+pub(super) fn detached(entry: DedupEntry) -> DedupEntry {
     let shares_bytes = match &entry.outcome {
         Outcome::Applied(results) => results
             .iter()

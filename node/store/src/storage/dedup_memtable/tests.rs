@@ -3,6 +3,7 @@
 
 use super::tail::ENTRY_OVERHEAD;
 use super::*;
+use std::collections::BTreeMap;
 use understudy_protocol::record::expiry::ClientExpiry;
 use understudy_protocol::testing::History;
 
@@ -79,13 +80,12 @@ impl Model {
 
     fn record(&mut self, rng: &mut Lcg) -> Vec<StoreChange> {
         let changes = match rng.below(17) {
-            0..12 => self.history.put("key", "value"),
+            0..5 => self.history.put("key", "value"),
+            5..12 => self.history.apply_put("key", "value"),
             _ => self.expire(rng),
         };
-        for change in &changes {
-            if let StoreChange::PutDedup { id, entry, .. } = change {
-                put(&mut self.expected, *id, entry.clone());
-            }
+        for (id, entry) in changes.iter().filter_map(entry_of) {
+            put(&mut self.expected, id, entry);
         }
         changes
     }
@@ -126,12 +126,10 @@ impl Model {
         for (id, entry) in dedup_flush.flushed.iter().flat_map(|(_, entries)| entries) {
             put(&mut self.family, *id, entry.clone());
         }
-        for change in batches.iter().flat_map(|batch| &batch.changes) {
-            match change {
-                StoreChange::PutDedup { id, entry, .. } if dedup_flush.writes_entries(SHARD) => {
-                    put(&mut self.family, *id, entry.clone());
-                }
-                _ => {}
+        if dedup_flush.writes_entries(SHARD) {
+            let changes = batches.iter().flat_map(|batch| &batch.changes);
+            for (id, entry) in changes.filter_map(entry_of) {
+                put(&mut self.family, id, entry);
             }
         }
         for (_, mark) in &dedup_flush.marks {
@@ -170,6 +168,14 @@ impl Model {
             self.dedup_memtable.len(),
             self.dedup_memtable.after(OF, None, None, usize::MAX).len()
         );
+    }
+}
+
+fn entry_of(change: &StoreChange) -> Option<(RequestId, Option<DedupEntry>)> {
+    match change {
+        StoreChange::PutDedup { id, entry, .. } => Some((*id, entry.clone())),
+        StoreChange::ApplyPut { put, .. } => Some((put.id(), Some(put.entry()))),
+        _ => None,
     }
 }
 

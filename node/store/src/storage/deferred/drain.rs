@@ -11,12 +11,10 @@
 //! journal accepts one more layer's worth of rounds. These rounds are as safe as any others: they are synced, readers
 //! find them in the young layer, and the journal keeps them until they are flushed.
 
-use super::Sorted;
+use super::bulk::{Bulk, Write};
 use super::layer::Layer;
 use crate::journal::Checkpoint;
 use crate::panics::Panics;
-use crate::storage::durability::failure;
-use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
 use crate::storage::writer::WriteFailure;
 use parking_lot::{Condvar, Mutex};
@@ -30,11 +28,6 @@ use understudy_protocol::store::DiskSpace;
 /// The interval at which the thread checks that RocksDB accepts writes. After a rejection it uses `RETRY_INTERVAL`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The size of one write to RocksDB, small enough to stay in the CPU cache.
-const BATCH_BYTES: usize = 64 * 1024;
-
-/// Writes one chunk of a layer. The last chunk comes with the layer's checkpoint.
-type Write<'a> = &'a mut dyn FnMut(WriteBatch, Option<Checkpoint>) -> Result<(), WriteFailure>;
 
 #[derive(Debug, Default)]
 pub(super) struct Drain {
@@ -205,8 +198,7 @@ impl Database {
         chunk: WriteBatch,
         checkpoint: Option<Checkpoint>,
     ) -> Result<(), WriteFailure> {
-        let result = self.write_to_memory(chunk, checkpoint);
-        result.map_err(|error| failure(&error))
+        Ok(self.db.write_to_memory(chunk, checkpoint)?)
     }
 
     /// Drains the layers, or only writes a probe if `must_drain` is false. Records the result in `refusal`.
@@ -237,7 +229,7 @@ impl Database {
             self.write_layer(&old, &mut |chunk, checkpoint| {
                 self.write_chunk(chunk, checkpoint)
             })?;
-            self.deferred.on_drained();
+            self.deferred.on_drained(&old);
             if was_young {
                 break;
             }
@@ -245,64 +237,15 @@ impl Database {
         Ok(())
     }
 
-    pub(super) fn write_layer(&self, layer: &Layer, write: Write<'_>) -> Result<(), WriteFailure> {
-        let sorted = |(shard, family)| Some((family, layer.sorted(shard, family)?));
-        let tables = Vec::from_iter(layer.tables().filter_map(sorted));
-        let mut out = new_batch();
-        for (family, sorted) in &tables {
-            self.write_table(*family, sorted, &mut out, write)?;
-        }
-        write(out, layer.checkpoint)?;
+    pub(super) fn write_layer(
+        &self,
+        layer: &Layer,
+        write: Write<'_, WriteFailure>,
+    ) -> Result<(), WriteFailure> {
+        let deleted = Bulk::write_in_chunks(&self.db, layer, write)?;
         // Only now record the deleted ranges for the thread that reclaims space. That thread compacts each range once,
         // which frees nothing unless RocksDB already has the deletion.
-        for (family, sorted) in &tables {
-            self.record_dead(*family, sorted);
-        }
+        self.dead.extend(deleted);
         Ok(())
     }
-
-    /// Writes a table in chunks, and leaves the last partial chunk in `out`.
-    fn write_table(
-        &self,
-        family: Family,
-        sorted: &Sorted,
-        out: &mut WriteBatch,
-        write: Write<'_>,
-    ) -> Result<(), WriteFailure> {
-        let handle = self.family(family);
-        for range in sorted.deleted() {
-            out.delete_range_cf(handle, &range.from, &range.to);
-        }
-        for (key, value) in sorted.entries() {
-            match value {
-                Some(value) => out.put_cf(handle, key, value),
-                None => out.delete_cf(handle, key),
-            }
-            if out.size_in_bytes() >= BATCH_BYTES {
-                write(std::mem::replace(out, new_batch()), None)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Records the table's deletions as dead ranges, which are compacted when disk space is low.
-    fn record_dead(&self, family: Family, sorted: &Sorted) {
-        for range in sorted.deleted() {
-            self.dead.add(family, range.clone());
-        }
-        for (key, _) in sorted.entries().filter(|(_, value)| value.is_none()) {
-            self.record_deleted(family, key);
-        }
-    }
-
-    pub(in crate::storage) fn record_deleted(&self, family: Family, key: &[u8]) {
-        if family == Family::Objects {
-            let (from, to) = (key.to_vec(), keys::after(key));
-            self.dead.add(family, KeyRange { from, to });
-        }
-    }
-}
-
-fn new_batch() -> WriteBatch {
-    WriteBatch::with_capacity_bytes(BATCH_BYTES + BATCH_BYTES / 8)
 }

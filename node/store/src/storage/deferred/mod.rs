@@ -1,40 +1,57 @@
 //! An in-memory buffer for changes that are durable in the journal but not yet in RocksDB. Reads see them here until
 //! `drain` writes them in bulk.
 //!
-//! This keeps RocksDB off the write path. Keys reach RocksDB sorted, and an object that is overwritten in the meantime
-//! is written only once.
+//! This keeps RocksDB off the write path. Keys reach RocksDB sorted, records reach it in runs, and an object that is
+//! overwritten in the meantime is written only once.
 //!
-//! The buffer has two *layers*, young and old. Each layer has one in-memory *table* of changes per shard and column
-//! family.
+//! The buffer has two *layers*, young and old. A layer keeps the encoded rounds (group commits), and has one `table`
+//! for each shard, which only lists the places of the shard's changes. Readers build the indexes that they need.
 //!
-//! # Why reads see all durable data, and a crash loses nothing
+//! # Why reads see all durable data
 //!
-//! 1. A round (group commit) is appended to the *young* layer atomically, after its sync and before it is reported.
-//! 2. A drain turns the young layer into the *old* one. The old layer is written to RocksDB in chunks, and dropped only
-//!    afterwards. The last chunk carries the journal checkpoint after the layer's last round. So RocksDB has everything
-//!    before its checkpoint, and after it only parts of rounds that are in the journal. A start replays those rounds,
-//!    which gives every key its latest value.
-//! 3. A read checks the young layer, the old layer and RocksDB, in that order. Data that has left one of them is
-//!    already in the next.
-//! 4. RocksDB never gets anything newer than the old layer. So both layers on top of a snapshot form a consistent view,
-//!    unless the layers rotated between taking the layers and the snapshot ([`Deferred::tables_with`]).
+//! 1. A round is appended to the *young* layer atomically, after its sync and before it is reported.
+//! 2. A drain turns the young layer into the *old* one (a *rotation*), and writes it to RocksDB in chunks. The next
+//!    rotation waits until RocksDB has all of it. So RocksDB never has anything newer than the old layer.
+//! 3. A read of one key checks the young layer, the old layer and RocksDB, in that order. Data that has left one of
+//!    them is already in the next. A drained old layer agrees with RocksDB by rule 2, and serves as a cache.
+//! 4. Both layers on top of a snapshot form a consistent view, unless the layers rotated between taking the layers and
+//!    the snapshot ([`Deferred::overlay_with`]). Whatever part of the old layer the snapshot has, the layer hides it.
+//!
+//! # Why a crash loses nothing
+//!
+//! 1. The last chunk carries the journal checkpoint after the layer's last round. So RocksDB has everything before its
+//!    checkpoint, and after it only some chunks of one layer, whose rounds are in the journal.
+//! 2. A start collects all rounds after the checkpoint in one layer, and writes it with one atomic write.
+//! 3. That layer changes every key that the interrupted one changed, and gives it its latest value. No value depends
+//!    on what RocksDB has: the object of a plain put follows from the record alone.
+//! 4. The same holds for logs, although the two layers may cut them into different runs (`bulk`).
 
+mod bulk;
 mod drain;
+mod gaps;
 mod layer;
+mod log;
+mod sorted;
 mod table;
 
+pub(super) use bulk::Bulk;
 pub(super) use drain::Drainer;
-pub(super) use table::{Entries, Sorted};
+pub(super) use gaps::{Gap, Gaps};
+pub(super) use layer::{Layer, Origin};
+pub(super) use log::{ALL_VERSIONS, Logs, Versions};
+pub(super) use sorted::{Entries, Sorted, Value};
 
-use super::changes::Changes;
+use super::changes::{Change, Encoded, Entry};
 use super::keys::Family;
 use crate::journal::Checkpoint;
-use bytes::Bytes;
 use drain::Drain;
-use layer::Layer;
 use parking_lot::RwLock;
+use rustc_hash::FxHashMap;
 use std::sync::Arc;
 use understudy_proto::ShardId;
+
+/// A gap is not recorded if the shard had more changes since it was seen. Each would have to be checked under the lock.
+const GAP_AGE_MAX: usize = 4_096;
 
 #[derive(Debug)]
 pub(super) struct Deferred {
@@ -48,19 +65,71 @@ pub(super) struct Deferred {
 struct Layers {
     young: Layer,
     old: Option<Arc<Layer>>,
+    /// True if RocksDB has all of the old layer.
+    is_drained: bool,
     /// The number of times that the young layer became the old one.
     rotations: u64,
+    /// True once all writes pass through here. Before that, gaps could not be kept true.
+    sees_all_writes: bool,
+    gaps: FxHashMap<ShardId, Arc<Gaps>>,
 }
 
 impl Layers {
-    /// Returns the layers, newest first.
-    fn newest_first(&self) -> impl Iterator<Item = &Layer> {
-        [&self.young].into_iter().chain(self.old.as_deref())
+    /// Returns the layers that RocksDB may lack, newest first.
+    fn pending(&self) -> impl Iterator<Item = &Layer> {
+        let old = self.old.as_deref().filter(|_| !self.is_drained);
+        [&self.young].into_iter().chain(old)
+    }
+
+    fn overlay(&self, shard: ShardId, families: &[Family]) -> Overlay {
+        let mut overlay = Overlay {
+            tables: Vec::with_capacity(families.len()),
+            logs: None,
+            gaps: self.gaps.get(&shard).cloned(),
+            moment: self.sees_all_writes.then(|| Moment {
+                rotations: self.rotations,
+                changes: self.young.changes_of(shard),
+            }),
+        };
+        for &family in families {
+            let layers = self.pending();
+            if family == Family::Log {
+                overlay.logs = Some(layers.filter_map(|layer| layer.logs(shard)).collect());
+            } else {
+                let tables = layers.filter_map(|layer| layer.sorted(shard, family));
+                overlay.tables.push((family, tables.collect()));
+            }
+        }
+        overlay
     }
 }
 
-/// The deferred changes of one shard in one family, newest layer first.
-pub(super) type Tables = Vec<Arc<Sorted>>;
+/// The deferred changes of one shard at one moment. The lists begin with the newest layer.
+#[derive(Debug)]
+pub(super) struct Overlay {
+    tables: Vec<(Family, Vec<Arc<Sorted>>)>,
+    logs: Option<Vec<Arc<Logs>>>,
+    pub gaps: Option<Arc<Gaps>>,
+    pub moment: Option<Moment>,
+}
+
+/// A point in the sequence of one shard's changes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Moment {
+    rotations: u64,
+    changes: usize,
+}
+
+impl Overlay {
+    pub fn tables(&self, family: Family) -> &[Arc<Sorted>] {
+        let entry = self.tables.iter().find(|(other, _)| *other == family);
+        &entry.expect("the view includes the family").1
+    }
+
+    pub fn logs(&self) -> &[Arc<Logs>] {
+        self.logs.as_ref().expect("the view includes the log")
+    }
+}
 
 impl Deferred {
     pub fn new(bytes_max: usize) -> Deferred {
@@ -71,96 +140,118 @@ impl Deferred {
         }
     }
 
+    /// Records that the store has a journal, so that no write goes to RocksDB directly any more.
+    pub fn on_journal_opened(&self) {
+        self.layers.write().sees_all_writes = true;
+    }
+
     /// Adds a durable round, with the journal checkpoint after it. Returns true if the round alone is as large as a
     /// layer, so that the caller should drain.
-    pub fn append(&self, changes: Changes, checkpoint: Checkpoint) -> bool {
-        let changes = changes.packed();
+    pub fn append(&self, round: Encoded, origin: Origin, checkpoint: Checkpoint) -> bool {
         let mut layers = self.layers.write();
+        if !layers.gaps.is_empty() {
+            for entry in round.entries() {
+                update_gaps(&mut layers.gaps, &entry);
+            }
+        }
         let young = &mut layers.young;
         let old_bytes = young.bytes;
-        let append = |(family, change)| Some((young.append(family, change)?, family));
-        let to_sort: Vec<(ShardId, Family)> = changes.filter_map(append).collect();
-        young.checkpoint = Some(checkpoint);
+        young.append(round, origin, checkpoint);
         if young.bytes - old_bytes >= self.bytes_max {
             return true;
         }
         if old_bytes < self.bytes_max && young.bytes >= self.bytes_max {
             self.drain.request(|work| work.drain = true);
         }
-        // Unlock, so that readers of other tables do not wait while a large round is sorted.
-        drop(layers);
-        for (shard, family) in to_sort {
-            self.layers.read().young.sorted(shard, family);
-        }
         false
     }
 
-    /// Looks up a key. `Some(None)` is a deleted key. `None` means that the caller must read RocksDB.
-    pub fn get(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
+    /// Looks up a key outside the log. `Some(None)` is a deleted key. `None` means that the caller must read RocksDB.
+    pub fn get(&self, shard: ShardId, family: Family, key: &[u8]) -> Option<Option<Value>> {
         let layers = self.layers.read();
-        let mut all = layers.newest_first();
-        all.find_map(|layer| layer.get(family, key))
+        let young = layers.young.get(shard, family, key);
+        young.or_else(|| layers.old.as_ref()?.get(shard, family, key))
     }
 
     /// Returns the shard's deferred changes in these families, with a RocksDB snapshot that is consistent with them.
-    pub fn tables_with<S>(
+    pub fn overlay_with<S>(
         &self,
         shard: ShardId,
         families: &[Family],
         snapshot: impl Fn() -> S,
-    ) -> (Vec<(Family, Tables)>, S) {
+    ) -> (Overlay, S) {
         loop {
             let layers = self.layers.read();
-            let tables_of = |family: &Family| {
-                let all = layers.newest_first();
-                let tables = all.filter_map(|layer| layer.sorted(shard, *family));
-                (*family, tables.collect())
-            };
-            let (tables, rotations) = (families.iter().map(tables_of).collect(), layers.rotations);
+            // Unlock between the steps, so that writes do not wait while a large table is sorted.
+            let mut pending = layers.pending();
+            if pending.any(|layer| layer.sort_step(shard, families)) {
+                continue;
+            }
+            drop(pending);
+            let (overlay, rotations) = (layers.overlay(shard, families), layers.rotations);
             // Unlock, so that writes do not wait for RocksDB's lock.
             drop(layers);
             let snapshot = snapshot();
             if self.layers.read().rotations == rotations {
-                return (tables, snapshot);
+                return (overlay, snapshot);
             }
         }
+    }
+
+    /// Remembers a range that had no objects at the given moment, without the objects that were written since.
+    pub fn record_gap(&self, shard: ShardId, seen_at: Moment, gap: Gap) {
+        let layers = &mut *self.layers.write();
+        if layers.rotations != seen_at.rotations
+            || layers.young.changes_of(shard) - seen_at.changes > GAP_AGE_MAX
+        {
+            return;
+        }
+        Arc::make_mut(layers.gaps.entry(shard).or_default()).add(gap);
+        let update = |entry: Entry<'_>| update_gaps(&mut layers.gaps, &entry);
+        layers.young.each_since(shard, seen_at.changes, update);
     }
 
     /// Returns the shards and families that have deferred changes, including deletions. May contain duplicates.
     pub fn changed(&self) -> Vec<(ShardId, Family)> {
         let layers = self.layers.read();
-        layers.newest_first().flat_map(Layer::tables).collect()
+        layers.pending().flat_map(Layer::changed).collect()
     }
 
     /// Estimates the net number of keys that the deferred changes add to a family.
     pub fn keys(&self, family: Family) -> i64 {
         let layers = self.layers.read();
-        let all = layers.newest_first();
+        let all = layers.pending();
         all.map(|layer| layer.key_deltas[family as usize]).sum()
     }
 
     /// Whether RocksDB has everything that the journal has.
     pub fn is_empty(&self) -> bool {
         let layers = self.layers.read();
-        layers.young.checkpoint.is_none() && layers.old.is_none()
+        let mut pending = layers.pending();
+        pending.all(|layer| layer.checkpoint.is_none())
     }
 
     /// Returns the next layer to drain, if any, and whether this call made it the old layer.
     fn next_to_drain(&self) -> Option<(Arc<Layer>, bool)> {
         let mut layers = self.layers.write();
-        if let Some(old) = &layers.old {
+        if let Some(old) = layers.old.as_ref().filter(|_| !layers.is_drained) {
             return Some((old.clone(), false));
         }
         layers.young.checkpoint?;
         let old = Arc::new(std::mem::take(&mut layers.young));
-        layers.old = Some(old.clone());
+        let drained = layers.old.replace(old.clone());
+        layers.is_drained = false;
         layers.rotations += 1;
+        // Unlock, so that nothing waits while the memory is freed.
+        drop(layers);
+        drop(drained);
         Some((old, true))
     }
 
-    /// Drops the old layer once RocksDB has it.
-    fn on_drained(&self) {
-        self.layers.write().old = None;
+    /// Records that RocksDB has the old layer.
+    fn on_drained(&self, old: &Layer) {
+        self.layers.write().is_drained = true;
+        old.drop_sorted();
     }
 
     fn young_bytes(&self) -> usize {
@@ -172,6 +263,21 @@ impl Deferred {
     }
 }
 
+/// Removes an object that the change writes from the gaps of its shard.
+fn update_gaps(all: &mut FxHashMap<ShardId, Arc<Gaps>>, entry: &Entry<'_>) {
+    let Some(gaps) = all.get_mut(&entry.shard) else {
+        return;
+    };
+    match entry.change() {
+        Change::Key(key, Some(_)) if entry.family == Family::Objects => Gaps::exclude(gaps, key),
+        Change::Put(put) => Gaps::exclude(gaps, &put.object_key(entry.shard)),
+        Change::Range(..) => drop(all.remove(&entry.shard)),
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod log_tests;
 #[cfg(test)]
 mod range_tests;
 #[cfg(test)]

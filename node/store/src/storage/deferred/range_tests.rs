@@ -3,10 +3,12 @@
 use super::tests::{open_new, write};
 use crate::storage::changes::Changes;
 use crate::storage::keys::{self, Family, KeyRange};
+use crate::storage::reader::STEPS;
 use crate::storage::{Database, ObjectRange};
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use std::collections::BTreeMap;
 use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, ShardId};
 use understudy_protocol::object::{LastWrite, Object};
@@ -168,5 +170,140 @@ fn scans_and_counts_match_a_map_wherever_the_objects_are() {
                 assert_matches(&database, &model, &range, &mut rng);
             }
         }
+    }
+}
+
+fn numbered(number: u32) -> Bytes {
+    format!("q/{number:07}").into()
+}
+
+/// Puts or deletes the numbered objects in one round.
+fn set_numbered(database: &Database, numbers: impl Iterator<Item = u32>, object: Option<&Object>) {
+    write(database, |changes| {
+        for number in numbers {
+            let key = keys::object(SHARD, live(), &numbered(number));
+            changes.set(Family::Objects, &key, object.map(Object::encode));
+        }
+    });
+}
+
+/// Returns the first key under the prefix in one direction, and the steps that it took in memory and in RocksDB.
+fn first_with_steps(database: &Database, reverse: bool) -> (Option<Bytes>, u64) {
+    let range = ObjectRange {
+        prefix: "q/".into(),
+        ..ObjectRange::default()
+    };
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut context = PerfContext::default();
+    context.reset();
+    STEPS.set(0);
+    let scanned = match reverse {
+        true => database.scan_reverse(SHARD, &range, None, 1, usize::MAX),
+        false => database.scan(SHARD, &range, None, 1, usize::MAX),
+    };
+    let key = scanned.unwrap().result.items.pop().map(|(key, _)| key);
+    let skipped = [
+        PerfMetric::InternalKeySkippedCount,
+        PerfMetric::InternalDeleteSkippedCount,
+    ];
+    let skipped: u64 = skipped.map(|metric| context.metric(metric)).iter().sum();
+    (key, STEPS.get() + skipped)
+}
+
+#[test]
+fn deleted_keys_are_passed_only_once_wherever_they_are() {
+    const DELETED: u32 = 1_000;
+    let object = some_object(&mut ChaCha8Rng::seed_from_u64(1));
+    for place in ["layer", "memtable", "file"] {
+        let (_dir, database) = open_new();
+        set_numbered(&database, 0..=2 * DELETED, Some(&object));
+        assert!(database.flush_all().unwrap());
+        set_numbered(&database, 0..DELETED, None);
+        set_numbered(&database, DELETED + 1..=2 * DELETED, None);
+        match place {
+            "memtable" => database.drain().unwrap(),
+            "file" => assert!(database.flush_all().unwrap()),
+            _ => {}
+        }
+        assert_eq!(
+            first_with_steps(&database, false).0,
+            Some(numbered(DELETED))
+        );
+        for reverse in [false, true] {
+            let (key, steps) = first_with_steps(&database, reverse);
+            assert_eq!(key, Some(numbered(DELETED)));
+            assert!(steps < 10, "{steps} steps in the {place}");
+        }
+        set_numbered(&database, 500..501, Some(&object));
+        let (key, steps) = first_with_steps(&database, false);
+        assert_eq!(key, Some(numbered(500)));
+        assert!(steps < 10, "{steps} steps in the {place}");
+    }
+}
+
+#[test]
+fn the_head_of_a_queue_stays_cheap() {
+    let object = some_object(&mut ChaCha8Rng::seed_from_u64(1));
+    for length in [0, 1, 300] {
+        let (_dir, database) = open_new();
+        set_numbered(&database, 0..length, Some(&object));
+        for head in (0..4_000).step_by(10) {
+            set_numbered(&database, head + length..head + length + 10, Some(&object));
+            set_numbered(&database, head..head + 10, None);
+            if head % 700 == 0 {
+                database.drain().unwrap();
+            }
+            let (key, steps) = first_with_steps(&database, false);
+            assert_eq!(key, (length > 0).then(|| numbered(head + 10)));
+            assert!(steps < 250, "{steps} steps at {head}, length {length}");
+        }
+    }
+}
+
+/// Long stretches are deleted and written again, so that gaps are recorded, split and merged.
+#[test]
+fn no_gap_hides_an_object() {
+    for seed in 0..3 {
+        let (_dir, database) = open_new();
+        let (mut rng, mut model) = (ChaCha8Rng::seed_from_u64(seed), Model::new());
+        let all = keys::of_shard(SHARD);
+        let mut steps_with_gaps = 0;
+        for _ in 0..80 {
+            let old_view = database.view(SHARD, &[Family::Objects]);
+            let (from, object) = (rng.random_range(0..900), some_object(&mut rng));
+            let (count, object) = match rng.random_range(0..8) {
+                0..3 => (rng.random_range(70..300), None),
+                3 => (50, Some(&object)),
+                _ => (1, Some(&object)),
+            };
+            set_numbered(&database, from..from + count, object);
+            for key in (from..from + count).map(numbered) {
+                match object {
+                    Some(object) => model.insert(key, object.clone()),
+                    None => model.remove(&key),
+                };
+            }
+            if rng.random_range(0..8) == 0 {
+                database.drain().unwrap();
+            }
+            // This records gaps that the last round may have filled.
+            assert!(
+                old_view
+                    .each(Family::Objects, &all, &mut |_, _| Ok(true))
+                    .unwrap()
+            );
+            let start = numbered(rng.random_range(0..900));
+            let part = ObjectRange {
+                end: Some(numbered(rng.random_range(0..1_200))),
+                start,
+                ..ObjectRange::default()
+            };
+            assert_matches(&database, &model, &part, &mut rng);
+            if rng.random_bool(0.3) {
+                assert_matches(&database, &model, &ObjectRange::default(), &mut rng);
+            }
+            steps_with_gaps += usize::from(!database.deferred.layers.read().gaps.is_empty());
+        }
+        assert!(steps_with_gaps > 40);
     }
 }

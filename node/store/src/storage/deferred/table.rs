@@ -1,103 +1,202 @@
-//! The deferred changes of one shard in one column family. Changes are appended, and are applied to a sorted map in
-//! bulk or on a read.
+//! The changes of one shard in one layer. A write only adds the change's place to a list.
 //!
-//! A secondary rarely reads, so its changes are usually sorted all at once.
+//! There are three kinds of index over that list: a hash map for reads of one key, a sorted map for range reads and
+//! drains, and the logs by version. Each catches up with the list when it is used. So a secondary, which rarely reads,
+//! builds nothing before the drain.
 
-use crate::storage::changes::{Change, Key};
-use crate::storage::keys::KeyRange;
-use bytes::Bytes;
-use std::collections::{BTreeMap, btree_map};
-use std::ops::Bound;
+use super::log::Logs;
+use super::sorted::{Sorted, Value};
+use crate::storage::changes::{Change, Encoded, Entry};
+use crate::storage::keys::Family;
+use rustc_hash::FxHashMap;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The number of changes that are applied together. They take less than a millisecond.
-const APPENDED_MAX: usize = 2_048;
+/// The number of changes that are sorted in one step. They take less than a millisecond.
+const STEP: usize = 2_048;
+const FAMILIES: usize = Family::ALL.len();
+
+#[derive(Debug)]
+pub(super) struct Table {
+    places: Vec<Place>,
+    /// The families that have changes, one bit each.
+    families: u8,
+    /// Random, so that clients cannot choose keys whose hashes collide.
+    seed: u64,
+    hashed: [Hashed; FAMILIES],
+    sorted: SortedIndexes,
+}
+
+/// The place of a change in the layer's rounds.
+#[derive(Clone, Copy, Debug)]
+struct Place {
+    round: u32,
+    offset: u32,
+    families: u8,
+}
 
 #[derive(Debug, Default)]
-pub(super) struct Table {
-    appended: Vec<Change>,
-    applied: Arc<Sorted>,
+struct Hashed {
+    /// The number of places that the index covers.
+    covered: usize,
+    /// The last change of any key with this hash, as an index into the places.
+    last: FxHashMap<u64, u32>,
+    /// True if a range was deleted, which only the sorted map can express.
+    has_range: bool,
+}
+
+/// Views share these indexes, so catching up clones an index while a view has it.
+#[derive(Debug, Default)]
+pub(super) struct SortedIndexes {
+    covered: [usize; FAMILIES],
+    keys: [Option<Arc<Sorted>>; FAMILIES],
+    logs: Option<Arc<Logs>>,
+}
+
+fn bit(family: Family) -> u8 {
+    1 << family as u8
+}
+
+impl Place {
+    #[inline]
+    fn entry(self, rounds: &[Encoded]) -> (&Encoded, Entry<'_>) {
+        let round = &rounds[self.round as usize];
+        (round, round.entry(self.offset as usize))
+    }
 }
 
 impl Table {
-    /// Appends a change. Returns true when enough have accumulated that they should be applied.
-    pub fn append(&mut self, change: Change) -> bool {
-        self.appended.push(change);
-        self.appended.len() == APPENDED_MAX
-    }
-
-    /// Applies all appended changes and returns the result. A clone of the `Arc` sees no later change.
-    pub fn sorted(&mut self) -> &Arc<Sorted> {
-        if !self.appended.is_empty() {
-            let applied = Arc::make_mut(&mut self.applied);
-            for change in self.appended.drain(..) {
-                applied.apply(change);
-            }
-        }
-        &self.applied
-    }
-}
-
-/// Sorted changes that override older data.
-#[derive(Clone, Debug, Default)]
-pub(in crate::storage) struct Sorted {
-    /// The changed keys; `None` is a deletion. All are newer than the ranges in `deleted`.
-    keys: BTreeMap<Key, Option<Bytes>>,
-    /// The deleted ranges, which do not overlap.
-    deleted: Vec<KeyRange>,
-}
-
-pub(in crate::storage) type Entries<'a> = btree_map::Range<'a, Key, Option<Bytes>>;
-
-impl Sorted {
-    fn apply(&mut self, change: Change) {
-        match change {
-            Change::Key(key, value) => drop(self.keys.insert(key, value)),
-            Change::Range(range) => self.delete(*range),
+    pub fn new() -> Table {
+        Table {
+            places: Vec::new(),
+            families: 0,
+            seed: RandomState::new().hash_one(()),
+            hashed: Default::default(),
+            sorted: SortedIndexes::default(),
         }
     }
 
-    fn delete(&mut self, mut range: KeyRange) {
-        let mut after = self.keys.split_off(&range.to[..]);
-        drop(self.keys.split_off(&range.from[..]));
-        self.keys.append(&mut after);
-        self.deleted.retain(|other| {
-            let is_disjoint = other.to < range.from || range.to < other.from;
-            if !is_disjoint {
-                range.from = other.from.clone().min(std::mem::take(&mut range.from));
-                range.to = other.to.clone().max(std::mem::take(&mut range.to));
-            }
-            is_disjoint
+    /// Adds a change from the layer's round with this index.
+    #[inline]
+    pub fn append(&mut self, round: usize, entry: &Entry<'_>) {
+        let families = match entry.is_plain_put() {
+            true => bit(Family::Log) | bit(Family::Objects),
+            false => bit(entry.family),
+        };
+        self.families |= families;
+        // The length of a journal frame has 32 bits.
+        self.places.push(Place {
+            round: round as u32,
+            offset: entry.offset as u32,
+            families,
         });
-        self.deleted.push(range);
+    }
+
+    pub fn changes(&self) -> usize {
+        self.places.len()
+    }
+
+    pub fn families(&self) -> impl Iterator<Item = Family> + use<> {
+        let families = self.families;
+        let all = Family::ALL.into_iter();
+        all.filter(move |family| families & bit(*family) != 0)
+    }
+
+    pub fn since<'a>(
+        &self,
+        rounds: &'a [Encoded],
+        count: usize,
+    ) -> impl Iterator<Item = Entry<'a>> {
+        let places = self.places[count..].iter();
+        places.map(|place| place.entry(rounds).1)
     }
 
     /// Looks up a key. `Some(None)` is a deleted key, and `None` an unchanged one.
-    pub fn get(&self, key: &[u8]) -> Option<Option<&Bytes>> {
-        match self.keys.get(key) {
-            Some(value) => Some(value.as_ref()),
-            None => self.covering_range(key).map(|_| None),
+    pub fn get(&mut self, rounds: &[Encoded], family: Family, key: &[u8]) -> Option<Option<Value>> {
+        if self.families & bit(family) == 0 {
+            return None;
+        }
+        self.hash(rounds, family);
+        let hashed = &self.hashed[family as usize];
+        if !hashed.has_range {
+            let at = *hashed.last.get(&xxh3_64_with_seed(key, self.seed))?;
+            let (round, entry) = self.places[at as usize].entry(rounds);
+            match entry.change() {
+                Change::Key(found, value) if found == key => {
+                    return Some(value.map(|value| Value::Stored(round.extract(value))));
+                }
+                Change::Put(put) if *put.object_key(entry.shard) == *key => {
+                    return Some(Some(Value::Put(round.extract(put.record))));
+                }
+                // Another key has the same hash.
+                _ => {}
+            }
+        }
+        Some(self.sorted(rounds, family)?.get(key)?.map(Value::copied))
+    }
+
+    fn hash(&mut self, rounds: &[Encoded], family: Family) {
+        let hashed = &mut self.hashed[family as usize];
+        for (at, place) in (hashed.covered..).zip(&self.places[hashed.covered..]) {
+            if place.families & bit(family) == 0 {
+                continue;
+            }
+            let (_, entry) = place.entry(rounds);
+            let hash = match entry.change() {
+                Change::Key(key, _) => xxh3_64_with_seed(key, self.seed),
+                Change::Put(put) => xxh3_64_with_seed(&put.object_key(entry.shard), self.seed),
+                _ => {
+                    hashed.has_range = true;
+                    continue;
+                }
+            };
+            hashed.last.insert(hash, at as u32);
+        }
+        hashed.covered = self.places.len();
+    }
+
+    /// Returns the changes in a family other than the log. A clone of the `Arc` sees no later change.
+    pub fn sorted(&mut self, rounds: &[Encoded], family: Family) -> Option<&Arc<Sorted>> {
+        self.sort(rounds, family, self.places.len());
+        self.sorted.keys[family as usize].as_ref()
+    }
+
+    pub fn logs(&mut self, rounds: &[Encoded]) -> Option<&Arc<Logs>> {
+        self.sort(rounds, Family::Log, self.places.len());
+        self.sorted.logs.as_ref()
+    }
+
+    /// Sorts one step if more than that remains. Returns whether it did.
+    pub fn sort_step(&mut self, rounds: &[Encoded], family: Family) -> bool {
+        let end = self.sorted.covered[family as usize] + STEP;
+        let is_large = end < self.places.len();
+        if is_large {
+            self.sort(rounds, family, end);
+        }
+        is_large
+    }
+
+    fn sort(&mut self, rounds: &[Encoded], family: Family, end: usize) {
+        let start = std::mem::replace(&mut self.sorted.covered[family as usize], end);
+        let places = self.places[start..end].iter();
+        let mut changes = places
+            .filter(|place| place.families & bit(family) != 0)
+            .map(|place| place.entry(rounds))
+            .peekable();
+        if changes.peek().is_none() {
+            return;
+        }
+        if family == Family::Log {
+            let logs = Arc::make_mut(self.sorted.logs.get_or_insert_default());
+            changes.for_each(|(round, entry)| logs.apply(round, &entry));
+        } else {
+            let sorted = Arc::make_mut(self.sorted.keys[family as usize].get_or_insert_default());
+            changes.for_each(|(round, entry)| sorted.apply(round, &entry));
         }
     }
 
-    /// Returns the deleted range that covers the key.
-    pub fn covering_range(&self, key: &[u8]) -> Option<&KeyRange> {
-        let mut ranges = self.deleted.iter();
-        ranges.find(|range| *range.from <= *key && *key < *range.to)
-    }
-
-    pub fn deleted(&self) -> &[KeyRange] {
-        &self.deleted
-    }
-
-    pub fn entries(&self) -> Entries<'_> {
-        self.keys.range::<[u8], _>(..)
-    }
-
-    /// Returns the changed keys in a range, which must not end before it starts.
-    pub fn within(&self, range: &KeyRange) -> Entries<'_> {
-        let (from, to) = (&range.from[..], &range.to[..]);
-        let bounds = (Bound::Included(from), Bound::Excluded(to));
-        self.keys.range::<[u8], _>(bounds)
+    pub fn take_sorted(&mut self) -> SortedIndexes {
+        std::mem::take(&mut self.sorted)
     }
 }

@@ -2,7 +2,7 @@
 
 use super::Drainer;
 use crate::panics::Panics;
-use crate::storage::changes::Changes;
+use crate::storage::changes::{Changes, LogChange};
 use crate::storage::disk_space::DiskUsage;
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::{Database, Options};
@@ -16,8 +16,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use tempfile::TempDir;
-use understudy_proto::ShardId;
 use understudy_proto::failure::Reason;
+use understudy_proto::{ShardId, Version};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::Stored;
 
@@ -28,7 +28,11 @@ const FAMILIES: [Family; 2] = [Family::Objects, Family::Dedup];
 const RESERVE_BYTES: u64 = 1 << 20;
 
 /// Opens a store with a journal. Without a [`Drainer`], dropping the store is like a kill.
-fn open(dir: &Path) -> Database {
+pub(super) fn open(dir: &Path) -> Database {
+    open_at(dir, FeatureLevel::KNOWN)
+}
+
+pub(super) fn open_at(dir: &Path, level: FeatureLevel) -> Database {
     let options = Options {
         cache_bytes: 8 << 20,
         write_buffer_bytes: 1 << 20,
@@ -36,7 +40,7 @@ fn open(dir: &Path) -> Database {
         ..Options::default()
     };
     let database = Database::open(dir, &options).unwrap();
-    database.raise_feature_level(FeatureLevel::KNOWN);
+    database.raise_feature_level(level);
     database.write_synced(std::iter::empty()).unwrap();
     database
 }
@@ -154,12 +158,14 @@ fn a_store_reads_like_a_map_wherever_its_changes_are() {
 #[test]
 fn a_shard_whose_deletion_is_deferred_is_not_listed() {
     let (_dir, database) = open_new();
-    let put = |changes: &mut Changes| changes.put(Family::Log, &key(SHARD, 1), Bytes::new());
+    let put = |changes: &mut Changes| {
+        changes.change_log(SHARD, 0, LogChange::Append(Version(1), &[7; 40]))
+    };
     write(&database, put);
     assert_eq!(database.shards().unwrap(), [SHARD]);
     database.drain().unwrap();
     write(&database, |changes| {
-        changes.delete_range(Family::Log, keys::of_shard(SHARD));
+        changes.drop_logs(SHARD);
     });
     assert_eq!(database.shards().unwrap(), []);
 }
@@ -167,14 +173,15 @@ fn a_shard_whose_deletion_is_deferred_is_not_listed() {
 #[test]
 fn a_damaged_block_is_not_read_once_its_deletion_is_deferred() {
     let dir = tempfile::tempdir().unwrap();
-    let put =
-        |database: &Database, number| write_key(database, Family::Log, number, vec![7; 100].into());
+    let put = |database: &Database, number| {
+        write_key(database, Family::Dedup, number, vec![7; 100].into())
+    };
     let database = open(dir.path());
     put(&database, 1);
     database.drain().unwrap();
     database.flush(true).unwrap();
     let tables = database.db.live_files().unwrap();
-    let table = tables.iter().find(|it| it.column_family_name == "log");
+    let table = tables.iter().find(|it| it.column_family_name == "dedup");
     let path = database.dir.join(&table.unwrap().name[1..]);
     drop(database);
     let mut bytes = std::fs::read(&path).unwrap();
@@ -184,12 +191,12 @@ fn a_damaged_block_is_not_read_once_its_deletion_is_deferred() {
     let database = open(dir.path());
     let all = keys::of_generation(SHARD, 0);
     let ends = || {
-        let view = database.view(SHARD, &[Family::Log]);
-        let first = |order| view.first(Family::Log, &all, order, |key, _| Ok(key.to_vec()));
+        let view = database.view(SHARD, &[Family::Dedup]);
+        let first = |order| view.first(Family::Dedup, &all, order, |key, _| Ok(key.to_vec()));
         [Order::Ascending, Order::Descending].map(|order| first(order).ok())
     };
     assert_eq!(ends(), [None, None]);
-    write(&database, |it| it.delete_range(Family::Log, all.clone()));
+    write(&database, |it| it.delete_range(Family::Dedup, all.clone()));
     put(&database, 2);
     assert_eq!(ends(), [2, 2].map(|at| Some(Some(key(SHARD, at)))));
 }
@@ -200,9 +207,9 @@ fn overwritten_and_trimmed_keys_never_reach_rocksdb() {
     for number in 1..100 {
         write(&database, |changes| {
             changes.put(Family::Objects, &key(SHARD, 0), Bytes::new());
-            changes.put(Family::Log, &key(SHARD, number), Bytes::new());
-            let (from, to) = (key(SHARD, 0), key(SHARD, number));
-            changes.delete_range(Family::Log, KeyRange { from, to });
+            let version = Version(number);
+            changes.change_log(SHARD, 0, LogChange::Append(version, &[7; 40]));
+            changes.change_log(SHARD, 0, LogChange::Trim(Version(number - 1)));
         });
     }
     database.drain().unwrap();
@@ -279,15 +286,15 @@ fn tables_are_never_combined_with_a_newer_snapshot() {
     let put = |value: &'static str| write_key(&database, Family::Objects, 0, value.into());
     put("earlier");
     let snapshots = AtomicU64::new(0);
-    let (tables, ()) = database
+    let (overlay, ()) = database
         .deferred
-        .tables_with(SHARD, &[Family::Objects], || {
+        .overlay_with(SHARD, &[Family::Objects], || {
             if snapshots.fetch_add(1, SeqCst) == 0 {
                 put("later");
                 database.drain().unwrap();
             }
         });
-    assert!(tables[0].1.is_empty());
+    assert!(overlay.tables(Family::Objects).is_empty());
 }
 
 fn assert_has(database: &Database, model: &Model, rng: &mut ChaCha8Rng) {
@@ -384,7 +391,7 @@ fn with_little_disk_space_each_round_is_drained_before_the_next() {
 fn a_dead_range_is_recorded_only_after_rocksdb_has_the_deletion() {
     let deletions: [fn(&mut Changes); 2] = [
         |changes| changes.delete(Family::Objects, &key(SHARD, 1)),
-        |changes| changes.delete_range(Family::Log, keys::of_shard(SHARD)),
+        |changes| changes.drop_logs(SHARD),
     ];
     for deletion in deletions {
         let (_dir, database) = open_new();

@@ -1,6 +1,6 @@
 //! The order of flushes on machines of every size, and flushes that do not fit on the disk.
 
-use crate::storage::changes::Changes;
+use crate::storage::changes::{Changes, LogChange};
 use crate::storage::keys::{self, Family};
 use crate::storage::open::{Database, MIB, Options};
 use rocksdb::WriteBatch;
@@ -29,7 +29,7 @@ fn wait_until(condition: impl Fn() -> bool) {
 }
 
 fn property(database: &Database, family: Family, name: &str) -> u64 {
-    database.int_properties(name)[family as usize]
+    database.db.int_properties(name)[family as usize]
 }
 
 fn record_key(version: u64) -> Vec<u8> {
@@ -59,7 +59,7 @@ fn a_checkpoint_is_never_flushed_before_earlier_data() {
         for version in 0..50_000 {
             piece.put_cf(database.family(Family::Log), record_key(version), [7; 300]);
         }
-        database.write_to_memory(piece, None).unwrap();
+        database.db.write_to_memory(piece, None).unwrap();
         let mut last = Changes::default();
         last.put(Family::Meta, &keys::meta(SHARD), "meta".into());
         database.sync(last, FeatureLevel::KNOWN).unwrap();
@@ -83,7 +83,7 @@ fn every_write_that_bypasses_the_log_changes_meta() {
     let database = open(directory.path(), &Options::default());
     let mut piece = WriteBatch::default();
     piece.put_cf(database.family(Family::Log), record_key(1), "record");
-    database.write_to_memory(piece, None).unwrap();
+    database.db.write_to_memory(piece, None).unwrap();
     let entries = "rocksdb.num-entries-active-mem-table";
     assert_eq!(property(&database, Family::Meta, entries), 1);
 }
@@ -100,7 +100,11 @@ fn no_flush_is_requested_that_does_not_fit() {
     let old_files = table_files(&database);
     for (version, bytes) in [(1, 2 * MIB), (2, 10)] {
         let mut changes = Changes::default();
-        changes.put(Family::Log, &record_key(version), vec![7; bytes].into());
+        changes.change_log(
+            SHARD,
+            0,
+            LogChange::Append(Version(version), &vec![7; bytes]),
+        );
         database.sync(changes, FeatureLevel::KNOWN).unwrap();
         database.drain().unwrap();
         database.begin_flush();
@@ -113,6 +117,9 @@ fn no_flush_is_requested_that_does_not_fit() {
     drop(database);
 
     let database = Database::open(directory.path(), &Options::default()).unwrap();
-    let replayed = database.find(Family::Log, &record_key(2)).unwrap();
+    let replayed = database
+        .db
+        .get_cf(database.family(Family::Log), record_key(2))
+        .unwrap();
     assert_eq!(replayed.unwrap().len(), 10);
 }

@@ -5,7 +5,6 @@ use super::{Order, corrupt, unknown_key};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
 use bytes::Bytes;
-use std::collections::BTreeMap;
 use understudy_proto::{ClientId, RequestId, ShardId};
 use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::record::expiry::{SESSIONS_END, client_state_id};
@@ -107,9 +106,11 @@ fn merged(
     upto: Option<RequestId>,
     bytes_max: usize,
 ) -> Page<(RequestId, DedupEntry)> {
-    let flushed = flushed.into_iter().map(|(id, entry)| (id, Some(entry)));
-    let mut all: BTreeMap<RequestId, Option<DedupEntry>> = flushed.collect();
-    all.extend(recent);
+    // The sort is stable, and merges the two sorted parts in linear time.
+    let mut all = recent;
+    all.extend(flushed.into_iter().map(|(id, entry)| (id, Some(entry))));
+    all.sort_by_key(|(id, _)| *id);
+    all.dedup_by_key(|(id, _)| *id);
     let mut budget = PageBudget::new(bytes_max);
     let mut items = Vec::new();
     for (id, entry) in all {

@@ -1,16 +1,18 @@
 //! `ReadView`, a frozen, consistent view of one replica. Every read of more than one key uses a view.
 //!
 //! The newest durable changes are not in RocksDB yet. They are *deferred*: buffered in sorted in-memory maps, called
-//! *tables* here. A view lays these tables over a RocksDB snapshot.
+//! *tables* here. A view lays these tables over a RocksDB snapshot. The log is read by version (`log`), and
+//! the other families by key.
 
-use super::{bounds, corrupt, current, read_error};
-use crate::storage::deferred::{Entries, Tables};
+use super::stretch::Stretch;
+use super::{corrupt, current, read_error};
+use crate::storage::deferred::{Entries, Gap, Overlay, Value};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
+use crate::storage::rocks::bounds;
 use bytes::Bytes;
 use rocksdb::{DBRawIterator, Snapshot};
-use understudy_proto::{LogPosition, ShardId};
-use understudy_protocol::codec::Malformed;
+use understudy_proto::ShardId;
 use understudy_protocol::store::{Meta, Page, PageBudget, StoreError};
 
 /// The families that are needed to read objects, records and the replica's log position.
@@ -21,7 +23,7 @@ pub(in crate::storage) struct ReadView<'a> {
     database: &'a Database,
     snapshot: Snapshot<'a>,
     shard: ShardId,
-    deferred: Vec<(Family, Tables)>,
+    overlay: Overlay,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -35,12 +37,12 @@ impl Database {
     /// the next change of a table clones it while the view exists.
     pub(in crate::storage) fn view(&self, shard: ShardId, families: &[Family]) -> ReadView<'_> {
         let snapshot = || self.db.snapshot();
-        let (deferred, snapshot) = self.deferred.tables_with(shard, families, snapshot);
+        let (overlay, snapshot) = self.deferred.overlay_with(shard, families, snapshot);
         ReadView {
             database: self,
             snapshot,
             shard,
-            deferred,
+            overlay,
         }
     }
 }
@@ -62,23 +64,14 @@ impl ReadView<'_> {
         }
     }
 
-    /// Returns the log position of the last record. Its epoch is the last one that started at or before it.
-    pub fn end(&self, meta: &Meta) -> Result<LogPosition, StoreError> {
-        let log = keys::of_generation(self.shard, meta.live.generation);
-        let last = self.first(Family::Log, &log, Order::Descending, |key, _| {
-            let malformed = |what| corrupt(Family::Log, key, Malformed(what));
-            let version = keys::parse_record(key).map_err(|_| malformed("an unknown key"))?;
-            let starts = meta.live.epoch_starts.iter().rev();
-            let start = starts.copied().find(|start| start.version <= version);
-            let start = start.ok_or_else(|| malformed("a record before the first epoch"))?;
-            Ok(LogPosition { version, ..start })
-        })?;
-        Ok(last.unwrap_or(meta.live.base))
-    }
-
     pub fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        if let Some(value) = self.tables(family).iter().find_map(|it| it.get(key)) {
-            return Ok(value.map(|value| Bytes::copy_from_slice(value)));
+        if let Some(value) = self
+            .overlay
+            .tables(family)
+            .iter()
+            .find_map(|it| it.get(key))
+        {
+            return Ok(value.map(|value| value.copied().into_stored()));
         }
         let value = self
             .snapshot
@@ -170,13 +163,19 @@ impl ReadView<'_> {
         self.walk(family, range, Order::Ascending, false, visit)
     }
 
-    fn tables(&self, family: Family) -> &Tables {
-        let entry = self.deferred.iter().find(|(other, _)| *other == family);
-        &entry.expect("the view includes the family").1
+    pub(super) fn overlay(&self) -> &Overlay {
+        &self.overlay
     }
 
-    /// Visits a range, merging the in-memory tables with RocksDB. The newest source that has a key wins. `fill` allows
-    /// the blocks that are read to enter RocksDB's cache.
+    /// Returns an unpositioned iterator over the snapshot. `fill` allows the blocks that are read to enter RocksDB's
+    /// cache.
+    pub(super) fn stored(&self, family: Family, range: &KeyRange, fill: bool) -> DBRawIterator<'_> {
+        let handle = self.database.family(family);
+        self.snapshot
+            .raw_iterator_cf_opt(handle, bounds(range, fill))
+    }
+
+    /// Visits a range. Among the objects it leaves out the known gaps, and records new ones.
     fn walk(
         &self,
         family: Family,
@@ -188,11 +187,57 @@ impl ReadView<'_> {
         if range.from >= range.to {
             return Ok(true);
         }
-        let tables = self.tables(family);
-        let mut iters: Vec<_> = tables.iter().map(|table| table.within(range)).collect();
+        let Some(moment) = self.overlay.moment.filter(|_| family == Family::Objects) else {
+            return self.merge(family, range, order, fill, &mut |key, value| {
+                value.map_or(Ok(true), |value| visit(key, value))
+            });
+        };
+        let record = |gap: Option<Gap>| {
+            if let Some(gap) = gap {
+                self.database.deferred.record_gap(self.shard, moment, gap);
+            }
+        };
+        let gaps = self.overlay.gaps.as_ref();
+        let mut gaps = gaps.map_or(&[][..], |gaps| gaps.within(range)).iter();
+        let (mut stretch, mut rest) = (Stretch::new(range, order), range.clone());
+        loop {
+            let gap = order.next(&mut gaps);
+            let part = order.take_until(&mut rest, gap.map(|gap| &gap.range));
+            let done = self.merge(family, &part, order, fill, &mut |key, value| {
+                let Some(value) = value else {
+                    stretch.on_deleted_key();
+                    return Ok(true);
+                };
+                record(stretch.end_at(Some(key)));
+                visit(key, value)
+            })?;
+            match gap {
+                _ if !done => return Ok(false),
+                Some(gap) => stretch.on_gap(gap),
+                None => break,
+            }
+        }
+        record(stretch.end_at(None));
+        Ok(true)
+    }
+
+    /// Merges the in-memory tables with RocksDB. The newest source that has a key wins. Also visits the keys that the
+    /// tables delete.
+    fn merge(
+        &self,
+        family: Family,
+        range: &KeyRange,
+        order: Order,
+        fill: bool,
+        visit: VisitAny<'_>,
+    ) -> Result<bool, StoreError> {
+        if range.from >= range.to {
+            return Ok(true);
+        }
+        let tables = self.overlay.tables(family);
+        let mut iters: Vec<Entries<'_>> = tables.iter().map(|table| table.within(range)).collect();
         let mut heads: Vec<_> = iters.iter_mut().map(|iter| order.next(iter)).collect();
-        let (handle, options) = (self.database.family(family), bounds(range, fill));
-        let mut stored = self.snapshot.raw_iterator_cf_opt(handle, options);
+        let (mut stored, mut scratch) = (self.stored(family, range, fill), Vec::new());
         // Deleted ranges are skipped without reading them, because they may be corrupt.
         let mut deleted = tables.iter().flat_map(|table| table.deleted());
         match deleted.find(|deleted| order.begins_in(range, deleted)) {
@@ -208,7 +253,7 @@ impl ReadView<'_> {
                 order.skip_range(&mut stored, deleted);
                 continue;
             }
-            let keys = heads.iter().flatten().map(|(key, _)| *key);
+            let keys = heads.iter().flatten().map(|&(key, _)| &key[..]);
             let keys = keys.chain(db_entry.map(|(key, _)| key));
             let Some(key) = order.nearest(keys) else {
                 return Ok(true);
@@ -216,20 +261,24 @@ impl ReadView<'_> {
             let db_value = db_entry
                 .filter(|(at, _)| *at == key)
                 .map(|(_, value)| value);
-            let mut newest = None;
+            let mut newest: Option<Option<&Value>> = None;
             for ((table, head), iter) in tables.iter().zip(&mut heads).zip(&mut iters) {
                 let in_table = match *head {
-                    Some((at, value)) if at == key => {
+                    Some((at, value)) if at[..] == *key => {
                         *head = order.next(iter);
-                        Some(value)
+                        Some(value.as_ref())
                     }
                     _ => table.covering_range(key).map(|_| None),
                 };
                 newest = newest.or(in_table);
             }
-            if let Some(value) = newest.unwrap_or(db_value)
-                && !visit(key, value)?
-            {
+            let value = match newest {
+                Some(value) => value.map(|value| value.stored(&mut scratch)),
+                None => db_value,
+            };
+            #[cfg(test)]
+            STEPS.set(STEPS.get() + 1);
+            if !visit(key, value)? {
                 return Ok(false);
             }
             if db_value.is_some() {
@@ -241,14 +290,32 @@ impl ReadView<'_> {
 
 /// A callback for a key and its value. Returns whether to continue.
 type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<bool, StoreError>;
+/// Like [`Visit`]. A deleted key has no value.
+type VisitAny<'a> = &'a mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<bool, StoreError>;
+
+#[cfg(test)]
+thread_local! {
+    /// The number of keys that this thread's range reads have merged.
+    pub(in crate::storage) static STEPS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
 
 impl Order {
-    fn next<'a>(self, entries: &mut Entries<'a>) -> Option<(&'a [u8], Option<&'a [u8]>)> {
-        let (key, value) = match self {
-            Order::Ascending => entries.next(),
-            Order::Descending => entries.next_back(),
-        }?;
-        Some((key, value.as_deref()))
+    fn next<T>(self, items: &mut impl DoubleEndedIterator<Item = T>) -> Option<T> {
+        match self {
+            Order::Ascending => items.next(),
+            Order::Descending => items.next_back(),
+        }
+    }
+
+    /// Returns the part of `rest` before a gap that overlaps it, and leaves the part after the gap.
+    fn take_until(self, rest: &mut KeyRange, gap: Option<&KeyRange>) -> KeyRange {
+        let mut part = rest.clone();
+        match (self, gap.cloned()) {
+            (_, None) => {}
+            (Order::Ascending, Some(gap)) => (part.to, rest.from) = (gap.from, gap.to),
+            (Order::Descending, Some(gap)) => (part.from, rest.to) = (gap.to, gap.from),
+        }
+        part
     }
 
     fn nearest<'a>(self, keys: impl Iterator<Item = &'a [u8]>) -> Option<&'a [u8]> {

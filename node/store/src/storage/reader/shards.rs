@@ -1,9 +1,10 @@
 //! Lists the replicas in a store, and loads the state that each needs to start. A replica's data belongs to its *live*
 //! generation, or to the *staged* one that a rebuild is filling.
 
-use super::{Order, bounds, corrupt, current, decode_record, unknown_key};
+use super::{Order, corrupt, current, unknown_key};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
+use crate::storage::rocks::bounds;
 use std::collections::BTreeSet;
 use understudy_proto::{ShardId, Version};
 use understudy_protocol::codec::Malformed;
@@ -92,6 +93,9 @@ impl Database {
 
     fn has_any(&self, shard: ShardId, family: Family) -> Result<bool, StoreError> {
         let view = self.view(shard, &[family]);
+        if family == Family::Log {
+            return view.has_records();
+        }
         let first = view.first(family, &keys::of_shard(shard), Order::Ascending, |_, _| {
             Ok(())
         })?;
@@ -103,22 +107,21 @@ impl Database {
         shard: ShardId,
         generation: Generation,
     ) -> Result<Option<EncodedRecord>, StoreError> {
-        let range = keys::of_generation(shard, generation);
-        let read = |key: &[u8], value: &[u8]| decode_record(shard, key, value);
-        let view = self.view(shard, &[Family::Log]);
-        view.first(Family::Log, &range, Order::Descending, read)
+        self.view(shard, &[Family::Log]).last_record(generation)
     }
 
     /// Returns the shards that have any stored data.
     pub fn shards(&self) -> Result<Vec<ShardId>, StoreError> {
         // Read the deferred changes first, so that changes that are drained in between are found in RocksDB.
         let changed = BTreeSet::from_iter(self.deferred.changed());
-        let mut shards = BTreeSet::new();
+        let (mut shards, mut undecided) = (BTreeSet::new(), Vec::from_iter(changed.clone()));
         for family in Family::ALL {
             let stored = self.shards_in_rocksdb(family)?.into_iter();
             shards.extend(stored.filter(|shard| !changed.contains(&(*shard, family))));
         }
-        for (shard, family) in changed {
+        // A log is only read if nothing else shows the shard, because its last record may be corrupt.
+        undecided.sort_by_key(|(_, family)| *family == Family::Log);
+        for (shard, family) in undecided {
             let is_undecided = shard != keys::NO_SHARD && !shards.contains(&shard);
             if is_undecided && self.has_any(shard, family)? {
                 shards.insert(shard);

@@ -30,7 +30,7 @@ impl Database {
         }
     }
 
-    /// Estimates the number of keys in a family, over all shards.
+    /// Estimates the number of keys in a family, over all shards. In the log a key may hold many records.
     pub fn estimated_keys(&self, family: Family) -> u64 {
         let estimate = rocksdb::properties::ESTIMATE_NUM_KEYS;
         let in_db = self.db.property_int_value_cf(self.family(family), estimate);

@@ -1,12 +1,11 @@
 //! Implements the protocol's read interface `Stored` for the database.
 
 use super::scan::{ObjectRange, within};
-use super::{check_record, corrupt, decode_record, read_object, unknown_key};
+use super::{corrupt, read_error, read_object, unknown_key};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
 use bytes::Bytes;
 use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, ShardId, Version};
-use understudy_protocol::codec::Malformed;
 use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::object::Object;
@@ -28,14 +27,11 @@ impl Stored for Database {
         generation: Generation,
         key: &[u8],
     ) -> Result<Option<Object>, StoreError> {
-        let at = keys::object(shard, generation, key);
-        let value = match self.recent_objects.get(shard, &at) {
-            Some(value) => value,
-            None => self.get(Family::Objects, &at)?,
-        };
-        value
-            .map(|bytes| Object::decode(bytes).map_err(|e| corrupt(Family::Objects, &at, e)))
-            .transpose()
+        let at = keys::inline_object(shard, generation, key);
+        let value = self.find_value(Family::Objects, &at);
+        let value = value.map_err(|e| read_error(Family::Objects, &at, &e))?;
+        let object = value.map(|value| value.into_object()).transpose();
+        object.map_err(|e| corrupt(Family::Objects, &at, e))
     }
 
     fn dedup(
@@ -78,11 +74,7 @@ impl Stored for Database {
         generation: Generation,
         version: Version,
     ) -> Result<Option<EncodedRecord>, StoreError> {
-        let at = keys::record(shard, generation, version);
-        let value = self.get(Family::Log, &at)?;
-        value
-            .map(|bytes| check_record(shard, &at, version, bytes))
-            .transpose()
+        self.view(shard, &[Family::Log]).record(generation, version)
     }
 
     fn records(
@@ -92,23 +84,8 @@ impl Stored for Database {
         from: Version,
         bytes_max: usize,
     ) -> Result<Vec<EncodedRecord>, StoreError> {
-        let mut range = keys::of_generation(shard, generation);
-        range.from = keys::record(shard, generation, from).to_vec();
-        let mut expected = None;
-        let page = self.page(shard, Family::Log, &range, bytes_max, |key, value| {
-            let record = decode_record(shard, key, value)?;
-            let version = record.position.version;
-            if expected.is_some_and(|expected| expected != version) {
-                return Err(corrupt(
-                    Family::Log,
-                    key,
-                    Malformed("records before it are missing"),
-                ));
-            }
-            expected = Some(Version(version.0.saturating_add(1)));
-            Ok((value.len(), record))
-        })?;
-        Ok(page.items)
+        let view = self.view(shard, &[Family::Log]);
+        view.records(generation, from, bytes_max)
     }
 
     fn objects_after(

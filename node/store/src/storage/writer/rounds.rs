@@ -5,11 +5,9 @@ use super::{Persisted, Report, Shared, Stage, State, WriteFailure};
 use crate::storage::disk_space::Threshold;
 use crate::storage::pace::Pace;
 use crate::storage::queue::{Next, Origin, QueuedBatch, Round};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use understudy_proto::ShardId;
 use understudy_proto::failure::Reason;
 use understudy_protocol::store::{Batch, StoreChange};
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
@@ -30,6 +28,8 @@ const FLUSH_BYTES: u64 = 1 << 20;
 const DROPPED_INTERVAL: CoreDuration = CoreDuration::from_millis(1_000);
 /// The interval of probes while rounds are throttled.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+/// The number of batches for which a report has room at first.
+const REPORT_CAPACITY: usize = 32;
 
 impl Shared {
     pub(super) fn run(&self) {
@@ -281,27 +281,30 @@ impl Shared {
 }
 
 fn records(batch: &Batch) -> u64 {
-    let is_record = |change: &&StoreChange| matches!(change, StoreChange::AppendRecord { .. });
+    let is_record = |change: &&StoreChange| change.appended().is_some();
     batch.changes.iter().filter(is_record).count() as u64
 }
 
 /// Returns the highest batch number of each shard, grouped by submitter.
 fn by_origin(batches: &[QueuedBatch]) -> Vec<(&Arc<Origin>, Persisted)> {
-    let mut origins: Vec<(&Arc<Origin>, BTreeMap<ShardId, u64>)> = Vec::new();
-    for queued in batches {
+    let mut origins: Vec<(&Arc<Origin>, Persisted)> = Vec::with_capacity(1);
+    // Newest first, so that the stable sort puts each shard's last batch before its others.
+    for (left, queued) in batches.iter().enumerate().rev() {
         let origin = &queued.origin;
         let at = origins
             .iter()
             .position(|(known, _)| Arc::ptr_eq(known, origin));
         let at = at.unwrap_or_else(|| {
-            origins.push((origin, BTreeMap::new()));
+            origins.push((origin, Vec::with_capacity(REPORT_CAPACITY.min(left + 1))));
             origins.len() - 1
         });
         origins[at]
             .1
-            .insert(queued.batch.shard, queued.batch.number);
+            .push((queued.batch.shard, queued.batch.number));
     }
-    let to_report =
-        |(origin, numbers): (_, BTreeMap<_, _>)| (origin, numbers.into_iter().collect());
-    origins.into_iter().map(to_report).collect()
+    for (_, persisted) in &mut origins {
+        persisted.sort_by_key(|(shard, _)| *shard);
+        persisted.dedup_by_key(|(shard, _)| *shard);
+    }
+    origins
 }
