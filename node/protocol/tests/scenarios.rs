@@ -66,7 +66,10 @@ mod scenarios {
 
 use scenarios::{script::Script, walk::Load, walk::Walk, world::World};
 use std::path::{Path, PathBuf};
+use understudy_proto::{LogPosition, NodeId};
 use understudy_protocol::features::Feature;
+use understudy_protocol::shard::message::Message;
+use understudy_protocol::store::CopyProgress;
 
 /// Relative to the package directory, in which Cargo starts a test.
 const DIR: &str = "scenarios";
@@ -513,4 +516,29 @@ fn a_new_primary_deletes_all_due_objects_and_no_others() {
         (250, 250, 501)
     );
     run("compare n2 n3");
+}
+
+/// Positions are ordered by epoch first, so any version of an earlier epoch lies between the ends of the log.
+#[test]
+fn a_delta_since_the_highest_version_is_refused() {
+    let mut world = World::new();
+    for command in [
+        "cluster n1 n2 n3",
+        "crash n1",
+        "row epoch=2 primary=n2 secondaries=n3",
+        "lease n2 epoch=2",
+        "persist n2",
+        "persist n3",
+    ] {
+        world.run(command).expect(command);
+    }
+    let queued = world.in_flight(NodeId(3), NodeId(2)).unwrap();
+    let Some(Message::Subscribe(subscribe)) = queued.back_mut() else {
+        panic!("n3 subscribes to its new primary");
+    };
+    subscribe.copying = Some(CopyProgress::Objects { after: None });
+    subscribe.delta_since = Some(LogPosition::new(1, u64::MAX));
+    world.run("deliver n3->n2").unwrap();
+    let queued = world.in_flight(NodeId(2), NodeId(3)).unwrap();
+    assert!(matches!(queued.back(), Some(Message::Branch(_))));
 }

@@ -81,7 +81,7 @@ impl World {
         lines.into_iter().for_each(|line| self.log(line));
     }
 
-    pub(super) fn in_flight(&mut self, from: NodeId, to: NodeId) -> Parsed<&mut VecDeque<Message>> {
+    pub fn in_flight(&mut self, from: NodeId, to: NodeId) -> Parsed<&mut VecDeque<Message>> {
         let queue = self
             .network
             .get_mut(&(from, to))

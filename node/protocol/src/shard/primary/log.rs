@@ -311,6 +311,10 @@ impl Log {
         context: &Context<'_>,
         position: LogPosition,
     ) -> Result<Option<u64>, StoreError> {
+        // The position may come from a follower's message, so its version can be any number.
+        if position.version > local.position().version {
+            return Ok(None);
+        }
         if let Some(checksum) = local.checksum_in_memory(position) {
             return Ok(Some(checksum));
         }
