@@ -454,6 +454,11 @@ fn what_failovers_cut_off_comes_back_on_random_walks() {
 }
 
 #[test]
+fn plain_puts_survive_random_walks() {
+    run_walks(Load::PlainPuts);
+}
+
+#[test]
 fn merged_and_expiring_writes_survive_random_walks() {
     run_walks(Load::Carts);
 }

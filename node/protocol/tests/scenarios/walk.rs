@@ -32,6 +32,8 @@ const CLIENTS: usize = 3;
 #[derive(Clone, Copy, PartialEq)]
 pub enum Load {
     Plain,
+    /// The same requests, at a feature level that has plain puts.
+    PlainPuts,
     /// Counters and components with times to live, often under the policy that merges.
     Carts,
 }
@@ -277,8 +279,10 @@ impl Walk {
         let mut policy = self
             .rng
             .one(&["reapply", "reapply", "reapply", "hold", "discard"]);
-        if self.load == Load::Carts {
+        if self.load != Load::Plain {
             self.exec(&format!("level 12 {names}"))?;
+        }
+        if self.load == Load::Carts {
             policy = self.rng.one(&["merge", "merge", policy]);
         }
         let format = self
@@ -432,7 +436,7 @@ impl Walk {
             _ => format!("get {other}; put {key} {value}"),
         };
         let request = match self.load {
-            Load::Plain => (id, condition + &operation),
+            Load::Plain | Load::PlainPuts => (id, condition + &operation),
             Load::Carts => (id, self.cart_request()),
         };
         self.past_writes.push(request.clone());
