@@ -13,9 +13,9 @@
 //! - The previous move had left a tail of more than `MOVED_BY` records. Then the mark is the first record of a batch,
 //!   and any number of records may follow it. Only the entries of that one record can be missing.
 
+use super::database::Database;
 use super::dedup_memtable::ShardGeneration;
 use super::keys::{self, Family};
-use super::open::Database;
 use std::collections::BTreeMap;
 use understudy_proto::limits::{RECORDS_MESSAGE_BYTES_MAX, STREAM_CREDIT_BYTES};
 use understudy_proto::{RequestId, Version};
@@ -29,59 +29,57 @@ const MOVED_BY: u64 = 2_048;
 /// The maximum bytes in flight to a replica, which bound the size of a batch.
 const BATCH_BYTES_MAX: usize = STREAM_CREDIT_BYTES as usize + RECORDS_MESSAGE_BYTES_MAX;
 
-impl Database {
-    /// Finds the missing entries. Must be called after the records that follow the mark were replayed.
-    pub(super) fn repair_before_mark(&self, replica: ShardGeneration, mark: Version) {
-        let memtable = &self.dedup_memtable;
-        if self.feature_level().has(Feature::Journal) {
-            return;
-        }
-        let records = match memtable.records_after_mark(replica) >= MOVED_BY {
-            true => MOVED_BY,
-            false => 1,
-        };
-        let is_missing = |(id, entry): &(RequestId, Option<DedupEntry>)| {
-            let stored = || self.get(Family::Dedup, &keys::dedup(replica.0, replica.1, *id));
-            let derived = || entry.as_ref().map(DedupEntry::encode);
-            memtable.get(replica, *id).is_none() && stored().is_ok_and(|stored| stored != derived())
-        };
-        let derived = self.entries_upto(replica, mark, records);
-        memtable.add_overdue(replica, derived.into_iter().filter(is_missing).collect());
+/// Finds the missing entries. Must be called after the records that follow the mark were replayed.
+pub(super) fn repair_before_mark(database: &Database, replica: ShardGeneration, mark: Version) {
+    let memtable = &database.dedup_memtable;
+    if database.feature_level().has(Feature::Journal) {
+        return;
     }
+    let records = match memtable.records_after_mark(replica) >= MOVED_BY {
+        true => MOVED_BY,
+        false => 1,
+    };
+    let is_missing = |(id, entry): &(RequestId, Option<DedupEntry>)| {
+        let stored = || database.get(Family::Dedup, &keys::dedup(replica.0, replica.1, *id));
+        let derived = || entry.as_ref().map(DedupEntry::encode);
+        memtable.get(replica, *id).is_none() && stored().is_ok_and(|stored| stored != derived())
+    };
+    let derived = entries_upto(database, replica, mark, records);
+    memtable.add_overdue(replica, derived.into_iter().filter(is_missing).collect());
+}
 
-    /// Derives the latest entry of each request from up to `records` records that end at the mark. Stops at a missing
-    /// or unreadable record, which may have superseded the entries of earlier ones.
-    fn entries_upto(
-        &self,
-        (shard, generation): ShardGeneration,
-        mark: Version,
-        records: u64,
-    ) -> BTreeMap<RequestId, Option<DedupEntry>> {
-        let (mut derived, mut bytes) = (BTreeMap::new(), 0);
-        for version in (mark.0.saturating_sub(records) + 1..=mark.0).rev() {
-            let Ok(Some(encoded)) = self.record(shard, generation, Version(version)) else {
-                break;
-            };
-            let Ok((record, _)) = Record::decode(&encoded.bytes) else {
-                break;
-            };
-            for (id, entry) in BTreeMap::from_iter(record.dedup_after()) {
-                derived.entry(id).or_insert(entry);
-            }
-            bytes += encoded.bytes.len();
-            if bytes >= BATCH_BYTES_MAX {
-                break;
-            }
+/// Derives the latest entry of each request from up to `records` records that end at the mark. Stops at a missing
+/// or unreadable record, which may have superseded the entries of earlier ones.
+fn entries_upto(
+    database: &Database,
+    (shard, generation): ShardGeneration,
+    mark: Version,
+    records: u64,
+) -> BTreeMap<RequestId, Option<DedupEntry>> {
+    let (mut derived, mut bytes) = (BTreeMap::new(), 0);
+    for version in (mark.0.saturating_sub(records) + 1..=mark.0).rev() {
+        let Ok(Some(encoded)) = database.record(shard, generation, Version(version)) else {
+            break;
+        };
+        let Ok((record, _)) = Record::decode(&encoded.bytes) else {
+            break;
+        };
+        for (id, entry) in BTreeMap::from_iter(record.dedup_after()) {
+            derived.entry(id).or_insert(entry);
         }
-        derived
+        bytes += encoded.bytes.len();
+        if bytes >= BATCH_BYTES_MAX {
+            break;
+        }
     }
+    derived
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::storage::changes::Changes;
-    use crate::storage::open::Options;
+    use crate::storage::options::Options;
     use bytes::Bytes;
     use understudy_proto::ShardId;
     use understudy_protocol::features::FeatureLevel;

@@ -1,18 +1,15 @@
-//! Translates the protocol's batches into changes of stored keys, and commits them as one *round* (group commit).
+//! Translates the protocol's batches into changes of stored keys. `Database::write_synced` commits these as one
+//! *round* (group commit).
 
 use super::changes::{self, Changes, LogChange};
 use super::dedup_memtable::DedupFlush;
 use super::keys::{self, Family};
-use super::open::Database;
-use super::writer::WriteFailure;
 use bytes::Bytes;
-use std::sync::atomic::Ordering::Relaxed;
 use understudy_proto::ShardId;
 use understudy_protocol::dedup::DedupEntry;
-use understudy_protocol::features::Feature;
 use understudy_protocol::object::{Component, Object};
 use understudy_protocol::outcome::{OpResult, Outcome};
-use understudy_protocol::store::{Batch, NO_GENERATION, Orphan, Staged, StoreChange, Stored};
+use understudy_protocol::store::{Batch, NO_GENERATION, Orphan, Staged, StoreChange};
 
 /// Estimates the bytes that a batch adds to a round. Deletions cost almost nothing.
 pub(super) fn weight(batch: &Batch) -> usize {
@@ -45,7 +42,7 @@ fn change_weight(change: &StoreChange) -> usize {
 }
 
 /// Estimates the encoded size of a batch whose dedup entries stay in memory.
-fn encoded_bytes(batch: &Batch) -> usize {
+pub(super) fn encoded_bytes(batch: &Batch) -> usize {
     let bytes = |change: &StoreChange| match change {
         StoreChange::ApplyPut { put, .. } => changes::OVERHEAD + put.record().bytes.len(),
         StoreChange::PutDedup { .. } => 0,
@@ -71,56 +68,9 @@ fn object_weight(object: &Object) -> usize {
     object.components.iter().map(component).sum()
 }
 
-impl Database {
-    /// Writes the batches atomically and syncs them. Without batches, writes a probe that tests the disk.
-    pub(super) fn write_synced<'a>(
-        &self,
-        batches: impl Iterator<Item = &'a Batch> + Clone,
-    ) -> Result<(), WriteFailure> {
-        let mut out = Changes::with_capacity(batches.clone().map(encoded_bytes).sum());
-        let may_defer = self.feature_level().has(Feature::EntriesInLog);
-        let dedup_flush = self.dedup_memtable.plan_flush(batches.clone(), may_defer);
-        put_dedup_flush(&dedup_flush, &mut out);
-        let mut has_drop = false;
-        for batch in batches.clone() {
-            let with_dedup = dedup_flush.writes_entries(batch.shard);
-            for change in &batch.changes {
-                put_change(batch.shard, change, with_dedup, &mut out);
-                has_drop |= matches!(
-                    change,
-                    StoreChange::DropGeneration { .. } | StoreChange::DropCopy
-                );
-            }
-        }
-        let new_level = self.put_level(&mut out);
-        self.sync(out, new_level.unwrap_or(self.feature_level()))?;
-        if let Some(new_level) = new_level {
-            self.set_durable_level(new_level);
-        }
-        if has_drop {
-            self.dropped.store(true, Relaxed);
-        }
-        self.dedup_memtable.on_durable(dedup_flush, batches);
-        Ok(())
-    }
-
-    /// Returns and clears the flag that replicas were dropped, so that the caller flushes their remains. The flag stays
-    /// set while the disk lacks the space for that.
-    pub(super) fn take_dropped(&self) -> bool {
-        self.dropped.load(Relaxed)
-            && self.fits(self.compaction_bytes)
-            && self.dropped.swap(false, Relaxed)
-    }
-
-    /// Writes and syncs a repair from the startup check. Only allowed before a [`super::Writer`] exists.
-    pub fn repair(&self, batch: &Batch) -> Result<(), WriteFailure> {
-        self.write_synced(std::iter::once(batch))
-    }
-}
-
 /// Adds the dedup entries that the round flushes, and the new dedup marks (the log versions up to which entries are
 /// flushed).
-fn put_dedup_flush(dedup_flush: &DedupFlush, out: &mut Changes) {
+pub(super) fn put_dedup_flush(dedup_flush: &DedupFlush, out: &mut Changes) {
     for ((shard, generation), entries) in &dedup_flush.flushed {
         for (id, entry) in entries {
             let key = keys::dedup(*shard, *generation, *id);
@@ -138,7 +88,12 @@ fn put_dedup_flush(dedup_flush: &DedupFlush, out: &mut Changes) {
 const CONTENTS: [Family; 2] = [Family::Objects, Family::Dedup];
 
 /// Encodes one `StoreChange`. Dedup entries are left out unless `with_dedup` is true.
-fn put_change(shard: ShardId, change: &StoreChange, with_dedup: bool, out: &mut Changes) {
+pub(super) fn put_change(
+    shard: ShardId,
+    change: &StoreChange,
+    with_dedup: bool,
+    out: &mut Changes,
+) {
     match change {
         StoreChange::ApplyPut { generation, put } => {
             out.apply_put(shard, *generation, put);

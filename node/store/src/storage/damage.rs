@@ -5,7 +5,6 @@
 //! state is temporary: deleted data keeps its space, and reads and writes get slower. `data_node/damage.rs` decides
 //! when the store can be discarded.
 
-use super::open::Database;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
@@ -22,19 +21,12 @@ pub(super) fn read_marker(store: &Path) -> io::Result<Option<String>> {
     }
 }
 
-impl Database {
-    /// Returns the description of the damage that was recorded before this process opened the store.
-    pub fn damage(&self) -> Option<&str> {
-        self.damage.as_deref()
-    }
-
-    /// Durably marks the store as damaged. Takes effect at the next open.
-    pub fn mark_damaged(&self, reason: &str) -> io::Result<()> {
-        let mut marker = File::create(self.dir.join(MARKER))?;
-        writeln!(marker, "{reason}")?;
-        marker.sync_all()?;
-        File::open(&self.dir)?.sync_all()
-    }
+/// Writes and syncs the marker.
+pub(super) fn write_marker(store: &Path, reason: &str) -> io::Result<()> {
+    let mut marker = File::create(store.join(MARKER))?;
+    writeln!(marker, "{reason}")?;
+    marker.sync_all()?;
+    File::open(store)?.sync_all()
 }
 
 #[cfg(test)]

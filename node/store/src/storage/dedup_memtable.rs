@@ -17,23 +17,11 @@ mod tail;
 use parking_lot::RwLock;
 use rustc_hash::FxHashMap;
 use std::collections::BTreeSet;
-use tail::Tail;
+use tail::{Limits, Tail};
 use understudy_proto::{ClientId, RequestId, Sequence, ShardId, Version};
 use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::record::EncodedRecord;
 use understudy_protocol::store::{Batch, Generation, StoreChange, StoreError};
-
-/// The limits beyond which entries are flushed.
-#[derive(Clone, Copy, Debug)]
-struct Limits {
-    /// The maximum records in one replica's tail. Under load most entries are deleted within this many records, and are
-    /// never written.
-    records: u64,
-    /// The maximum memory for the entries of all replicas.
-    entry_bytes: usize,
-    /// The maximum bytes in all tails, which a start has to replay.
-    log_bytes: usize,
-}
 
 const LIMITS: Limits = Limits {
     records: 4_096,

@@ -10,10 +10,11 @@
 //!
 //! Queued writes count as written, so that concurrent writes cannot pass a limit together.
 
-use super::open::{Database, Options};
+use super::options::Options;
+use crate::journal;
 use parking_lot::Mutex;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use understudy_protocol::store::DiskSpace;
@@ -158,7 +159,25 @@ impl DiskUsage {
     }
 }
 
-impl Database {
+/// The disk that holds a store.
+pub(super) struct Disk {
+    /// The store's directory.
+    pub dir: PathBuf,
+    /// The free disk space.
+    pub gauge: Gauge,
+    /// For tests: the size of the disk, in place of the size that the file system reports.
+    disk_bytes: Option<u64>,
+}
+
+impl Disk {
+    pub fn new(dir: &Path, options: &Options) -> Disk {
+        Disk {
+            dir: dir.to_path_buf(),
+            gauge: Gauge::new(options.reserve_bytes),
+            disk_bytes: options.disk_bytes,
+        }
+    }
+
     pub fn disk_usage(&self) -> io::Result<DiskUsage> {
         DiskUsage::measure(&self.dir, self.disk_bytes)
     }
@@ -183,6 +202,29 @@ impl Database {
         };
         let reserve = self.gauge.reserve.load(Relaxed);
         Ok(usage.free >= bytes.saturating_add(threshold.bytes(reserve)))
+    }
+
+    /// Whether the disk has space for this many temporary bytes.
+    pub(super) fn fits(&self, bytes: u64) -> bool {
+        self.disk_usage().is_ok_and(|usage| usage.free > bytes)
+    }
+
+    /// Returns the disk space of the journal and RocksDB's WAL files.
+    pub(super) fn logs_bytes(&self) -> u64 {
+        self.bytes_of(|path| {
+            journal::is_file(path) || path.extension().is_some_and(|end| end == "log")
+        })
+    }
+
+    pub(super) fn bytes_of(&self, filter: impl Fn(&Path) -> bool) -> u64 {
+        let Ok(entries) = std::fs::read_dir(&self.dir) else {
+            return 0;
+        };
+        let files = entries.flatten().filter(|entry| filter(&entry.path()));
+        files
+            .filter_map(|entry| entry.metadata().ok())
+            .map(|meta| meta.len())
+            .sum()
     }
 }
 

@@ -3,7 +3,8 @@
 //!
 //! A journal frame holds one round. After the frame's sync its changes are buffered in memory
 //! (`deferred`). They later go into RocksDB's memtables in bulk, followed by a *checkpoint*: the journal position after
-//! them. Startup replays the frames after the checkpoint that RocksDB has flushed to its SST files.
+//! them. Startup replays the frames after the checkpoint that RocksDB has flushed to its SST files
+//! (`open/recovery.rs`).
 //!
 //! # Why a flushed checkpoint is never ahead of the data
 //!
@@ -31,16 +32,19 @@
 //! RocksDB's own files have format 13, and requests a flush to get there. That format never decreases, so no old frame
 //! follows a new one.
 
-use super::changes::{Change, Changes, Encoded, LogChange};
-use super::deferred::{Bulk, Layer, Origin};
+use super::changes::{Change, Changes, Encoded};
+use super::dead_ranges::DeadRanges;
+use super::deferred::{Deferred, Origin};
+use super::drain::Draining;
 use super::keys::{self, Family, StoreKey};
-use super::open::{Database, OpenError, from_recovery, from_rocksdb, io_error};
-use super::writer::WriteFailure;
-use crate::journal::{self, Checkpoint, Journal, Replay};
-use crate::wal::{self, Reached, RecoveredWal, RecoveryError};
-use rocksdb::{ErrorKind, ReadTier, WriteBatch};
+use super::report::WriteFailure;
+use super::rocks::Rocks;
+use crate::journal::{self, Checkpoint, Journal};
+use crate::wal::{self, Reached};
+use parking_lot::Mutex;
+use rocksdb::ReadTier;
 use std::io;
-use std::sync::atomic::Ordering::Relaxed;
+use std::path::Path;
 use std::time::{Duration, Instant};
 use understudy_proto::failure::Reason;
 use understudy_protocol::features::{Feature, FeatureLevel};
@@ -48,10 +52,6 @@ use understudy_protocol::features::{Feature, FeatureLevel};
 /// The interval at which a flush is requested again while the journal waits for one. RocksDB does not retry a failed
 /// flush.
 const FLUSH_RETRY: Duration = Duration::from_secs(1);
-/// A replay of at least this size is logged.
-const LARGE_REPLAY_BYTES: u64 = 1 << 20;
-/// The header of a `WriteBatch`: a sequence number (8) and the number of changes (4, little-endian).
-const BATCH_HEAD_BYTES: usize = 12;
 
 /// The log in which writes become durable.
 #[derive(Debug)]
@@ -72,72 +72,26 @@ pub(super) struct Journaling {
     is_packed: bool,
 }
 
-impl Database {
-    /// Replays the journal if the store has one, and selects the log for new writes. `logs` is the state of the WAL
-    /// files before RocksDB read them.
-    pub(super) fn recover(&self, logs: RecoveredWal) -> Result<(), OpenError> {
-        let stored = self.stored_checkpoint(ReadTier::All);
-        let durability = match stored.map_err(|e| from_rocksdb(&e))? {
-            Some(checkpoint) => {
-                let checkpoint =
-                    checkpoint.ok_or_else(|| damaged("its journal checkpoint is invalid"))?;
-                let journal = self.replay(checkpoint)?;
-                logs.retire().map_err(from_recovery)?;
-                // The level was read before the replay.
-                self.use_journal(journal, self.level.durable())
-            }
-            None => {
-                let has_frames = journal::has_frames(&self.dir);
-                if has_frames.map_err(|e| io_error("look for a journal", &e))? {
-                    return Err(damaged("it has a journal but no checkpoint"));
-                }
-                let sequence = self.db.latest_sequence_number();
-                Durability::Wal(logs.on_opened(sequence).map_err(from_recovery)?)
-            }
-        };
-        *self.durability.lock() = durability;
-        Ok(())
-    }
+/// The parts of a store that make a round durable.
+pub(super) struct Syncing<'a> {
+    pub db: &'a Rocks,
+    pub dir: &'a Path,
+    pub durability: &'a Mutex<Durability>,
+    pub journal_settings: journal::Settings,
+    pub deferred: &'a Deferred,
+    pub dead: &'a DeadRanges,
+    pub draining: Draining<'a>,
+}
 
+impl Syncing<'_> {
     /// `level` is the format that a start would find without a replay.
-    fn use_journal(&self, journal: Journal, level: FeatureLevel) -> Durability {
+    pub(super) fn use_journal(&self, journal: Journal, level: FeatureLevel) -> Durability {
         self.deferred.on_journal_opened();
         Durability::Journal(Box::new(Journaling {
             journal,
             flush_at: None,
             is_packed: level.has(Feature::PackedLog),
         }))
-    }
-
-    fn replay(&self, from: Checkpoint) -> Result<Journal, OpenError> {
-        let mut replay = Replay::begin(&self.dir, from).map_err(from_recovery)?;
-        let (rounds, bytes) = replay.size();
-        if bytes >= LARGE_REPLAY_BYTES {
-            tracing::info!(rounds, bytes, "store: replaying the journal");
-        }
-        let frames = Frames::read(&mut replay).map_err(from_recovery)?;
-        if let Some(checkpoint) = frames.end {
-            // Between two writes RocksDB may start a flush. If that failed on a full disk, RocksDB would reject the
-            // next write, and the store would not open.
-            let written = Bulk::write_at_once(&self.db, frames.batches, &frames.layer, checkpoint);
-            self.dead
-                .extend(written.map_err(|e| self.on_replay_error(&e))?);
-            self.dropped.store(frames.has_drop, Relaxed);
-        }
-        let journal = replay.finish(self.journal_settings);
-        journal.map_err(|e| io_error("open its journal", &e))
-    }
-
-    /// Handles a failed write during replay. RocksDB compacts as soon as it is open, and rejects writes once it has hit
-    /// a corrupt block. The store is then marked as damaged, as a running node would do, and the caller opens it again.
-    fn on_replay_error(&self, error: &rocksdb::Error) -> OpenError {
-        if error.kind() == ErrorKind::Corruption
-            && self.damage.is_none()
-            && let Err(error) = self.mark_damaged(error.as_ref())
-        {
-            return io_error("write the damage marker", &error);
-        }
-        from_rocksdb(error)
     }
 
     /// Makes the changes durable and readable. Empty changes are a probe of the disk. `level` is the store's feature
@@ -152,7 +106,7 @@ impl Database {
                 self.write_to_wal(&out, None, reached)
             }
             Durability::Wal(reached) => {
-                let journal = Journal::create(&self.dir, self.journal_settings);
+                let journal = Journal::create(self.dir, self.journal_settings);
                 let journal = journal.map_err(|e| journal_failure(&e))?;
                 self.write_to_wal(&out, Some(journal.checkpoint()), reached)?;
                 *durability = self.use_journal(journal, level);
@@ -197,9 +151,9 @@ impl Database {
         };
         if out.is_empty() && !rotated {
             journal.probe().map_err(|e| journal_failure(&e))?;
-            return self.probe_rocksdb();
+            return self.draining.probe_rocksdb();
         }
-        self.admit_round()?;
+        self.draining.admit_round()?;
         let may_pack = level.has(Feature::PackedLog);
         *is_packed = *is_packed || may_pack && self.flushed_level().has(Feature::PackedLog);
         let (checkpoint, origin) = match *is_packed {
@@ -213,12 +167,12 @@ impl Database {
         if self.deferred.append(out, origin, checkpoint) {
             // Drain now, so that this round and the next are not in memory together. The round is already durable, and
             // the next round sees a failure.
-            let _ = self.drain();
+            let _ = self.draining.drain();
         }
         let awaits_flush = is_full || may_pack && !*is_packed;
         if rotated || awaits_flush && flush_at.is_none_or(|at| at.elapsed() >= FLUSH_RETRY) {
             *flush_at = Some(Instant::now());
-            self.begin_flush();
+            self.draining.begin_flush();
         }
         Ok(())
     }
@@ -231,7 +185,7 @@ impl Database {
     }
 
     /// Reads the checkpoint. `Some(None)` means that the stored value is invalid.
-    fn stored_checkpoint(
+    pub(super) fn stored_checkpoint(
         &self,
         tier: ReadTier,
     ) -> Result<Option<Option<Checkpoint>>, rocksdb::Error> {
@@ -256,72 +210,6 @@ impl Database {
             (Durability::Journal(state), Some(flushed)) => state.journal.shrink(flushed),
             _ => Ok(()),
         }
-    }
-}
-
-/// The frames after a checkpoint.
-struct Frames {
-    /// The frames of formats below 13, merged. They precede the others.
-    batches: WriteBatch,
-    layer: Layer,
-    /// True if the layer drops a generation or a replica.
-    has_drop: bool,
-    /// The checkpoint after the last frame, if there is one.
-    end: Option<Checkpoint>,
-}
-
-impl Frames {
-    fn read(replay: &mut Replay) -> Result<Frames, RecoveryError> {
-        let invalid = || RecoveryError::Damaged("a journal frame has invalid contents".into());
-        let (mut batches, mut count) = (vec![0; BATCH_HEAD_BYTES], 0u32);
-        let (mut layer, mut is_packed, mut has_drop) = (Layer::default(), false, false);
-        let mut end = None;
-        while let Some((payload, checkpoint)) = replay.next_frame()? {
-            end = Some(checkpoint);
-            is_packed |= Encoded::is_format_of(&payload);
-            if is_packed {
-                let round = Encoded::parse(payload).ok_or_else(invalid)?;
-                has_drop |= round.entries().any(|entry| {
-                    matches!(
-                        entry.change(),
-                        Change::DropLogs | Change::Log(_, LogChange::Drop)
-                    )
-                });
-                layer.append(round, Origin::Replayed, checkpoint);
-            } else {
-                let split = payload.split_first_chunk::<BATCH_HEAD_BYTES>();
-                let (&[.., a, b, c, d], changes) = split.ok_or_else(invalid)?;
-                // RocksDB refuses a batch whose count is wrong.
-                count = count.saturating_add(u32::from_le_bytes([a, b, c, d]));
-                batches.extend_from_slice(changes);
-            }
-        }
-        batches[8..BATCH_HEAD_BYTES].copy_from_slice(&count.to_le_bytes());
-        Ok(Frames {
-            batches: WriteBatch::from_data(&batches),
-            layer,
-            has_drop,
-            end,
-        })
-    }
-}
-
-fn damaged(detail: &str) -> OpenError {
-    OpenError::Damaged(detail.to_string())
-}
-
-/// Classifies a failed write. A full disk can recover. Any other failure is final for this process, because after a
-/// failed sync the disk's contents are unknown.
-impl From<rocksdb::Error> for WriteFailure {
-    fn from(error: rocksdb::Error) -> WriteFailure {
-        let message = error.to_string();
-        let full_texts = ["No space left", "Disk quota exceeded", "Space limit"];
-        let reason = match error.kind() {
-            ErrorKind::Corruption => Reason::StorageCorrupt,
-            _ if full_texts.iter().any(|sign| message.contains(sign)) => Reason::StorageFull,
-            _ => Reason::StorageFailed,
-        };
-        WriteFailure { reason, message }
     }
 }
 

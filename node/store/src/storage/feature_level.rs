@@ -8,7 +8,7 @@
 
 use super::changes::Changes;
 use super::keys::{self, Family, StoreKey};
-use super::open::{Database, OpenError};
+use super::open_error::OpenError;
 use bytes::Bytes;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use understudy_protocol::features::FeatureLevel;
@@ -25,21 +25,18 @@ impl StoredLevel {
     pub(super) fn durable(&self) -> FeatureLevel {
         FeatureLevel::from_wire(self.durable.load(SeqCst))
     }
-}
 
-impl Database {
-    /// Records that the cluster has reached this level. Batches submitted from now on are not durable before the level
-    /// is. The new features may be used once [`understudy_protocol::store::Stored::feature_level`] returns the level.
-    pub fn raise_feature_level(&self, to: FeatureLevel) {
+    /// Allows levels up to this one. The next round writes the level.
+    pub(super) fn raise(&self, to: FeatureLevel) {
         // This version writes nothing newer than it knows.
         let to = to.min(FeatureLevel::KNOWN);
-        self.level.allowed.fetch_max(to.0, SeqCst);
+        self.allowed.fetch_max(to.0, SeqCst);
     }
 
     /// Adds the level to the round if it has risen, and returns it.
     pub(super) fn put_level(&self, out: &mut Changes) -> Option<FeatureLevel> {
-        let allowed = FeatureLevel(self.level.allowed.load(SeqCst));
-        let level = Some(allowed).filter(|allowed| *allowed > self.level.durable())?;
+        let allowed = FeatureLevel(self.allowed.load(SeqCst));
+        let level = Some(allowed).filter(|allowed| *allowed > self.durable())?;
         let key = keys::store(StoreKey::Format);
         let encoded = Bytes::copy_from_slice(&level.0.to_be_bytes());
         out.put(Family::Meta, &key, encoded);
@@ -48,7 +45,7 @@ impl Database {
 
     /// Publishes the level after its round has become durable.
     pub(super) fn set_durable_level(&self, level: FeatureLevel) {
-        self.level.durable.store(level.0, SeqCst);
+        self.durable.store(level.0, SeqCst);
     }
 
     pub(super) fn load_level(&self, found: u32) -> Result<(), OpenError> {

@@ -1,12 +1,11 @@
 //! Reads large files, which are split into parts that are stored as objects. An ordinary object refers to a file by its
 //! hash. An *open update* is a write to a distribution that waits for the subscribers' consent.
 
+use super::decode::{corrupt, read_object};
 use super::keys::{self, Family};
-use super::open::Database;
-use super::reader::{ReadView, corrupt, read_object};
+use super::view::ReadView;
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
-use understudy_proto::ShardId;
 use understudy_proto::large_file::{COMPONENT, FileHash, LargeFile};
 use understudy_protocol::consent::{OPEN_PREFIX, OpenUpdate};
 use understudy_protocol::object::{Object, Value};
@@ -15,49 +14,8 @@ use understudy_protocol::store::StoreError;
 /// The page size for reading the updates that wait for consent.
 const PAGE_BYTES: usize = 64 * 1024;
 
-impl Database {
-    /// Returns the file with this hash, if the object refers to it or will once an update that waits for consent takes
-    /// effect. Also returns a file that the object referred to earlier, so that a slow subscriber can still download it
-    /// while its parts exist.
-    pub fn referenced_file(
-        &self,
-        shard: ShardId,
-        key: &[u8],
-        hash: FileHash,
-    ) -> Result<Option<LargeFile>, StoreError> {
-        let view = self.view(shard, &[Family::Meta, Family::Objects]);
-        let object = view.object(key)?;
-        let components = object.iter().flat_map(Object::visible_components);
-        let referenced = file_of(components.map(|component| (&component.name, &component.value)));
-        match referenced.filter(|file| file.hash == hash) {
-            Some(file) => Ok(Some(file)),
-            None => match view.pending_file(key, hash)? {
-                Some(file) => Ok(Some(file)),
-                None => view.replaced_file(key, hash),
-            },
-        }
-    }
-
-    /// Returns the contents of a part, or `None` if the part does not exist.
-    pub fn file_part(
-        &self,
-        shard: ShardId,
-        hash: FileHash,
-        number: u32,
-    ) -> Result<Option<Bytes>, StoreError> {
-        let object = self
-            .view(shard, &[Family::Meta, Family::Objects])
-            .object(&hash.part_key(number))?;
-        let value = object.and_then(|object| object.components.into_iter().next());
-        Ok(value.and_then(|component| match component.value {
-            Value::Data(data) => Some(data),
-            Value::Counter(_) => None,
-        }))
-    }
-}
-
 impl ReadView<'_> {
-    fn object(&self, key: &[u8]) -> Result<Option<Object>, StoreError> {
+    pub(super) fn object(&self, key: &[u8]) -> Result<Option<Object>, StoreError> {
         let at = keys::object(self.shard(), self.meta()?.live.generation, key);
         let object = self.get(Family::Objects, &at)?.map(Object::decode);
         object
@@ -65,7 +23,11 @@ impl ReadView<'_> {
             .map_err(|malformed| corrupt(Family::Objects, &at, malformed))
     }
 
-    fn pending_file(&self, key: &[u8], hash: FileHash) -> Result<Option<LargeFile>, StoreError> {
+    pub(super) fn pending_file(
+        &self,
+        key: &[u8],
+        hash: FileHash,
+    ) -> Result<Option<LargeFile>, StoreError> {
         let generation = self.meta()?.live.generation;
         let open = keys::starting_with(&keys::object(self.shard(), generation, OPEN_PREFIX));
         let (mut file, mut failure) = (None, None);
@@ -88,7 +50,11 @@ impl ReadView<'_> {
 
     /// Returns the file if the object referred to it earlier. A publisher records each file's description and the
     /// objects that use it.
-    fn replaced_file(&self, key: &[u8], hash: FileHash) -> Result<Option<LargeFile>, StoreError> {
+    pub(super) fn replaced_file(
+        &self,
+        key: &[u8],
+        hash: FileHash,
+    ) -> Result<Option<LargeFile>, StoreError> {
         let key_hash = FileHash::from_slice(digest(&SHA256, key).as_ref());
         let key_hash = key_hash.expect("SHA-256 has 32 bytes");
         if self.object(&hash.use_key(key_hash))?.is_none() {
@@ -110,7 +76,9 @@ fn file_in_update(update: &OpenUpdate, key: &[u8], hash: FileHash) -> Option<Lar
     referenced.filter(|file| file.hash == hash)
 }
 
-fn file_of<'a>(components: impl Iterator<Item = (&'a Bytes, &'a Value)>) -> Option<LargeFile> {
+pub(super) fn file_of<'a>(
+    components: impl Iterator<Item = (&'a Bytes, &'a Value)>,
+) -> Option<LargeFile> {
     LargeFile::named_by(components.map(|(name, value)| {
         let data = match value {
             Value::Data(data) => Some(&data[..]),

@@ -16,69 +16,39 @@
 //! damaged, and never a fresh store.
 
 mod directory;
-mod error;
+mod recovery;
 
-pub use error::OpenError;
-pub(super) use error::{from_recovery, from_rocksdb, io_error};
+pub use super::database::Database;
+pub use super::open_error::OpenError;
+pub use super::options::Options;
 
+use super::before_mark::repair_before_mark;
 use super::changes::Changes;
 use super::damage;
+use super::dead_ranges::DeadRanges;
 use super::dedup_memtable::DedupMemtable;
 use super::deferred::Deferred;
-use super::disk_space::Gauge;
+use super::disk_space::Disk;
 use super::durability::Durability;
 use super::feature_level::StoredLevel;
 use super::keys::{self, Family, StoreKey};
-use super::reclaim::DeadRanges;
+use super::open_error::{from_recovery, from_rocksdb, io_error};
+use super::options::MIB;
+use super::reader::readable_records;
 use super::rocks::Rocks;
 use super::tuning::{DEFAULT_FAMILY, Memory, db_options, families};
 use crate::{journal, wal};
 use bytes::Bytes;
-use directory::{check_mounted, create, lock};
+use directory::{check_mounted, create, lock, sync_dir};
 use parking_lot::Mutex;
-use rocksdb::{Cache, DB, WriteBufferManager};
-use std::fmt;
+use rocksdb::DB;
 use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use understudy_proto::failure::Reason;
 use understudy_proto::{StoreId, Version};
 use understudy_protocol::store::Meta;
-
-/// The operator's settings, and the properties of the machine.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The total memory for cached blocks, filters, indexes and memtables.
-    pub cache_bytes: usize,
-    /// The memtables' part of `cache_bytes`. Beyond it they are flushed.
-    pub write_buffer_bytes: usize,
-    pub open_files: i32,
-    /// Disk space that is reserved for flushes and compactions. A write that would use it up waits as on a full disk.
-    pub reserve_bytes: u64,
-    /// The number of processors. The store never queries it, so that tests can choose any.
-    pub processors: usize,
-    /// For tests: the size of the disk, in place of the size that the file system reports.
-    pub disk_bytes: Option<u64>,
-    /// For tests: direct writes fail unless they are aligned to this size, as on a disk with such sectors.
-    pub block_bytes: Option<u64>,
-}
-
-impl Default for Options {
-    /// Keeps a million objects of 256 bytes, with log and dedup entries, under 500 MiB of resident memory.
-    fn default() -> Options {
-        Options {
-            cache_bytes: 128 * MIB,
-            write_buffer_bytes: 64 * MIB,
-            open_files: 512,
-            reserve_bytes: 256 * MIB as u64,
-            processors: 2,
-            disk_bytes: None,
-            block_bytes: None,
-        }
-    }
-}
-
-pub(super) const MIB: usize = 1024 * 1024;
 
 /// Deferred writes are drained when they reach `write_buffer_bytes` divided by this. The maximum is what RocksDB
 /// absorbs in well under a second, because rounds and probes may have to wait for a drain.
@@ -88,39 +58,8 @@ const DEFERRED_BYTES_MAX: usize = 16 * MIB;
 /// The page size for replaying a log to rebuild its dedup entries.
 const REPLAY_PAGE_BYTES: usize = MIB;
 
-/// One open store. Reads go to it directly (`reader.rs`), writes through the one [`super::Writer`].
-pub struct Database {
-    pub(super) db: Rocks,
-    pub(super) dir: PathBuf,
-    pub(super) cache: Cache,
-    pub(super) write_buffers: WriteBufferManager,
-    /// The free disk space.
-    pub(super) gauge: Gauge,
-    /// The deleted key ranges that a compaction could reclaim.
-    pub(super) dead: DeadRanges,
-    /// True if replicas were dropped, and their remains may still be in the memtables.
-    pub(super) dropped: AtomicBool,
-    /// The approximate temporary disk space that one compaction needs.
-    pub(super) compaction_bytes: u64,
-    pub(super) durability: Mutex<Durability>,
-    pub(super) journal_settings: journal::Settings,
-    /// For tests: the size of the disk, in place of the size that the file system reports.
-    pub(super) disk_bytes: Option<u64>,
-    /// The description of corruption that was recorded before the store was opened.
-    pub(super) damage: Option<String>,
-    pub(super) level: StoredLevel,
-    /// The changes that are durable in the journal but not yet in RocksDB.
-    pub(super) deferred: Deferred,
-    pub(super) dedup_memtable: DedupMemtable,
-    /// Released when the process ends, however it ends. Declared last: it is dropped after the store is closed.
-    _lock: File,
-}
-
-impl fmt::Debug for Database {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Database({})", self.dir.display())
-    }
-}
+/// The name prefix of stores that were set aside.
+const ASIDE_PREFIX: &str = "store.damaged-";
 
 impl Database {
     /// Opens the store of a data directory, and creates it if the directory never had one.
@@ -163,8 +102,45 @@ impl Database {
         }
     }
 
-    pub(super) fn family(&self, family: Family) -> &rocksdb::ColumnFamily {
-        self.db.family(family)
+    /// Whether the directory has a store, intact or not. A link to an unmounted volume counts as a store.
+    pub fn exists(data: &Path) -> Result<bool, OpenError> {
+        match fs::symlink_metadata(data.join("store")) {
+            Ok(_) => Ok(true),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(io_error("look for the store", &error)),
+        }
+    }
+
+    /// Returns the stores that were set aside, sorted by name.
+    pub fn list_set_aside(data: &Path) -> Result<Vec<PathBuf>, OpenError> {
+        let listed = fs::read_dir(data).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
+        let listed = listed.map_err(|e| io_error("list the data directory", &e))?;
+        let is_aside = |entry: &fs::DirEntry| {
+            entry
+                .file_name()
+                .to_string_lossy()
+                .starts_with(ASIDE_PREFIX)
+        };
+        let mut paths: Vec<PathBuf> = listed
+            .iter()
+            .filter(|e| is_aside(e))
+            .map(|e| e.path())
+            .collect();
+        paths.sort_unstable();
+        Ok(paths)
+    }
+
+    /// Renames a store that cannot be opened, and returns its new path. The next [`Database::open`] creates an empty
+    /// store. The caller must generate a new store id first, because the old store's promises are lost.
+    pub fn set_aside(data: &Path) -> Result<PathBuf, OpenError> {
+        let _lock = lock(data)?;
+        let names = (1..).map(|n| data.join(format!("{ASIDE_PREFIX}{n}")));
+        let path = names.into_iter().find(|path| !path.exists());
+        let path = path.expect("some number is unused");
+        fs::rename(data.join("store"), &path)
+            .and_then(|()| sync_dir(data))
+            .map_err(|e| io_error("set the store aside", &e))?;
+        Ok(path)
     }
 
     /// Rebuilds the in-memory dedup entries from the records after each dedup mark, the log version up to which a
@@ -200,10 +176,10 @@ impl Database {
             self.begin_flush();
         }
         for ((shard, generation), mark) in marks {
-            let records = self.readable_records(shard, generation, REPLAY_PAGE_BYTES);
+            let records = readable_records(self, shard, generation, REPLAY_PAGE_BYTES);
             self.dedup_memtable
                 .replay((shard, generation), mark, records);
-            self.repair_before_mark((shard, generation), mark);
+            repair_before_mark(self, (shard, generation), mark);
         }
         Ok(())
     }
@@ -217,7 +193,7 @@ impl Database {
         let found = <[u8; 4]>::try_from(&stored[..])
             .map(u32::from_be_bytes)
             .map_err(|_| OpenError::Damaged("its format number is invalid".into()))?;
-        self.load_level(found)
+        self.level.load_level(found)
     }
 }
 
@@ -237,16 +213,14 @@ fn open_dir(dir: &Path, options: &Options, lock: &File) -> Result<Database, Open
             file_bytes: options.write_buffer_bytes as u64 / 2,
             block_bytes: options.block_bytes,
         },
-        disk_bytes: options.disk_bytes,
         level: StoredLevel::default(),
         deferred: Deferred::new(
             DEFERRED_BYTES_MAX.min(options.write_buffer_bytes / DEFERRED_DIVISOR),
         ),
         dedup_memtable: DedupMemtable::default(),
-        dir: dir.to_path_buf(),
         cache: memory.cache,
         write_buffers: memory.write_buffers,
-        gauge: Gauge::new(options.reserve_bytes),
+        disk: Disk::new(dir, options),
         dead: DeadRanges::default(),
         dropped: AtomicBool::new(false),
         damage,
@@ -259,7 +233,7 @@ fn open_dir(dir: &Path, options: &Options, lock: &File) -> Result<Database, Open
     if let Err(newer @ OpenError::Format { .. }) = database.check_format() {
         return Err(newer);
     }
-    let recovered = database.recover(logs);
+    let recovered = recovery::recover(&database, logs);
     let newly_damaged =
         || database.damage.is_none() && matches!(damage::read_marker(dir), Ok(Some(_)));
     if recovered.is_err() && newly_damaged() {

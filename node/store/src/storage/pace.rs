@@ -5,8 +5,6 @@
 //! *round* (group commit) is no larger than what the disk recently synced within `SYNC_TARGET`, so that no sync lasts
 //! long enough to cost a lease.
 
-use super::keys::Family;
-use super::open::Database;
 use std::time::Duration;
 use understudy_proto::limits::{COMMIT_ROUND_BYTES_MAX, WRITER_QUEUE_BYTES_MAX};
 
@@ -147,31 +145,6 @@ impl Backlog {
         .max(self.compaction_bytes / COMPACTION_STEP_BYTES);
         let halved = FIRST_RATE.checked_shr(steps.saturating_sub(1) as u32);
         (steps > 0).then(|| halved.unwrap_or(0).max(LOWEST_RATE))
-    }
-}
-
-impl Database {
-    pub fn backlog(&self) -> Backlog {
-        // This property excludes flushed memtables that readers still hold.
-        let memtables = self.db.int_properties("rocksdb.cur-size-all-mem-tables");
-        let budget = self.write_buffers.get_buffer_size().max(1) as u64;
-        let max_of = |name| self.db.int_properties(name).into_iter().max().unwrap_or(0);
-        Backlog {
-            memtables_percent: memtables.iter().sum::<u64>() * 100 / budget,
-            files: max_of("rocksdb.num-files-at-level0"),
-            compaction_bytes: max_of("rocksdb.estimate-pending-compaction-bytes"),
-        }
-    }
-
-    /// Returns how often RocksDB stalled writes by itself. With the store's options it never does.
-    pub fn stalls(&self) -> u64 {
-        let stalls_of = |family| {
-            let stats = self.db.property(family, "rocksdb.cf-write-stall-stats");
-            let totals = stats.split(", ").filter(|part| part.starts_with("total-"));
-            let count = |part: &str| part.rsplit(' ').next()?.trim().parse::<u64>().ok();
-            totals.filter_map(count).sum::<u64>()
-        };
-        Family::ALL.map(stalls_of).into_iter().sum()
     }
 }
 

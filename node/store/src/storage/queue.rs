@@ -9,7 +9,7 @@
 //! that queued an awaited batch, writes it instead.
 
 use super::pace::Pace;
-use super::writer::{Report, Sink, State, WriteFailure};
+use super::report::{Report, Sink, State, WriteFailure};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

@@ -5,12 +5,7 @@
 //! Deleted and trimmed data stays in SST files until a compaction. Flushes and compactions use space before they free
 //! any, so each runs only if it fits, and only if there is something to gain.
 
-use super::keys::{Family, KeyRange};
-use super::open::Database;
-use crate::journal;
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::path::Path;
+use super::database::Database;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
@@ -28,43 +23,6 @@ const NO_GAIN_PAUSE: Duration = Duration::from_secs(3);
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 /// A flush is not worthwhile if the journal and WAL files together are smaller than this.
 const LOGS_BYTES_MIN: u64 = 4 * 1024 * 1024;
-/// The length of the key prefix (shard and generation) by which dead ranges are merged.
-const PREFIX: usize = 12;
-
-/// The key ranges with deletions since the last pass: one range per family and generation, from the first deleted key
-/// to the last.
-#[derive(Debug, Default)]
-pub(super) struct DeadRanges(Mutex<BTreeMap<(Family, Vec<u8>), KeyRange>>);
-
-impl DeadRanges {
-    pub fn add(&self, family: Family, range: KeyRange) {
-        let prefix = range.from.iter().take(PREFIX).copied().collect();
-        let mut ranges = self.0.lock();
-        let merged = ranges
-            .entry((family, prefix))
-            .or_insert_with(|| range.clone());
-        merged.from = range.from.min(std::mem::take(&mut merged.from));
-        merged.to = range.to.max(std::mem::take(&mut merged.to));
-    }
-
-    pub fn extend(&self, ranges: impl IntoIterator<Item = (Family, KeyRange)>) {
-        for (family, range) in ranges {
-            self.add(family, range);
-        }
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.lock().is_empty()
-    }
-
-    fn take(&self) -> Vec<(Family, KeyRange)> {
-        let ranges = std::mem::take(&mut *self.0.lock());
-        ranges
-            .into_iter()
-            .map(|((family, _), range)| (family, range))
-            .collect()
-    }
-}
 
 /// The handle of the reclaimer thread. Dropping it stops the thread.
 #[derive(Debug)]
@@ -115,10 +73,10 @@ fn run(database: &Database, stopped: &Receiver<()>) {
     let mut pause = CHECK_INTERVAL;
     while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
         pause = CHECK_INTERVAL;
-        if database.gauge.space() != DiskSpace::Enough {
+        if database.disk.gauge.space() != DiskSpace::Enough {
             let began = Instant::now();
             let stop = || stopped.try_recv() == Err(TryRecvError::Disconnected);
-            pause = match database.reclaim(&stop) {
+            pause = match reclaim(database, &stop) {
                 Pass::Freed => CHECK_INTERVAL,
                 Pass::NoGain => NO_GAIN_PAUSE,
                 Pass::Refused => REFUSED_PAUSE,
@@ -128,69 +86,44 @@ fn run(database: &Database, stopped: &Receiver<()>) {
     }
 }
 
-impl Database {
-    fn reclaim(&self, stop: &dyn Fn() -> bool) -> Pass {
-        // Drain first: only data in RocksDB can be flushed, and the drain records the dead ranges. If the drain fails,
-        // so will the flush.
-        let _ = self.drain();
-        let may_compact = self.damage().is_none() && self.fits(self.compaction_bytes);
-        let logs = self.logs_bytes();
-        let has_dead = may_compact && !self.dead.is_empty();
-        if (logs >= LOGS_BYTES_MIN || has_dead)
-            && !stop()
-            && let Err(error) = self.flush(true)
-        {
-            // The writer reports the full disk.
-            tracing::debug!(%error, "reclaimer: flushing the memtables failed");
-            return Pass::Refused;
-        }
-        if let Err(error) = self.shrink_journal() {
-            tracing::warn!(%error, "reclaimer: shrinking the journal failed");
-        }
-        if !has_dead {
-            // RocksDB still compacts on its own schedule.
-            return match self.logs_bytes() < logs {
-                true => Pass::Freed,
-                false => Pass::NoGain,
-            };
-        }
-        for (family, range) in self.dead.take() {
-            // A manual compaction flushes first if a memtable overlaps its range.
-            if stop() || !self.fits(self.compaction_bytes) || !self.flush_fits() {
-                self.dead.add(family, range);
-                continue;
-            }
-            let (from, to) = (Some(&range.from), Some(&range.to));
-            self.db.compact_range_cf(self.family(family), from, to);
-        }
-        Pass::Freed
+fn reclaim(database: &Database, stop: &dyn Fn() -> bool) -> Pass {
+    // Drain first: only data in RocksDB can be flushed, and the drain records the dead ranges. If the drain fails,
+    // so will the flush.
+    let _ = database.drain();
+    let may_compact = database.damage().is_none() && database.disk.fits(database.compaction_bytes);
+    let logs = database.disk.logs_bytes();
+    let has_dead = may_compact && !database.dead.is_empty();
+    if (logs >= LOGS_BYTES_MIN || has_dead)
+        && !stop()
+        && let Err(error) = database.flush(true)
+    {
+        // The writer reports the full disk.
+        tracing::debug!(%error, "reclaimer: flushing the memtables failed");
+        return Pass::Refused;
     }
-
-    /// Whether the disk has space for this many temporary bytes.
-    pub(super) fn fits(&self, bytes: u64) -> bool {
-        self.disk_usage().is_ok_and(|usage| usage.free > bytes)
+    if let Err(error) = database.syncing().shrink_journal() {
+        tracing::warn!(%error, "reclaimer: shrinking the journal failed");
     }
-
-    /// Returns the disk space of the journal and RocksDB's WAL files.
-    fn logs_bytes(&self) -> u64 {
-        self.bytes_of(|path| {
-            journal::is_file(path) || path.extension().is_some_and(|end| end == "log")
-        })
-    }
-
-    /// Returns the disk space of the whole store.
-    pub fn bytes_on_disk(&self) -> u64 {
-        self.bytes_of(|_| true)
-    }
-
-    fn bytes_of(&self, filter: impl Fn(&Path) -> bool) -> u64 {
-        let Ok(entries) = std::fs::read_dir(&self.dir) else {
-            return 0;
+    if !has_dead {
+        // RocksDB still compacts on its own schedule.
+        return match database.disk.logs_bytes() < logs {
+            true => Pass::Freed,
+            false => Pass::NoGain,
         };
-        let files = entries.flatten().filter(|entry| filter(&entry.path()));
-        files
-            .filter_map(|entry| entry.metadata().ok())
-            .map(|meta| meta.len())
-            .sum()
     }
+    for (family, range) in database.dead.take() {
+        // A manual compaction flushes first if a memtable overlaps its range.
+        if stop()
+            || !database.disk.fits(database.compaction_bytes)
+            || !database.flushing().flush_fits()
+        {
+            database.dead.add(family, range);
+            continue;
+        }
+        let (from, to) = (Some(&range.from), Some(&range.to));
+        database
+            .db
+            .compact_range_cf(database.family(family), from, to);
+    }
+    Pass::Freed
 }

@@ -5,59 +5,28 @@
 //! log, and the receiver replays those records. A consumer that already has the replica up to some record gets only the
 //! later records, if the log still has them.
 
+use super::decode::{corrupt, read_entry, read_object};
+use super::feature_level::StoredLevel;
 use super::keys::{self, Family};
-use super::open::Database;
-use super::reader::{ReadView, corrupt, read_entry, read_object};
-use understudy_proto::{ShardId, Version};
+use super::view::ReadView;
+use understudy_proto::Version;
 use understudy_protocol::codec::Malformed;
 use understudy_protocol::record::Record;
 use understudy_protocol::saved::{LogEnd, SavedHead, SavedPart, SavedShardPart};
-use understudy_protocol::store::{Contents, Generation, Meta, StoreError, Stored};
+use understudy_protocol::store::{Contents, Generation, Meta, StoreError};
 
 /// Consumes one part of a backup. Returns false to stop.
 pub type PartSink<'a> = &'a mut dyn FnMut(SavedShardPart) -> bool;
 
-impl Database {
-    /// Streams the replica's current state in parts of about `bytes_max`, validating every entry. `since` is the end of
-    /// the log that the consumer already has. If this log contains that record, only the later records are streamed.
-    pub fn save_copy(
-        &self,
-        shard: ShardId,
-        since: Option<LogEnd>,
-        bytes_max: usize,
-        sink: PartSink<'_>,
-    ) -> Result<(), StoreError> {
-        self.view(shard, &Family::ALL).save(since, bytes_max, sink)
-    }
-
-    /// Streams the orphans of all shards.
-    pub fn save_orphans(&self, bytes_max: usize, sink: PartSink<'_>) -> Result<(), StoreError> {
-        for shard in self.shards()? {
-            let mut after = None;
-            loop {
-                let page = self.orphans(shard, after, bytes_max)?;
-                after = page.items.last().map(|orphan| orphan.record.position);
-                if after.is_some() && !sink((shard, SavedPart::Orphans(page.items))) {
-                    return Ok(());
-                }
-                if page.done {
-                    break;
-                }
-            }
-        }
-        sink((ShardId::ZERO, SavedPart::End));
-        Ok(())
-    }
-}
-
 impl ReadView<'_> {
-    fn save(
+    pub(super) fn save(
         &self,
+        level: &StoredLevel,
         since: Option<LogEnd>,
         bytes_max: usize,
         sink: PartSink<'_>,
     ) -> Result<(), StoreError> {
-        let head = self.head(since)?;
+        let head = self.head(level, since)?;
         let is_full = !head.is_incremental;
         let generation = head.contents.generation;
         let all = keys::of_generation(self.shard(), generation);
@@ -80,7 +49,7 @@ impl ReadView<'_> {
         Ok(())
     }
 
-    fn head(&self, since: Option<LogEnd>) -> Result<SavedHead, StoreError> {
+    fn head(&self, level: &StoredLevel, since: Option<LogEnd>) -> Result<SavedHead, StoreError> {
         let meta = self.meta()?;
         let position = self.end(&meta)?;
         let (end, written_ms) = self.log_end_at(&meta, position.version)?;
@@ -111,7 +80,7 @@ impl ReadView<'_> {
                 base_checksum: base.checksum,
                 ..meta.live
             },
-            feature_level: self.database().feature_level(),
+            feature_level: level.durable(),
         })
     }
 

@@ -6,15 +6,15 @@
 //! position is on this replica's *branch* if it belongs to this log's history, and not to records that a failover
 //! removed.
 
+use super::decode::{corrupt, read_object};
 use super::keys::{self, Family};
-use super::open::Database;
-use super::reader::{ReadView, STATE_FAMILIES, corrupt, read_object};
+use super::view::ReadView;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_proto::large_file::{APART_PREFIX, is_apart};
 use understudy_proto::limits::SUBSCRIBER_RECORDS_MAX;
 use understudy_proto::scope::Scope;
-use understudy_proto::{LogPosition, RequestId, ShardId, SubscriberId};
+use understudy_proto::{LogPosition, RequestId, SubscriberId};
 use understudy_protocol::codec::Malformed;
 use understudy_protocol::consent::{
     ConsentEvent, OPEN_PREFIX, OpenUpdate, Subscriber, open_key, parse_open_key, subscriber_key,
@@ -101,112 +101,102 @@ pub enum CatchUp {
 /// The first and the last record that changed each key.
 type Keys = BTreeMap<Bytes, (LogPosition, LogPosition)>;
 
-impl Database {
-    /// Returns the changes after a position, for all subscribers that have the state at that position.
-    pub fn changed_after(
-        &self,
-        shard: ShardId,
-        after: LogPosition,
-        bytes_max: usize,
-    ) -> Result<Changed, StoreError> {
-        let view = self.view(shard, STATE_FAMILIES);
-        let state = Committed::new(&view)?;
-        let mut consent = Vec::new();
-        let changes = match state.keys_after(after, usize::MAX, |_| true, Some(&mut consent))? {
-            Some(keys) => state.changes_of(keys, bytes_max)?,
-            None => None,
-        };
-        let changes = changes.map(|changes| (changes, consent));
-        Ok(Changed {
-            upto: state.at,
-            epoch_starts: state.meta.live.epoch_starts,
-            changes,
-        })
-    }
+/// See [`super::Database::changed_after`].
+pub(super) fn changed_after(
+    view: &ReadView<'_>,
+    after: LogPosition,
+    bytes_max: usize,
+) -> Result<Changed, StoreError> {
+    let state = Committed::new(view)?;
+    let mut consent = Vec::new();
+    let changes = match state.keys_after(after, usize::MAX, |_| true, Some(&mut consent))? {
+        Some(keys) => state.changes_of(keys, bytes_max)?,
+        None => None,
+    };
+    let changes = changes.map(|changes| (changes, consent));
+    Ok(Changed {
+        upto: state.at,
+        epoch_starts: state.meta.live.epoch_starts,
+        changes,
+    })
+}
 
-    /// Streams the data that a subscriber lacks in its scope, in parts. `sink` returns false to stop.
-    pub fn catch_up(
-        &self,
-        shard: ShardId,
-        scope: &Scope,
-        held: Option<&HeldState>,
-        bytes_max: usize,
-        sink: &mut dyn FnMut(CatchUp) -> bool,
-    ) -> Result<(), StoreError> {
-        let view = self.view(shard, STATE_FAMILIES);
-        let state = Committed::new(&view)?;
-        if held.is_some_and(|held| held.at > state.at) {
-            sink(CatchUp::Behind);
-            return Ok(());
-        }
-        let changed = match held.filter(|held| held.scope == *scope) {
-            Some(held) => {
-                let filter = |key: &[u8]| scope.holds(key);
-                state.keys_after(held.at, LOG_BYTES_MAX, filter, None)?
-            }
-            None => None,
-        };
-        let on_branch = |held: &&HeldState| state.contains(held.at);
-        let begins = CatchUp::Begins {
-            through: state.at,
-            is_full: changed.is_none(),
-            cut_off: held.is_some_and(|held| !state.contains(held.at)),
-        };
-        if !sink(begins) {
-            return Ok(());
-        }
-        let open = state.read_open(|update, object| Ok((update, object.last.pair)))?;
-        let parts = Chunker::new(bytes_max, sink);
-        let parts = match changed {
-            Some(keys) => state.stream_changes(keys, parts)?,
-            None => state.stream_all(scope, held.filter(on_branch), parts)?,
-        };
-        if let Some(parts) = parts {
-            parts.finish(open);
-        }
-        Ok(())
+/// See [`super::Database::catch_up`].
+pub(super) fn catch_up(
+    view: &ReadView<'_>,
+    scope: &Scope,
+    held: Option<&HeldState>,
+    bytes_max: usize,
+    sink: &mut dyn FnMut(CatchUp) -> bool,
+) -> Result<(), StoreError> {
+    let state = Committed::new(view)?;
+    if held.is_some_and(|held| held.at > state.at) {
+        sink(CatchUp::Behind);
+        return Ok(());
     }
+    let changed = match held.filter(|held| held.scope == *scope) {
+        Some(held) => {
+            let filter = |key: &[u8]| scope.holds(key);
+            state.keys_after(held.at, LOG_BYTES_MAX, filter, None)?
+        }
+        None => None,
+    };
+    let on_branch = |held: &&HeldState| state.contains(held.at);
+    let begins = CatchUp::Begins {
+        through: state.at,
+        is_full: changed.is_none(),
+        cut_off: held.is_some_and(|held| !state.contains(held.at)),
+    };
+    if !sink(begins) {
+        return Ok(());
+    }
+    let open = state.read_open(|update, object| Ok((update, object.last.pair)))?;
+    let parts = Chunker::new(bytes_max, sink);
+    let parts = match changed {
+        Some(keys) => state.stream_changes(keys, parts)?,
+        None => state.stream_all(scope, held.filter(on_branch), parts)?,
+    };
+    if let Some(parts) = parts {
+        parts.finish(open);
+    }
+    Ok(())
+}
 
-    /// Returns the current open updates. `known` are the opening records of those that the caller already has.
-    pub fn open_updates(
-        &self,
-        shard: ShardId,
-        known: &[LogPosition],
-    ) -> Result<OpenUpdates, StoreError> {
-        let view = self.view(shard, STATE_FAMILIES);
-        let state = Committed::new(&view)?;
-        let updates = state.read_open(|update, object| {
-            let opened = object.last.pair;
-            if known.contains(&opened) {
-                return Ok((update, opened, None));
-            }
-            let (_, contents) = OpenUpdate::of_object(&open_key(update), &object)?;
-            Ok((update, opened, Some(contents)))
-        });
-        Ok(OpenUpdates {
-            upto: state.at,
-            updates: updates?,
-            epoch_starts: state.meta.live.epoch_starts,
-        })
-    }
-
-    /// Returns the given subscribers that are registered in the log, and so take part in consent.
-    pub fn subscribers(
-        &self,
-        shard: ShardId,
-        ids: &[SubscriberId],
-    ) -> Result<Vec<(SubscriberId, Subscriber)>, StoreError> {
-        let view = self.view(shard, STATE_FAMILIES);
-        let state = Committed::new(&view)?;
-        let mut registered = Vec::new();
-        for key in ids.iter().map(|id| subscriber_key(*id)) {
-            if let Some(object) = state.object(&key)? {
-                let subscriber = Subscriber::of_object(&key, &object);
-                registered.push(subscriber.map_err(|error| corrupt(Family::Objects, &key, error))?);
-            }
+/// See [`super::Database::open_updates`].
+pub(super) fn open_updates(
+    view: &ReadView<'_>,
+    known: &[LogPosition],
+) -> Result<OpenUpdates, StoreError> {
+    let state = Committed::new(view)?;
+    let updates = state.read_open(|update, object| {
+        let opened = object.last.pair;
+        if known.contains(&opened) {
+            return Ok((update, opened, None));
         }
-        Ok(registered)
+        let (_, contents) = OpenUpdate::of_object(&open_key(update), &object)?;
+        Ok((update, opened, Some(contents)))
+    });
+    Ok(OpenUpdates {
+        upto: state.at,
+        updates: updates?,
+        epoch_starts: state.meta.live.epoch_starts,
+    })
+}
+
+/// See [`super::Database::subscribers`].
+pub(super) fn subscribers(
+    view: &ReadView<'_>,
+    ids: &[SubscriberId],
+) -> Result<Vec<(SubscriberId, Subscriber)>, StoreError> {
+    let state = Committed::new(view)?;
+    let mut registered = Vec::new();
+    for key in ids.iter().map(|id| subscriber_key(*id)) {
+        if let Some(object) = state.object(&key)? {
+            let subscriber = Subscriber::of_object(&key, &object);
+            registered.push(subscriber.map_err(|error| corrupt(Family::Objects, &key, error))?);
+        }
     }
+    Ok(registered)
 }
 
 /// The committed state of a replica in one snapshot.

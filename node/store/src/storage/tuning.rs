@@ -1,7 +1,7 @@
 //! The options of RocksDB, with their reasons.
 
 use super::keys::Family;
-use super::open::{MIB, Options};
+use super::options::{MIB, Options};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode,
     WriteBufferManager,
@@ -40,7 +40,7 @@ pub(super) fn db_options(options: &Options, memory: &Memory) -> rocksdb::Options
     // start that writes SST files fails on a full disk. RocksDB then flushes only if the WAL holds more of a family
     // than fits into its memtable.
     // One flush at a time, so that flushes are committed in order (`durability.rs`). With `max_background_jobs` a large
-    // machine would run several. The flush at shutdown is in `flush.rs`.
+    // machine would run several. The flush at shutdown is in `database.rs`.
     let mut db = rocksdb::Options::default()
         .get_options_from_string(format!(
             "allow_fallocate=false;avoid_flush_during_recovery=true;\

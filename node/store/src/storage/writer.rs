@@ -13,42 +13,23 @@
 //! *drain*, which the *drainer* thread runs in the background. The *reclaimer* thread frees disk space by flushing and
 //! compacting RocksDB.
 
-mod report;
 mod rounds;
 
-pub use report::{Persisted, Report, Sink, State, WriteFailure};
+pub use super::report::{Persisted, Report, Sink, State, WriteFailure};
+pub use rounds::{Clock, Hook, Stage};
 
 use super::commit;
-use super::deferred::Drainer;
-use super::open::Database;
+use super::database::Database;
+use super::drainer::Drainer;
 use super::progress::Progress;
 use super::queue::{Origin, Queue, QueuedBatch, Urgency};
 use super::reclaim::Reclaimer;
 use crate::panics::Panics;
+use rounds::Shared;
 use std::fmt;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use understudy_protocol::store::Batch;
-use understudy_protocol::time::Instant;
-
-/// The stages of a round, for test hooks.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stage {
-    /// The batches were taken from the queue.
-    Taken,
-    /// The batches are about to be written.
-    Writing,
-    /// The batches are durable. An error here simulates a write that reached the disk but was reported as failed.
-    Written,
-    /// The reports were sent.
-    Reported,
-}
-
-/// A test hook that is called at each stage of a round with batches. Its error is treated as the write's error.
-pub type Hook = Arc<dyn Fn(Stage) -> Result<(), WriteFailure> + Send + Sync>;
-
-/// The node's suspend-proof clock.
-pub type Clock = Arc<dyn Fn() -> Instant + Send + Sync>;
 
 /// The single writer of a store. Dropping it writes the queued batches and stops its thread.
 pub struct Writer {
@@ -68,14 +49,6 @@ pub struct Submitter {
     /// The queue's handle to this submitter, through which the reports on its batches are sent.
     origin: Arc<Origin>,
     shared: Arc<Shared>,
-}
-
-struct Shared {
-    database: Arc<Database>,
-    queue: Queue,
-    progress: Progress,
-    clock: Clock,
-    hook: Hook,
 }
 
 impl Writer {
@@ -172,7 +145,7 @@ impl Submitter {
         };
         let batches: Vec<QueuedBatch> = batches.into_iter().map(waiting).collect();
         // If the next round must first wait for a drain, the writer thread writes that round.
-        let may_write = !self.shared.database.must_drain();
+        let may_write = !self.shared.database.draining().must_drain();
         let (queued, taken) = self.shared.queue.push(batches, urgency, may_write)?;
         self.shared.set_queued(queued as u64);
         if let Some((round, _guard)) = taken {

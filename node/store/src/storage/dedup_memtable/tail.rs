@@ -1,7 +1,6 @@
 //! One replica's in-memory dedup entries. They come from the *tail* of its log: the records after the *mark*, the
 //! version up to which entries are flushed to the `dedup` column family.
 
-use super::Limits;
 use crate::storage::by_request::ByRequest;
 use understudy_proto::{RequestId, Sequence, Version};
 use understudy_protocol::dedup::DedupEntry;
@@ -11,6 +10,18 @@ use understudy_protocol::store::{Batch, Generation, StoreChange, StoreError};
 
 /// The memory that an entry needs in addition to its outcome.
 pub(super) const ENTRY_OVERHEAD: usize = 240;
+
+/// The limits beyond which entries are flushed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    /// The maximum records in one replica's tail. Under load most entries are deleted within this many records, and are
+    /// never written.
+    pub records: u64,
+    /// The maximum memory for the entries of all replicas.
+    pub entry_bytes: usize,
+    /// The maximum bytes in all tails, which a start has to replay.
+    pub log_bytes: usize,
+}
 
 /// The dedup entries from the end of one replica's log.
 #[derive(Debug)]

@@ -29,7 +29,8 @@ use understudy_proto::{ShardId, Version};
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Writes one chunk of a layer. The last chunk comes with the layer's checkpoint.
-pub(super) type Write<'a, E> = &'a mut dyn FnMut(WriteBatch, Option<Checkpoint>) -> Result<(), E>;
+pub(in crate::storage) type Write<'a, E> =
+    &'a mut dyn FnMut(WriteBatch, Option<Checkpoint>) -> Result<(), E>;
 
 /// The ranges in which a layer deleted data.
 type Deleted = Vec<(Family, KeyRange)>;
@@ -58,7 +59,7 @@ impl Bulk<'_, rocksdb::Error> {
 }
 
 impl<'a, E: From<rocksdb::Error>> Bulk<'a, E> {
-    pub(super) fn write_in_chunks(
+    pub fn write_in_chunks(
         rocks: &'a Rocks,
         layer: &'a Layer,
         write: Write<'a, E>,

@@ -157,13 +157,13 @@ fn drain_partly(database: &Database, mut chunks: usize) {
     let Some((old, _)) = database.deferred.next_to_drain() else {
         return;
     };
-    let stopped = database.write_layer(&old, &mut |chunk, _| {
+    let stopped = database.draining().write_layer(&old, &mut |chunk, _| {
         if chunks == 0 {
             let (reason, message) = (Reason::StorageFailed, "killed".into());
             return Err(WriteFailure { reason, message });
         }
         chunks -= 1;
-        database.write_chunk(chunk, None)
+        database.draining().write_chunk(chunk, None)
     });
     drop(stopped);
 }
@@ -268,7 +268,7 @@ fn a_corrupt_run_stops_neither_trims_nor_undos() {
     database.repair(&batch(2, vec![trim(1)])).unwrap();
     let tables = database.db.live_files().unwrap();
     let table = tables.iter().find(|it| it.column_family_name == "log");
-    let path = database.dir.join(&table.unwrap().name[1..]);
+    let path = database.disk.dir.join(&table.unwrap().name[1..]);
     database.mark_damaged("a block").unwrap();
     drop(database);
     let mut bytes = std::fs::read(&path).unwrap();

@@ -1,5 +1,5 @@
 //! An in-memory buffer for changes that are durable in the journal but not yet in RocksDB. Reads see them here until
-//! `drain` writes them in bulk.
+//! a drain (`storage/drain.rs`) writes them in bulk.
 //!
 //! This keeps RocksDB off the write path. Keys reach RocksDB sorted, records reach it in runs, and an object that is
 //! overwritten in the meantime is written only once.
@@ -27,15 +27,15 @@
 //! 4. The same holds for logs, although the two layers may cut them into different runs (`bulk`).
 
 mod bulk;
-mod drain;
+mod drain_state;
 mod gaps;
 mod layer;
 mod log;
 mod sorted;
 mod table;
 
-pub(super) use bulk::Bulk;
-pub(super) use drain::Drainer;
+pub(super) use bulk::{Bulk, Write};
+pub(super) use drain_state::{Refusal, Work};
 pub(super) use gaps::{Gap, Gaps};
 pub(super) use layer::{Layer, Origin};
 pub(super) use log::{ALL_VERSIONS, Logs, Versions};
@@ -44,7 +44,7 @@ pub(super) use sorted::{Entries, Sorted, Value};
 use super::changes::{Change, Encoded, Entry};
 use super::keys::Family;
 use crate::journal::Checkpoint;
-use drain::Drain;
+use drain_state::DrainState;
 use parking_lot::RwLock;
 use rustc_hash::FxHashMap;
 use std::sync::Arc;
@@ -57,8 +57,8 @@ const GAP_AGE_MAX: usize = 4_096;
 pub(super) struct Deferred {
     layers: RwLock<Layers>,
     /// The size at which the young layer is drained. At twice this size, writes wait for the drain.
-    bytes_max: usize,
-    drain: Drain,
+    pub bytes_max: usize,
+    pub drain: DrainState,
 }
 
 #[derive(Debug, Default)]
@@ -136,7 +136,7 @@ impl Deferred {
         Deferred {
             layers: RwLock::default(),
             bytes_max,
-            drain: Drain::default(),
+            drain: DrainState::default(),
         }
     }
 
@@ -232,7 +232,7 @@ impl Deferred {
     }
 
     /// Returns the next layer to drain, if any, and whether this call made it the old layer.
-    fn next_to_drain(&self) -> Option<(Arc<Layer>, bool)> {
+    pub fn next_to_drain(&self) -> Option<(Arc<Layer>, bool)> {
         let mut layers = self.layers.write();
         if let Some(old) = layers.old.as_ref().filter(|_| !layers.is_drained) {
             return Some((old.clone(), false));
@@ -249,16 +249,16 @@ impl Deferred {
     }
 
     /// Records that RocksDB has the old layer.
-    fn on_drained(&self, old: &Layer) {
+    pub fn on_drained(&self, old: &Layer) {
         self.layers.write().is_drained = true;
         old.drop_sorted();
     }
 
-    fn young_bytes(&self) -> usize {
+    pub fn young_bytes(&self) -> usize {
         self.layers.read().young.bytes
     }
 
-    fn is_overfull(&self) -> bool {
+    pub fn is_overfull(&self) -> bool {
         self.young_bytes() >= 2 * self.bytes_max
     }
 }

@@ -3,7 +3,7 @@
 use super::tests::{open_new, write};
 use crate::storage::changes::Changes;
 use crate::storage::keys::{self, Family, KeyRange};
-use crate::storage::reader::STEPS;
+use crate::storage::view::STEPS;
 use crate::storage::{Database, ObjectRange};
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};

@@ -1,12 +1,12 @@
 //! Tests the deferred layers and RocksDB against a map, across drains, flushes and kills.
 
-use super::Drainer;
 use crate::panics::Panics;
 use crate::storage::changes::{Changes, LogChange};
 use crate::storage::disk_space::DiskUsage;
+use crate::storage::drainer::Drainer;
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::{Database, Options};
-use crate::storage::reader::{Order, ReadView};
+use crate::storage::view::{Order, ReadView};
 use crate::storage::writer::WriteFailure;
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
@@ -182,7 +182,7 @@ fn a_damaged_block_is_not_read_once_its_deletion_is_deferred() {
     database.flush(true).unwrap();
     let tables = database.db.live_files().unwrap();
     let table = tables.iter().find(|it| it.column_family_name == "dedup");
-    let path = database.dir.join(&table.unwrap().name[1..]);
+    let path = database.disk.dir.join(&table.unwrap().name[1..]);
     drop(database);
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[40] ^= 0xff;
@@ -330,14 +330,16 @@ fn a_kill_during_a_partly_flushed_drain_loses_nothing() {
         let (old, _) = database.deferred.next_to_drain().unwrap();
         write_chunks(&database, &mut model, &mut rng);
         let mut chunks = 0;
-        let drained = database.write_layer(&old, &mut |chunk, checkpoint| {
-            if chunks == flushed {
-                let (reason, message) = (Reason::StorageFailed, "killed".into());
-                return Err(WriteFailure { reason, message });
-            }
-            chunks += 1;
-            database.write_chunk(chunk, checkpoint)
-        });
+        let drained = database
+            .draining()
+            .write_layer(&old, &mut |chunk, checkpoint| {
+                if chunks == flushed {
+                    let (reason, message) = (Reason::StorageFailed, "killed".into());
+                    return Err(WriteFailure { reason, message });
+                }
+                chunks += 1;
+                database.draining().write_chunk(chunk, checkpoint)
+            });
         assert_eq!(drained.unwrap_err().message, "killed");
         database.flush(true).unwrap();
         assert_has(&database, &model, &mut rng);
@@ -351,7 +353,7 @@ fn a_drain_that_rocksdb_refuses_stops_the_journal_and_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let (mut rng, mut model) = (ChaCha8Rng::seed_from_u64(3), Model::new());
     let database = open(dir.path());
-    let (store, away) = (database.dir.clone(), dir.path().join("away"));
+    let (store, away) = (database.disk.dir.clone(), dir.path().join("away"));
     database.flush(true).unwrap();
     write(&database, |it| change_both(it, &mut model, &mut rng));
     database.drain().unwrap();
@@ -376,7 +378,7 @@ fn with_little_disk_space_each_round_is_drained_before_the_next() {
     for (number, reserves, is_drained) in [(1, 2, false), (2, 1, true), (3, 0, true), (4, 2, false)]
     {
         let (free, total) = (reserves * RESERVE_BYTES, 100 * RESERVE_BYTES);
-        database.gauge.set(DiskUsage { free, total });
+        database.disk.gauge.set(DiskUsage { free, total });
         for at in [key(SHARD, number), key(SHARD, 0)] {
             write(&database, |it| it.put(Family::Objects, &at, Bytes::new()));
         }
@@ -397,10 +399,12 @@ fn a_dead_range_is_recorded_only_after_rocksdb_has_the_deletion() {
         let (_dir, database) = open_new();
         write(&database, deletion);
         let (old, _) = database.deferred.next_to_drain().unwrap();
-        let drained = database.write_layer(&old, &mut |chunk, checkpoint| {
-            assert!(database.dead.is_empty());
-            database.write_chunk(chunk, checkpoint)
-        });
+        let drained = database
+            .draining()
+            .write_layer(&old, &mut |chunk, checkpoint| {
+                assert!(database.dead.is_empty());
+                database.draining().write_chunk(chunk, checkpoint)
+            });
         assert!(drained.is_ok() && !database.dead.is_empty());
     }
 }
@@ -409,9 +413,9 @@ fn a_dead_range_is_recorded_only_after_rocksdb_has_the_deletion() {
 fn on_a_full_disk_the_journal_accepts_one_more_layer_than_rocksdb() {
     let (_dir, database) = open_new();
     let (free, total) = (RESERVE_BYTES / 2, 100 * RESERVE_BYTES);
-    database.gauge.set(DiskUsage { free, total });
+    database.disk.gauge.set(DiskUsage { free, total });
     let (reason, message) = (Reason::StorageFull, "no space".into());
-    *database.deferred.drain.refusal.lock() = Some(super::drain::Refusal {
+    *database.deferred.drain.refusal.lock() = Some(super::Refusal {
         failure: WriteFailure { reason, message },
         young_bytes: 0,
     });

@@ -1,8 +1,9 @@
 //! The order of flushes on machines of every size, and flushes that do not fit on the disk.
 
 use crate::storage::changes::{Changes, LogChange};
+use crate::storage::database::Database;
 use crate::storage::keys::{self, Family};
-use crate::storage::open::{Database, MIB, Options};
+use crate::storage::options::{MIB, Options};
 use rocksdb::WriteBatch;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -37,7 +38,7 @@ fn record_key(version: u64) -> Vec<u8> {
 }
 
 fn table_files(database: &Database) -> usize {
-    let files = std::fs::read_dir(&database.dir).unwrap().flatten();
+    let files = std::fs::read_dir(&database.disk.dir).unwrap().flatten();
     let is_table = |file: &std::fs::DirEntry| file.path().extension().is_some_and(|it| it == "sst");
     files.filter(is_table).count()
 }
@@ -53,7 +54,10 @@ fn a_checkpoint_is_never_flushed_before_earlier_data() {
             ..Options::default()
         };
         let database = open(directory.path(), &options);
-        let (old_checkpoint, old_files) = (database.flushed_checkpoint(), table_files(&database));
+        let (old_checkpoint, old_files) = (
+            database.syncing().flushed_checkpoint(),
+            table_files(&database),
+        );
 
         let mut piece = WriteBatch::default();
         for version in 0..50_000 {
@@ -68,7 +72,7 @@ fn a_checkpoint_is_never_flushed_before_earlier_data() {
         database.drain().unwrap();
         assert!(database.flush(false).unwrap());
 
-        wait_until(|| database.flushed_checkpoint() != old_checkpoint);
+        wait_until(|| database.syncing().flushed_checkpoint() != old_checkpoint);
         let tables = property(&database, Family::Log, "rocksdb.num-files-at-level0");
         assert_eq!(
             tables, 1,

@@ -1,59 +1,14 @@
-//! Locks the data directory, creates the store, and sets a damaged store aside. `open.rs` lists the files.
+//! Locks the data directory, and creates the store. `open.rs` lists the files.
 
-use super::{Database, OpenError, Options, from_rocksdb, io_error};
 use crate::storage::keys::{self, Family, StoreKey};
+use crate::storage::open_error::{OpenError, from_rocksdb, io_error};
+use crate::storage::options::Options;
 use crate::storage::tuning::{Memory, db_options, families};
 use rocksdb::{DB, WriteOptions};
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use understudy_protocol::features::FeatureLevel;
-
-/// The name prefix of stores that were set aside.
-const ASIDE_PREFIX: &str = "store.damaged-";
-
-impl Database {
-    /// Whether the directory has a store, intact or not. A link to an unmounted volume counts as a store.
-    pub fn exists(data: &Path) -> Result<bool, OpenError> {
-        match fs::symlink_metadata(data.join("store")) {
-            Ok(_) => Ok(true),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(io_error("look for the store", &error)),
-        }
-    }
-
-    /// Returns the stores that were set aside, sorted by name.
-    pub fn list_set_aside(data: &Path) -> Result<Vec<PathBuf>, OpenError> {
-        let listed = fs::read_dir(data).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
-        let listed = listed.map_err(|e| io_error("list the data directory", &e))?;
-        let is_aside = |entry: &fs::DirEntry| {
-            entry
-                .file_name()
-                .to_string_lossy()
-                .starts_with(ASIDE_PREFIX)
-        };
-        let mut paths: Vec<PathBuf> = listed
-            .iter()
-            .filter(|e| is_aside(e))
-            .map(|e| e.path())
-            .collect();
-        paths.sort_unstable();
-        Ok(paths)
-    }
-
-    /// Renames a store that cannot be opened, and returns its new path. The next [`Database::open`] creates an empty
-    /// store. The caller must generate a new store id first, because the old store's promises are lost.
-    pub fn set_aside(data: &Path) -> Result<PathBuf, OpenError> {
-        let _lock = lock(data)?;
-        let names = (1..).map(|n| data.join(format!("{ASIDE_PREFIX}{n}")));
-        let path = names.into_iter().find(|path| !path.exists());
-        let path = path.expect("some number is unused");
-        fs::rename(data.join("store"), &path)
-            .and_then(|()| sync_dir(data))
-            .map_err(|e| io_error("set the store aside", &e))?;
-        Ok(path)
-    }
-}
 
 /// Takes the exclusive lock on the data directory. The file names the holder, for the error message of a second
 /// process.
@@ -132,6 +87,6 @@ fn write_format(dir: &Path, options: &Options) -> Result<(), OpenError> {
     .map_err(|e| from_rocksdb(&e))
 }
 
-fn sync_dir(dir: &Path) -> io::Result<()> {
+pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }

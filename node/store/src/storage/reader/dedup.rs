@@ -1,10 +1,10 @@
 //! Range reads of dedup entries in id order. They merge the *recent* entries, which are only in memory, with the
 //! *flushed* ones in the `dedup` column family.
 
-use super::{Order, corrupt, unknown_key};
+use crate::storage::database::Database;
+use crate::storage::decode::{read_entry, read_id};
 use crate::storage::keys::{self, Family, KeyRange};
-use crate::storage::open::Database;
-use bytes::Bytes;
+use crate::storage::view::Order;
 use understudy_proto::{ClientId, RequestId, ShardId};
 use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::record::expiry::{SESSIONS_END, client_state_id};
@@ -15,87 +15,89 @@ const ENTRY_BYTES_MIN: usize = 48;
 /// The bytes that a merge reads from each source per step. The amount grows from the lower bound to the upper.
 const MERGE_BYTES: std::ops::RangeInclusive<usize> = 4 * 1024..=64 * 1024;
 
-impl Database {
-    /// Returns the newest client id of a session that has an entry in the generation. These ids begin with a timestamp.
-    pub fn newest_client(
-        &self,
-        shard: ShardId,
-        generation: Generation,
-    ) -> Result<Option<ClientId>, StoreError> {
-        let end = client_state_id(SESSIONS_END);
-        let mut range = keys::of_generation(shard, generation);
-        range.to = keys::after(&keys::dedup(shard, generation, end));
-        let flushed = self.last_flushed(shard, &range)?;
-        let newest = flushed.max(self.dedup_memtable.last_before((shard, generation), end));
-        Ok(newest.map(|id| id.client))
-    }
+/// See [`Database::newest_client`].
+pub(super) fn newest_client(
+    database: &Database,
+    shard: ShardId,
+    generation: Generation,
+) -> Result<Option<ClientId>, StoreError> {
+    let end = client_state_id(SESSIONS_END);
+    let mut range = keys::of_generation(shard, generation);
+    range.to = keys::after(&keys::dedup(shard, generation, end));
+    let flushed = last_flushed(database, shard, &range)?;
+    let newest = flushed.max(
+        database
+            .dedup_memtable
+            .last_before((shard, generation), end),
+    );
+    Ok(newest.map(|id| id.client))
+}
 
-    pub(super) fn last_flushed(
-        &self,
-        shard: ShardId,
-        range: &KeyRange,
-    ) -> Result<Option<RequestId>, StoreError> {
-        let view = self.view(shard, &[Family::Dedup]);
-        view.first(Family::Dedup, range, Order::Descending, |key, _| {
-            read_id(key)
-        })
-    }
+pub(super) fn last_flushed(
+    database: &Database,
+    shard: ShardId,
+    range: &KeyRange,
+) -> Result<Option<RequestId>, StoreError> {
+    let view = database.view(shard, &[Family::Dedup]);
+    view.first(Family::Dedup, range, Order::Descending, |key, _| {
+        read_id(key)
+    })
+}
 
-    fn flushed_after(
-        &self,
-        shard: ShardId,
-        generation: Generation,
-        after: Option<RequestId>,
-        upto: Option<RequestId>,
-        bytes_max: usize,
-    ) -> Result<Page<(RequestId, DedupEntry)>, StoreError> {
-        let mut range = keys::of_generation(shard, generation);
-        if let Some(id) = after {
-            range.from = keys::after(&keys::dedup(shard, generation, id));
-        }
-        if let Some(id) = upto {
-            range.to = keys::after(&keys::dedup(shard, generation, id));
-        }
-        self.page(shard, Family::Dedup, &range, bytes_max, read_entry)
+fn flushed_after(
+    database: &Database,
+    shard: ShardId,
+    generation: Generation,
+    after: Option<RequestId>,
+    upto: Option<RequestId>,
+    bytes_max: usize,
+) -> Result<Page<(RequestId, DedupEntry)>, StoreError> {
+    let mut range = keys::of_generation(shard, generation);
+    if let Some(id) = after {
+        range.from = keys::after(&keys::dedup(shard, generation, id));
     }
+    if let Some(id) = upto {
+        range.to = keys::after(&keys::dedup(shard, generation, id));
+    }
+    database.page(shard, Family::Dedup, &range, bytes_max, read_entry)
+}
 
-    /// Returns a page of the dedup entries after `after`, up to and including `last`, from memory and from the family.
-    pub(super) fn dedup_between(
-        &self,
-        shard: ShardId,
-        generation: Generation,
-        mut after: Option<RequestId>,
-        last: Option<RequestId>,
-        bytes_max: usize,
-    ) -> Result<Page<(RequestId, DedupEntry)>, StoreError> {
-        let mut step = bytes_max.max(*MERGE_BYTES.start());
-        loop {
-            let count = step / ENTRY_BYTES_MIN;
-            // Read the memory first, so that an entry that is flushed in between appears in both.
-            let replica = (shard, generation);
-            let recent = self.dedup_memtable.after(replica, after, last, count);
-            let limit = if recent.is_empty() { bytes_max } else { step };
-            let flushed = self.flushed_after(shard, generation, after, last, limit)?;
-            if recent.is_empty() {
-                return Ok(flushed);
-            }
-            let last_recent = recent.last().filter(|_| recent.len() == count);
-            let last_flushed = flushed.items.last().filter(|_| !flushed.done);
-            let ends = [
-                last_recent.map(|(id, _)| *id),
-                last_flushed.map(|(id, _)| *id),
-            ];
-            // Beyond this id, one of the two sources may have unread entries.
-            let upto = ends.into_iter().flatten().min();
-            let page = merged(flushed.items, recent, upto, bytes_max);
-            if page.done || !page.items.is_empty() {
-                return Ok(page);
-            }
-            after = upto;
-            // Recent deletions hid every entry of this step. Each read of the family has a fixed cost, so read more at
-            // once.
-            step = step.max((step * 4).min(*MERGE_BYTES.end()));
+/// Returns a page of the dedup entries after `after`, up to and including `last`, from memory and from the family.
+pub(super) fn dedup_between(
+    database: &Database,
+    shard: ShardId,
+    generation: Generation,
+    mut after: Option<RequestId>,
+    last: Option<RequestId>,
+    bytes_max: usize,
+) -> Result<Page<(RequestId, DedupEntry)>, StoreError> {
+    let mut step = bytes_max.max(*MERGE_BYTES.start());
+    loop {
+        let count = step / ENTRY_BYTES_MIN;
+        // Read the memory first, so that an entry that is flushed in between appears in both.
+        let replica = (shard, generation);
+        let recent = database.dedup_memtable.after(replica, after, last, count);
+        let limit = if recent.is_empty() { bytes_max } else { step };
+        let flushed = flushed_after(database, shard, generation, after, last, limit)?;
+        if recent.is_empty() {
+            return Ok(flushed);
         }
+        let last_recent = recent.last().filter(|_| recent.len() == count);
+        let last_flushed = flushed.items.last().filter(|_| !flushed.done);
+        let ends = [
+            last_recent.map(|(id, _)| *id),
+            last_flushed.map(|(id, _)| *id),
+        ];
+        // Beyond this id, one of the two sources may have unread entries.
+        let upto = ends.into_iter().flatten().min();
+        let page = merged(flushed.items, recent, upto, bytes_max);
+        if page.done || !page.items.is_empty() {
+            return Ok(page);
+        }
+        after = upto;
+        // Recent deletions hid every entry of this step. Each read of the family has a fixed cost, so read more at
+        // once.
+        step = step.max((step * 4).min(*MERGE_BYTES.end()));
     }
 }
 
@@ -125,19 +127,4 @@ fn merged(
     }
     let done = upto.is_none();
     Page { items, done }
-}
-
-fn read_id(key: &[u8]) -> Result<RequestId, StoreError> {
-    keys::parse_dedup(key).map_err(|e| unknown_key(Family::Dedup, key, e))
-}
-
-pub(in crate::storage) fn read_entry(
-    key: &[u8],
-    value: &[u8],
-) -> Result<(usize, (RequestId, DedupEntry)), StoreError> {
-    let id = read_id(key)?;
-    let entry = DedupEntry::decode(Bytes::copy_from_slice(value))
-        .map_err(|e| corrupt(Family::Dedup, key, e))?;
-    // The id's 24 bytes and the value, without shard and generation.
-    Ok((24 + value.len(), (id, entry)))
 }

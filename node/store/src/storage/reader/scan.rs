@@ -1,12 +1,12 @@
 //! Reads ranges of objects for scans and counts.
 
-use super::{Order, ReadView, STATE_FAMILIES, read_object, unknown_key};
+use crate::storage::decode::read_object;
 use crate::storage::keys::{self, Family, KeyRange};
-use crate::storage::open::Database;
+use crate::storage::view::{Order, ReadView};
 use bytes::Bytes;
 use understudy_proto::{LogPosition, ShardId};
 use understudy_protocol::object::Object;
-use understudy_protocol::store::{Generation, Page, PageBudget, StoreError};
+use understudy_protocol::store::{Generation, Page, StoreError};
 
 /// Selects the objects whose keys have the prefix and lie in `start..end`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -33,99 +33,8 @@ pub struct KeyCount {
     pub resume_after: Option<Bytes>,
 }
 
-impl Database {
-    /// Returns a page of the live generation's objects in the range after a key, with the replica's log position at the
-    /// same moment.
-    pub fn scan(
-        &self,
-        shard: ShardId,
-        range: &ObjectRange,
-        after: Option<&[u8]>,
-        objects_max: usize,
-        bytes_max: usize,
-    ) -> Result<Scanned, StoreError> {
-        self.read_live(shard, |view, generation| {
-            let within = within(shard, generation, range, after);
-            object_page(view, within, Order::Ascending, objects_max, bytes_max)
-        })
-    }
-
-    /// Like [`Database::scan`], in descending order. The page has only keys below `before`.
-    pub fn scan_reverse(
-        &self,
-        shard: ShardId,
-        range: &ObjectRange,
-        before: Option<&[u8]>,
-        objects_max: usize,
-        bytes_max: usize,
-    ) -> Result<Scanned, StoreError> {
-        let end = range.end.as_deref().into_iter().chain(before).min();
-        let range = ObjectRange {
-            end: end.map(Bytes::copy_from_slice),
-            ..range.clone()
-        };
-        self.read_live(shard, |view, generation| {
-            let within = within(shard, generation, &range, None);
-            object_page(view, within, Order::Descending, objects_max, bytes_max)
-        })
-    }
-
-    /// Counts the keys in the range after a key, without decoding or copying their values. The count stops at either
-    /// limit, but includes at least one key. `bytes_max` includes the values, because RocksDB reads them with the keys.
-    pub fn count_keys(
-        &self,
-        shard: ShardId,
-        range: &ObjectRange,
-        after: Option<&[u8]>,
-        keys_max: u64,
-        bytes_max: usize,
-    ) -> Result<Scanned<KeyCount>, StoreError> {
-        self.read_live(shard, |view, generation| {
-            let Some(within) = within(shard, generation, range, after) else {
-                return Ok(KeyCount::default());
-            };
-            let (mut budget, mut count, mut last) = (PageBudget::new(bytes_max), 0, Vec::new());
-            let done = view.each(Family::Objects, &within, &mut |key, value| {
-                let name =
-                    keys::parse_object(key).map_err(|e| unknown_key(Family::Objects, key, e))?;
-                let fits = count < keys_max.max(1) && budget.try_add(name.len() + value.len());
-                if fits {
-                    count += 1;
-                    name.clone_into(&mut last);
-                }
-                Ok(fits)
-            })?;
-            Ok(KeyCount {
-                keys: count,
-                resume_after: (!done).then(|| last.into()),
-            })
-        })
-    }
-
-    /// Runs `read` on a consistent view of the live generation.
-    fn read_live<T>(
-        &self,
-        shard: ShardId,
-        read: impl FnOnce(&ReadView<'_>, Generation) -> Result<T, StoreError>,
-    ) -> Result<Scanned<T>, StoreError> {
-        let view = self.view(shard, STATE_FAMILIES);
-        let meta = view.meta()?;
-        let generation = meta.live.generation;
-        // In an in_sync shard the objects reflect the log up to the commit point.
-        let position = match meta.live.applied {
-            Some(applied) => applied,
-            None => view.end(&meta)?,
-        };
-        Ok(Scanned {
-            result: read(&view, generation)?,
-            generation,
-            position,
-        })
-    }
-}
-
 /// Reads the first objects of a range in this order. `None` is the empty range.
-fn object_page(
+pub(super) fn object_page(
     view: &ReadView<'_>,
     range: Option<KeyRange>,
     order: Order,

@@ -1,9 +1,10 @@
 //! Implements the protocol's read interface `Stored` for the database.
 
+use super::dedup::{dedup_between, last_flushed};
 use super::scan::{ObjectRange, within};
-use super::{corrupt, read_error, read_object, unknown_key};
+use crate::storage::database::Database;
+use crate::storage::decode::{corrupt, read_error, read_object, unknown_key};
 use crate::storage::keys::{self, Family, KeyRange};
-use crate::storage::open::Database;
 use bytes::Bytes;
 use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, ShardId, Version};
 use understudy_protocol::dedup::DedupEntry;
@@ -14,7 +15,7 @@ use understudy_protocol::store::{DiskSpace, Generation, Orphan, Page, Staged, St
 
 impl Stored for Database {
     fn disk_space(&self) -> DiskSpace {
-        self.gauge.space()
+        self.disk.gauge.space()
     }
 
     fn feature_level(&self) -> FeatureLevel {
@@ -64,7 +65,7 @@ impl Stored for Database {
             from: at(Sequence::ZERO).to_vec(),
             to: keys::after(&at(Sequence(u64::MAX))),
         };
-        let flushed = self.last_flushed(shard, &of_client)?.map(|id| id.sequence);
+        let flushed = last_flushed(self, shard, &of_client)?.map(|id| id.sequence);
         Ok(recent.max(flushed).unwrap_or_default())
     }
 
@@ -112,7 +113,7 @@ impl Stored for Database {
         after: Option<RequestId>,
         bytes_max: usize,
     ) -> Result<Page<(RequestId, DedupEntry)>, StoreError> {
-        self.dedup_between(shard, generation, after, None, bytes_max)
+        dedup_between(self, shard, generation, after, None, bytes_max)
     }
 
     fn dedup_of_client(
@@ -126,7 +127,7 @@ impl Stored for Database {
             sequence: Sequence(u64::MAX),
             ..after
         };
-        self.dedup_between(shard, generation, Some(after), Some(last), bytes_max)
+        dedup_between(self, shard, generation, Some(after), Some(last), bytes_max)
     }
 
     fn orphans(

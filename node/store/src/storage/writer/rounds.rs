@@ -1,10 +1,12 @@
 //! Writes and reports a round (group commit), on the writer thread or a submitter's thread. Checks the free space,
 //! waits on a full disk, and throttles the next round while RocksDB lags.
 
-use super::{Persisted, Report, Shared, Stage, State, WriteFailure};
+use crate::storage::database::Database;
 use crate::storage::disk_space::Threshold;
 use crate::storage::pace::Pace;
-use crate::storage::queue::{Next, Origin, QueuedBatch, Round};
+use crate::storage::progress::Progress;
+use crate::storage::queue::{Next, Origin, Queue, QueuedBatch, Round};
+use crate::storage::report::{Persisted, Report, State, WriteFailure};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -30,6 +32,33 @@ const DROPPED_INTERVAL: CoreDuration = CoreDuration::from_millis(1_000);
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of batches for which a report has room at first.
 const REPORT_CAPACITY: usize = 32;
+
+/// The stages of a round, for test hooks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stage {
+    /// The batches were taken from the queue.
+    Taken,
+    /// The batches are about to be written.
+    Writing,
+    /// The batches are durable. An error here simulates a write that reached the disk but was reported as failed.
+    Written,
+    /// The reports were sent.
+    Reported,
+}
+
+/// A test hook that is called at each stage of a round with batches. Its error is treated as the write's error.
+pub type Hook = Arc<dyn Fn(Stage) -> Result<(), WriteFailure> + Send + Sync>;
+
+/// The node's suspend-proof clock.
+pub type Clock = Arc<dyn Fn() -> Instant + Send + Sync>;
+
+pub(super) struct Shared {
+    pub database: Arc<Database>,
+    pub queue: Queue,
+    pub progress: Progress,
+    pub clock: Clock,
+    pub hook: Hook,
+}
 
 impl Shared {
     pub(super) fn run(&self) {
@@ -166,7 +195,10 @@ impl Shared {
     /// Whether the round has been rejected for `REFUSED_MAX` although the disk had space. `since` is the start of that
     /// period.
     fn check_stuck(&self, round: &Round, since: &mut Option<Instant>) -> bool {
-        let has_space = self.database.has_space(round.bytes as u64, Threshold::FULL);
+        let has_space = self
+            .database
+            .disk
+            .has_space(round.bytes as u64, Threshold::FULL);
         if !matches!(has_space, Ok(true)) {
             *since = None;
             return false;
@@ -258,11 +290,11 @@ impl Shared {
 
     pub(super) fn set_queued(&self, bytes: u64) {
         self.progress.queued_bytes.store(bytes, Relaxed);
-        self.database.gauge.set_queued(bytes);
+        self.database.disk.gauge.set_queued(bytes);
     }
 
     fn check_space(&self) {
-        match self.database.is_full() {
+        match self.database.disk.is_full() {
             Ok(false) => self.queue.set_state(State::Writing),
             Ok(true) => self.queue.set_state(State::Full),
             // The next write will report the disk's error.
@@ -272,6 +304,7 @@ impl Shared {
 
     fn has_space(&self, bytes: u64, threshold: Threshold) -> Result<bool, WriteFailure> {
         self.database
+            .disk
             .has_space(bytes, threshold)
             .map_err(|error| WriteFailure {
                 reason: Reason::StorageFailed,

@@ -60,18 +60,18 @@ impl fmt::Display for OpenError {
 
 impl std::error::Error for OpenError {}
 
-pub(in crate::storage) fn io_error(action: &str, error: &io::Error) -> OpenError {
+pub(super) fn io_error(action: &str, error: &io::Error) -> OpenError {
     OpenError::Io(format!("{action}: {error}"))
 }
 
-pub(in crate::storage) fn from_recovery(error: RecoveryError) -> OpenError {
+pub(super) fn from_recovery(error: RecoveryError) -> OpenError {
     match error {
         RecoveryError::Damaged(why) => OpenError::Damaged(why),
         RecoveryError::Io(error) => io_error("recover its journal or RocksDB's log", &error),
     }
 }
 
-pub(in crate::storage) fn from_rocksdb(error: &rocksdb::Error) -> OpenError {
+pub(super) fn from_rocksdb(error: &rocksdb::Error) -> OpenError {
     match error.kind() {
         // RocksDB reports a missing file as an I/O error or as an invalid argument.
         rocksdb::ErrorKind::Corruption | rocksdb::ErrorKind::InvalidArgument => {

@@ -1,6 +1,6 @@
 //! Finds gaps (`deferred/gaps.rs`) during a range read: counts the work between one object and the next.
 
-use super::frozen::Order;
+use super::order::Order;
 use crate::storage::deferred::Gap;
 use crate::storage::keys::{self, KeyRange};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};

@@ -1,5 +1,6 @@
 //! The writer's reports to a submitter: which batches are durable, and which writes the store accepts.
 
+use rocksdb::ErrorKind;
 use std::fmt;
 use understudy_proto::ShardId;
 use understudy_proto::failure::Reason;
@@ -50,3 +51,18 @@ impl fmt::Display for WriteFailure {
 }
 
 impl std::error::Error for WriteFailure {}
+
+/// Classifies a failed write. A full disk can recover. Any other failure is final for this process, because after a
+/// failed sync the disk's contents are unknown.
+impl From<rocksdb::Error> for WriteFailure {
+    fn from(error: rocksdb::Error) -> WriteFailure {
+        let message = error.to_string();
+        let full_texts = ["No space left", "Disk quota exceeded", "Space limit"];
+        let reason = match error.kind() {
+            ErrorKind::Corruption => Reason::StorageCorrupt,
+            _ if full_texts.iter().any(|sign| message.contains(sign)) => Reason::StorageFull,
+            _ => Reason::StorageFailed,
+        };
+        WriteFailure { reason, message }
+    }
+}

@@ -1,7 +1,7 @@
-//! The drainer thread, which moves *deferred* changes (durable in the journal, and buffered in memory) into RocksDB,
-//! sorted and without RocksDB's WAL. The buffer has two *layers*: the young one takes new rounds (group commits) while
-//! the old one is drained. The writer drains by itself if this thread lags, after a large round, and when disk space is
-//! low.
+//! A *drain* moves *deferred* changes (durable in the journal, and buffered in memory) into RocksDB, sorted and without
+//! RocksDB's WAL. The buffer has two *layers*: the young one takes new rounds (group commits) while the old one is
+//! drained. Most drains run on the thread of `drainer.rs`. The writer drains by itself if that thread lags, after a
+//! large round, and when disk space is low.
 //!
 //! While RocksDB rejects a drain, the journal accepts no rounds either. On a full disk the rounds wait, and any other
 //! failure stops the writer.
@@ -11,156 +11,54 @@
 //! journal accepts one more layer's worth of rounds. These rounds are as safe as any others: they are synced, readers
 //! find them in the young layer, and the journal keeps them until they are flushed.
 
-use super::bulk::{Bulk, Write};
-use super::layer::Layer;
+use super::dead_ranges::DeadRanges;
+use super::deferred::{Bulk, Deferred, Layer, Refusal, Write};
+use super::disk_space::Gauge;
+use super::flush::Flushing;
+use super::report::WriteFailure;
+use super::rocks::Rocks;
 use crate::journal::Checkpoint;
-use crate::panics::Panics;
-use crate::storage::open::Database;
-use crate::storage::writer::WriteFailure;
-use parking_lot::{Condvar, Mutex};
 use rocksdb::WriteBatch;
-use std::sync::Arc;
-use std::thread::JoinHandle;
-use std::time::Duration;
 use understudy_proto::failure::Reason;
 use understudy_protocol::store::DiskSpace;
 
-/// The interval at which the thread checks that RocksDB accepts writes. After a rejection it uses `RETRY_INTERVAL`.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
-#[derive(Debug, Default)]
-pub(super) struct Drain {
-    /// Held by the thread that writes to RocksDB.
-    writing: Mutex<()>,
-    /// The error of the last write to RocksDB for a layer that is still pending.
-    pub refusal: Mutex<Option<Refusal>>,
-    pending: Mutex<Work>,
-    wakeup: Condvar,
+/// The parts of a store that a drain uses.
+pub(super) struct Draining<'a> {
+    pub db: &'a Rocks,
+    pub deferred: &'a Deferred,
+    pub dead: &'a DeadRanges,
+    pub gauge: &'a Gauge,
+    pub flushing: Flushing<'a>,
 }
 
-#[derive(Clone, Debug)]
-pub(super) struct Refusal {
-    pub failure: WriteFailure,
-    /// The size of the young layer when RocksDB began to reject writes.
-    pub young_bytes: usize,
-}
-
-/// The work that was requested from the drainer thread.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Work {
-    pub drain: bool,
-    /// Flush RocksDB after the drain.
-    flush: bool,
-    stop: bool,
-}
-
-impl Drain {
-    pub fn request(&self, request: impl FnOnce(&mut Work)) {
-        request(&mut self.pending.lock());
-        self.wakeup.notify_one();
-    }
-
-    fn wait(&self, timeout: Duration) -> Work {
-        let mut work = self.pending.lock();
-        if *work == Work::default() {
-            self.wakeup.wait_for(&mut work, timeout);
-        }
-        std::mem::take(&mut work)
-    }
-
-    fn check_refusal(&self) -> Result<(), WriteFailure> {
-        let refusal = self.refusal.lock().clone();
-        refusal.map_or(Ok(()), |refusal| Err(refusal.failure))
-    }
-}
-
-/// The handle of the drainer thread. Dropping it drains the rest, so that the next start has little to replay.
-#[derive(Debug)]
-pub(in crate::storage) struct Drainer {
-    database: Arc<Database>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl Drainer {
-    pub fn start(database: Arc<Database>, panics: &Panics) -> Drainer {
-        let (thread_db, guard) = (database.clone(), panics.watch());
-        let thread = std::thread::Builder::new()
-            .name("drainer".into())
-            .spawn(move || {
-                let _guard = guard;
-                run(&thread_db);
-            })
-            .expect("cannot start the drainer thread");
-        Drainer {
-            database,
-            thread: Some(thread),
-        }
-    }
-}
-
-impl Drop for Drainer {
-    fn drop(&mut self) {
-        let drain = &self.database.deferred.drain;
-        drain.request(|work| work.stop = true);
-        if let Some(thread) = self.thread.take() {
-            // A panic in the thread has already printed its message.
-            let _ = thread.join();
-        }
-    }
-}
-
-fn run(database: &Database) {
-    let drain = &database.deferred.drain;
-    let mut flush = false;
-    loop {
-        let is_refused = drain.check_refusal().is_err();
-        let work = drain.wait(if is_refused {
-            RETRY_INTERVAL
-        } else {
-            CHECK_INTERVAL
-        });
-        flush |= work.flush;
-        let must_drain = is_refused || work != Work::default();
-        // The next round sees a failure through `refusal`.
-        let drained = database.write_deferred(must_drain).is_ok() && must_drain;
-        if work.stop {
-            return;
-        }
-        if drained && std::mem::take(&mut flush) {
-            database.begin_rocksdb_flush();
-        }
-    }
-}
-
-impl Database {
+impl Draining<'_> {
     /// Writes everything that is durable at the time of the call to RocksDB.
-    pub(in crate::storage) fn drain(&self) -> Result<(), WriteFailure> {
+    pub(super) fn drain(&self) -> Result<(), WriteFailure> {
         self.write_deferred(true)
     }
 
     /// Starts to flush all in-memory data to SST files, so that its journal or WAL space can be reused.
-    pub(in crate::storage) fn begin_flush(&self) {
+    pub(super) fn begin_flush(&self) {
         match self.deferred.is_empty() {
             true => self.begin_rocksdb_flush(),
             false => self.deferred.drain.request(|work| work.flush = true),
         }
     }
 
-    fn begin_rocksdb_flush(&self) {
-        if let Err(error) = self.flush(false) {
+    pub(super) fn begin_rocksdb_flush(&self) {
+        if let Err(error) = self.flushing.flush(false) {
             tracing::warn!(%error, "store: cannot start a flush of the memtables");
         }
     }
 
     /// Whether the next round must wait for a drain. Deferred data will need disk space, which is only accounted for
     /// once RocksDB has the data.
-    pub(in crate::storage) fn must_drain(&self) -> bool {
+    pub(super) fn must_drain(&self) -> bool {
         self.deferred.is_overfull() || self.gauge.space() != DiskSpace::Enough
     }
 
     /// Drains if necessary before a round is written to the journal. An error means that the round must not be written.
-    pub(in crate::storage) fn admit_round(&self) -> Result<(), WriteFailure> {
+    pub(super) fn admit_round(&self) -> Result<(), WriteFailure> {
         let mut result = self.deferred.drain.check_refusal();
         if result.is_ok() && self.must_drain() {
             result = self.drain();
@@ -182,7 +80,7 @@ impl Database {
     }
 
     /// Checks that RocksDB accepts writes. Does not wait for a running drain, which will detect a failure itself.
-    pub(in crate::storage) fn probe_rocksdb(&self) -> Result<(), WriteFailure> {
+    pub(super) fn probe_rocksdb(&self) -> Result<(), WriteFailure> {
         match self.deferred.drain.writing.try_lock() {
             Some(_writing) => self.write_probe().or_else(|it| self.allow_if_disk_full(it)),
             None => Ok(()),
@@ -202,7 +100,7 @@ impl Database {
     }
 
     /// Drains the layers, or only writes a probe if `must_drain` is false. Records the result in `refusal`.
-    fn write_deferred(&self, must_drain: bool) -> Result<(), WriteFailure> {
+    pub(super) fn write_deferred(&self, must_drain: bool) -> Result<(), WriteFailure> {
         let drain = &self.deferred.drain;
         let _writing = drain.writing.lock();
         // Always true in a store without a journal, where no write may bypass RocksDB's WAL.
@@ -242,7 +140,7 @@ impl Database {
         layer: &Layer,
         write: Write<'_, WriteFailure>,
     ) -> Result<(), WriteFailure> {
-        let deleted = Bulk::write_in_chunks(&self.db, layer, write)?;
+        let deleted = Bulk::write_in_chunks(self.db, layer, write)?;
         // Only now record the deleted ranges for the thread that reclaims space. That thread compacts each range once,
         // which frees nothing unless RocksDB already has the deletion.
         self.dead.extend(deleted);

@@ -4,12 +4,12 @@
 //! *tables* here. A view lays these tables over a RocksDB snapshot. The log is read by version (`log`), and
 //! the other families by key.
 
+use super::order::Order;
 use super::stretch::Stretch;
-use super::{corrupt, current, read_error};
-use crate::storage::deferred::{Entries, Gap, Overlay, Value};
+use crate::storage::decode::{corrupt, current, read_error};
+use crate::storage::deferred::{Deferred, Entries, Gap, Overlay, Value};
 use crate::storage::keys::{self, Family, KeyRange};
-use crate::storage::open::Database;
-use crate::storage::rocks::bounds;
+use crate::storage::rocks::{Rocks, bounds};
 use bytes::Bytes;
 use rocksdb::{DBRawIterator, Snapshot};
 use understudy_proto::ShardId;
@@ -20,40 +20,33 @@ pub(in crate::storage) const STATE_FAMILIES: &[Family] =
     &[Family::Meta, Family::Log, Family::Objects];
 
 pub(in crate::storage) struct ReadView<'a> {
-    database: &'a Database,
+    db: &'a Rocks,
+    deferred: &'a Deferred,
     snapshot: Snapshot<'a>,
     shard: ShardId,
     overlay: Overlay,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::storage) enum Order {
-    Ascending,
-    Descending,
-}
-
-impl Database {
-    /// Takes a view in which only these families may be read. The view shares their in-memory tables copy-on-write, so
-    /// the next change of a table clones it while the view exists.
-    pub(in crate::storage) fn view(&self, shard: ShardId, families: &[Family]) -> ReadView<'_> {
-        let snapshot = || self.db.snapshot();
-        let (overlay, snapshot) = self.deferred.overlay_with(shard, families, snapshot);
+impl<'a> ReadView<'a> {
+    pub fn new(
+        db: &'a Rocks,
+        deferred: &'a Deferred,
+        shard: ShardId,
+        families: &[Family],
+    ) -> ReadView<'a> {
+        let snapshot = || db.snapshot();
+        let (overlay, snapshot) = deferred.overlay_with(shard, families, snapshot);
         ReadView {
-            database: self,
+            db,
+            deferred,
             snapshot,
             shard,
             overlay,
         }
     }
-}
 
-impl ReadView<'_> {
     pub fn shard(&self) -> ShardId {
         self.shard
-    }
-
-    pub fn database(&self) -> &Database {
-        self.database
     }
 
     pub fn meta(&self) -> Result<Meta, StoreError> {
@@ -75,7 +68,7 @@ impl ReadView<'_> {
         }
         let value = self
             .snapshot
-            .get_pinned_cf(self.database.family(family), key)
+            .get_pinned_cf(self.db.family(family), key)
             .map_err(|e| read_error(family, key, &e))?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
@@ -170,7 +163,7 @@ impl ReadView<'_> {
     /// Returns an unpositioned iterator over the snapshot. `fill` allows the blocks that are read to enter RocksDB's
     /// cache.
     pub(super) fn stored(&self, family: Family, range: &KeyRange, fill: bool) -> DBRawIterator<'_> {
-        let handle = self.database.family(family);
+        let handle = self.db.family(family);
         self.snapshot
             .raw_iterator_cf_opt(handle, bounds(range, fill))
     }
@@ -194,7 +187,7 @@ impl ReadView<'_> {
         };
         let record = |gap: Option<Gap>| {
             if let Some(gap) = gap {
-                self.database.deferred.record_gap(self.shard, moment, gap);
+                self.deferred.record_gap(self.shard, moment, gap);
             }
         };
         let gaps = self.overlay.gaps.as_ref();
@@ -297,65 +290,4 @@ type VisitAny<'a> = &'a mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<bool, Stor
 thread_local! {
     /// The number of keys that this thread's range reads have merged.
     pub(in crate::storage) static STEPS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
-}
-
-impl Order {
-    fn next<T>(self, items: &mut impl DoubleEndedIterator<Item = T>) -> Option<T> {
-        match self {
-            Order::Ascending => items.next(),
-            Order::Descending => items.next_back(),
-        }
-    }
-
-    /// Returns the part of `rest` before a gap that overlaps it, and leaves the part after the gap.
-    fn take_until(self, rest: &mut KeyRange, gap: Option<&KeyRange>) -> KeyRange {
-        let mut part = rest.clone();
-        match (self, gap.cloned()) {
-            (_, None) => {}
-            (Order::Ascending, Some(gap)) => (part.to, rest.from) = (gap.from, gap.to),
-            (Order::Descending, Some(gap)) => (part.from, rest.to) = (gap.to, gap.from),
-        }
-        part
-    }
-
-    fn nearest<'a>(self, keys: impl Iterator<Item = &'a [u8]>) -> Option<&'a [u8]> {
-        match self {
-            Order::Ascending => keys.min(),
-            Order::Descending => keys.max(),
-        }
-    }
-
-    /// Whether a scan of `range` in this order starts inside `other`.
-    fn begins_in(self, range: &KeyRange, other: &KeyRange) -> bool {
-        match self {
-            Order::Ascending => other.from <= range.from && range.from < other.to,
-            Order::Descending => other.from < range.to && range.to <= other.to,
-        }
-    }
-
-    fn begin(self, stored: &mut DBRawIterator<'_>) {
-        match self {
-            Order::Ascending => stored.seek_to_first(),
-            Order::Descending => stored.seek_to_last(),
-        }
-    }
-
-    fn step(self, stored: &mut DBRawIterator<'_>) {
-        match self {
-            Order::Ascending => stored.next(),
-            Order::Descending => stored.prev(),
-        }
-    }
-
-    fn skip_range(self, stored: &mut DBRawIterator<'_>, range: &KeyRange) {
-        match self {
-            Order::Ascending => stored.seek(&range.to),
-            Order::Descending => {
-                stored.seek_for_prev(&range.from);
-                if stored.key() == Some(&range.from[..]) {
-                    stored.prev();
-                }
-            }
-        }
-    }
 }

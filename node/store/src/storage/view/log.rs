@@ -1,7 +1,7 @@
 //! Reads the log in a `ReadView`: the runs in RocksDB (`runs.rs`), followed by the records of the in-memory layers.
 
 use super::frozen::ReadView;
-use super::{corrupt, current, unknown_key};
+use crate::storage::decode::{corrupt, current, unknown_key};
 use crate::storage::deferred::{ALL_VERSIONS, Versions};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::runs::{self, Run};
