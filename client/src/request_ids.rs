@@ -30,6 +30,15 @@ impl Marks {
 
     /// Marks a number as answered. This is idempotent.
     pub fn answer(&mut self, number: u64) {
+        // Fast path: the oldest open request is answered.
+        if self.upto.checked_add(1) == Some(number) {
+            let next = self
+                .beyond
+                .first_entry()
+                .filter(|range| *range.key() - 1 == number);
+            self.upto = next.map_or(number, |range| range.remove());
+            return;
+        }
         if self.is_answered(number) {
             return;
         }
@@ -46,12 +55,7 @@ impl Marks {
         {
             last = end;
         }
-        if first == self.upto + 1 {
-            self.beyond.remove(&first);
-            self.upto = last;
-        } else {
-            self.beyond.insert(first, last);
-        }
+        self.beyond.insert(first, last);
     }
 }
 

@@ -7,6 +7,7 @@
 
 use crate::error::{AttemptError, Error};
 use crate::route::{CopyOrder, Redirect, ShardRoute};
+use smallvec::SmallVec;
 use std::time::Duration;
 use understudy_proto::failure::{Advice, Applied, Failure, Reason};
 use understudy_proto::{Epoch, NodeId, RequestId};
@@ -166,7 +167,7 @@ pub struct RetryPolicy {
     /// The epoch when this round began.
     epoch: Epoch,
     /// The copies tried in this round, each with the epoch known at the time.
-    tried: Vec<(NodeId, Epoch)>,
+    tried: SmallVec<[(NodeId, Epoch); 1]>,
     redirects: u32,
     /// Whether the last attempt allowed forwarding.
     may_forward: bool,
@@ -186,7 +187,7 @@ impl RetryPolicy {
             id_replaceable,
             round: 0,
             epoch: Epoch::ZERO,
-            tried: Vec::new(),
+            tried: SmallVec::new(),
             redirects: 0,
             may_forward: false,
         }

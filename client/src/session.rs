@@ -9,7 +9,7 @@ use crate::request_ids::RequestIds;
 use crate::routing::route_cache::{RouteCaches, UNUSED_MAX};
 use crate::shared::Shared;
 use crate::tokens::ShardTokens;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use understudy_proto::{ClientId, LogPosition, RequestId};
 
@@ -28,7 +28,7 @@ struct State {
 
 /// A session's read tokens for each shard of one namespace.
 #[derive(Debug, Default)]
-pub(crate) struct Tokens(Mutex<HashMap<u32, ShardTokens>>);
+pub(crate) struct Tokens(Mutex<BTreeMap<u32, ShardTokens>>);
 
 impl Tokens {
     pub fn get(&self, shard: u32) -> LogPosition {

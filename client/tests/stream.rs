@@ -5,12 +5,12 @@
 mod fake;
 
 use fake::{Fake, Reply, applied, route, shop};
-use futures::future::join_all;
+use futures::future::{FutureExt, join_all};
 use std::sync::mpsc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::yield_now;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use understudy_client::proto::failure::{Applied, Failure, Reason};
 use understudy_client::proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
 use understudy_client::retry::Backoff;
@@ -196,6 +196,60 @@ async fn messages_stay_inside_their_bounds_with_many_small_operations() {
     assert!(batches.iter().all(|count| *count <= fit), "{batches:?}");
 }
 
+/// Small and large requests wait in different forms. Their responses are matched correctly within one batch.
+#[tokio::test]
+async fn requests_of_all_sizes_arrive_intact_in_shared_batches() {
+    let server = Fake::start().await;
+    server.on_execute(|request| match &request.ops[0].kind {
+        Some(op::Kind::Put(put)) if put.value.iter().all(|byte| *byte == put.key[0]) => {
+            Reply::Answer(applied(put.value.len() as u64))
+        }
+        _ => Reply::Answer(applied(u64::MAX)),
+    });
+    let shop = shop(&[&server], long_timeouts()).await;
+    let sizes = [0, 100_000, 1, 127, 128, 2_047, 2_048, 2_049, 16_384, 256];
+    let puts = (0..)
+        .zip(sizes)
+        .map(|(byte, size)| shop.put(vec![byte], vec![byte; size]).send());
+    for (written, size) in join_all(puts).await.into_iter().zip(sizes) {
+        assert_eq!(written.expect("written").pair.version.0, size as u64);
+    }
+    assert_eq!(sequences(&server), (1..=10).collect::<Vec<_>>());
+    assert!(server.seen(|seen| seen.batches.len()) < sizes.len());
+}
+
+#[test]
+fn writes_on_several_threads_are_sent_once_even_if_some_are_cancelled() {
+    let (servers, clients) = (runtime(1), runtime(4));
+    let server = servers.block_on(Fake::start());
+    server.on_execute(|request| {
+        let id = request.request_id.as_ref().expect("a write has an id");
+        assert!(request.answered_upto < id.sequence);
+        Reply::Answer(applied(id.sequence))
+    });
+    let shop = clients.block_on(shop(&[&server], long_timeouts()));
+    // With the route cached, the first poll of a write takes an id and queues the request.
+    clients
+        .block_on(shop.put("k", "v").send())
+        .expect("written");
+    let callers = (0..8).map(|_| {
+        let shop = shop.clone();
+        clients.spawn(async move {
+            for _ in 0..100 {
+                let _ = shop.put("k", "cancelled").send().now_or_never();
+                let written = shop.put("k", "v").await.expect("written");
+                assert_eq!(written.pair.version.0, written.request_id.sequence.0);
+            }
+        })
+    });
+    for caller in clients.block_on(join_all(callers)) {
+        caller.expect("the caller does not panic");
+    }
+    assert!(sequences(&server).is_sorted_by(|a, b| a < b));
+    let session = shop.session();
+    assert_eq!(session.answered_upto(), session.next_sequence() - 1);
+}
+
 /// A node reports in this way that the response exceeds the message limit. A retry would not help.
 #[tokio::test]
 async fn a_write_whose_answer_cannot_be_sent_is_unknown_at_once() {
@@ -308,5 +362,32 @@ fn caller_that_blocks_its_thread_does_not_block_others() {
         });
         clients.block_on(writes).expect("answered");
         clients.block_on(computes).expect("answered");
+    }
+}
+
+/// A runtime polls for I/O only on an idle thread. Delivering a response must therefore leave another thread awake.
+#[test]
+fn caller_that_blocks_its_thread_after_a_single_response_does_not_block_others() {
+    let (servers, clients) = (runtime(1), runtime(2));
+    let server = servers.block_on(Fake::start());
+    server.on_execute(|_| Reply::Answer(applied(1)));
+    let shop = clients.block_on(shop(&[&server], long_timeouts()));
+    for _ in 0..5 {
+        let (answered, wait) = mpsc::channel();
+        let (computing, writing) = (shop.clone(), shop.clone());
+        clients.spawn(async move {
+            // A timer, because a wake from outside the runtime would itself wake the idle thread.
+            sleep(Duration::from_millis(100)).await;
+            writing.put("later", "v").await.expect("written");
+            let _ = answered.send(());
+        });
+        let computes = clients.spawn(async move {
+            // Let both threads become idle.
+            sleep(Duration::from_millis(20)).await;
+            computing.put("first", "v").await.expect("written");
+            wait.recv_timeout(Duration::from_secs(30))
+        });
+        let waited = clients.block_on(computes).expect("the task does not panic");
+        waited.expect("the other write is answered meanwhile");
     }
 }

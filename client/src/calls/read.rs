@@ -8,10 +8,11 @@ use crate::check;
 use crate::error::{AttemptError, Error};
 use crate::expiry::{Expiry, ObjectWithExpiry};
 use crate::namespace::Namespace;
-use crate::object::{Found, Object, wire_pair};
+use crate::object::{Found, Object, pair, wire_pair};
 use crate::retry::{Attempts, RetryPolicy};
 use crate::route::CopyOrder;
 use crate::routing::shard_request::{Destination, ShardRequest};
+use crate::transport::stream_item::{ItemWriter, StreamItem};
 use bytes::Bytes;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
@@ -109,13 +110,23 @@ impl Read {
     }
 
     pub async fn send(self) -> Result<Found, Error> {
-        Ok(self.with_expiry().await?.0)
+        self.fetch().await.map(Found::from_wire)
     }
 
     /// Sends the read, and also returns one entry per key with the object's expiry time. An entry is `None` if the
     /// object is absent or never expires.
     pub async fn with_expiry(self) -> Result<(Found, Vec<Option<Expiry>>), Error> {
-        let namespace = self.namespace.clone();
+        let wire = self.fetch().await?;
+        let objects = wire.objects.iter();
+        let expiries = objects
+            .map(|found| found.object.as_ref().and_then(Expiry::of))
+            .collect();
+        Ok((Found::from_wire(wire), expiries))
+    }
+
+    /// Sends and retries the read, and updates the session's tokens.
+    async fn fetch(&self) -> Result<v1::ReadResponse, Error> {
+        let namespace = &self.namespace;
         let shared = namespace.shared();
         let deadline = shared.deadline(self.deadline);
         check::name("namespace", namespace.name()).map_err(Error::Invalid)?;
@@ -130,7 +141,7 @@ impl Read {
             _ => CopyOrder::Any(shared.spread()),
         };
         let attempts = Attempts::new(None, false);
-        let policy = RetryPolicy::new(attempts, order, shared.settings.backoff, false);
+        let mut policy = RetryPolicy::new(attempts, order, shared.settings.backoff, false);
         let destination = Destination {
             cache: namespace.cache(),
             index,
@@ -147,20 +158,14 @@ impl Read {
             bytes,
             required,
         };
-        let wire = destination.send(&mut request, policy).await?;
-        let objects = wire.objects.iter();
-        let expiries = objects
-            .map(|found| found.object.as_ref().and_then(Expiry::of))
-            .collect();
-        let found = Found::from_wire(wire);
+        let wire = destination.send(&mut request, &mut policy).await?;
+        let (tokens, token) = (namespace.tokens(), pair(wire.token));
         if uses_own_tokens {
-            namespace
-                .tokens()
-                .settle(index, &request.required, found.token);
+            tokens.settle(index, &request.required, token);
         } else {
-            namespace.tokens().raise(index, found.token);
+            tokens.raise(index, token);
         }
-        Ok((found, expiries))
+        Ok(wire)
     }
 }
 
@@ -194,8 +199,8 @@ impl Get {
 
     /// Returns the object, or `None` if it is absent.
     pub async fn send(self) -> Result<Option<Object>, Error> {
-        let found = self.0.send().await?;
-        Ok(found.objects.into_iter().next().flatten())
+        let found = self.0.fetch().await?.objects.pop();
+        Ok(found.and_then(|found| found.object).map(Object::from))
     }
 
     /// Sends the read, and returns the object with its expiry time, or `None` if the object is absent.
@@ -216,8 +221,8 @@ impl IntoFuture for Get {
     }
 }
 
-struct ReadRequest {
-    read: Read,
+struct ReadRequest<'a> {
+    read: &'a Read,
     bytes: usize,
     /// At level `Session`, the log positions that the copy must have reached, oldest first.
     required: Vec<LogPosition>,
@@ -226,21 +231,31 @@ struct ReadRequest {
 /// A copy may wait for the attempt timeout divided by this number to catch up. Then another copy is tried.
 const WAIT_DIVISOR: u32 = 4;
 
-impl ShardRequest for ReadRequest {
-    type Answer = v1::ReadResponse;
-
-    fn message(&self, index: u32, forward: bool, left: Duration) -> stream_item::Kind {
-        let read = &self.read;
-        let (token, earlier) = match self.required.split_last() {
+impl ReadRequest<'_> {
+    /// Returns the newest required position, and the earlier ones.
+    fn tokens(&self) -> (Option<v1::Pair>, &[LogPosition]) {
+        match self.required.split_last() {
             Some((newest, earlier)) => (Some(wire_pair(*newest)), earlier),
-            None => (None, [].as_slice()),
-        };
-        let left = match read.level {
+            None => (None, &[]),
+        }
+    }
+
+    fn deadline_ms(&self, left: Duration) -> u32 {
+        let left = match self.read.level {
             ReadLevel::Session | ReadLevel::Bounded(_) => {
                 left.min(self.attempt_timeout() / WAIT_DIVISOR)
             }
             _ => left,
         };
+        (left.as_millis() as u32).max(1)
+    }
+}
+
+impl ShardRequest for ReadRequest<'_> {
+    type Answer = v1::ReadResponse;
+
+    fn message(&self, index: u32, forward: bool, left: Duration) -> stream_item::Kind {
+        let (read, (token, earlier)) = (self.read, self.tokens());
         stream_item::Kind::Read(v1::ReadRequest {
             namespace: read.namespace.name().to_string(),
             keys: read.keys.clone(),
@@ -248,11 +263,35 @@ impl ShardRequest for ReadRequest {
             shard: Some(index),
             token,
             staleness_ms: read.level.staleness_ms(),
-            deadline_ms: (left.as_millis() as u32).max(1),
+            deadline_ms: self.deadline_ms(left),
             refuse_forwarding: !forward,
             earlier_tokens: earlier.iter().copied().map(wire_pair).collect(),
             site: read.namespace.shared().settings.site.clone(),
         })
+    }
+
+    /// The numbers are those of the fields of `ReadRequest`.
+    fn encode(&self, index: u32, forward: bool, left: Duration) -> StreamItem {
+        let (read, (token, earlier)) = (self.read, self.tokens());
+        let mut item = ItemWriter::new(self.bytes);
+        item.bytes(1, read.namespace.name().as_bytes());
+        for key in &read.keys {
+            // A checked key is never empty, so none is left out.
+            item.bytes(2, key);
+        }
+        item.uint(3, read.level.wire() as u32);
+        item.optional_uint(4, index);
+        if let Some(token) = &token {
+            item.message(5, token);
+        }
+        item.uint(6, read.level.staleness_ms());
+        item.deadline_ms(self.deadline_ms(left));
+        item.uint(8, !forward);
+        for position in earlier {
+            item.message(9, &wire_pair(*position));
+        }
+        item.bytes(10, read.namespace.shared().settings.site.as_bytes());
+        item.into_read()
     }
 
     fn bytes(&self) -> usize {
@@ -275,4 +314,50 @@ impl ShardRequest for ReadRequest {
     }
 
     fn replace_id(&mut self, _table_time_ms: Option<u64>, _policy: &mut RetryPolicy) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::stream_item::{any_number, assert_encodes_as};
+    use crate::{Client, Settings};
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    #[tokio::test]
+    async fn a_read_is_encoded_exactly_like_its_message() {
+        let rng = &mut StdRng::seed_from_u64(1);
+        // Nothing is sent, so the listener only provides an address.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = listener.local_addr().expect("bound").to_string();
+        for site in ["", "east"] {
+            let settings = Settings {
+                site: site.to_string(),
+                ..Settings::default()
+            };
+            let client = Client::connect_with([&address], settings).await;
+            let namespace = client.expect("the address is valid").namespace("orders");
+            for round in 0..2_000 {
+                let bounded = ReadLevel::Bounded(Duration::from_millis(any_number(rng)));
+                let levels = [
+                    ReadLevel::Primary,
+                    ReadLevel::Any,
+                    ReadLevel::Session,
+                    bounded,
+                ];
+                let keys = (0..round % 5).map(|_| vec![7; rng.random_range(1..300)]);
+                let request = ReadRequest {
+                    read: &namespace.read(keys).level(levels[round % 4]),
+                    bytes: 0,
+                    required: (0..round % 3)
+                        .map(|_| LogPosition::new(any_number(rng), any_number(rng)))
+                        .collect(),
+                };
+                let (index, forward) = (any_number(rng) as u32, rng.random());
+                let left = Duration::from_millis(any_number(rng) % 20_000);
+                let message = request.message(index, forward, left);
+                assert_encodes_as(request.encode(index, forward, left), message, rng);
+            }
+        }
+    }
 }

@@ -11,10 +11,11 @@ use crate::idempotency;
 use crate::namespace::Namespace;
 use crate::object::{Value, Written, wire_pair, wire_request_id, wire_value};
 use crate::retry::{Attempts, RetryPolicy};
-use crate::route::CopyOrder;
+use crate::route::{CopyOrder, Route};
 use crate::routing::shard_request::{Destination, ShardRequest};
 use crate::session::Session;
 use crate::transport::server::TraceContext;
+use crate::transport::stream_item::{ItemWriter, StreamItem, bytes_len, nested_len, uint_len};
 use bytes::Bytes;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
@@ -424,7 +425,7 @@ impl Write {
         let Some(id) = self.request_id else {
             return self.send_attempts().await;
         };
-        let session = self.namespace.session().clone();
+        let session = self.namespace.session();
         let is_first = !id.client.is_keyed() && session.begin_write(id);
         match self.send_attempts().await {
             Err(error) if id.client.is_keyed() => Err(idempotency::final_error(id, error)),
@@ -438,91 +439,83 @@ impl Write {
     }
 
     /// Sends and retries the write. An error describes only the attempts of this call.
-    async fn send_attempts(self) -> Result<Written, Error> {
-        let Write {
-            namespace,
-            ops,
-            preconditions,
-            copies,
-            deadline,
-            request_id,
-            idempotency_key: _,
-            resolves,
-            call,
-            consent,
-            trace,
-            has_ttl_without_op,
-        } = self;
-        if has_ttl_without_op {
+    async fn send_attempts(&self) -> Result<Written, Error> {
+        if self.has_ttl_without_op {
             let why = "a time to live must follow an operation on the object that expires";
             return Err(Error::Invalid(Failure::field("ttl", why)));
         }
-        let trace = trace.map(|trace| parse_traceparent(&trace)).transpose()?;
+        let Write {
+            namespace, consent, ..
+        } = self;
+        let trace = self.trace.as_deref().map(parse_traceparent).transpose()?;
         let consent_ms = check::consent(consent.time, consent.willing).map_err(Error::Invalid)?;
         let shared = namespace.shared();
-        let start_deadline = shared.deadline(deadline);
-        let deadline = match deadline {
-            None => start_deadline + consent.time.unwrap_or_default(),
-            Some(_) => start_deadline,
+        let start_deadline = shared.deadline(self.deadline);
+        let deadline = match (self.deadline, consent.time) {
+            (None, Some(time)) => start_deadline + time,
+            _ => start_deadline,
         };
-        check::name("namespace", namespace.name()).map_err(Error::Invalid)?;
-        let checked = match (&call, resolves) {
-            (Some((_, call)), _) => check::call(call, &ops, &preconditions),
-            (None, Some(_)) => check::resolution(&ops, &preconditions),
-            (None, None) => check::request(&ops, &preconditions),
-        };
-        let bytes = checked.map_err(Error::Invalid)?;
+        let bytes = self.check().map_err(Error::Invalid)?;
         let index = {
             let route = namespace.cache().get(start_deadline).await?;
-            let keys = ops.iter().filter_map(check::op_key);
-            let mut keys = keys
-                .chain(preconditions.iter().map(|condition| &condition.key))
-                .peekable();
-            let conflict_shard = resolves.map(|(conflict, _)| conflict.shard);
-            let explicit = call
-                .as_ref()
-                .map_or(conflict_shard, |(shard, _)| Some(*shard));
-            let computed = match (explicit, keys.peek()) {
-                (Some(index), None) => index,
-                _ => route.shard_of(keys).map_err(Error::Invalid)?.index,
-            };
-            let index = explicit.unwrap_or(computed);
-            if index != computed || index >= route.shard_count() {
-                let why = format!("the keys are not in the specified shard {index}");
-                return Err(Error::Invalid(Failure::field("shard", why)));
-            }
-            index
+            self.shard_index(&route).map_err(Error::Invalid)?
         };
         if consent_ms > 0 {
             Box::pin(namespace.check_consent(start_deadline)).await?;
         }
         let mut request = WriteRequest {
-            open: OpenRequest::new(namespace.session(), request_id),
-            namespace: &namespace,
-            ops,
-            preconditions,
-            copies,
+            open: OpenRequest::new(namespace.session(), self.request_id),
+            write: self,
             bytes,
-            resolves,
-            call: call.map(|(_, call)| call),
-            consent: (consent_ms, consent.willing),
+            consent_ms,
             trace,
         };
         let attempts = Attempts::new(Some(request.open.id), true);
-        let replaceable = request_id.is_none() && namespace.session().replaceable();
+        let replaceable = self.request_id.is_none() && namespace.session().replaceable();
         let backoff = shared.settings.backoff;
-        let policy = RetryPolicy::new(attempts, CopyOrder::Primary, backoff, replaceable);
+        let mut policy = RetryPolicy::new(attempts, CopyOrder::Primary, backoff, replaceable);
         let destination = Destination {
             cache: namespace.cache(),
             index,
             deadline,
         };
-        let answer = destination.send(&mut request, policy).await;
+        let answer = destination.send(&mut request, &mut policy).await;
         request.open.close(&answer);
         if let Ok(written) = &answer {
             namespace.tokens().raise(index, written.pair);
         }
         answer
+    }
+
+    /// Checks the write against the limits, and returns the total size of its keys, names and values.
+    fn check(&self) -> Result<usize, Failure> {
+        check::name("namespace", self.namespace.name())?;
+        let (ops, preconditions) = (&self.ops, &self.preconditions);
+        match (&self.call, self.resolves) {
+            (Some((_, call)), _) => check::call(call, ops, preconditions),
+            (None, Some(_)) => check::resolution(ops, preconditions),
+            (None, None) => check::request(ops, preconditions),
+        }
+    }
+
+    fn shard_index(&self, route: &Route) -> Result<u32, Failure> {
+        let keys = self.ops.iter().filter_map(check::op_key);
+        let mut keys = keys
+            .chain(self.preconditions.iter().map(|condition| &condition.key))
+            .peekable();
+        let conflict_shard = self.resolves.map(|(conflict, _)| conflict.shard);
+        let call_shard = self.call.as_ref().map(|(shard, _)| *shard);
+        let explicit = call_shard.or(conflict_shard);
+        let computed = match explicit {
+            Some(index) if keys.peek().is_none() => index,
+            _ => route.shard_of(keys)?.index,
+        };
+        let index = explicit.unwrap_or(computed);
+        if index != computed || index >= route.shard_count() {
+            let why = format!("the keys are not in the specified shard {index}");
+            return Err(Failure::field("shard", why));
+        }
+        Ok(index)
     }
 
     fn op(mut self, kind: op::Kind) -> Write {
@@ -578,7 +571,7 @@ fn parse_traceparent(context: &str) -> Result<Box<TraceContext>, Error> {
 struct OpenRequest<'a> {
     session: &'a Session,
     id: RequestId,
-    /// Whether only this call knows the id.
+    /// Whether the id is still open and only this call knows it.
     is_private: bool,
 }
 
@@ -596,7 +589,10 @@ impl<'a> OpenRequest<'a> {
 
     fn close(&mut self, answer: &Result<Written, Error>) {
         match answer {
-            Ok(_) => self.session.forget(self.id),
+            Ok(_) => {
+                self.is_private = false;
+                self.session.forget(self.id);
+            }
             Err(Error::OutcomeUnknown { .. }) => {
                 self.is_private = false;
                 self.session.on_unknown(self.id);
@@ -618,44 +614,96 @@ impl Drop for OpenRequest<'_> {
 
 struct WriteRequest<'a> {
     open: OpenRequest<'a>,
-    namespace: &'a Namespace,
-    ops: Vec<v1::Op>,
-    preconditions: Vec<v1::Precondition>,
-    copies: u32,
+    write: &'a Write,
     bytes: usize,
-    resolves: Option<(ConflictId, LogPosition)>,
-    call: Option<Box<v1::Call>>,
-    /// The consent timeout in milliseconds, and whether one acceptance is enough.
-    consent: (u32, bool),
+    consent_ms: u32,
     trace: Option<Box<TraceContext>>,
+}
+
+impl WriteRequest<'_> {
+    fn resolution(&self) -> Option<v1::Resolution> {
+        self.write
+            .resolves
+            .map(|(conflict, position)| v1::Resolution {
+                conflict: Some(conflict.wire()),
+                shown: Some(wire_pair(position)),
+            })
+    }
+}
+
+fn deadline_ms(left: Duration) -> u32 {
+    (left.as_millis() as u64).clamp(1, limits::DEADLINE_MS_MAX) as u32
 }
 
 impl ShardRequest for WriteRequest<'_> {
     type Answer = Written;
 
     fn message(&self, index: u32, forward: bool, left: Duration) -> stream_item::Kind {
+        let write = self.write;
         stream_item::Kind::Execute(v1::ExecuteRequest {
             request_id: Some(wire_request_id(self.open.id)),
-            namespace: self.namespace.name().to_string(),
+            namespace: write.namespace.name().to_string(),
             shard: Some(index),
-            ops: self.ops.clone(),
-            preconditions: self.preconditions.clone(),
-            copies: self.copies,
-            deadline_ms: (left.as_millis() as u64).clamp(1, limits::DEADLINE_MS_MAX) as u32,
+            ops: write.ops.clone(),
+            preconditions: write.preconditions.clone(),
+            copies: write.copies,
+            deadline_ms: deadline_ms(left),
             answered_upto: self.open.session.answered_before(self.open.id),
             refuse_forwarding: !forward,
-            resolves: self.resolves.map(|(conflict, position)| v1::Resolution {
-                conflict: Some(conflict.wire()),
-                shown: Some(wire_pair(position)),
-            }),
-            site: self.namespace.shared().settings.site.clone(),
-            consent_ms: self.consent.0,
-            consent_willing: self.consent.1,
-            call: self.call.as_deref().cloned(),
+            resolves: self.resolution(),
+            site: write.namespace.shared().settings.site.clone(),
+            consent_ms: self.consent_ms,
+            consent_willing: write.consent.willing,
+            call: write.call.as_ref().map(|(_, call)| v1::Call::clone(call)),
             // A key travels as its request id. The client retries by itself, so the node must not wait.
             idempotency_key: Bytes::new(),
             wait: false,
         })
+    }
+
+    /// The numbers are those of the fields of `ExecuteRequest`, and of the messages in it.
+    fn encode(&self, index: u32, forward: bool, left: Duration) -> StreamItem {
+        let (write, id) = (self.write, self.open.id);
+        let mut item = ItemWriter::new(self.bytes);
+        let client = id.client.to_bytes();
+        item.nested(1, bytes_len(&client) + uint_len(id.sequence.0));
+        item.bytes(1, &client);
+        item.uint(2, id.sequence.0);
+        item.bytes(2, write.namespace.name().as_bytes());
+        item.optional_uint(3, index);
+        for op in &write.ops {
+            // prost clones each `Bytes` that it encodes, which allocates for a new key or value. The pattern is
+            // exhaustive, so that a new field cannot be left out.
+            if let v1::Op {
+                kind: Some(op::Kind::Put(op::Put { key, value })),
+            } = op
+            {
+                let put_len = bytes_len(key) + bytes_len(value);
+                item.nested(4, nested_len(put_len));
+                item.nested(1, put_len);
+                item.bytes(1, key);
+                item.bytes(2, value);
+            } else {
+                item.message(4, op);
+            }
+        }
+        for precondition in &write.preconditions {
+            item.message(5, precondition);
+        }
+        item.uint(6, write.copies);
+        item.deadline_ms(deadline_ms(left));
+        item.uint(8, self.open.session.answered_before(id));
+        item.uint(9, !forward);
+        if let Some(resolution) = self.resolution() {
+            item.message(10, &resolution);
+        }
+        item.bytes(11, write.namespace.shared().settings.site.as_bytes());
+        item.uint(12, self.consent_ms);
+        item.uint(13, write.consent.willing);
+        if let Some((_, call)) = &write.call {
+            item.message(14, &**call);
+        }
+        item.into_write()
     }
 
     fn bytes(&self) -> usize {
@@ -667,10 +715,10 @@ impl ShardRequest for WriteRequest<'_> {
     }
 
     fn attempt_timeout(&self) -> Duration {
-        if self.copies > 0 || self.consent.0 > 0 {
+        if self.write.copies > 0 || self.consent_ms > 0 {
             return Duration::from_millis(limits::DEADLINE_MS_MAX);
         }
-        self.namespace.shared().settings.attempt_timeout
+        self.write.namespace.shared().settings.attempt_timeout
     }
 
     fn parse(&self, answer: stream_answer::Kind) -> Result<Written, AttemptError> {
@@ -689,5 +737,77 @@ impl ShardRequest for WriteRequest<'_> {
         let session = self.open.session;
         self.open.id = session.replace_id(self.open.id.client, table_time_ms);
         policy.renamed(self.open.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::stream_item::{any_number, assert_encodes_as};
+    use crate::{Client, Settings};
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+    use understudy_proto::ClientId;
+
+    fn any_write(namespace: &Namespace, rng: &mut StdRng) -> Write {
+        let mut write = match rng.random_bool(0.2) {
+            true => namespace.delete_prefix_in(0, "prefix"),
+            false => namespace.transaction(),
+        };
+        for _ in 0..rng.random_range(0..6) {
+            let [key, value] = [(); 2].map(|()| vec![7; any_number(rng) as usize % 300]);
+            let position = LogPosition::new(any_number(rng), any_number(rng));
+            let request_id = namespace.session().take_request_id();
+            namespace.session().forget(request_id);
+            let conflict = ConflictId {
+                shard: 1,
+                request_id,
+                cut_off: position,
+            };
+            write = match rng.random_range(0..10) {
+                0 => write.add(key, value, rng.random()),
+                1 => write.if_pair(key, position),
+                2 => write.resolve(conflict, position),
+                3 => write.copies(any_number(rng) as u32),
+                4 => write.consent_willing(),
+                5 => write.put(key, value).ttl(Duration::from_secs(1)),
+                _ => write.put(key, value),
+            };
+        }
+        write
+    }
+
+    #[tokio::test]
+    async fn a_write_is_encoded_exactly_like_its_message() {
+        let rng = &mut StdRng::seed_from_u64(1);
+        // Nothing is sent, so the listener only provides an address.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = listener.local_addr().expect("bound").to_string();
+        for site in ["", "east"] {
+            let settings = Settings {
+                site: site.to_string(),
+                ..Settings::default()
+            };
+            let client = Client::connect_with([&address], settings).await;
+            let namespace = client.expect("the address is valid").namespace("orders");
+            for _ in 0..2_000 {
+                let session = namespace.session();
+                let mut foreign = session.take_request_id();
+                session.forget(foreign);
+                foreign.client = ClientId::from_parts(rng.random(), rng.random());
+                foreign.sequence.0 = any_number(rng);
+                let request = WriteRequest {
+                    open: OpenRequest::new(session, rng.random_bool(0.3).then_some(foreign)),
+                    write: &any_write(&namespace, rng),
+                    bytes: 0,
+                    consent_ms: any_number(rng) as u32,
+                    trace: None,
+                };
+                let (index, forward) = (any_number(rng) as u32, rng.random());
+                let left = Duration::from_millis(any_number(rng) % 20_000);
+                let message = request.message(index, forward, left);
+                assert_encodes_as(request.encode(index, forward, left), message, rng);
+            }
+        }
     }
 }

@@ -12,6 +12,7 @@ use crate::retry::{RetryPolicy, Step};
 use crate::route::{Redirect, Route, ShardRoute};
 use crate::transport::progress::AttemptLimit;
 use crate::transport::server::TraceContext;
+use crate::transport::stream_item::{SMALL_BYTES_MAX, StreamItem};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -26,6 +27,9 @@ pub(crate) trait ShardRequest {
     /// Builds the message of one attempt. `forward` allows a secondary to forward it to the primary. `left` is the time
     /// that the server may take.
     fn message(&self, shard_index: u32, forward: bool, left: Duration) -> stream_item::Kind;
+
+    /// Encodes the same message as [`ShardRequest::message`], without building it.
+    fn encode(&self, shard_index: u32, forward: bool, left: Duration) -> StreamItem;
 
     /// Returns the size of the request's keys and values.
     fn bytes(&self) -> usize;
@@ -57,14 +61,14 @@ impl Destination<'_> {
     pub async fn send<R: ShardRequest>(
         &self,
         request: &mut R,
-        mut policy: RetryPolicy,
+        policy: &mut RetryPolicy,
     ) -> Result<R::Answer, Error> {
-        let mut step = self.start(&mut policy)?;
+        let mut step = self.start(policy)?;
         loop {
             step = match step {
                 Step::Ask { node, forward } => match self.attempt(request, node, forward).await {
                     Ok(answer) => return Ok(answer),
-                    Err(error) => self.on_error(&mut policy, node, error)?,
+                    Err(error) => self.on_error(policy, node, error)?,
                 },
                 Step::AskManagers => {
                     // Boxed, like the wait below, to keep rare paths out of each request's future.
@@ -78,11 +82,11 @@ impl Destination<'_> {
                     if self.time_left().is_zero() {
                         return Err(policy.give_up());
                     }
-                    self.start(&mut policy)?
+                    self.start(policy)?
                 }
                 Step::NewClientId { table_time_ms } => {
-                    request.replace_id(table_time_ms, &mut policy);
-                    self.start(&mut policy)?
+                    request.replace_id(table_time_ms, policy);
+                    self.start(policy)?
                 }
                 Step::Stop(error) => return Err(error),
             };
@@ -107,9 +111,12 @@ impl Destination<'_> {
             return Err(AttemptError::NotSent(format!("node {node} has no address")));
         };
         let shared = self.cache.shared();
-        let tunnel = shared.tunnel.choose_for(node, Instant::now());
+        let tunnel = match shared.tunnel.is_direct() {
+            true => None,
+            false => shared.tunnel.choose_for(node, Instant::now()),
+        };
         let direct = route.as_deref().filter(|_| tunnel.is_none());
-        let expected_node = direct.and_then(|route| route.node_at(address));
+        let expected_node = move || direct.and_then(|route| route.node_at(address));
         let (address, forward) = match &tunnel {
             Some(other) => (other.as_str(), true),
             None => (address, forward),
@@ -121,17 +128,29 @@ impl Destination<'_> {
         let limit = AttemptLimit::new(now, request.attempt_timeout(), self.deadline);
         // The server gets slightly less than the remaining time, so that its own error arrives before the deadline.
         let left = self.deadline.saturating_duration_since(now);
-        let margin = (left / 20).min(Duration::from_millis(100));
-        let message = || request.message(self.index, forward, left - margin);
-        let answer = server
-            .send(expected_node, message, request.trace(), limit)
-            .await;
-        if tunnel.is_none() {
-            let answer = answer.map_err(|error| self.direct_failed(node, error))?;
-            shared.tunnel.on_direct_response();
-            return request.parse(answer);
+        let left = left - (left / 20).min(Duration::from_millis(100));
+        let answer = if server.uses_stream(request.trace()) {
+            let item = match request.bytes() <= SMALL_BYTES_MAX {
+                true => request.encode(self.index, forward, left),
+                false => StreamItem::from_message(request.message(self.index, forward, left)),
+            };
+            server.send_in_stream(expected_node, item, &limit).await
+        } else {
+            let trace = request.trace().cloned();
+            let message = || request.message(self.index, forward, left);
+            // Boxed, so that the future of a request on a stream stays small.
+            Box::pin(server.send_unary(expected_node(), message(), trace, limit)).await
+        };
+        match answer {
+            Ok(answer) => {
+                if tunnel.is_none() {
+                    shared.tunnel.on_direct_response();
+                }
+                request.parse(answer)
+            }
+            Err(error) if tunnel.is_none() => Err(self.direct_failed(node, error)),
+            Err(error) => Err(self.tunnel_failed(address, node, error)),
         }
-        request.parse(answer.map_err(|error| self.tunnel_failed(address, node, error))?)
     }
 
     /// Records a failed attempt through a tunnel. The server behind the endpoint may not be a node at all, so

@@ -3,6 +3,10 @@
 //! In tonic, a connection consists of several futures that dispatch requests, encode a stream's messages, and write and
 //! read the socket. Each message wakes them in sequence. As separate tasks, each would be scheduled separately,
 //! possibly on another thread. In one task, a message passes through all of them at once.
+//!
+//! `FuturesUnordered` schedules the task once more whenever one part wakes another. That extra poll is needed, because
+//! it wakes an idle thread. Without it, no thread would poll for I/O while a caller computes on the thread that
+//! delivered its response.
 
 use futures::future::{BoxFuture, CatchUnwind, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};

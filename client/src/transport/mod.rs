@@ -8,4 +8,6 @@ pub(crate) mod pipe;
 pub mod progress;
 pub(crate) mod server;
 pub(crate) mod status;
+mod stream_codec;
+pub(crate) mod stream_item;
 pub(crate) mod stubs;

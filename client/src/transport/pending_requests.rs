@@ -86,6 +86,11 @@ impl<R, A> PendingRequests<R, A> {
         Some((tag, self.sender.take_if(|_| !self.held)))
     }
 
+    /// Returns an upper bound on the number of requests that wait to be sent.
+    pub fn unsent_max(&self) -> usize {
+        self.unsent.len()
+    }
+
     /// Returns the next request to send.
     pub fn unsent(&mut self) -> Option<&mut R> {
         // Skip abandoned requests.

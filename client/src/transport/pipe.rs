@@ -9,53 +9,39 @@ use super::connection_task::{ConnectionTask, yield_to_tasks};
 use super::pending_requests::PendingRequests;
 use super::progress::{AttemptLimit, CallState, Transfer};
 use super::status::{attempt_error, is_wrong_server};
-use super::stubs::objects;
+use super::stream_codec::{Batch, decode_into, execute_stream};
+use super::stream_item::StreamItem;
 use crate::error::AttemptError;
 use crate::settings::Settings;
+use bytes::Bytes;
 use futures::Stream;
+use smallvec::SmallVec;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
+use std::task::{Context, Poll, Waker};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
-use understudy_proto::v1::{self, objects_client::ObjectsClient, stream_answer, stream_item};
+use understudy_proto::v1::{self, stream_answer};
+
+/// The list of decoded responses keeps at most this capacity from one message to the next.
+const ANSWERS_KEPT_MAX: usize = 32;
 
 type Answer = Result<stream_answer::Kind, AttemptError>;
 type Pending = Mutex<PendingRequests<Request, Answer>>;
 
 #[derive(Debug)]
 struct Request {
-    kind: stream_item::Kind,
-    /// The encoded size, which for many small operations is several times the size of their keys and values.
-    bytes: usize,
+    item: StreamItem,
     queued_at: Instant,
-}
-
-impl Request {
-    /// Subtracts the time spent in the queue from the request's deadline. Returns false if no time is left.
-    fn deduct_queue_time(&mut self, now: Instant) -> bool {
-        let waited_ms = now.duration_since(self.queued_at).as_millis() as u32;
-        let deadline_ms = match &mut self.kind {
-            stream_item::Kind::Execute(request) => &mut request.deadline_ms,
-            stream_item::Kind::Read(request) => &mut request.deadline_ms,
-        };
-        *deadline_ms = deadline_ms.saturating_sub(waited_ms);
-        // A deadline of 0 would mean the default.
-        *deadline_ms > 0
-    }
 }
 
 #[derive(Debug)]
 pub(crate) struct Pipe {
     pending: Arc<Pending>,
     transfer: Transfer,
-    opened: Instant,
-    /// The start of the newest attempt that has its response, in microseconds after `opened`.
-    newest_answered_us: AtomicU64,
+    /// The start of the newest attempt that has its response. At first, the time at which the pipe was opened.
+    newest_answered: Mutex<Instant>,
     /// Dropping this ends the reader. Otherwise the server would keep the stream, and thus the connection, open.
     _open: oneshot::Sender<()>,
 }
@@ -76,9 +62,7 @@ impl Pipe {
             started_at: None,
         };
         let (channel, transfer) = channel.tracked();
-        // Servers of the first release put all waiting responses into one message, however large it gets.
-        let stub = objects(channel).max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
-        let reading = read_answers(stub, address.to_string(), outgoing, pending.clone());
+        let reading = read_answers(channel, address.to_string(), outgoing, pending.clone());
         let (open, dropped) = oneshot::channel();
         let end = CloseOnDrop(pending.clone());
         connection.run(async move {
@@ -92,8 +76,7 @@ impl Pipe {
         Pipe {
             pending,
             transfer,
-            opened: Instant::now(),
-            newest_answered_us: AtomicU64::new(0),
+            newest_answered: Mutex::new(Instant::now()),
             _open: open,
         }
     }
@@ -105,13 +88,11 @@ impl Pipe {
     /// Sends a request. `since` is the time from which its deadline counts.
     pub fn send(
         &self,
-        kind: stream_item::Kind,
+        item: StreamItem,
         since: Instant,
     ) -> Result<PendingAnswer<'_>, AttemptError> {
-        let bytes = kind.encoded_len();
         let added = lock(&self.pending).add(Request {
-            kind,
-            bytes,
+            item,
             queued_at: since,
         });
         let Some((tag, sender)) = added else {
@@ -148,21 +129,16 @@ pub(crate) struct PendingAnswer<'a> {
 
 impl PendingAnswer<'_> {
     /// Waits for the response, unless the attempt stalls or reaches its deadline.
-    pub async fn within(mut self, limit: AttemptLimit) -> Answer {
-        let answer = match timeout_at(limit.first_check(), &mut self).await {
-            Ok(answer) => Some(answer),
-            // Boxed, so that the future of a quick request stays small.
-            Err(_) => Box::pin(self.while_progressing(limit)).await,
-        };
-        let Some(answer) = answer else {
-            return self.on_timeout(self.pipe.transfer.why_timed_out(limit));
-        };
-        let began_us = (limit.began() - self.pipe.opened).as_micros() as u64;
-        self.pipe.newest_answered_us.fetch_max(began_us, Relaxed);
-        answer
+    pub async fn within(&mut self, limit: &AttemptLimit) -> Answer {
+        if let Ok(answer) = timeout_at(limit.first_check(), &mut *self).await {
+            self.on_answer(limit);
+            return answer;
+        }
+        // Boxed, so that the future of a quick request stays small.
+        Box::pin(self.while_progressing(*limit)).await
     }
 
-    async fn while_progressing(&mut self, limit: AttemptLimit) -> Option<Answer> {
+    async fn while_progressing(&mut self, limit: AttemptLimit) -> Answer {
         let (pipe, tag) = (self.pipe, self.tag);
         // The number of body chunks that the connection had taken when the request was first seen as sent. The request
         // is in one of them.
@@ -171,14 +147,22 @@ impl PendingAnswer<'_> {
             if chunks.is_none() && lock(&pipe.pending).was_sent(tag) {
                 chunks = Some(pipe.transfer.chunks());
             }
-            let newest_answered = Duration::from_micros(pipe.newest_answered_us.load(Relaxed));
             CallState {
                 written: chunks.is_some_and(|chunks| pipe.transfer.has_written(chunks)),
                 received_at: pipe.transfer.received_at(),
-                newest_answered: Some(pipe.opened + newest_answered),
+                newest_answered: Some(*lock(&pipe.newest_answered)),
             }
         };
-        pipe.transfer.run_with(limit, self, state).await
+        let Some(answer) = pipe.transfer.run_with(limit, &mut *self, state).await else {
+            return self.on_timeout(pipe.transfer.why_timed_out(limit));
+        };
+        self.on_answer(&limit);
+        answer
+    }
+
+    fn on_answer(&self, limit: &AttemptLimit) {
+        let mut newest = lock(&self.pipe.newest_answered);
+        *newest = limit.began().max(*newest);
     }
 
     fn on_timeout(&self, why: String) -> Answer {
@@ -223,58 +207,61 @@ struct Outgoing {
 }
 
 impl Outgoing {
+    /// Returns `None` if no request waits.
     fn take_batch(
         &self,
         pending: &mut PendingRequests<Request, Answer>,
-        now: Instant,
-    ) -> Vec<v1::StreamItem> {
-        let (mut items, mut bytes) = (Vec::new(), 0);
-        while items.len() < self.batch_max
+        started_at: Instant,
+    ) -> Option<Batch> {
+        let count_max = pending.unsent_max().min(self.batch_max);
+        if count_max == 0 {
+            return None;
+        }
+        let now = Instant::now();
+        let (mut items, mut bytes) = (SmallVec::with_capacity(count_max), 0);
+        while items.len() < count_max
             && let Some(request) = pending.unsent()
         {
-            bytes += request.bytes;
+            bytes += request.item.request_len();
             if bytes > self.batch_bytes_max && !items.is_empty() {
                 break;
             }
-            if !request.deduct_queue_time(now) {
+            let waited_ms = now.duration_since(request.queued_at).as_millis() as u32;
+            if !request.item.deduct(waited_ms) {
                 // The caller's deadline has passed too, and it gets a "not sent" error.
                 pending.skip_unsent();
             } else if let Some((tag, request)) = pending.take_unsent() {
-                let kind = Some(request.kind);
-                items.push(v1::StreamItem { tag, kind });
+                items.push((tag, request.item));
             }
         }
-        items
+        let sent_us = (now.duration_since(started_at).as_micros() as u64).max(1);
+        (!items.is_empty()).then_some(Batch { items, sent_us })
     }
 }
 
 impl Stream for Outgoing {
-    type Item = v1::StreamRequest;
+    type Item = Batch;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let now = Instant::now();
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Batch>> {
         // The connection polls for the first message when the stream starts.
-        let began = *self.started_at.get_or_insert(now);
+        let started_at = *self.started_at.get_or_insert_with(Instant::now);
         let mut pending = lock(&self.pending);
-        let items = self.take_batch(&mut pending, now);
-        if items.is_empty() {
-            ready!(pending.wait_to_send(cx));
-            return Poll::Ready(None);
+        match self.take_batch(&mut pending, started_at) {
+            Some(batch) => Poll::Ready(Some(batch)),
+            None => pending.wait_to_send(cx).map(|()| None),
         }
-        let sent_us = (now.duration_since(began).as_micros() as u64).max(1);
-        Poll::Ready(Some(v1::StreamRequest { items, sent_us }))
     }
 }
 
 /// Reads responses until the stream ends, and then fails the remaining requests.
 async fn read_answers(
-    mut stub: ObjectsClient<Channel>,
+    channel: Channel,
     address: String,
     outgoing: Outgoing,
     pending: Arc<Pending>,
 ) {
-    let why = match stub.execute_stream(outgoing).await {
-        Ok(response) => deliver_all(response.into_inner(), &address, &pending).await,
+    let why = match execute_stream(channel, outgoing).await {
+        Ok(messages) => deliver_all(messages, &address, &pending).await,
         Err(status) if is_wrong_server(&status) => {
             let refused = AttemptError::NotSent(status_text(&address, &status));
             let wakers = lock(&pending).close(|_| Err(refused.clone()));
@@ -287,20 +274,23 @@ async fn read_answers(
 
 /// Delivers responses until the stream ends, and returns why it ended.
 async fn deliver_all(
-    mut answers: tonic::Streaming<v1::StreamResponse>,
+    mut messages: tonic::Streaming<Bytes>,
     address: &str,
     pending: &Pending,
 ) -> String {
-    let mut callers = Vec::new();
+    let (mut response, mut callers) = (v1::StreamResponse::default(), Vec::new());
     loop {
-        let message = match answers.message().await {
-            Ok(Some(message)) => message,
+        let decoded = match messages.message().await {
+            Ok(Some(message)) => decode_into(&mut response, &message),
             Ok(None) => return "the server ended the stream".to_string(),
-            Err(status) => return status_text(address, &status),
+            Err(status) => Err(status),
         };
+        if let Err(status) = decoded {
+            return status_text(address, &status);
+        }
         let is_batch = {
             let mut pending = lock(pending);
-            for answer in message.answers {
+            for answer in response.answers.drain(..) {
                 callers.extend(pending.answer(answer.tag, read_answer(answer.kind)));
             }
             let is_batch = callers.len() > 1;
@@ -310,6 +300,7 @@ async fn deliver_all(
             is_batch
         };
         wake(callers.drain(..));
+        response.answers.shrink_to(ANSWERS_KEPT_MAX);
         if is_batch {
             // Callers that are woken together send their next requests together. Hold the sender until each has run, to
             // keep them in one batch.

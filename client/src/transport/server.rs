@@ -9,11 +9,12 @@ use super::expected_cluster::ExpectedCluster;
 use super::pipe::Pipe;
 use super::progress::{AttemptLimit, Congestion, Connector, KeepAlive};
 use super::status::{attempt_error, too_large};
+use super::stream_item::StreamItem;
 use super::stubs::objects;
 use crate::error::AttemptError;
 use crate::identity;
 use crate::settings::{Settings, Transport};
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -57,7 +58,7 @@ pub(crate) struct Servers {
     settings: Settings,
     congestion: Congestion,
     cluster: Arc<ExpectedCluster>,
-    by_address: RwLock<HashMap<String, Arc<Server>>>,
+    by_address: RwLock<BTreeMap<String, Arc<Server>>>,
 }
 
 impl Servers {
@@ -232,7 +233,8 @@ impl Server {
         if let Ok(permits) = self.in_flight.try_acquire_many(weight) {
             return Ok(permits);
         }
-        match timeout_at(deadline, self.in_flight.acquire_many(weight)).await {
+        // Boxed, so that the future of a request that does not wait stays small.
+        match Box::pin(timeout_at(deadline, self.in_flight.acquire_many(weight))).await {
             Ok(Ok(permits)) => Ok(permits),
             _ => {
                 let why = "too many requests wait for this server".to_string();
@@ -241,46 +243,34 @@ impl Server {
         }
     }
 
-    /// Sends one request, and waits for its response within `limit`. `node` is the node that is expected at this
-    /// address.
-    ///
-    /// The request is built lazily, so that it does not enlarge each enclosing future. A traced request is sent alone,
-    /// because all requests on a stream share the stream's metadata.
-    pub async fn send(
-        &self,
-        node: Option<NodeId>,
-        request: impl FnOnce() -> stream_item::Kind,
-        trace: Option<&TraceContext>,
-        limit: AttemptLimit,
-    ) -> Result<stream_answer::Kind, AttemptError> {
-        let answer = match self.settings.transport {
-            Transport::Stream if trace.is_none() => self.send_in_stream(node, request, limit).await,
-            Transport::Stream | Transport::Unary => {
-                Box::pin(self.send_unary(node, request(), trace.cloned(), limit)).await
-            }
-        };
-        answer.map_err(|error| error.with_address(&self.address))
+    /// Whether to send a request with [`Server::send_in_stream`]. A traced request is sent alone, because all requests
+    /// on a stream share the stream's metadata.
+    pub fn uses_stream(&self, trace: Option<&TraceContext>) -> bool {
+        self.settings.transport == Transport::Stream && trace.is_none()
     }
 
-    /// Sends a request on the pipe. The server counts a request's deadline from its send time, which the client
-    /// measures from the start of the stream. If the client's clock has stalled, as during a laptop's sleep, all later
-    /// requests appear late. The pipe is then replaced.
-    async fn send_in_stream(
+    /// Sends a request on the pipe, and waits for its response within `limit`. `node` returns the node that is expected
+    /// at this address.
+    ///
+    /// The server counts a request's deadline from its send time, which the client measures from the start of the
+    /// stream. If the client's clock has stalled, as during a laptop's sleep, all later requests appear late. The pipe
+    /// is then replaced.
+    pub async fn send_in_stream(
         &self,
-        node: Option<NodeId>,
-        request: impl FnOnce() -> stream_item::Kind,
-        limit: AttemptLimit,
+        node: impl FnOnce() -> Option<NodeId>,
+        request: StreamItem,
+        limit: &AttemptLimit,
     ) -> Result<stream_answer::Kind, AttemptError> {
-        let (pipe, now) = (self.pipe(node), limit.began());
-        let (timeout, pending) = {
-            let request = request();
-            (start_timeout(&request), pipe.send(request, now)?)
-        };
-        let answer = pending.within(limit).await;
-        if answer.as_ref().is_err_and(is_too_late) && now.elapsed() < timeout / 2 {
-            self.retire_pipe(&pipe);
-        }
-        answer
+        let (pipe, timeout_ms) = (self.pipe(node), request.start_timeout_ms());
+        let sent = pipe.send(request, limit.began());
+        let mut pending = sent.map_err(|error| error.with_address(&self.address))?;
+        pending.within(limit).await.map_err(|error| {
+            let is_early = |ms: u32| limit.began().elapsed() < Duration::from_millis(ms.into()) / 2;
+            if is_too_late(&error) && timeout_ms.is_some_and(is_early) {
+                self.retire_pipe(&pipe);
+            }
+            error.with_address(&self.address)
+        })
     }
 
     /// Stops using a pipe for new requests. Requests in flight still get their responses.
@@ -292,14 +282,14 @@ impl Server {
     }
 
     /// Returns the open pipe, or a new one after a break. The server checks `node` once, when the stream opens.
-    fn pipe(&self, node: Option<NodeId>) -> Arc<Pipe> {
+    fn pipe(&self, node: impl FnOnce() -> Option<NodeId>) -> Arc<Pipe> {
         let mut pipe = self.pipe.lock().unwrap_or_else(PoisonError::into_inner);
         match pipe.as_ref() {
             Some(open) if !open.closed() => open.clone(),
             _ => {
                 let Connection { channel, task } = self.connection();
                 let opened = Pipe::open(
-                    channel.expecting(node),
+                    channel.expecting(node()),
                     &task,
                     &self.address,
                     &self.settings,
@@ -311,7 +301,8 @@ impl Server {
         }
     }
 
-    async fn send_unary(
+    /// Sends a request as a call of its own, and waits for its response within `limit`.
+    pub async fn send_unary(
         &self,
         node: Option<NodeId>,
         request: stream_item::Kind,
@@ -337,20 +328,13 @@ impl Server {
                 }
             })
         };
-        match transfer.run(limit, answer).await {
-            Some(Ok(answer)) => Ok(answer),
-            Some(Err(status)) => Err(too_large(&status, is_write)
-                .unwrap_or_else(|| attempt_error(&self.address, &status))),
-            None => Err(AttemptError::Lost(transfer.why_timed_out(limit))),
-        }
-    }
-}
-
-/// Returns the time that the server has to start a write. Zero for a read, which the server never refuses as late.
-fn start_timeout(request: &stream_item::Kind) -> Duration {
-    match request {
-        stream_item::Kind::Execute(request) => Duration::from_millis(request.deadline_ms.into()),
-        stream_item::Kind::Read(_) => Duration::ZERO,
+        let error = match transfer.run(limit, answer).await {
+            Some(Ok(answer)) => return Ok(answer),
+            Some(Err(status)) => too_large(&status, is_write)
+                .unwrap_or_else(|| attempt_error(&self.address, &status)),
+            None => AttemptError::Lost(transfer.why_timed_out(limit)),
+        };
+        Err(error.with_address(&self.address))
     }
 }
 
