@@ -154,7 +154,7 @@ impl Generator {
     }
 
     fn object(&mut self) -> Object {
-        let value_max = [150, 150, 20_000, 40_000][self.below(4)];
+        let value_max = [150, 150, 20_000, 200_000][self.below(4)];
         let mut components = self.list(3, |random| Component {
             name: random.bytes(10),
             value: match random.below(4) {
@@ -183,6 +183,7 @@ fn assert_equals_prost(batch: &mut RequestBatch, message: Vec<u8>) {
         sent_us: batch.sent_us(),
     });
     assert_eq!(actual, Message::decode(message.clone()), "{message:?}");
+    drop(actual);
     batch.clear();
     assert!(message.is_empty() || message.is_unique(), "{message:?}");
 }

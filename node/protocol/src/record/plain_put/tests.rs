@@ -1,3 +1,5 @@
+//! Property tests that compare plain puts with the general path.
+
 use super::*;
 use crate::evaluate::perform;
 use crate::record::Body;

@@ -15,10 +15,10 @@ const SENDER: CopyId = CopyId {
     store: StoreId(9),
 };
 
-/// Numbers with varints of every length.
-fn number() -> impl Strategy<Value = u64> {
+/// Numbers with varints of every length. Unless it is boxed, nested copies overflow the stack of an unoptimised test.
+fn number() -> BoxedStrategy<u64> {
     let shifted = (any::<u64>(), 0..64).prop_map(|(value, shift)| value >> shift);
-    prop_oneof![Just(0), Just(u64::MAX), shifted]
+    prop_oneof![Just(0), Just(u64::MAX), shifted].boxed()
 }
 
 fn position() -> impl Strategy<Value = LogPosition> {

@@ -1,3 +1,5 @@
+//! A property test that compares the overlay with plain maps.
+
 use super::*;
 use crate::object::LastWrite;
 use crate::record::{Format, LogEntry};
