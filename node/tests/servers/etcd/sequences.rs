@@ -134,6 +134,8 @@ impl Sequence {
         let target = self.one_of(&["version", "create", "mod", "value", "lease"]);
         let to = match target {
             "create" | "mod" if self.below(3) > 0 => self.revision(writes),
+            // Revision 2 belongs to whichever sequence writes first.
+            "create" | "mod" => (self.below(3) % 2).to_string(),
             "lease" if self.below(2) > 0 => self.lease().to_string(),
             _ => self.below(3).to_string(),
         };
