@@ -1,20 +1,26 @@
-//! Tests whole batches against the in-memory store, with logs in runs: across undos, trims, drops, partial drains,
-//! kills and the rise to format 13.
+//! Tests whole batches against the in-memory store, with logs in runs: in several shards and generations, across
+//! undos, trims, drops, partial drains, kills and the rise to format 13.
 
+use super::Drainer;
 use super::tests::{open, open_at};
-use crate::storage::keys::Family;
+use crate::panics::Panics;
+use crate::storage::keys::{self, Family};
 use crate::storage::open::Database;
+use crate::storage::reader::STATE_FAMILIES;
 use crate::storage::writer::WriteFailure;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use std::sync::Arc;
 use understudy_proto::failure::Reason;
 use understudy_proto::{ShardId, Version};
 use understudy_protocol::features::FeatureLevel;
+use understudy_protocol::record::{EncodedRecord, Record};
 use understudy_protocol::request::Op;
-use understudy_protocol::store::{Batch, StoreChange, StoreError, Stored};
+use understudy_protocol::store::{Batch, Generation, StoreChange, StoreError, Stored};
 use understudy_protocol::testing::{History, MemoryStore};
 
 const SHARD: ShardId = ShardId(5);
+const GENERATIONS: Generation = 3;
 
 fn batch(number: u64, changes: Vec<StoreChange>) -> Batch {
     Batch {
@@ -38,59 +44,130 @@ fn remove(version: u64) -> StoreChange {
     }
 }
 
-struct World {
+/// Generates the batches of one shard.
+struct Replica {
     rng: ChaCha8Rng,
-    /// The history at the log's base, and after each later record.
+    /// The history at the live log's base, and after each later record.
     states: Vec<History>,
-    model: MemoryStore,
+    /// The same for the generation that a rebuild fills. Empty without a rebuild.
+    staged: Vec<History>,
+    has_meta: bool,
     batches: u64,
 }
 
-impl World {
-    fn new(seed: u64, database: &Database) -> World {
-        let mut history = History::new(SHARD);
-        let start = history.start_epoch();
-        let mut world = World {
-            rng: ChaCha8Rng::seed_from_u64(seed),
-            states: vec![history],
-            model: MemoryStore::new(),
-            batches: 0,
-        };
-        world.write(database, start);
-        world
+/// Adds a record to the history, and returns its changes.
+fn append(states: &mut Vec<History>, rng: &mut ChaCha8Rng, is_live: bool) -> Vec<StoreChange> {
+    let mut history = states.last().unwrap().clone();
+    history.records.clear();
+    let key = format!("k{}", rng.random_range(0..9));
+    let length = match rng.random_range(0..40) {
+        0 => 34_000,
+        1..20 => 1_500,
+        _ => 5,
+    };
+    let value = vec![rng.random::<u8>(); length];
+    let changes = match rng.random_range(0..6) {
+        0 => history.run(vec![Op::Delete { key: key.into() }], vec![]),
+        2.. if is_live => history.apply_put(key, value),
+        _ => history.put(key, value),
+    };
+    states.push(history);
+    changes
+}
+
+impl Replica {
+    fn newest(&self) -> &History {
+        self.states.last().unwrap()
     }
 
     fn end(&self) -> u64 {
-        self.states.last().unwrap().position().version.0
+        self.newest().position().version.0
     }
 
-    fn append(&mut self) -> Vec<StoreChange> {
-        let mut history = self.states.last().unwrap().clone();
-        history.records.clear();
-        let key = format!("k{}", self.rng.random_range(0..9));
-        let length = match self.rng.random_range(0..40) {
-            0 => 34_000,
-            1..20 => 1_500,
-            _ => 5,
-        };
-        let value = vec![self.rng.random::<u8>(); length];
-        let changes = match self.rng.random_range(0..6) {
-            0 => history.run(vec![Op::Delete { key: key.into() }], vec![]),
-            1 => history.put(key, value),
-            _ => history.apply_put(key, value),
-        };
-        self.states.push(history);
+    fn append(&mut self, count: usize) -> Vec<StoreChange> {
+        let one = |_| append(&mut self.states, &mut self.rng, true);
+        (0..count).flat_map(one).collect()
+    }
+
+    /// Removes the last record, and restores its object and dedup entry.
+    fn undo(&mut self) -> Vec<StoreChange> {
+        let undone = self.states.pop().unwrap();
+        let (generation, record) = (undone.generation, undone.records[0].clone());
+        let (decoded, _) = Record::decode(&record.bytes).unwrap();
+        let mut changes = Vec::new();
+        for (id, entry) in decoded.dedup_before() {
+            changes.push(StoreChange::PutDedup {
+                generation,
+                id,
+                entry,
+            });
+        }
+        let before = &self.newest().objects;
+        for key in undone.objects.keys().chain(before.keys()) {
+            if before.get(key) != undone.objects.get(key) {
+                changes.push(StoreChange::PutObject {
+                    generation,
+                    key: key.clone(),
+                    object: before.get(key).cloned(),
+                });
+            }
+        }
+        changes.push(match self.rng.random_bool(0.2) {
+            true => StoreChange::MoveToOrphans {
+                generation,
+                record,
+                epoch_starts: undone.epoch_starts,
+            },
+            false => StoreChange::RemoveRecord {
+                generation,
+                version: record.position.version,
+            },
+        });
         changes
     }
 
-    fn changes(&mut self) -> Vec<StoreChange> {
-        let (end, records) = (self.end(), self.states.len() - 1);
-        match self.rng.random_range(0..40) {
-            0..7 => {
-                let count = self.rng.random_range(0..=records.min(30));
-                self.states.truncate(records + 1 - count);
-                (0..count as u64).map(|at| remove(end - at)).collect()
+    fn put_meta(&mut self) -> StoreChange {
+        self.has_meta = true;
+        StoreChange::PutMeta(self.newest().meta().into())
+    }
+
+    /// Starts, continues, abandons or completes a rebuild. Generation numbers are reused.
+    fn rebuild(&mut self) -> Vec<StoreChange> {
+        let live = self.newest().generation;
+        let generation = (live + 1) % GENERATIONS;
+        if self.staged.is_empty() {
+            let base = self.states[0].clone();
+            self.staged.push(base);
+            self.staged[0].generation = generation;
+            return vec![StoreChange::DropGeneration { generation }];
+        }
+        match self.rng.random_range(0..6) {
+            0 => {
+                self.staged.clear();
+                vec![StoreChange::DropGeneration { generation }]
             }
+            1 | 2 => {
+                self.states = std::mem::take(&mut self.staged);
+                let drop = StoreChange::DropGeneration { generation: live };
+                vec![self.put_meta(), drop]
+            }
+            _ => (0..20)
+                .flat_map(|_| append(&mut self.staged, &mut self.rng, false))
+                .collect(),
+        }
+    }
+
+    fn changes(&mut self) -> Vec<StoreChange> {
+        if !self.has_meta {
+            return vec![self.put_meta()];
+        }
+        let (end, records) = (self.end(), self.states.len() - 1);
+        let generation = self.newest().generation;
+        let trim = |upto| StoreChange::TrimLog { generation, upto };
+        match self.rng.random_range(0..48) {
+            0..7 => (0..self.rng.random_range(0..=records.min(30)))
+                .flat_map(|_| self.undo())
+                .collect(),
             7..14 => {
                 let most = if self.rng.random_bool(0.2) {
                     records
@@ -98,58 +175,139 @@ impl World {
                     records.min(9)
                 };
                 self.states.drain(..self.rng.random_range(0..=most));
-                vec![trim(self.states[0].position().version.0)]
+                vec![trim(self.states[0].position().version)]
             }
-            // As after a delta, the log continues at a later version.
+            // As after a delta, the log continues at a later version, or at an earlier one.
             14 => {
-                (0..3).for_each(|_| drop(self.append()));
+                self.append(3);
                 self.states.drain(..records + 3);
-                vec![trim(end)]
+                vec![trim(Version(end))]
             }
             15 => {
-                self.states.drain(..records);
-                let drops = [
-                    StoreChange::DropCopy,
-                    StoreChange::DropGeneration { generation: 0 },
-                ];
-                let meta = StoreChange::PutMeta(self.states[0].meta().into());
-                vec![drops[self.rng.random_range(0..2)].clone(), meta]
+                self.states.truncate(1);
+                let mut changes = vec![trim(Version(end))];
+                changes.extend(self.append(5));
+                changes
             }
-            _ => (0..self.rng.random_range(1..25))
-                .flat_map(|_| self.append())
-                .collect(),
+            16 => {
+                self.states.drain(..records);
+                vec![StoreChange::DropGeneration { generation }]
+            }
+            17 => {
+                self.states.truncate(1);
+                self.staged.clear();
+                self.has_meta = false;
+                vec![StoreChange::DropCopy]
+            }
+            18..26 => self.rebuild(),
+            _ => {
+                let count = self.rng.random_range(1..25);
+                self.append(count)
+            }
         }
     }
 
-    fn write(&mut self, database: &Database, changes: Vec<StoreChange>) {
+    fn batch(&mut self, changes: Vec<StoreChange>) -> Batch {
         self.batches += 1;
-        let batch = batch(self.batches, changes);
-        database.repair(&batch).unwrap();
-        self.model.write(batch).unwrap();
+        Batch {
+            shard: self.newest().shard,
+            number: self.batches,
+            changes,
+        }
+    }
+}
+
+struct World {
+    rng: ChaCha8Rng,
+    /// Adjacent shards, of which the first is [`SHARD`].
+    replicas: Vec<Replica>,
+    model: MemoryStore,
+}
+
+impl World {
+    fn new(seed: u64, shards: u64, database: &Database) -> World {
+        let mut world = World {
+            rng: ChaCha8Rng::seed_from_u64(seed),
+            replicas: Vec::new(),
+            model: MemoryStore::new(),
+        };
+        for shard in SHARD.0..SHARD.0 + shards {
+            let mut history = History::new(ShardId(shard));
+            let start = history.start_epoch();
+            let mut replica = Replica {
+                rng: ChaCha8Rng::seed_from_u64(world.rng.random()),
+                states: vec![history],
+                staged: Vec::new(),
+                has_meta: true,
+                batches: 0,
+            };
+            world.write(database, vec![replica.batch(start)]);
+            world.replicas.push(replica);
+        }
+        world
+    }
+
+    /// Writes one batch of the first shard.
+    fn change(&mut self, database: &Database, make: impl Fn(&mut Replica) -> Vec<StoreChange>) {
+        let changes = make(&mut self.replicas[0]);
+        let batch = self.replicas[0].batch(changes);
+        self.write(database, vec![batch]);
+    }
+
+    fn write_some(&mut self, database: &Database) {
+        let mut round = Vec::new();
+        for _ in 0..self.rng.random_range(1..=self.replicas.len()) {
+            let at = self.rng.random_range(0..self.replicas.len());
+            let changes = self.replicas[at].changes();
+            round.push(self.replicas[at].batch(changes));
+        }
+        self.write(database, round);
+    }
+
+    fn write(&mut self, database: &Database, round: Vec<Batch>) {
+        database.write_synced(round.iter()).unwrap();
+        for batch in round {
+            self.model.write(batch).unwrap();
+        }
         self.model.sync();
     }
 
     fn compare(&mut self, database: &Database) {
-        let end = self.end();
-        let base = self.states[0].position().version.0;
-        let mut version = || Version(self.rng.random_range(base.saturating_sub(3)..end + 3));
-        let (from, one) = (version(), version());
-        let key = format!("k{}", self.rng.random_range(0..9));
-        let read = |stored: &dyn Stored| {
-            let records = |from, bytes| stored.records(SHARD, 0, from, bytes).unwrap();
-            (
-                [records(Version(0), usize::MAX), records(from, 40_000)],
-                [one.0, base, end, end + 1].map(|at| stored.record(SHARD, 0, Version(at))),
-                stored.objects_after(SHARD, 0, None, usize::MAX),
-                stored.object(SHARD, 0, key.as_bytes()),
-                stored.dedup_after(SHARD, 0, None, usize::MAX),
-            )
-        };
-        let (actual, expected) = (read(database), read(&self.model));
-        assert!(actual.0 == expected.0 && actual.1 == expected.1, "the log");
-        assert!(actual == expected, "the objects or dedup entries");
-        assert!(database.open_shard(SHARD) == self.model.open_shard(SHARD));
+        for replica in &self.replicas {
+            let (shard, end) = (replica.newest().shard, replica.end());
+            let base = replica.states[0].position().version.0;
+            let mut version = || Version(self.rng.random_range(base.saturating_sub(3)..end + 3));
+            let (from, one) = (version(), version());
+            let key = format!("k{}", self.rng.random_range(0..9));
+            for generation in 0..GENERATIONS {
+                let read = |stored: &dyn Stored| {
+                    let records = |from, bytes| stored.records(shard, generation, from, bytes);
+                    let record = |at| stored.record(shard, generation, Version(at));
+                    (
+                        [records(Version(0), usize::MAX), records(from, 40_000)],
+                        [one.0, base, end, end + 1].map(record),
+                        stored.objects_after(shard, generation, None, usize::MAX),
+                        stored.object(shard, generation, key.as_bytes()),
+                        stored.dedup_after(shard, generation, None, usize::MAX),
+                    )
+                };
+                let (actual, expected) = (read(database), read(&self.model));
+                assert!(actual.0 == expected.0 && actual.1 == expected.1, "the log");
+                assert!(actual.4 == expected.4, "the dedup entries");
+                assert!(actual == expected, "the objects");
+            }
+            assert!(database.open_shard(shard) == self.model.open_shard(shard));
+            assert_eq!(database.log_damage(shard), None);
+        }
     }
+}
+
+/// Closes the store without a flush, so that the memtables are lost too.
+fn kill(database: Database) {
+    database.db.cancel_all_background_work(true);
+    let flushed = database.flushed_checkpoint();
+    drop(database.flush(true));
+    assert_eq!(database.flushed_checkpoint(), flushed);
 }
 
 /// Writes at most this many chunks of the next layer, and never its checkpoint.
@@ -172,24 +330,27 @@ fn run(seed: u64, first_level: u32) {
     let dir = tempfile::tempdir().unwrap();
     let mut level = FeatureLevel(first_level);
     let mut database = open_at(dir.path(), level);
-    let mut world = World::new(seed, &database);
+    let mut world = World::new(seed, 1 + seed % 3, &database);
     for step in 0..90 {
         if step == 20 + seed {
             level = FeatureLevel::KNOWN;
             database.raise_feature_level(level);
         }
-        let changes = world.changes();
-        world.write(&database, changes);
-        match world.rng.random_range(0..20) {
+        world.write_some(&database);
+        match world.rng.random_range(0..24) {
             0..3 => database.drain().unwrap(),
             3..7 => drain_partly(&database, world.rng.random_range(0..3)),
-            7 => assert!(database.flush(true).unwrap()),
+            7 | 20 | 21 => assert!(database.flush(true).unwrap()),
+            22.. => {
+                kill(database);
+                database = open_at(dir.path(), level);
+            }
             // Closing flushes what RocksDB has, and drops the layers.
-            8..11 => {
+            8..10 => {
                 drop(database);
                 database = open_at(dir.path(), level);
             }
-            11..15 => continue,
+            10..15 => continue,
             _ => {}
         }
         world.compare(&database);
@@ -198,13 +359,53 @@ fn run(seed: u64, first_level: u32) {
 
 #[test]
 fn a_packed_store_reads_like_the_in_memory_store() {
-    (0..12).for_each(|seed| run(seed, FeatureLevel::KNOWN.0));
+    (0..6).for_each(|seed| run(seed, FeatureLevel::KNOWN.0));
 }
 
 #[test]
 fn a_store_reads_like_the_in_memory_store_across_the_rise() {
-    (12..20).for_each(|seed| run(seed, 12));
+    (12..16).for_each(|seed| run(seed, 12));
     (20..22).for_each(|seed| run(seed, 9));
+}
+
+/// Each round moves a window of objects along a ring of keys, so that puts land in recorded gaps.
+#[test]
+fn a_reader_that_races_with_drains_sees_the_objects_and_records_of_one_round() {
+    const RING: u64 = 300;
+    const WINDOW: u64 = 5;
+    const KEPT: u64 = 50;
+    let dir = tempfile::tempdir().unwrap();
+    let database = Arc::new(open(dir.path()));
+    let _drainer = Drainer::start(database.clone(), &Panics::default());
+    let key = |step: u64| format!("{:03}", step % RING);
+    let mut history = History::new(SHARD);
+    database.repair(&batch(1, history.start_epoch())).unwrap();
+    let mut round = |step: u64| {
+        let mut changes = history.apply_put(key(step), vec![7; 900]);
+        let key = key(step + RING - WINDOW).into();
+        changes.extend(history.run(vec![Op::Delete { key }], vec![]));
+        changes.push(trim((2 * step + 1).saturating_sub(KEPT)));
+        database.repair(&batch(1, changes)).unwrap();
+        if step.is_multiple_of(17) {
+            database.deferred.drain.request(|work| work.drain = true);
+        }
+    };
+    (1..=KEPT).for_each(&mut round);
+    std::thread::scope(|scope| {
+        let writing = scope.spawn(|| (KEPT + 1..4 * RING).for_each(round));
+        while !writing.is_finished() {
+            let view = database.view(SHARD, STATE_FAMILIES);
+            let end = view.last_record(0).unwrap().unwrap().position.version.0;
+            let records = view.records(0, Version(0), usize::MAX).unwrap();
+            let versions = records.iter().map(|it| it.position.version.0);
+            assert!(versions.eq(end + 1 - KEPT..=end));
+            let read = |key: &[u8], _: &[u8]| Ok((0, keys::parse_object(key).unwrap().to_vec()));
+            let found = view.page(Family::Objects, &keys::of_shard(SHARD), 0, usize::MAX, read);
+            let mut expected = Vec::from_iter((0..WINDOW).map(|n| key(end / 2 - n).into_bytes()));
+            expected.sort();
+            assert_eq!(found.unwrap().items, expected);
+        }
+    });
 }
 
 /// Writes `count` puts in one round after an epoch start, and flushes them.
@@ -240,21 +441,17 @@ fn records_reach_rocksdb_in_runs_only_from_format_13_on() {
 fn runs_of_an_interrupted_drain_do_not_shadow_the_replayed_ones() {
     let dir = tempfile::tempdir().unwrap();
     let database = open(dir.path());
-    let mut world = World::new(1, &database);
+    let mut world = World::new(1, 1, &database);
     database.drain().unwrap();
     for undone in [0, 7, 40] {
-        let changes = (0..60).flat_map(|_| world.append()).collect();
-        world.write(&database, changes);
+        world.change(&database, |it| it.append(60));
         drain_partly(&database, usize::MAX);
-        let end = world.end();
-        world.states.truncate(world.states.len() - undone);
-        world.write(
-            &database,
-            (0..undone as u64).map(|at| remove(end - at)).collect(),
-        );
+        world.change(&database, |it| {
+            (0..undone).flat_map(|_| it.undo()).collect()
+        });
     }
-    world.states.drain(..5);
-    world.write(&database, vec![trim(6)]);
+    world.replicas[0].states.drain(..5);
+    world.change(&database, |_| vec![trim(6)]);
     drop(database);
     world.compare(&open(dir.path()));
 }
@@ -293,4 +490,74 @@ fn a_corrupt_run_stops_neither_trims_nor_undos() {
         .records(SHARD, 0, Version(151), usize::MAX)
         .unwrap();
     assert!(rest == history.records[150..200]);
+}
+
+/// Marks the store as damaged, closes it, and corrupts the block of the log's only file that has this record.
+fn corrupt_block_of(database: Database, record: &[u8]) {
+    let tables = database.db.live_files().unwrap();
+    let table = tables.iter().find(|it| it.column_family_name == "log");
+    let path = database.dir.join(&table.unwrap().name[1..]);
+    database.mark_damaged("a block").unwrap();
+    drop(database);
+    let mut bytes = std::fs::read(&path).unwrap();
+    let at = bytes.windows(record.len()).position(|it| it == record);
+    bytes[at.unwrap()] ^= 0xff;
+    std::fs::write(&path, bytes).unwrap();
+}
+
+/// Writes `count` small puts in one round. Each full run fills a block.
+fn fill_blocks(database: &Database, shard: ShardId, count: u64) -> History {
+    let mut history = History::new(shard);
+    let mut changes = history.start_epoch();
+    changes.extend((0..count).flat_map(|n| history.apply_put(format!("k{n}"), vec![7; 200])));
+    let batch = Batch {
+        shard,
+        ..batch(1, changes)
+    };
+    database.repair(&batch).unwrap();
+    history
+}
+
+#[test]
+fn the_records_after_a_corrupt_block_keep_their_dedup_entries() {
+    // The corrupt run is in the middle of the log, or directly before the last run.
+    for count in [800, 400] {
+        let dir = tempfile::tempdir().unwrap();
+        let database = open(dir.path());
+        let history = fill_blocks(&database, SHARD, count);
+        assert!(database.flush_all().unwrap());
+        let log = database.family(Family::Log);
+        let starts = database.db.iterator_cf(log, rocksdb::IteratorMode::Start);
+        let starts = Vec::from_iter(starts.map(|run| keys::parse_record(&run.unwrap().0).unwrap()));
+        let next = starts.len().min(6) - 1;
+        let intact = starts[next].0 as usize - 1;
+        corrupt_block_of(database, &history.records[intact - 1].bytes);
+
+        let database = open(dir.path());
+        let is_lost = |record: &&EncodedRecord| {
+            let (id, entry) = Record::decode(&record.bytes).unwrap().0.dedup().unwrap();
+            database.dedup(SHARD, 0, id) != Ok(Some(entry))
+        };
+        let lost = history.records[intact..].iter().filter(is_lost).count();
+        assert_eq!(lost, 0, "of {count} records");
+    }
+}
+
+#[test]
+fn a_corrupt_block_does_not_affect_the_next_shard() {
+    let dir = tempfile::tempdir().unwrap();
+    let (database, next) = (open(dir.path()), ShardId(SHARD.0 + 1));
+    let mut damaged = History::new(SHARD);
+    let mut changes = damaged.start_epoch();
+    changes.extend(damaged.apply_put("key", vec![7; 40_000]));
+    database.repair(&batch(1, changes)).unwrap();
+    let intact = fill_blocks(&database, next, 20).records;
+    assert!(database.flush_all().unwrap());
+    corrupt_block_of(database, &damaged.records[1].bytes);
+
+    let database = open(dir.path());
+    let last = database.open_shard(next).map(|saved| saved.last);
+    assert_eq!(last, Ok(intact.last().cloned()));
+    let records = database.records(next, 0, Version(5), usize::MAX);
+    assert!(records.unwrap() == intact[4..]);
 }

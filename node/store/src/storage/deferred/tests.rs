@@ -244,6 +244,16 @@ fn a_round_as_large_as_a_layer_is_drained_at_once() {
     }
 }
 
+#[test]
+fn an_oversized_layer_is_not_kept_as_a_cache() {
+    let (_dir, database) = open_new();
+    let value = Bytes::from(vec![0; 4 * database.deferred.bytes_max]);
+    write_key(&database, Family::Objects, 0, value.clone());
+    assert!(database.deferred.layers.read().old.is_none());
+    let found = database.find(Family::Objects, &key(SHARD, 0)).unwrap();
+    assert!(found == Some(value));
+}
+
 /// Each round replaces a key by the next one, and records the new key in another family.
 #[test]
 fn a_concurrent_reader_sees_a_consistent_view_with_all_reported_rounds() {
