@@ -248,9 +248,12 @@ impl Deferred {
         Some((old, true))
     }
 
-    /// Records that RocksDB has the old layer.
+    /// Records that RocksDB has the old layer. It stays as a cache, unless a large round made it exceed the bound.
     fn on_drained(&self, old: &Layer) {
-        self.layers.write().is_drained = true;
+        let mut layers = self.layers.write();
+        layers.is_drained = true;
+        layers.old.take_if(|_| old.bytes >= 2 * self.bytes_max);
+        drop(layers);
         old.drop_sorted();
     }
 
