@@ -7,6 +7,8 @@
 //!
 //! The record with a version is therefore in the run with the highest key up to that version, or it does not exist.
 
+use super::keys;
+use rocksdb::DBRawIterator;
 use understudy_protocol::codec::Malformed;
 
 /// The size up to which records are joined. A larger record is a run of its own.
@@ -70,4 +72,33 @@ fn length_of(record: &[u8]) -> Option<usize> {
 /// Whether the record can be found again in a run. Otherwise it is stored alone, so that it hides no other record.
 pub(super) fn is_delimited(record: &[u8]) -> bool {
     length_of(record) == Some(record.len())
+}
+
+/// Moves the iterator to the last run that starts at or before a version. `key` returns the key of a version.
+///
+/// RocksDB's backward search also reads the block before its result, which may be corrupt and belong to another shard.
+/// A binary search with forward seeks then finds the run. That still fails if the block after the run is corrupt,
+/// because the run's end is then unknown.
+pub(super) fn seek(stored: &mut DBRawIterator<'_>, version: u64, key: impl Fn(u64) -> [u8; 20]) {
+    let target = key(version);
+    stored.seek_for_prev(target);
+    if stored.status().is_ok() {
+        return;
+    }
+    let mut may_start_from = |from| {
+        stored.seek(key(from));
+        stored.status().is_err() || stored.key().is_some_and(|found| *found <= target[..])
+    };
+    let (mut low, mut high) = (0, version);
+    while low < high {
+        let middle = low + (high - low).div_ceil(2);
+        match may_start_from(middle) {
+            true => low = middle,
+            false => high = middle - 1,
+        }
+    }
+    if !may_start_from(low) {
+        // There is no such run. No key follows this one.
+        stored.seek(keys::meta(keys::NO_SHARD));
+    }
 }

@@ -188,7 +188,7 @@ impl<'a, E: From<rocksdb::Error>> Bulk<'a, E> {
         let (from, to) = (key(lowest).to_vec(), keys::after(&key(first)));
         let options = bounds(&KeyRange { from, to }, false);
         let mut stored = self.rocks.raw_iterator_cf_opt(handle, options);
-        stored.seek_to_last();
+        runs::seek(&mut stored, first, key);
         let Some((at, run)) = stored.item() else {
             return match stored.status() {
                 Ok(()) => Ok(first),

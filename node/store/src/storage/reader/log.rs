@@ -136,8 +136,12 @@ impl ReadView<'_> {
             return Ok(None);
         }
         let mut stored = self.runs(generation, &versions, true);
-        stored.seek_to_last();
-        while let Some((start, value)) = current_run(&stored)? {
+        let key = |version| keys::record(self.shard(), generation, Version(version));
+        while !versions.is_empty() {
+            runs::seek(&mut stored, versions.end - 1, key);
+            let Some((start, value)) = current_run(&stored)? else {
+                break;
+            };
             let malformed = |error| self.corrupt_record(generation, Version(start), error);
             let (mut run, mut last) = (Run::of(value).map_err(malformed)?, None);
             for version in start..versions.end {
@@ -151,7 +155,6 @@ impl ReadView<'_> {
                 return is_kept.then(|| read(Version(version), bytes)).transpose();
             }
             versions.end = start;
-            stored.prev();
         }
         Ok(None)
     }
@@ -185,12 +188,12 @@ impl ReadView<'_> {
         versions: Versions,
         visit: Visit<'_>,
     ) -> Result<bool, StoreError> {
-        let first = keys::record(self.shard(), generation, Version(versions.start));
+        let key = |version| keys::record(self.shard(), generation, Version(version));
+        let first = key(versions.start);
         let mut stored = self.runs(generation, &versions, false);
-        // A backward search also reads the key before its result, which may be in a corrupt block. So it comes second.
         stored.seek(first);
         if stored.key() != Some(&first[..]) {
-            stored.seek_for_prev(first);
+            runs::seek(&mut stored, versions.start, key);
             if current(&stored, Family::Log)?.is_none() {
                 stored.seek(first);
             }
