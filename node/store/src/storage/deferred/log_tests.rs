@@ -1,12 +1,12 @@
 //! Tests whole batches against the in-memory store, with logs in runs: in several shards and generations, across
 //! undos, trims, drops, partial drains, kills and the rise to format 13.
 
-use super::Drainer;
 use super::tests::{open, open_at};
 use crate::panics::Panics;
+use crate::storage::drainer::Drainer;
 use crate::storage::keys::{self, Family};
 use crate::storage::open::Database;
-use crate::storage::reader::STATE_FAMILIES;
+use crate::storage::view::STATE_FAMILIES;
 use crate::storage::writer::WriteFailure;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -305,9 +305,9 @@ impl World {
 /// Closes the store without a flush, so that the memtables are lost too.
 fn kill(database: Database) {
     database.db.cancel_all_background_work(true);
-    let flushed = database.flushed_checkpoint();
+    let flushed = database.syncing().flushed_checkpoint();
     drop(database.flush(true));
-    assert_eq!(database.flushed_checkpoint(), flushed);
+    assert_eq!(database.syncing().flushed_checkpoint(), flushed);
 }
 
 /// Writes at most this many chunks of the next layer, and never its checkpoint.
@@ -496,7 +496,7 @@ fn a_corrupt_run_stops_neither_trims_nor_undos() {
 fn corrupt_block_of(database: Database, record: &[u8]) {
     let tables = database.db.live_files().unwrap();
     let table = tables.iter().find(|it| it.column_family_name == "log");
-    let path = database.dir.join(&table.unwrap().name[1..]);
+    let path = database.disk.dir.join(&table.unwrap().name[1..]);
     database.mark_damaged("a block").unwrap();
     drop(database);
     let mut bytes = std::fs::read(&path).unwrap();
