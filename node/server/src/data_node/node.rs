@@ -143,7 +143,8 @@ impl Node {
         if self.lacks_namespace(name) {
             // After a timeout the caller continues with the tables that the node has.
             let catching_up = self.catch_up_while(|| self.lacks_namespace(name));
-            let _ = timeout(NAMESPACE_TIMEOUT, catching_up).await;
+            // The box keeps the future of every request small.
+            let _ = Box::pin(timeout(NAMESPACE_TIMEOUT, catching_up)).await;
         }
     }
 

@@ -3,6 +3,8 @@
 //! A write is one of three kinds: a list of operations, a list of operations that also resolves a conflict, or a
 //! *function call*. A function call names a built-in function, from which the primary computes the operations. The etcd
 //! API uses function calls.
+//!
+//! The futures of rare steps are boxed, because a write's future is copied several times when its task starts and ends.
 
 use super::waiting;
 use crate::data_node::node::{Node, forwarded_with_retry};
@@ -211,7 +213,7 @@ async fn run_locally(
         // The deadline is not checked here. The replica checks it, after looking for an earlier outcome of this
         // request.
         Some(verdict) => verdict?,
-        None => admit(node, caller, client, write.deadline).await?,
+        None => Box::pin(admit(node, caller, client, write.deadline)).await?,
     }
     node.sessions.mark_active(client);
     // If the write operates on an etcd lease, this node's table of etcd leases is updated before and after it.
@@ -264,7 +266,6 @@ pub(super) async fn run(
     is_caller_gone: impl Fn() -> bool,
 ) -> Result<v1::ExecuteResponse, Failure> {
     let answer = if waiting::is_requested(&request) {
-        // The box keeps the future of other writes small.
         let retries = waiting::run(node, caller, request, arrived, &trace, is_caller_gone);
         Box::pin(retries).await
     } else {
@@ -288,7 +289,7 @@ pub(super) async fn attempt(
 ) -> Result<v1::ExecuteResponse, Failure> {
     node.wait_for_namespace(&request.namespace).await;
     if let Some((feature, name)) = missing_feature(node, &request) {
-        node.require_feature(feature, name).await?;
+        Box::pin(node.require_feature(feature, name)).await?;
     }
     let namespace = node.namespace(&request.namespace);
     let write = check(node, namespace, &mut request, arrived)?;
@@ -306,7 +307,7 @@ pub(super) async fn attempt(
             if is_waiting {
                 Box::pin(waiting::while_primary(node, shard, primary, forwarding())).await
             } else {
-                forwarding().await
+                Box::pin(forwarding()).await
             }
         }
         _ => Err(node.with_primary(shard, local_failure)),
