@@ -171,11 +171,12 @@ impl Queue {
     }
 
     pub fn has_capacity(&self, origin: &Origin) -> bool {
-        let has_capacity = self.lock().has_capacity();
-        if !has_capacity {
+        let inner = self.lock();
+        if !inner.has_capacity() {
+            // Set under the lock. Otherwise the queue could drain, and `notify_capacity` run, before the flag is set.
             origin.is_blocked.store(true, Relaxed);
         }
-        has_capacity
+        inner.has_capacity()
     }
 
     pub fn request_probe(&self) {
