@@ -80,6 +80,14 @@ async fn data_of_format_12_opens_intact_after_a_clean_stop_and_after_a_kill() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; the gate's part `released` runs it"]
+async fn data_of_format_13_opens_intact_after_a_clean_stop_and_after_a_kill() {
+    for name in ["clean", "killed"] {
+        opens_whole(&format!("format-13/{name}.tar.gz")).await;
+    }
+}
+
 async fn opens_whole(archive: &str) {
     let dir = tempfile::tempdir().unwrap();
     let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/recorded");
@@ -103,7 +111,10 @@ async fn opens_whole(archive: &str) {
         assert_eq!(exported.status, 0, "{archive}: {}", exported.stderr);
         assert_eq!(exported.stdout, expected, "{archive}: {namespace}");
     }
-    if archive.starts_with("format-12/") {
+    if ["format-12/", "format-13/"]
+        .iter()
+        .any(|it| archive.starts_with(it))
+    {
         let exported = ask(&endpoints, &["export", "session/"], b"").stdout;
         assert!(exported.contains("expires_at_ms"), "{archive}: {exported}");
         let listed = ask(&endpoints, &["namespace", "list", "-o", "json"], b"").stdout;
