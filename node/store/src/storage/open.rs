@@ -229,9 +229,9 @@ fn open_dir(dir: &Path, options: &Options, lock: &File) -> Result<Database, Open
             .try_clone()
             .map_err(|e| io_error("keep the lock", &e))?,
     };
-    // Do not replay the journal of a newer version.
-    if let Err(newer @ OpenError::Format { .. }) = database.check_format() {
-        return Err(newer);
+    // Do not replay the journal of a newer version. The format also decides how the next frames are encoded.
+    if let Err(error @ (OpenError::Format { .. } | OpenError::Io(_))) = database.check_format() {
+        return Err(error);
     }
     let recovered = recovery::recover(&database, logs);
     let newly_damaged =

@@ -85,10 +85,30 @@ pub(super) fn seek(stored: &mut DBRawIterator<'_>, version: u64, key: impl Fn(u6
     if stored.status().is_ok() {
         return;
     }
-    let mut may_start_from = |from| {
+    let may_start_from = |from| {
         stored.seek(key(from));
         stored.status().is_err() || stored.key().is_some_and(|found| *found <= target[..])
     };
+    match search(version, may_start_from) {
+        Search::AtLastProbe => {}
+        // No key follows this one.
+        Search::NoRun => stored.seek(keys::meta(keys::NO_SHARD)),
+        Search::Misled => stored.seek_for_prev(target),
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Search {
+    /// The last probe found the run, or failed.
+    AtLastProbe,
+    NoRun,
+    /// A probe failed, and succeeded when it was repeated. The search may therefore have passed the run.
+    Misled,
+}
+
+/// Searches for the last run that starts at or before `version`. `may_start_from` probes whether a run starts between
+/// its argument and `version`, and also returns true if the read fails.
+fn search(version: u64, mut may_start_from: impl FnMut(u64) -> bool) -> Search {
     let (mut low, mut high) = (0, version);
     while low < high {
         let middle = low + (high - low).div_ceil(2);
@@ -97,8 +117,36 @@ pub(super) fn seek(stored: &mut DBRawIterator<'_>, version: u64, key: impl Fn(u6
             false => high = middle - 1,
         }
     }
-    if !may_start_from(low) {
-        // There is no such run. No key follows this one.
-        stored.seek(keys::meta(keys::NO_SHARD));
+    match (may_start_from(low), low) {
+        (true, _) => Search::AtLastProbe,
+        (false, 0) => Search::NoRun,
+        (false, _) => Search::Misled,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transient_read_errors_never_hide_a_run() {
+        const VERSION: u64 = 20;
+        for start in (0..=VERSION).map(Some).chain([None]) {
+            // Each bit makes one probe fail.
+            for failures in 0..1u32 << 6 {
+                let (mut probes, mut last) = (0, (0, false));
+                let result = search(VERSION, |from| {
+                    let fails = failures >> probes & 1 == 1;
+                    (probes, last) = (probes + 1, (from, fails));
+                    fails || start.is_some_and(|start| from <= start)
+                });
+                let is_right = match result {
+                    Search::AtLastProbe => last.1 || Some(last.0) == start,
+                    Search::NoRun => start.is_none(),
+                    Search::Misled => failures != 0,
+                };
+                assert!(is_right, "{result:?} for {start:?} and {failures:06b}");
+            }
+        }
     }
 }
