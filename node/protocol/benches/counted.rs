@@ -20,7 +20,7 @@ struct Work {
 const WORKS: [Work; 2] = [
     Work {
         name: "puts",
-        expected: 151_000_000,
+        expected: 57_000_000,
         run: puts,
     },
     Work {
