@@ -265,7 +265,7 @@ pub(super) enum LogChange<'a> {
     Append(Version, &'a [u8]),
     /// The version must be that of the log's last record.
     Remove(Version),
-    /// Later appends must be above this version, because the keys after it stay, and would cut a new run short.
+    /// If no record remains, the log may continue at any version.
     Trim(Version),
     Drop,
 }

@@ -200,6 +200,10 @@ impl<'a, E: From<rocksdb::Error>> Bulk<'a, E> {
         let Ok(Version(start)) = keys::parse_record(at) else {
             return Ok(lowest);
         };
+        // The log may now be empty, and continue at a lower version. This key would then cut a new run short.
+        if start == first && run == runs::END {
+            return Ok(first + 1);
+        }
         if start < first {
             match Run::of(run).and_then(|run| run.skip(first - start)) {
                 Ok(run) if run.rest().is_empty() => {}
