@@ -13,7 +13,7 @@
 //! 2. `database` owns the parts of an open store, and commits a round.
 //! 3. The operations, which borrow only the parts that they need:
 //!    - `commit` turns batches into changes, which `durability` syncs. `drain` writes them to RocksDB in bulk, and
-//!      `flush` moves them into SST files.
+//!      `flush` moves them into SST files. `blobs` looks after the files that hold most of the log.
 //!    - `view` is a consistent view of a replica, and `decode` validates stored values. `saved` reads a view for
 //!      backups. `subscribed` and `large_files` read one for subscribers.
 //! 4. The parts:
@@ -34,6 +34,7 @@ pub mod reader;
 pub mod writer;
 
 mod before_mark;
+mod blobs;
 mod by_request;
 mod changes;
 mod commit;
@@ -66,6 +67,6 @@ mod view;
 pub use open::{Database, OpenError, Options};
 pub use pace::Backlog;
 pub use progress::Progress;
-pub use reader::{KeyCount, ObjectRange, Scanned, Sizes};
+pub use reader::{KeyCount, ObjectRange, Scanned};
 pub use subscribed::{CatchUp, Change, Changed, Consent, HeldState, OpenEntry, OpenUpdates};
 pub use writer::{Clock, Hook, Report, Sink, Stage, State, Submitter, WriteFailure, Writer};

@@ -23,6 +23,7 @@ pub use super::open_error::OpenError;
 pub use super::options::Options;
 
 use super::before_mark::repair_before_mark;
+use super::blobs;
 use super::changes::Changes;
 use super::damage;
 use super::dead_ranges::DeadRanges;
@@ -233,6 +234,7 @@ fn open_dir(dir: &Path, options: &Options, lock: &File) -> Result<Database, Open
     if let Err(error @ (OpenError::Format { .. } | OpenError::Io(_))) = database.check_format() {
         return Err(error);
     }
+    blobs::check_files(&database.db, dir)?;
     let recovered = recovery::recover(&database, logs);
     let newly_damaged =
         || database.damage.is_none() && matches!(damage::read_marker(dir), Ok(Some(_)));

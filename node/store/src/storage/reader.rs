@@ -29,15 +29,6 @@ use understudy_protocol::object::{Object, Value};
 use understudy_protocol::saved::{LogEnd, SavedPart};
 use understudy_protocol::store::{Generation, PageBudget, Saved, StoreError};
 
-/// Approximate bytes on disk. Data in memory, and deleted data that is not compacted yet, make them inexact.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Sizes {
-    pub objects: u64,
-    pub log: u64,
-    pub dedup: u64,
-    pub orphans: u64,
-}
-
 impl Database {
     /// Returns a page of the live generation's objects in the range after a key, with the replica's log position at the
     /// same moment.
@@ -265,22 +256,6 @@ impl Database {
             Value::Data(data) => Some(data),
             Value::Counter(_) => None,
         }))
-    }
-
-    /// Estimates the disk space of a shard in each family.
-    pub fn sizes(&self, shard: ShardId) -> Sizes {
-        let estimate = |family| {
-            let range = keys::of_shard(shard);
-            let range = rocksdb::Range::new(&range.from, &range.to);
-            self.db
-                .get_approximate_sizes_cf(self.family(family), &[range])[0]
-        };
-        Sizes {
-            objects: estimate(Family::Objects),
-            log: estimate(Family::Log),
-            dedup: estimate(Family::Dedup),
-            orphans: estimate(Family::Orphans),
-        }
     }
 
     /// Estimates the number of keys in a family, over all shards. In the log a key may hold many records.

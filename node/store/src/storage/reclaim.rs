@@ -1,10 +1,11 @@
-//! Reclaims disk space. While space is low, a background thread removes dead data at once instead of waiting for
-//! RocksDB.
+//! Reclaims disk space in a background thread. The thread collects the garbage in the log's blob files (`blobs.rs`).
+//! While space is low, it also removes other dead data at once instead of waiting for RocksDB.
 //!
-//! Two things hold space needlessly. The journal or RocksDB's WAL holds the data of the memtables until a flush.
+//! Two more things hold space needlessly. The journal or RocksDB's WAL holds the data of the memtables until a flush.
 //! Deleted and trimmed data stays in SST files until a compaction. Flushes and compactions use space before they free
 //! any, so each runs only if it fits, and only if there is something to gain.
 
+use super::blobs::LogSpace;
 use super::database::Database;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
@@ -72,18 +73,48 @@ enum Pass {
 fn run(database: &Database, stopped: &Receiver<()>) {
     let mut pause = CHECK_INTERVAL;
     while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-        pause = CHECK_INTERVAL;
-        if database.disk.gauge.space() != DiskSpace::Enough {
-            let began = Instant::now();
-            let stop = || stopped.try_recv() == Err(TryRecvError::Disconnected);
-            pause = match reclaim(database, &stop) {
+        let began = Instant::now();
+        let stop = || stopped.try_recv() == Err(TryRecvError::Disconnected);
+        pause = match database.disk.gauge.space() {
+            DiskSpace::Enough => CHECK_INTERVAL,
+            _ => match reclaim(database, &stop) {
                 Pass::Freed => CHECK_INTERVAL,
                 Pass::NoGain => NO_GAIN_PAUSE,
                 Pass::Refused => REFUSED_PAUSE,
-            };
-            pause += began.elapsed() * REST_FACTOR;
+            },
+        };
+        if pause != REFUSED_PAUSE && !stop() {
+            match collect_garbage(database) {
+                Ok(true) => pause = CHECK_INTERVAL,
+                Ok(false) => {}
+                Err(error) => {
+                    // The writer reports a failure of the disk.
+                    tracing::debug!(%error, "reclaimer: collecting the log's garbage failed");
+                    pause = REFUSED_PAUSE;
+                }
+            }
         }
+        pause += began.elapsed() * REST_FACTOR;
     }
+}
+
+/// Runs one collection if the log has enough garbage, and the disk has space for it. Returns whether it did.
+pub(super) fn collect_garbage(database: &Database) -> Result<bool, rocksdb::Error> {
+    let (disk, buffer) = (&database.disk, database.write_buffers.get_buffer_size());
+    let buffer = buffer as u64;
+    let log = LogSpace::measure(&database.db);
+    if database.damage().is_some() || !log.has_enough_garbage(disk.gauge.space(), buffer) {
+        return Ok(false);
+    }
+    // A manual compaction would flush without checking the free space.
+    if !disk.fits(database.compaction_bytes) || !database.flush(true)? {
+        return Ok(false);
+    }
+    let large = log.step_bytes(buffer);
+    let fits = disk.fits(large + 2 * database.compaction_bytes);
+    let log = LogSpace::measure(&database.db);
+    log.collect(&database.db, if fits { large } else { buffer }, buffer)?;
+    Ok(true)
 }
 
 fn reclaim(database: &Database, stop: &dyn Fn() -> bool) -> Pass {

@@ -102,8 +102,11 @@ impl Rocks {
     }
 
     pub fn int_properties(&self, name: &str) -> [u64; Family::ALL.len()] {
-        let parse = |family| self.property(family, name).trim().parse::<u64>();
-        Family::ALL.map(|family| parse(family).unwrap_or(0))
+        Family::ALL.map(|family| self.int_property(family, name))
+    }
+
+    pub fn int_property(&self, family: Family, name: &str) -> u64 {
+        self.property(family, name).trim().parse().unwrap_or(0)
     }
 
     pub fn property(&self, family: Family, name: &str) -> String {

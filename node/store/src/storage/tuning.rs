@@ -10,6 +10,14 @@ use rocksdb::{
 /// RocksDB's own name for the family that every store has.
 pub(super) const DEFAULT_FAMILY: &str = "default";
 
+/// Smaller runs of the log stay in SST files. They come from quiet shards, which would keep a blob file for long.
+const BLOB_BYTES_MIN: u64 = 4 * 1024;
+
+/// Returns the size at which RocksDB begins the next SST file of a compaction, or the next blob file.
+pub(super) fn file_bytes(write_buffer_bytes: u64) -> u64 {
+    write_buffer_bytes / 4
+}
+
 /// The memory that all families share, with one limit for cached blocks and memtables.
 pub(super) struct Memory {
     write_buffer_bytes: u64,
@@ -112,10 +120,9 @@ impl Profile {
                 bloom: true,
                 appended: false,
             },
-            // Appended, read in order, and trimmed by range: large blocks, no filter, and a large memtable in which
-            // many records are trimmed.
+            // Appended, read in order, and trimmed by range: large blocks, and no filter.
             Family::Log => Profile {
-                memtable_bytes: 32 * MIB,
+                memtable_bytes: 16 * MIB,
                 block_bytes: 32 * 1024,
                 bloom: false,
                 appended: true,
@@ -160,6 +167,13 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
         let hint = "memtable_insert_with_hint_prefix_extractor=rocksdb.CappedPrefix.12";
         let hinted = options.get_options_from_string(hint);
         options = hinted.expect("RocksDB has this option");
+        // See `blobs.rs`. A share of 0 means that compactions collect nothing.
+        options.set_enable_blob_files(true);
+        options.set_min_blob_size(BLOB_BYTES_MIN);
+        options.set_blob_file_size(file_bytes(memory.write_buffer_bytes));
+        options.set_blob_cache(&memory.cache);
+        options.set_enable_blob_gc(true);
+        options.set_blob_gc_age_cutoff(0.0);
     }
     if profile.bloom {
         // A bloom filter for the memtable too. One percent of its memory gives ten bits to each entry of 125 bytes.
@@ -187,7 +201,7 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
     options.set_compression_per_level(&compression);
     // A compaction uses space before it frees any. With these sizes one compaction fits into the reserve.
     let step = memory.write_buffer_bytes;
-    options.set_target_file_size_base(step / 4);
+    options.set_target_file_size_base(file_bytes(step));
     options.set_max_bytes_for_level_base(step);
     options.set_max_compaction_bytes(2 * step);
     options

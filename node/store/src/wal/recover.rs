@@ -126,7 +126,7 @@ fn recover_logs(dir: &Path, manifest: Manifest, noted: Option<u64>) -> Result<u6
         // The copy is for the operator, in case the store turns out to be damaged. A full disk must not fail the
         // recovery.
         let _ = fs::copy(&path, torn_path(&path));
-        link_sst_files(dir)?;
+        link_data_files(dir)?;
         Truncation { path, at }.apply()?;
     }
     for truncation in &scan.truncations {
@@ -149,12 +149,15 @@ fn torn_path(path: &Path) -> PathBuf {
     name.into()
 }
 
-/// Hard-links each SST file, if the disk allows it, until the store is known to be intact. RocksDB deletes the files
+/// Hard-links each SST and blob file, if the disk allows it, until the store is known to be intact. RocksDB deletes the files
 /// that a truncated manifest does not name, before the journal can show that they were durable.
-fn link_sst_files(dir: &Path) -> io::Result<()> {
+fn link_data_files(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "sst") {
+        if path
+            .extension()
+            .is_some_and(|it| it == "sst" || it == "blob")
+        {
             let _ = fs::hard_link(&path, torn_path(&path));
         }
     }

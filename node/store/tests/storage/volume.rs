@@ -129,12 +129,12 @@ fn a_million_objects_fit_in_memory() {
     let reads = OBJECTS / SHARDS / 7;
     let progress = node.writer.progress();
     println!(
-        "{OBJECTS} puts in {written:?}, {} rounds; {reads} reads in {:?}; resident {} MiB, at most {} MiB; sizes {:?}, about {} objects",
+        "{OBJECTS} puts in {written:?}, {} rounds; {reads} reads in {:?}; resident {} MiB, at most {} MiB; {} MiB on disk, about {} objects",
         progress.rounds.load(std::sync::atomic::Ordering::Relaxed),
         began.elapsed(),
         resident("VmRSS") >> 20,
         resident("VmHWM") >> 20,
-        database.sizes(ShardId(1)),
+        database.bytes_on_disk() >> 20,
         database.estimated_keys(Family::Objects),
     );
     assert!(resident("VmHWM") < MEMORY_BYTES_MAX);

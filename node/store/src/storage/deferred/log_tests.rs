@@ -186,7 +186,8 @@ impl Replica {
             15 => {
                 self.states.truncate(1);
                 let mut changes = vec![trim(Version(end))];
-                changes.extend(self.append(5));
+                let count = self.rng.random_range(0..3);
+                changes.extend(self.append(count));
                 changes
             }
             16 => {
@@ -456,6 +457,27 @@ fn runs_of_an_interrupted_drain_do_not_shadow_the_replayed_ones() {
     world.compare(&open(dir.path()));
 }
 
+/// An undo leaves an empty run after the last record. That key must not cut a later run short.
+#[test]
+fn a_log_that_was_undone_and_emptied_continues_at_an_earlier_version() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
+    let history = fill(&database, 9);
+    let append = |record: &EncodedRecord| StoreChange::AppendRecord {
+        generation: 0,
+        record: record.clone(),
+    };
+    let again = &history.records[4..];
+    let appends = again.iter().map(append).collect();
+    for changes in [vec![remove(10), remove(9)], vec![trim(8)], appends] {
+        database.repair(&batch(2, changes)).unwrap();
+        database.drain().unwrap();
+    }
+    let records = database.records(SHARD, 0, Version(0), usize::MAX).unwrap();
+    assert_eq!(records.len(), again.len());
+    assert!(records == again);
+}
+
 #[test]
 fn a_corrupt_run_stops_neither_trims_nor_undos() {
     let dir = tempfile::tempdir().unwrap();
@@ -463,14 +485,7 @@ fn a_corrupt_run_stops_neither_trims_nor_undos() {
     let history = fill(&database, 200);
     // Trimming flushes the dedup entries, so that no start reads the log.
     database.repair(&batch(2, vec![trim(1)])).unwrap();
-    let tables = database.db.live_files().unwrap();
-    let table = tables.iter().find(|it| it.column_family_name == "log");
-    let path = database.disk.dir.join(&table.unwrap().name[1..]);
-    database.mark_damaged("a block").unwrap();
-    drop(database);
-    let mut bytes = std::fs::read(&path).unwrap();
-    bytes[20_000] ^= 0xff;
-    std::fs::write(&path, bytes).unwrap();
+    corrupt_block_of(database, &history.records[10].bytes);
 
     for _ in 0..2 {
         let database = open(dir.path());
@@ -492,17 +507,26 @@ fn a_corrupt_run_stops_neither_trims_nor_undos() {
     assert!(rest == history.records[150..200]);
 }
 
-/// Marks the store as damaged, closes it, and corrupts the block of the log's only file that has this record.
+/// Marks the store as damaged, closes it, and corrupts the block or the blob that has this record.
 fn corrupt_block_of(database: Database, record: &[u8]) {
-    let tables = database.db.live_files().unwrap();
-    let table = tables.iter().find(|it| it.column_family_name == "log");
-    let path = database.disk.dir.join(&table.unwrap().name[1..]);
+    let dir = database.disk.dir.clone();
     database.mark_damaged("a block").unwrap();
     drop(database);
-    let mut bytes = std::fs::read(&path).unwrap();
-    let at = bytes.windows(record.len()).position(|it| it == record);
-    bytes[at.unwrap()] ^= 0xff;
-    std::fs::write(&path, bytes).unwrap();
+    let mut corrupted = 0;
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        let mut bytes = std::fs::read(&path).unwrap();
+        if path
+            .extension()
+            .is_some_and(|it| it == "sst" || it == "blob")
+            && let Some(at) = bytes.windows(record.len()).position(|it| it == record)
+        {
+            bytes[at] ^= 0xff;
+            std::fs::write(&path, bytes).unwrap();
+            corrupted += 1;
+        }
+    }
+    assert_eq!(corrupted, 1);
 }
 
 /// Writes `count` small puts in one round. Each full run fills a block.
