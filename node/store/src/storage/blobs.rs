@@ -11,7 +11,7 @@
 //! 1. RocksDB syncs a blob file before the manifest names it, in the same edit as the SST file with its references. So
 //!    the rules for flushes (`durability.rs`) cover blob files too.
 //! 2. A collection is a compaction: it changes no value, and the old files stay until the manifest has the new ones.
-//! 3. Every run has a checksum, which reads and collections verify.
+//! 3. Every run has a checksum, which reads and collections verify. Other compactions do not read the runs.
 //! 4. RocksDB does not look for blob files at a start, as it does for SST files. So [`check_files`] does.
 //!
 //! Blob files are not a format of the store. RocksDB reads them whatever its options are, also in older versions of
@@ -20,7 +20,6 @@
 use super::keys::Family;
 use super::open_error::{OpenError, io_error};
 use super::rocks::Rocks;
-use super::tuning::file_bytes;
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 use std::io;
 use std::path::Path;
@@ -29,77 +28,101 @@ use understudy_protocol::store::DiskSpace;
 /// The size of a blob file's header and footer.
 const FRAME_BYTES: u64 = 30 + 32;
 
-/// The disk space of the log in RocksDB's files.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LogSpace {
-    blob_files: u64,
-    /// The trimmed runs in blob files. A run counts once a compaction has removed its reference.
-    pub garbage: u64,
-    /// The other runs in blob files.
-    live: u64,
-    /// The SST files, with the references and the small runs.
-    tables: u64,
+struct BlobFile {
+    number: u64,
+    /// The bytes of all runs, including the garbage.
+    bytes: u64,
+    /// The bytes of trimmed runs. A run counts only once a compaction has removed its reference.
+    garbage: u64,
 }
 
-impl LogSpace {
-    pub fn measure(db: &Rocks) -> LogSpace {
-        let property = |name| db.int_property(Family::Log, name);
-        let garbage = property("rocksdb.live-blob-file-garbage-size");
-        LogSpace {
-            blob_files: property("rocksdb.num-blob-files"),
-            garbage,
-            live: property("rocksdb.live-blob-file-size").saturating_sub(garbage),
-            tables: property("rocksdb.live-sst-files-size"),
+/// The log's files in RocksDB.
+#[derive(Clone, Debug)]
+pub(super) struct LogFiles {
+    /// Oldest first.
+    blobs: Vec<BlobFile>,
+    /// The size of the SST files, with the references and the small runs.
+    pub table_bytes: u64,
+}
+
+impl LogFiles {
+    pub fn list(db: &Rocks) -> LogFiles {
+        // The library lists blob files only in this text.
+        let text = db.property(Family::Log, "rocksdb.sstables");
+        LogFiles {
+            blobs: text.lines().filter_map(parse_blob_file).collect(),
+            table_bytes: db.int_property(Family::Log, "rocksdb.live-sst-files-size"),
         }
     }
 
-    /// Whether the garbage is worth a collection. With enough free space, collections rewrite about one byte for each
-    /// byte that they free. With little, they rewrite up to eight.
-    pub fn has_enough_garbage(&self, space: DiskSpace, write_buffer_bytes: u64) -> bool {
-        let rest = self.live + self.tables;
-        self.garbage
-            > match space {
-                DiskSpace::Enough => rest + 2 * write_buffer_bytes,
-                _ => rest / 8 + file_bytes(write_buffer_bytes) / 16,
-            }
+    /// Returns the number of the oldest blob file.
+    pub fn oldest(&self) -> Option<u64> {
+        self.blobs.first().map(|file| file.number)
     }
 
-    /// Returns the bytes of blob files that one collection should cover. A collection rewrites all SST files, so it
-    /// covers at least as much as those have.
-    pub fn step_bytes(&self, write_buffer_bytes: u64) -> u64 {
-        self.tables.max(write_buffer_bytes)
+    pub fn blob_bytes(&self) -> u64 {
+        self.blobs.iter().map(|file| file.bytes).sum()
     }
 
-    /// Moves the live runs out of the oldest files, which together have about `bytes` or less.
-    pub fn collect(
-        &self,
-        db: &Rocks,
-        bytes: u64,
-        write_buffer_bytes: u64,
-    ) -> Result<(), rocksdb::Error> {
-        let files = (bytes / file_bytes(write_buffer_bytes)).max(1);
+    /// Returns the share of the blob files that a collection should cover, oldest first. It moves about `budget` bytes
+    /// at most.
+    pub fn share_to_collect(&self, budget: u64) -> f64 {
+        let mut moved = 0;
+        let within_budget = self.blobs.iter().take_while(|file| {
+            let has_budget = moved < budget;
+            moved += file.bytes.saturating_sub(file.garbage);
+            has_budget
+        });
+        let covered = &self.blobs[..within_budget.count()];
+        // Files without garbage are moved only to reach those behind them.
+        let last = covered.iter().rposition(|file| file.garbage > 0);
+        let count = last.map_or(covered.len(), |last| last + 1);
         // RocksDB multiplies the share by the number of files, and rounds down.
-        let share = ((files as f64 + 0.5) / self.blob_files as f64).min(1.0);
-        let log = db.family(Family::Log);
-        let set_share = |share: f64| {
-            let share = share.to_string();
-            db.set_options_cf(log, &[("blob_garbage_collection_age_cutoff", &share)])
-        };
-        // RocksDB applies an option even if it then fails to write its file of options.
-        let started = set_share(share);
-        if started.is_ok() {
-            let mut options = CompactOptions::default();
-            options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-            db.compact_range_cf_opt(log, None::<&[u8]>, None::<&[u8]>, &options);
-        }
-        started.and(set_share(0.0))
+        ((count as f64 + 0.5) / self.blobs.len() as f64).min(1.0)
     }
+}
+
+/// Whether the garbage is worth a collection. With enough free space, collections rewrite about one byte for each byte
+/// that they free. With little, they rewrite up to eight.
+pub(super) fn has_enough_garbage(db: &Rocks, space: DiskSpace, write_buffer_bytes: u64) -> bool {
+    let property = |name| db.int_property(Family::Log, name);
+    let garbage = property("rocksdb.live-blob-file-garbage-size");
+    let all = property("rocksdb.live-blob-file-size") + property("rocksdb.live-sst-files-size");
+    let rest = all.saturating_sub(garbage);
+    match space {
+        DiskSpace::Enough => garbage > rest + 2 * write_buffer_bytes,
+        _ => garbage > rest / 8 + write_buffer_bytes / 64,
+    }
+}
+
+/// Compacts all SST files of the log, so that all trimmed runs count as garbage. Flushes first.
+pub(super) fn compact(db: &Rocks) {
+    let mut options = CompactOptions::default();
+    options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+    let all = None::<&[u8]>;
+    db.compact_range_cf_opt(db.family(Family::Log), all, all, &options);
+}
+
+/// Like [`compact`], and moves the live runs out of this share of the blob files, oldest first.
+pub(super) fn collect(db: &Rocks, share: f64) -> Result<(), rocksdb::Error> {
+    let set_share = |share: f64| {
+        let share = share.to_string();
+        let option = ("blob_garbage_collection_age_cutoff", share.as_str());
+        db.set_options_cf(db.family(Family::Log), &[option])
+    };
+    // RocksDB applies an option even if it then fails to write its file of options.
+    let started = set_share(share);
+    if started.is_ok() {
+        compact(db);
+    }
+    started.and(set_share(0.0))
 }
 
 /// Checks that each blob file in RocksDB's manifest exists, and has the size that the manifest gives.
 pub(super) fn check_files(db: &Rocks, dir: &Path) -> Result<(), OpenError> {
-    for file @ (number, expected) in listed_files(db) {
-        let name = format!("{number:06}.blob");
+    for file in LogFiles::list(db).blobs {
+        let (name, expected) = (format!("{:06}.blob", file.number), file.bytes + FRAME_BYTES);
         let problem = match std::fs::metadata(dir.join(&name)) {
             Ok(found) if found.len() == expected => continue,
             Ok(found) => format!("has {} bytes instead of {expected}", found.len()),
@@ -107,23 +130,21 @@ pub(super) fn check_files(db: &Rocks, dir: &Path) -> Result<(), OpenError> {
             Err(error) => return Err(io_error("look for a blob file", &error)),
         };
         // A compaction may have deleted the file in the meantime.
-        if listed_files(db).contains(&file) {
+        let now = LogFiles::list(db).blobs;
+        if now.iter().any(|listed| listed.number == file.number) {
             return Err(OpenError::Damaged(format!("its file {name} {problem}")));
         }
     }
     Ok(())
 }
 
-/// Returns the number and size of each blob file. The library offers them only in this text.
-fn listed_files(db: &Rocks) -> Vec<(u64, u64)> {
-    let parse = |line: &str| {
-        let mut words = line.strip_prefix("blob_file_number: ")?.split(' ');
-        let number = words.next()?.parse().ok()?;
-        words.find(|word| *word == "total_blob_bytes:")?;
-        Some((number, words.next()?.parse::<u64>().ok()? + FRAME_BYTES))
-    };
-    let text = db.property(Family::Log, "rocksdb.sstables");
-    text.lines().filter_map(parse).collect()
+fn parse_blob_file(line: &str) -> Option<BlobFile> {
+    let field = |name| line.split_once(name)?.1.split(' ').next()?.parse().ok();
+    Some(BlobFile {
+        number: field("blob_file_number: ")?,
+        bytes: field(" total_blob_bytes: ")?,
+        garbage: field(" garbage_blob_bytes: ")?,
+    })
 }
 
 #[cfg(test)]

@@ -42,6 +42,8 @@ pub struct Database {
     pub(super) dead: DeadRanges,
     /// True if replicas were dropped, and their remains may still be in the memtables.
     pub(super) dropped: AtomicBool,
+    /// True if blob files may hold dropped logs that no compaction has seen yet. That is so after every start.
+    pub(super) has_dropped_logs: AtomicBool,
     /// The approximate temporary disk space that one compaction needs.
     pub(super) compaction_bytes: u64,
     pub(super) durability: Mutex<Durability>,
@@ -90,6 +92,7 @@ impl Database {
         }
         if has_drop {
             self.dropped.store(true, Relaxed);
+            self.has_dropped_logs.store(true, Relaxed);
         }
         self.dedup_memtable.on_durable(dedup_flush, batches);
         Ok(())

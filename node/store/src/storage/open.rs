@@ -210,8 +210,9 @@ fn open_dir(dir: &Path, options: &Options, lock: &File) -> Result<Database, Open
         db: Rocks(db),
         durability: Mutex::new(Durability::Unknown),
         journal_settings: journal::Settings {
-            // A full file causes a flush, about when the memtables would need one anyway.
-            file_bytes: options.write_buffer_bytes as u64 / 2,
+            // A full file causes a flush. Its records, and the objects that follow from them, then fill about half of
+            // the write buffer.
+            file_bytes: options.write_buffer_bytes as u64 * 3 / 8,
             block_bytes: options.block_bytes,
         },
         level: StoredLevel::default(),
@@ -224,6 +225,7 @@ fn open_dir(dir: &Path, options: &Options, lock: &File) -> Result<Database, Open
         disk: Disk::new(dir, options),
         dead: DeadRanges::default(),
         dropped: AtomicBool::new(false),
+        has_dropped_logs: AtomicBool::new(true),
         damage,
         compaction_bytes: 2 * options.write_buffer_bytes as u64,
         _lock: lock

@@ -5,9 +5,11 @@
 //! Deleted and trimmed data stays in SST files until a compaction. Flushes and compactions use space before they free
 //! any, so each runs only if it fits, and only if there is something to gain.
 
-use super::blobs::LogSpace;
+use super::blobs::{self, LogFiles};
 use super::database::Database;
+use super::report::WriteFailure;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -22,6 +24,8 @@ const NO_GAIN_PAUSE: Duration = Duration::from_secs(3);
 /// The pause after RocksDB rejected a flush. RocksDB checks for free space every five seconds, and resumes only when no
 /// flush request is waiting. Each request waits for a second, so frequent requests would keep it from ever resuming.
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
+/// The shortest interval between two compactions for dropped logs. Each needs a flush.
+const DROPPED_INTERVAL: Duration = Duration::from_secs(5);
 /// A flush is not worthwhile if the journal and WAL files together are smaller than this.
 const LOGS_BYTES_MIN: u64 = 4 * 1024 * 1024;
 
@@ -71,7 +75,7 @@ enum Pass {
 }
 
 fn run(database: &Database, stopped: &Receiver<()>) {
-    let mut pause = CHECK_INTERVAL;
+    let (mut pause, mut next_dropped) = (CHECK_INTERVAL, Instant::now());
     while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
         let began = Instant::now();
         let stop = || stopped.try_recv() == Err(TryRecvError::Disconnected);
@@ -83,13 +87,19 @@ fn run(database: &Database, stopped: &Receiver<()>) {
                 Pass::Refused => REFUSED_PAUSE,
             },
         };
-        if pause != REFUSED_PAUSE && !stop() {
-            match collect_garbage(database) {
-                Ok(true) => pause = CHECK_INTERVAL,
+        if pause != REFUSED_PAUSE && !stop() && database.damage().is_none() {
+            let mut result = Ok(());
+            if began >= next_dropped {
+                next_dropped = began + DROPPED_INTERVAL;
+                result = compact_dropped_logs(database);
+            }
+            match result.and_then(|()| collect_garbage(database)) {
+                // More garbage may be waiting.
+                Ok(true) => pause = Duration::ZERO,
                 Ok(false) => {}
-                Err(error) => {
+                Err(WriteFailure { message, .. }) => {
                     // The writer reports a failure of the disk.
-                    tracing::debug!(%error, "reclaimer: collecting the log's garbage failed");
+                    tracing::debug!(error = message, "reclaimer: freeing blob files failed");
                     pause = REFUSED_PAUSE;
                 }
             }
@@ -98,23 +108,45 @@ fn run(database: &Database, stopped: &Receiver<()>) {
     }
 }
 
-/// Runs one collection if the log has enough garbage, and the disk has space for it. Returns whether it did.
-pub(super) fn collect_garbage(database: &Database) -> Result<bool, rocksdb::Error> {
-    let (disk, buffer) = (&database.disk, database.write_buffers.get_buffer_size());
-    let buffer = buffer as u64;
-    let log = LogSpace::measure(&database.db);
-    if database.damage().is_some() || !log.has_enough_garbage(disk.gauge.space(), buffer) {
-        return Ok(false);
+/// Removes the references of dropped logs, as soon as that fits on the disk. They are too small for RocksDB to start a
+/// compaction for them, so an idle store would keep their blob files.
+pub(super) fn compact_dropped_logs(database: &Database) -> Result<(), WriteFailure> {
+    if !database.has_dropped_logs.swap(false, Relaxed) {
+        return Ok(());
     }
+    let files = LogFiles::list(&database.db);
+    if files.blob_bytes() <= files.table_bytes {
+        return Ok(());
+    }
+    let needed = database.compaction_bytes.min(2 * files.table_bytes);
+    let flushed = database.flush_all();
+    match matches!(flushed, Ok(true)) && database.disk.fits(needed) {
+        true => blobs::compact(&database.db),
+        false => database.has_dropped_logs.store(true, Relaxed),
+    }
+    flushed.map(drop)
+}
+
+/// Runs one collection if the log has enough garbage, and the disk has space for it. Returns whether that freed a file.
+pub(super) fn collect_garbage(database: &Database) -> Result<bool, WriteFailure> {
+    let (db, disk) = (&database.db, &database.disk);
+    let buffer = database.write_buffers.get_buffer_size() as u64;
     // A manual compaction would flush without checking the free space.
-    if !disk.fits(database.compaction_bytes) || !database.flush(true)? {
+    if !blobs::has_enough_garbage(db, disk.gauge.space(), buffer)
+        || !disk.fits(database.compaction_bytes)
+        || !database.flush(true)?
+    {
         return Ok(false);
     }
-    let large = log.step_bytes(buffer);
-    let fits = disk.fits(large + 2 * database.compaction_bytes);
-    let log = LogSpace::measure(&database.db);
-    log.collect(&database.db, if fits { large } else { buffer }, buffer)?;
-    Ok(true)
+    // A collection rewrites all SST files, so it should move at least as much as those have.
+    let files = LogFiles::list(db);
+    let budget = match disk.fits(files.table_bytes + 2 * database.compaction_bytes) {
+        true => buffer.max(files.table_bytes),
+        false => buffer,
+    };
+    blobs::collect(db, files.share_to_collect(budget))?;
+    // The library does not report a failed compaction.
+    Ok(LogFiles::list(db).oldest() != files.oldest())
 }
 
 fn reclaim(database: &Database, stop: &dyn Fn() -> bool) -> Pass {

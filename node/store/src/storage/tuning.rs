@@ -13,11 +13,6 @@ pub(super) const DEFAULT_FAMILY: &str = "default";
 /// Smaller runs of the log stay in SST files. They come from quiet shards, which would keep a blob file for long.
 const BLOB_BYTES_MIN: u64 = 4 * 1024;
 
-/// Returns the size at which RocksDB begins the next SST file of a compaction, or the next blob file.
-pub(super) fn file_bytes(write_buffer_bytes: u64) -> u64 {
-    write_buffer_bytes / 4
-}
-
 /// The memory that all families share, with one limit for cached blocks and memtables.
 pub(super) struct Memory {
     write_buffer_bytes: u64,
@@ -120,9 +115,10 @@ impl Profile {
                 bloom: true,
                 appended: false,
             },
-            // Appended, read in order, and trimmed by range: large blocks, and no filter.
+            // Appended, read in order, and trimmed by range: large blocks, and no filter. The memtable holds more than
+            // a journal file, so that only the journal triggers its flushes.
             Family::Log => Profile {
-                memtable_bytes: 16 * MIB,
+                memtable_bytes: 32 * MIB,
                 block_bytes: 32 * 1024,
                 bloom: false,
                 appended: true,
@@ -170,7 +166,7 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
         // See `blobs.rs`. A share of 0 means that compactions collect nothing.
         options.set_enable_blob_files(true);
         options.set_min_blob_size(BLOB_BYTES_MIN);
-        options.set_blob_file_size(file_bytes(memory.write_buffer_bytes));
+        options.set_blob_file_size(memory.write_buffer_bytes / 4);
         options.set_blob_cache(&memory.cache);
         options.set_enable_blob_gc(true);
         options.set_blob_gc_age_cutoff(0.0);
@@ -201,7 +197,7 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
     options.set_compression_per_level(&compression);
     // A compaction uses space before it frees any. With these sizes one compaction fits into the reserve.
     let step = memory.write_buffer_bytes;
-    options.set_target_file_size_base(file_bytes(step));
+    options.set_target_file_size_base(step / 4);
     options.set_max_bytes_for_level_base(step);
     options.set_max_compaction_bytes(2 * step);
     options

@@ -98,7 +98,8 @@ async fn a_clean_stop_flushes_the_store() {
     assert!(cluster.stop_member(NODE).await.unwrap());
     let files = std::fs::read_dir(directory.path().join(NODE).join("store")).unwrap();
     let paths = files.map(|file| file.unwrap().path());
-    let tables = paths.filter(|path| path.extension().is_some_and(|it| it == "sst"));
+    let is_flushed = |extension: &std::ffi::OsStr| extension == "sst" || extension == "blob";
+    let tables = paths.filter(|path| path.extension().is_some_and(is_flushed));
     let bytes: u64 = tables.map(|path| path.metadata().unwrap().len()).sum();
     assert!(bytes > 700_000, "{bytes} bytes: {}", log(&cluster));
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::storage::database::Database;
 use crate::storage::disk_space::DiskUsage;
 use crate::storage::options::{MIB, Options};
-use crate::storage::reclaim::{Reclaimer, collect_garbage};
+use crate::storage::reclaim::{Reclaimer, collect_garbage, compact_dropped_logs};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -64,10 +64,12 @@ fn fill(database: &Database, flushes: u8) -> [History; 2] {
 
 fn compact(database: &Database) {
     assert!(database.flush_all().unwrap());
-    let mut options = CompactOptions::default();
-    options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-    let (log, all) = (database.family(Family::Log), None::<&[u8]>);
-    database.db.compact_range_cf_opt(log, all, all, &options);
+    super::compact(&database.db);
+}
+
+fn garbage(database: &Database) -> u64 {
+    let files = LogFiles::list(&database.db).blobs;
+    files.iter().map(|file| file.garbage).sum()
 }
 
 fn trim(database: &Database, history: &mut History, count: usize) {
@@ -100,9 +102,9 @@ fn compactions_rewrite_no_records_and_trims_delete_whole_files() {
     let written = files(dir.path());
     compact(&database);
     assert_eq!(files(dir.path()), written);
-    let space = LogSpace::measure(&database.db);
-    assert!(space.live > 2_000_000, "{space:?}");
-    assert!(space.tables < space.live / 50, "{space:?}");
+    let listed = LogFiles::list(&database.db);
+    assert!(listed.blob_bytes() > 2_000_000, "{listed:?}");
+    assert!(listed.table_bytes < 40_000, "{listed:?}");
     assert_logs(&database, &histories);
 
     for history in &mut histories {
@@ -118,7 +120,7 @@ fn the_files_that_a_quiet_shard_keeps_are_collected() {
     let database = Arc::new(open(dir.path()));
     let mut histories = fill(&database, 30);
     trim(&database, &mut histories[0], 590);
-    let garbage = || LogSpace::measure(&database.db).garbage;
+    let garbage = || garbage(&database);
     assert!(garbage() > 5_000_000);
 
     let reclaimer = Reclaimer::start(database.clone());
@@ -145,14 +147,56 @@ fn a_little_garbage_is_collected_only_when_space_is_low() {
     let (free, total) = (RESERVE_BYTES, 1 << 30);
     database.disk.gauge.set(DiskUsage { free, total });
     assert!(collect_garbage(&database).unwrap());
-    // One collection covers only as many files as the disk is sure to have space for.
+    // The newer files have no garbage, and stay.
     let after = files(dir.path());
-    assert_eq!(before.difference(&after).count(), 4);
+    assert_eq!(before.difference(&after).count(), 5);
+    assert_eq!(garbage(&database), 0);
     assert_logs(&database, &histories);
 
     // Later compactions move nothing.
     compact(&database);
     assert_eq!(files(dir.path()), after);
+}
+
+#[test]
+fn a_collection_is_limited_by_the_bytes_that_it_moves_and_not_by_files() {
+    let covered = |sizes: &[(u64, u64)]| {
+        let file = |&(bytes, garbage)| BlobFile {
+            number: 0,
+            bytes,
+            garbage,
+        };
+        let files = LogFiles {
+            blobs: sizes.iter().map(file).collect(),
+            table_bytes: 0,
+        };
+        (files.share_to_collect(100) * sizes.len() as f64) as usize
+    };
+    assert_eq!(covered(&[(25, 24); 60]), 60);
+    assert_eq!(covered(&[(25, 5); 60]), 5);
+    assert_eq!(covered(&[(500, 0), (25, 24)]), 1);
+    assert_eq!(covered(&[(1, 0), (1, 0), (25, 24), (25, 0)]), 3);
+}
+
+#[test]
+fn an_idle_store_frees_the_files_of_dropped_logs() {
+    for restarts in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut database = open(dir.path());
+        fill(&database, 10);
+        compact(&database);
+        compact_dropped_logs(&database).unwrap();
+        for shard in [BUSY, QUIET] {
+            write(&database, shard, vec![StoreChange::DropCopy]);
+        }
+        if restarts {
+            assert!(database.flush_all().unwrap());
+            drop(database);
+            database = open(dir.path());
+        }
+        compact_dropped_logs(&database).unwrap();
+        assert_eq!(LogFiles::list(&database.db).blob_bytes(), 0);
+    }
 }
 
 #[test]
