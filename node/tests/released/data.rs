@@ -10,8 +10,10 @@
 use crate::asked::ask;
 use crate::real;
 use std::fs;
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 use understudy_devcluster::local_cluster::Shape;
 
 const PORT_BASE: u16 = 42_000;
@@ -88,6 +90,17 @@ async fn data_of_format_13_opens_intact_after_a_clean_stop_and_after_a_kill() {
     }
 }
 
+/// The recorded ports are in the range of ephemeral ports, so any connection of this machine may hold one for a minute
+/// after it has closed.
+async fn wait_for_ports() {
+    let began = Instant::now();
+    let ports = || (0..6).flat_map(|process| (0..3).map(move |n| PORT_BASE + 10 * process + n));
+    while let Some(port) = ports().find(|port| TcpListener::bind(("127.0.0.1", *port)).is_err()) {
+        assert!(began.elapsed().as_secs() < 150, "port {port} is in use");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
 async fn opens_whole(archive: &str) {
     let dir = tempfile::tempdir().unwrap();
     let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/recorded");
@@ -99,6 +112,7 @@ async fn opens_whole(archive: &str) {
         port_base: PORT_BASE,
         ..real::shape(3, 3, &dir.path().join("data"))
     };
+    wait_for_ports().await;
     let cluster = real::start(&shape).await;
     let endpoints = cluster.endpoints().join(",");
     for namespace in ["default", "strict", "notes", "rollout"] {
