@@ -118,8 +118,9 @@ pub(super) fn compact_dropped_logs(database: &Database) -> Result<(), WriteFailu
     if files.blob_bytes() <= files.table_bytes {
         return Ok(());
     }
-    let needed = database.compaction_bytes.min(2 * files.table_bytes);
     let flushed = database.flush_all();
+    let table_bytes = LogFiles::list(&database.db).table_bytes;
+    let needed = database.compaction_bytes.min(2 * table_bytes);
     match matches!(flushed, Ok(true)) && database.disk.fits(needed) {
         true => blobs::compact(&database.db),
         false => database.has_dropped_logs.store(true, Relaxed),
