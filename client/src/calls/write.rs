@@ -394,6 +394,8 @@ impl Write {
     /// An earlier write under the id may have run, also in another process. An error therefore normally has the class
     /// `Unknown`. There are two exceptions: the error would apply to every attempt, or this session made the id and
     /// knows that nothing ran under it.
+    ///
+    /// [`Session::next_request_id`]: crate::Session::next_request_id
     pub fn request_id(mut self, id: RequestId) -> Write {
         self.request_id = Some(id);
         self
