@@ -49,6 +49,8 @@ features! {
     Expiry,
     /// A store's journal has no objects that follow from its records, and RocksDB holds the log in runs of records.
     PackedLog,
+    /// A namespace may change its mode, or be restored into a running cluster.
+    Operations,
 }
 
 /// Nodes send records and acknowledgements to each other in a packed form.
