@@ -123,6 +123,8 @@ pub const COPIES_MAX: u32 = 7;
 pub const NODES_MAX: usize = 10_000;
 /// Namespaces.
 pub const NAMESPACES_MAX: usize = 10_000;
+/// Managers up to which [new ones join by themselves](manager.md#managers-without-a-configured-id); a further one waits.
+pub const JOINED_MANAGERS_MAX: usize = 7;
 /// Stores that were declared lost and not taken back.
 pub const LOST_STORES_MAX: usize = 10_000;
 /// Changes of primaries that managers remember; the oldest are forgotten.

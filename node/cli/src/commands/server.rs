@@ -124,7 +124,10 @@ role_config!(
     ManagerConfig,
     "manager",
     |_| 64,
-    |config| format!("manager {}", config.id),
+    |config| match config.id {
+        0 => format!("manager {}", config.name).trim_end().to_string(),
+        id => format!("manager {id}"),
+    },
     |config| [&config.advertise.public, &config.advertise.internal, ""]
 );
 role_config!(

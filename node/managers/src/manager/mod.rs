@@ -9,11 +9,12 @@ mod event_log;
 mod failovers;
 mod health;
 mod missing;
+mod own_id;
 pub mod services;
 
 use crate::raft::{
-    ClusterControl, ClusterControlSettings, Exclusion, Group, GroupConfig, ManagerNode, RaftServer,
-    RaftSettings, StartError, TablesView,
+    AssignedId, ClusterControl, ClusterControlSettings, Discovery, Exclusion, Group, GroupConfig,
+    RaftServer, RaftSettings, StartError, TablesView,
 };
 use failovers::Failovers;
 use futures::future::LocalBoxFuture;
@@ -35,15 +36,15 @@ use understudy_protocol::tables::{Command, Envelope, Refusal, SettingsChange};
 use understudy_protocol::time::Duration as CoreDuration;
 use understudy_runtime::admin::Readiness;
 use understudy_runtime::channels::Channels;
-use understudy_runtime::config::{InitialManager, ManagerConfig};
+use understudy_runtime::config::ManagerConfig;
 use understudy_runtime::data_dir::{DataDir, Role};
 use understudy_runtime::free_space::{StorageOpener, restartable_if_transient};
 use understudy_runtime::listening;
 use understudy_runtime::ports::Ports;
-use understudy_runtime::process::{Process, RoleError, advertised, stopper};
+use understudy_runtime::process::{Process, RoleError, stopper};
 use understudy_runtime::reflection::add_standard_services;
 use understudy_runtime::tls;
-use understudy_wire::manager_calls::MANAGER_BINDINGS;
+use understudy_wire::manager_calls::{MANAGER_BINDINGS, NAME_BINDINGS};
 
 /// The free disk space needed to start: enough to flush the Raft log's memtable and to create the log's next file.
 const FREE_BYTES_TO_START: u64 = 16 * 1024 * 1024;
@@ -62,7 +63,8 @@ pub fn run(
 
 async fn serve(config: ManagerConfig, process: Process) -> Result<(), RoleError> {
     process.transport.expect_tables(Duration::ZERO);
-    let Some((mut dir, group)) = open(&config, &process).await? else {
+    let discovery = own_id::discovery(&config, &process)?;
+    let Some((mut dir, group)) = open(&config, &process, &discovery).await? else {
         return Ok(());
     };
     tokio::spawn(access::follow(
@@ -83,7 +85,7 @@ async fn serve(config: ManagerConfig, process: Process) -> Result<(), RoleError>
         ..
     } = process;
     let ports = Ports::new(
-        format!("manager {}", config.id),
+        format!("manager {}", group.id()),
         bound,
         &config.advertise.public,
         &config.advertise.internal,
@@ -147,7 +149,11 @@ async fn serve(config: ManagerConfig, process: Process) -> Result<(), RoleError>
         admin.set_readiness(Readiness::Ready);
         let register = async {
             persist_cluster_id(&group, &mut dir).await?;
-            announce(&group, advertised(&config.advertise.public, bound.public)).await;
+            let own = &discovery.joiner;
+            announce(&group, MANAGER_BINDINGS, &own.node.public_address).await;
+            if group.name_of(group.id()) != own.name {
+                announce(&group, NAME_BINDINGS, &own.name).await;
+            }
             std::future::pending().await
         };
         tokio::select! {
@@ -157,6 +163,9 @@ async fn serve(config: ManagerConfig, process: Process) -> Result<(), RoleError>
     };
     let result = tokio::select! {
         result = running => result,
+        Err(failure) = discovery.join(&group), if config.id == 0 => Err(RoleError::Failed(format!(
+            "{}; restart this manager, which then gets another id", failure.message
+        ))),
         why = wait_for_exclusion(&group) => Err(why),
         why = group.failed() => Err(RoleError::Failed(format!(
             "this manager's Raft has stopped: {why}; restart the manager; if the disk is full, it then waits for free space"
@@ -207,6 +216,7 @@ fn exclusion_error(exclusion: Exclusion) -> RoleError {
 async fn open(
     config: &ManagerConfig,
     process: &Process,
+    discovery: &Discovery,
 ) -> Result<Option<(DataDir, Group)>, RoleError> {
     let start = StorageOpener {
         data: &config.data_dir,
@@ -216,40 +226,50 @@ async fn open(
         stop: &process.stop,
     };
     start
-        .open_when_space(async || try_open(config, process).await)
+        .open_when_space(async || try_open(config, process, discovery).await)
         .await
+        .map(Option::flatten)
 }
 
 async fn try_open(
     config: &ManagerConfig,
     process: &Process,
-) -> Result<(DataDir, Group), RoleError> {
+    discovery: &Discovery,
+) -> Result<Option<(DataDir, Group)>, RoleError> {
     let dir = DataDir::open(&config.data_dir, Role::Manager)?;
     tls::persist_revocations(process.transport.tls(), dir.path());
     let has_cluster = dir.identity().cluster.is_some();
-    Ok((dir, start(config, process, has_cluster).await?))
+    let Some(id) = own_id::determine(config, process, &dir, discovery).await? else {
+        return Ok(None);
+    };
+    Ok(Some((
+        dir,
+        start(config, discovery, id, has_cluster).await?,
+    )))
 }
 
 async fn start(
     config: &ManagerConfig,
-    process: &Process,
+    discovery: &Discovery,
+    id: AssignedId,
     has_cluster: bool,
 ) -> Result<Group, RoleError> {
-    let initial = config.parse_initial().map_err(RoleError::Config)?;
-    let node = |manager: InitialManager| ManagerNode {
-        internal_address: manager.internal,
-        public_address: manager.public,
+    let (id, initial_managers) = match id {
+        AssignedId::Initial(id) => (id, discovery.initial_managers.clone()),
+        AssignedId::Reserved(id) => (id, BTreeMap::new()),
     };
-    let initial_managers: BTreeMap<u64, ManagerNode> =
-        initial.into_iter().map(|(id, at)| (id, node(at))).collect();
     let group = Group::start(GroupConfig {
-        id: config.id,
+        id,
         dir: config.data_dir.clone(),
         has_cluster,
         initial_managers,
-        internal_address: advertised(&config.advertise.internal, process.bound.internal),
+        discovered_through: match config.id {
+            0 => discovery.initial_managers.clone(),
+            _ => BTreeMap::new(),
+        },
+        internal_address: discovery.joiner.node.internal_address.clone(),
         raft: raft_settings(config),
-        connector: process.transport.connector().with_timeouts(&config.network),
+        connector: discovery.connector.clone(),
     });
     group.await.map_err(|error| match error {
         StartError::DirUnusable(why) => RoleError::DirUnusable(why),
@@ -320,13 +340,13 @@ async fn persist_cluster_id(group: &Group, dir: &mut DataDir) -> Result<(), Role
     }
 }
 
-/// Binds this manager's public address to a name, so that nodes can pass it to their clients. Retries until the leader
+/// Publishes this manager's name, or the public address that nodes pass to their clients. Retries until the leader
 /// decides.
-async fn announce(group: &Group, address: String) {
+async fn announce(group: &Group, prefix: &str, value: &str) {
     let client = ClientId::from_parts(understudy_runtime::clock::unix_ms(), rand::random());
     let command = Command::Bind {
-        name: format!("{MANAGER_BINDINGS}{}", group.id()),
-        endpoints: vec![address],
+        name: format!("{prefix}{}", group.id()),
+        endpoints: vec![value.to_string()],
         lease_ms: None,
         revision: None,
     };
@@ -346,10 +366,10 @@ async fn announce(group: &Group, address: String) {
             // too old. Retry with a new id.
             Ok(Err(Refusal::Expired)) => {}
             Ok(Err(refusal)) => {
-                return tracing::warn!(%refusal, "manager: the leader refused to register this manager's public address");
+                return tracing::warn!(%refusal, prefix, "manager: the leader refused this manager's binding");
             }
             Err(failure) => {
-                tracing::debug!(%failure, "manager: cannot register its public address yet; retrying")
+                tracing::debug!(%failure, prefix, "manager: cannot publish a binding yet; retrying")
             }
         }
         tokio::time::sleep(Duration::from_millis(200)).await;

@@ -59,6 +59,15 @@ struct Stored {
 }
 
 impl Stored {
+    fn new(part: Participation) -> Stored {
+        Stored {
+            folder: StoreId(rand::random()).to_string(),
+            part,
+            exclusion: None,
+            loss: None,
+        }
+    }
+
     /// Returns whether a call that addresses the directory id `target` reveals a rollback, because the caller knows an
     /// id that this directory has lost. A directory id includes a *generation*, which rises with each rollback.
     fn reveals_rollback(&self, target: &str) -> bool {
@@ -148,16 +157,10 @@ impl Admission {
         let stored = match log.admission()? {
             Some(stored) => stored,
             None => {
-                let stored = Stored {
-                    folder: StoreId(rand::random()).to_string(),
-                    part: if new {
-                        Participation::None
-                    } else {
-                        Participation::Founder
-                    },
-                    exclusion: None,
-                    loss: None,
-                };
+                let stored = Stored::new(match new {
+                    true => Participation::None,
+                    false => Participation::Founder,
+                });
                 log.save_admission(&stored)?;
                 stored
             }
@@ -178,13 +181,22 @@ impl Admission {
         })
     }
 
+    /// Returns whether the directory may ever have voted or acknowledged an entry. Earlier versions store no admission.
+    pub(super) fn was_admitted(log: &Log) -> io::Result<bool> {
+        let stored = log.admission::<Stored>()?;
+        Ok(stored.is_none_or(|stored| stored.part.votes() || stored.loss.is_some()))
+    }
+
+    /// Gives a directory that was never admitted the state of a new one.
+    pub(super) fn reset(log: &Log) -> io::Result<()> {
+        log.save_admission(&Stored::new(Participation::None))
+    }
+
     /// Marks a new log as the replacement of a lost one.
     pub(super) fn begin_without_log(log: &Log) -> io::Result<()> {
         log.save_admission(&Stored {
-            folder: StoreId(rand::random()).to_string(),
-            part: Participation::Late,
-            exclusion: None,
             loss: Some(Loss::Log),
+            ..Stored::new(Participation::Late)
         })
     }
 

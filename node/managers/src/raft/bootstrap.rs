@@ -42,7 +42,9 @@ pub(super) async fn bootstrap(prober: Prober) {
         let founding = admission.part() == Participation::None && !initial.is_empty();
         if founding {
             try_found(&prober, initial).await;
-        } else if admission.part() == Participation::None {
+        } else if admission.part() == Participation::None
+            && member.config.discovered_through.is_empty()
+        {
             let id = member.id();
             admission.set_waiting(&format!(
                 "this manager has no initial_managers and has not been added yet: run `understudy cluster managers add {id}`"
@@ -121,7 +123,8 @@ async fn found_group(member: &Member) -> Result<(), String> {
 }
 
 fn known_managers(member: &Member) -> BTreeMap<u64, ManagerNode> {
-    let mut others = member.config.initial_managers.clone();
+    let mut others = member.config.discovered_through.clone();
+    others.extend(member.config.initial_managers.clone());
     let members = member.membership();
     let members = members.membership().nodes();
     others.extend(members.map(|(id, node)| (*id, node.clone())));
@@ -166,10 +169,22 @@ fn is_excluded(member: &Member, greeting: &GreetResponse) -> bool {
     }
 }
 
-/// Probes all other managers concurrently. A response from the wrong manager counts as unreachable.
+/// Probes all other managers concurrently. A response from the wrong manager counts as unreachable, unless that manager is in this
+/// group and has a log: the manager may be the successor at that address, and shows that the group exists.
 async fn probe_all(prober: &Prober, managers: &BTreeMap<u64, ManagerNode>) -> Vec<ProbeResult> {
     let others = managers.iter().filter(|(id, _)| **id != prober.member.id());
-    let probes = others.map(|(id, node)| prober.probe_manager(*id, node, PROBE_TIMEOUT));
+    let probes = others.map(|(id, node)| async {
+        match prober.probe_address(*id, node, PROBE_TIMEOUT).await {
+            ProbeResult::Manager(greeting)
+                if greeting.manager != prober.member.id()
+                    && greeting.last_index > Some(0)
+                    && prober.member.identity.check(&greeting.cluster_id).is_ok() =>
+            {
+                ProbeResult::Manager(greeting)
+            }
+            result => result.expecting(*id, &node.internal_address),
+        }
+    });
     join_all(probes).await
 }
 

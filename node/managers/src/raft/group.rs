@@ -372,7 +372,7 @@ impl Group {
     }
 
     /// Changes the membership, at the leader.
-    async fn change_managers(
+    pub(super) async fn change_managers(
         &self,
         change: ManagerChange,
         timeout: Duration,

@@ -41,14 +41,19 @@ impl Identity {
         manager: u64,
         initial: &BTreeMap<u64, ManagerNode>,
     ) -> io::Result<Identity> {
-        let existing = log.identity::<Stored>()?;
+        let mut existing = log.identity::<Stored>()?;
+        // A directory that was never admitted holds nothing, so it may start again under another id.
+        if !Admission::was_admitted(&log)? && existing.take_if(|it| it.manager != manager).is_some()
+        {
+            Admission::reset(&log)?;
+        }
         // The admission is stored first, so a directory with an identity and no admission must be of an earlier version.
         let admission = Admission::open(log.clone(), manager, existing.is_none())?;
         let stored = match existing {
             Some(stored) if stored.manager != manager => {
                 let other = stored.manager;
                 return Err(codec::invalid(format!(
-                    "it belongs to manager {other}, not to {manager}"
+                    "it belongs to manager {other}, not to {manager}: set id = {other}, or use an empty directory"
                 )));
             }
             Some(stored) if initial.is_empty() || admission.part() != Participation::None => stored,
@@ -69,6 +74,13 @@ impl Identity {
             admission,
             alone: initial.len() == 1,
         })
+    }
+
+    /// Returns the id under which the directory was admitted to a group.
+    pub(super) fn admitted_manager(log: &Log) -> io::Result<Option<u64>> {
+        let admitted = Admission::was_admitted(log)?;
+        let stored = log.identity::<Stored>()?;
+        Ok(stored.filter(|_| admitted).map(|stored| stored.manager))
     }
 
     /// Stores the identity of a new group with only this manager, for a cluster that has lost its managers.
@@ -243,7 +255,7 @@ pub(super) fn cluster_of(wire: &[u8]) -> Option<ClusterId> {
 }
 
 /// Derives the group id. The order of the list in the configuration does not matter.
-fn group_of(initial: &BTreeMap<u64, ManagerNode>) -> ClusterId {
+pub(super) fn group_of(initial: &BTreeMap<u64, ManagerNode>) -> ClusterId {
     let list: Vec<String> = initial
         .iter()
         .map(|(id, node)| format!("{id}@{}", node.internal_address))
@@ -357,9 +369,16 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_another_manager_is_refused() {
+    fn a_directory_of_another_manager_is_refused_once_it_was_admitted() {
         let dir = tempfile::tempdir().unwrap();
-        drop(open(dir.path(), 1, &[(1, "a:1")]).unwrap());
+        let refused = open(dir.path(), 7, &[(7, "a:1")]).unwrap();
+        refused.admission().exclude_replaced();
+        drop(refused);
+        let renumbered = open(dir.path(), 1, &[]).unwrap();
+        assert_eq!(*renumbered.admission().exclusion().borrow(), None);
+        assert!(renumbered.to_wire().is_empty());
+        renumbered.admission().join(Participation::Member).unwrap();
+        drop(renumbered);
         assert!(open(dir.path(), 2, &[(1, "a:1")]).is_err());
         assert!(open(dir.path(), 1, &[]).is_ok());
     }

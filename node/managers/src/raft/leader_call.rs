@@ -7,7 +7,7 @@ use super::member::{Member, POLL_INTERVAL};
 use super::network::{Lane, Links};
 use super::round_trips::Distance;
 use super::state_machine::TablesView;
-use super::types::{LogId, ManagerNode};
+use super::types::{Joiner, LogId, ManagerNode};
 use openraft::async_runtime::WatchReceiver;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -30,12 +30,19 @@ use understudy_runtime::identity::MemberId;
 pub(crate) enum ManagerChange {
     Add { id: u64, node: ManagerNode },
     Remove { id: u64 },
+    ReserveId { joiner: Joiner },
+    Join { id: u64, joiner: Joiner },
 }
 
 impl fmt::Display for ManagerChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ManagerChange::Add { id, .. } => write!(f, "adding manager {id}"),
+            ManagerChange::ReserveId { joiner } => {
+                write!(f, "reserving an id for {:?}", joiner.name)
+            }
+            ManagerChange::Add { id, .. } | ManagerChange::Join { id, .. } => {
+                write!(f, "adding manager {id}")
+            }
             ManagerChange::Remove { id } => write!(f, "removing manager {id}"),
         }
     }

@@ -24,7 +24,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::GreetRequest;
 use understudy_protocol::tables::Tables;
 use understudy_runtime::identity::{MemberId, OwnId, ServerId};
-use understudy_wire::manager_calls::{MANAGER_BINDINGS, from_seen_tables};
+use understudy_wire::manager_calls::{MANAGER_BINDINGS, NAME_BINDINGS, from_seen_tables};
 
 /// The longest wait before Raft's state is checked again.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -45,6 +45,7 @@ pub struct LeaderView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manager {
     pub id: u64,
+    pub name: String,
     pub node: ManagerNode,
     pub voter: bool,
     pub leader: bool,
@@ -174,12 +175,22 @@ impl Member {
         };
         let manager = |(id, node): (&u64, &ManagerNode)| Manager {
             id: *id,
+            name: self.name_of(*id),
             node: with_public(id, node),
             voter: voters.contains(id),
             leader: metrics.current_leader == Some(*id),
             matched: matched(id),
         };
         membership.nodes().map(manager).collect()
+    }
+
+    /// Returns the name that the manager has published, or the default name.
+    pub fn name_of(&self, id: u64) -> String {
+        let key = format!("{NAME_BINDINGS}{id}");
+        let bound = |tables: &Tables| tables.binding(&key)?.endpoints.first().cloned();
+        self.view
+            .with(bound)
+            .unwrap_or_else(|| format!("manager-{id}"))
     }
 
     /// Returns the round trips that this manager measures while it leads.

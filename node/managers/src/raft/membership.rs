@@ -1,8 +1,9 @@
-//! Runs the membership changes that operators request, one at a time, and parses the configured list of managers.
+//! Runs the membership changes that operators and joining managers request, one at a time, and parses the configured list of managers.
 //!
 //! The steps of a change are in `membership_steps`. An id that was ever in the group is never given to another manager, because a manager
 //! that starts empty under a known id could vote twice. A leader that is to be removed transfers leadership first.
 
+use super::join;
 use super::leader_call::ManagerChange;
 use super::member::not_leader;
 use super::membership_steps::Reconfigurer;
@@ -90,7 +91,7 @@ impl Changes {
         let (steps, request) = (self.steps.clone(), change.clone());
         tokio::spawn(async move {
             let started = Instant::now();
-            let outcome = steps.make_change(&request).await;
+            let outcome = make_change(&steps, &request).await;
             let took_ms = started.elapsed().as_millis() as u64;
             match &outcome {
                 Ok(()) => tracing::info!(took_ms, "membership: finished {request}"),
@@ -103,6 +104,18 @@ impl Changes {
             result: result.clone(),
         });
         (change.clone(), result)
+    }
+}
+
+async fn make_change(steps: &Reconfigurer, change: &ManagerChange) -> Result<(), Failure> {
+    let _guard = steps.lock.lock().await;
+    steps.leave_joint().await?;
+    steps.bind_dirs().await?;
+    match change {
+        ManagerChange::Add { id, node } => steps.add(*id, node).await,
+        ManagerChange::Remove { id } => steps.remove(*id).await,
+        ManagerChange::ReserveId { joiner } => join::reserve_id(steps, joiner).await,
+        ManagerChange::Join { id, joiner } => join::replace_or_add(steps, *id, joiner).await,
     }
 }
 

@@ -11,7 +11,7 @@
 //! directory to the group.
 
 use super::candidate::{PROBE_TIMEOUT, refuse, verify_manager};
-use super::leader_call::{ManagerChange, read};
+use super::leader_call::read;
 use super::leadership::Leadership;
 use super::member::{Manager, Member, not_leader, stopped};
 use super::probe::{ProbeResult, Prober};
@@ -31,7 +31,7 @@ use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::{ClientId, RequestId, Sequence};
 use understudy_protocol::tables::{Command, Envelope};
 use understudy_runtime::clock;
-use understudy_wire::manager_calls::{DIR_BINDINGS, MANAGER_BINDINGS};
+use understudy_wire::manager_calls::{DIR_BINDINGS, MANAGER_BINDINGS, NAME_BINDINGS};
 
 /// The timeout of a step that needs only a quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,16 +89,6 @@ impl Reconfigurer {
             .is_ok()
     }
 
-    pub(super) async fn make_change(&self, change: &ManagerChange) -> Result<(), Failure> {
-        let _guard = self.lock.lock().await;
-        self.leave_joint().await?;
-        self.bind_dirs().await?;
-        match change {
-            ManagerChange::Add { id, node } => self.add(*id, node).await,
-            ManagerChange::Remove { id } => self.remove(*id).await,
-        }
-    }
-
     /// Completes a joint configuration. While it is in effect, each of its two sets of voters needs a majority.
     pub(super) async fn leave_joint(&self) -> Result<(), Failure> {
         // After this read, the entries of earlier leaders are committed.
@@ -126,7 +116,7 @@ impl Reconfigurer {
         Err(not_leader(&"it is being removed"))
     }
 
-    async fn add(&self, id: u64, node: &ManagerNode) -> Result<(), Failure> {
+    pub(super) async fn add(&self, id: u64, node: &ManagerNode) -> Result<(), Failure> {
         // A new request overrides an earlier cancellation.
         self.take_cancelled(id);
         match self
@@ -224,7 +214,7 @@ impl Reconfigurer {
     }
 
     /// Probes the manager at its current address. openraft may show a new member only a moment after the change was written.
-    async fn responds(&self, id: u64) -> bool {
+    pub(super) async fn responds(&self, id: u64) -> bool {
         let members = self.member.membership();
         let Some(node) = members.membership().get_node(&id) else {
             return false;
@@ -258,12 +248,13 @@ impl Reconfigurer {
         })
     }
 
-    async fn remove(&self, id: u64) -> Result<(), Failure> {
+    pub(super) async fn remove(&self, id: u64) -> Result<(), Failure> {
         self.take_cancelled(id);
         let managers = self.member.managers();
         let Some(manager) = managers.iter().find(|manager| manager.id == id) else {
             self.unbind(format!("{DIR_BINDINGS}{id}")).await?;
             self.unbind(format!("{MANAGER_BINDINGS}{id}")).await?;
+            self.unbind(format!("{NAME_BINDINGS}{id}")).await?;
             // A retry of a removal succeeds.
             if self.member.view.all_ids().contains(&id) {
                 return Ok(());
@@ -292,6 +283,7 @@ impl Reconfigurer {
             false => ChangeMembers::RemoveNodes(gone),
         };
         self.change_membership(removed).await?;
+        self.unbind(format!("{NAME_BINDINGS}{id}")).await?;
         self.unbind(format!("{MANAGER_BINDINGS}{id}")).await
     }
 
@@ -378,9 +370,13 @@ impl Reconfigurer {
         if dir.is_empty() || self.member.admission().bound_dir_id(id) == dir {
             return Ok(());
         }
+        self.bind(format!("{DIR_BINDINGS}{id}"), dir).await
+    }
+
+    pub(super) async fn bind(&self, name: String, value: String) -> Result<(), Failure> {
         let command = Command::Bind {
-            name: format!("{DIR_BINDINGS}{id}"),
-            endpoints: vec![dir],
+            name,
+            endpoints: vec![value],
             lease_ms: None,
             revision: None,
         };

@@ -9,7 +9,7 @@
 //! 3. `member`, the local Raft instance, and what needs only that: `heartbeat`, `leader_call`, `set_back`, `event_log`, `describe`,
 //!    `manager_list`.
 //! 4. The parts of [`Group`], each with its own state: `outdated`, `probe`, `leadership`, `membership_steps`, `membership`. With them go
-//!    `bootstrap`, `moved`, `candidate`, `membership_repair`, `inbox` and `recover`.
+//!    `bootstrap`, `join`, `discovery`, `moved`, `candidate`, `membership_repair`, `inbox` and `recover`.
 //! 5. `group`, and its users: `server`, `control`, `dispatch`, `features`.
 
 mod acknowledged;
@@ -21,6 +21,7 @@ mod compaction;
 mod control;
 mod data_dir;
 mod describe;
+mod discovery;
 mod dispatch;
 mod event_log;
 mod features;
@@ -30,6 +31,7 @@ mod group;
 mod heartbeat;
 mod identity;
 mod inbox;
+mod join;
 mod leader_call;
 mod leader_id;
 mod leadership;
@@ -59,7 +61,9 @@ mod tests;
 
 pub use admission::Exclusion;
 pub use control::{ClusterControl, ClusterControlSettings};
+pub use discovery::{Discovery, WithoutId};
 pub use group::{CallCounts, Group, StartError};
+pub use join::AssignedId;
 pub use leader_call::{LeaderRequest, LeaderResponse};
 pub use leadership::CommandResult;
 pub use member::{LeaderView, Manager, Member};
@@ -69,4 +73,4 @@ pub use round_trips::{Distance, RoundTrips};
 pub use server::RaftServer;
 pub use settings::{GroupConfig, RaftSettings};
 pub use state_machine::TablesView;
-pub use types::ManagerNode;
+pub use types::{Joiner, ManagerNode};

@@ -44,6 +44,18 @@ pub(super) enum ProbeResult {
     Unreachable(String),
 }
 
+impl ProbeResult {
+    /// Treats a response from any manager but `id` as no response.
+    pub(super) fn expecting(self, id: u64, at: &str) -> ProbeResult {
+        match self {
+            ProbeResult::Manager(greeting) if greeting.manager != id => {
+                ProbeResult::Unreachable(format!("at {at} manager {} answers", greeting.manager))
+            }
+            result => result,
+        }
+    }
+}
+
 impl fmt::Display for ProbeResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -172,6 +184,20 @@ impl Prober {
         node: &ManagerNode,
         limit: Duration,
     ) -> impl Future<Output = ProbeResult> + Send + use<> {
+        let (probing, at) = (
+            self.probe_address(id, node, limit),
+            node.internal_address.clone(),
+        );
+        async move { probing.await.expecting(id, &at) }
+    }
+
+    /// Probes the address of manager `id`, where another manager may respond.
+    pub(super) fn probe_address(
+        &self,
+        id: u64,
+        node: &ManagerNode,
+        limit: Duration,
+    ) -> impl Future<Output = ProbeResult> + Send + use<> {
         let at = node.internal_address.clone();
         let channel = self
             .member
@@ -196,15 +222,7 @@ impl Prober {
                     channel.reconnect();
                 }
             }
-            match result {
-                ProbeResult::Manager(greeting) if greeting.manager != id => {
-                    ProbeResult::Unreachable(format!(
-                        "at {at} manager {} answers",
-                        greeting.manager
-                    ))
-                }
-                result => result,
-            }
+            result
         }
     }
 

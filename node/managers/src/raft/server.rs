@@ -5,7 +5,10 @@
 
 use super::admission::DirIds;
 use super::codec;
+use super::discovery::JOIN_TIMEOUT;
 use super::group::Group;
+use super::identity::group_of;
+use super::join::{AssignedId, JoinRequest, assigned_id};
 use super::leader_call::{LeaderRequest, ManagerChange, Timed};
 use super::member::not_leader;
 use super::network::SnapshotHeader;
@@ -95,6 +98,10 @@ impl RaftService for RaftServer {
         request: Request<ForwardRequest>,
     ) -> Result<Response<ForwardResponse>, Status> {
         let request = request.into_inner();
+        if request.kind() == forward_request::Kind::Join {
+            let payload = encode(&on_join(&self.group, request).await?)?;
+            return Ok(Response::new(ForwardResponse { payload }));
+        }
         // A manager that is not in the caller's group is not its leader, so the caller should look for the leader again.
         let checked = self.group.identity.check(&request.cluster_id);
         checked.map_err(|failure| match failure.reason {
@@ -196,10 +203,46 @@ async fn on_forward(group: &Group, request: ForwardRequest) -> Result<Bytes, Sta
             let call: Timed<LeaderRequest> = decode(payload)?;
             encode(&group.answer_as_leader(call.request).await?)
         }
-        forward_request::Kind::Unspecified => {
+        forward_request::Kind::Join | forward_request::Kind::Unspecified => {
             Err(invalid("kind", "kind is not known to this version"))
         }
     }
+}
+
+/// Handles a request of a joining manager. Any member accepts the request, and passes the change to the leader.
+async fn on_join(group: &Group, request: ForwardRequest) -> Result<AssignedId, Status> {
+    // The joiner knows only the hash of its list. That is the group's id, unless the group was recovered or the list has changed.
+    let lists = [
+        &group.config.discovered_through,
+        &group.config.initial_managers,
+    ];
+    let same_list = lists
+        .map(group_of)
+        .iter()
+        .any(|id| request.cluster_id[..] == id.to_bytes());
+    if !same_list && group.identity.check(&request.cluster_id).is_err() {
+        let why = "that manager has other initial_managers: give all managers the same list";
+        return Err(Failure::no(Reason::NotAllowed, why).into());
+    }
+    let JoinRequest { joiner, id } = decode(&request.payload)?;
+    if let Some(id) = id {
+        group
+            .change_managers(ManagerChange::Join { id, joiner }, JOIN_TIMEOUT)
+            .await?;
+        return Ok(AssignedId::Reserved(id));
+    }
+    let reserve = ManagerChange::ReserveId {
+        joiner: joiner.clone(),
+    };
+    group.change_managers(reserve, JOIN_TIMEOUT / 2).await?;
+    group.read(JOIN_TIMEOUT / 2).await?;
+    let taken = || {
+        Failure::no(
+            Reason::Overloaded,
+            "another manager has taken the reserved id",
+        )
+    };
+    Ok(assigned_id(group, &joiner).ok_or_else(taken)?)
 }
 
 async fn collect(chunks: &mut Streaming<SnapshotChunk>, bytes: u64) -> Result<Bytes, Status> {

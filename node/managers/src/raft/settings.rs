@@ -21,6 +21,8 @@ pub struct GroupConfig {
     /// The managers that found the group. Each of them has the same list. Once there is a log, the list is only used to find managers that
     /// have moved. If it is empty, this manager waits to be added.
     pub initial_managers: BTreeMap<u64, ManagerNode>,
+    /// The configured list of initial managers, if this manager found its id itself (`discovery`). Otherwise empty.
+    pub discovered_through: BTreeMap<u64, ManagerNode>,
     /// The host:port that this manager advertises to the others.
     pub internal_address: String,
     pub raft: RaftSettings,

@@ -76,3 +76,10 @@ pub struct ManagerNode {
     /// host:port of the public port.
     pub public_address: String,
 }
+
+/// A manager that requests to join.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Joiner {
+    pub name: String,
+    pub node: ManagerNode,
+}

@@ -74,15 +74,16 @@ section! {
 section! {
     /// A manager: one of 1, 3, 5 or 7 processes that agree on where every shard is.
     pub struct ManagerConfig {
-        /// Has to be set: the id of this manager, from 1. An id cannot be used again, even after its manager was removed.
+        /// The id of this manager, from 1. An id cannot be used again, even after its manager was removed. 0: the manager gets its id
+        /// from the managers in initial_managers, and rejoins by itself after it has lost its directory.
         id: u64 = 0,
-        /// A display name. Empty: manager- and its id.
+        /// A name that commands accept in place of the id. Empty: manager- and the configured id, or else advertise.internal.
         name: String = String::new(),
         /// Has to be set: the directory that holds everything this process writes.
         data_dir: PathBuf = PathBuf::new(),
         /// "id@host:port" of the internal port of every manager that forms the cluster at its first start. All of them need the same
         /// list. The public port is the one before it; otherwise write "id@host:port/host:port". Later the list only helps to find
-        /// managers that have moved. Empty: wait for `cluster managers add`.
+        /// the other managers. Empty: wait for `cluster managers add`.
         initial_managers: Vec<String> = Vec::new(),
         /// Listen beyond loopback also in plain text, without authentication.
         insecure: bool = false,
@@ -151,8 +152,13 @@ impl ManagerConfig {
         let mut checks = Checks::default();
         checks.require(
             "id",
-            self.id > 0,
-            "has to be set, from 1: each manager has its own",
+            self.id > 0 || !self.initial_managers.is_empty(),
+            "has to be set, from 1: each manager has its own. Or set initial_managers",
+        );
+        checks.require(
+            "name",
+            self.id > 0 || self.name.len() <= 255,
+            "has at most 255 bytes",
         );
         checks.data_dir(&self.data_dir);
         checks.tls(&self.tls);
@@ -202,7 +208,7 @@ impl ManagerConfig {
             is_valid_count,
             "has to name 1, 3, 5 or 7 managers",
         );
-        let includes_self = initial.contains_key(&self.id);
+        let includes_self = self.id == 0 || initial.contains_key(&self.id);
         checks.require(
             "initial_managers",
             includes_self,

@@ -66,6 +66,7 @@ async fn manager(
     let config = GroupConfig {
         id,
         dir: dir.path().to_path_buf(),
+        discovered_through: Default::default(),
         has_cluster: false,
         initial_managers,
         internal_address: address.clone(),

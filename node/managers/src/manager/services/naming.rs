@@ -28,7 +28,7 @@ use understudy_protocol::tables::recovery::RECOVERY;
 use understudy_protocol::tables::{Changed, Command, Namespace, ShardRow, TableChange, Tables};
 use understudy_runtime::access::{Principal, Resource, principal_of};
 use understudy_wire::deadline::call_timeout;
-use understudy_wire::manager_calls::DIR_BINDINGS;
+use understudy_wire::manager_calls::{DIR_BINDINGS, NAME_BINDINGS};
 use understudy_wire::tables::{addresses, binding, node_ids, primary_id, state_name};
 
 /// The timeout for reading a route through the leader. After it the local tables are used, because a route is only a
@@ -78,7 +78,7 @@ fn managers(group: &Group) -> Vec<String> {
 /// - The flag that a new cluster starts with grants. Without TLS it would lock out every caller.
 /// - The counter of the managers' recoveries.
 fn check_not_reserved(field: &str, name: &str) -> Result<(), Failure> {
-    let reserved = [DIR_BINDINGS, GRANTS_FROM_FOUNDING, RECOVERY];
+    let reserved = [DIR_BINDINGS, NAME_BINDINGS, GRANTS_FROM_FOUNDING, RECOVERY];
     match reserved.iter().find(|prefix| name.starts_with(**prefix)) {
         Some(prefix) => Err(Failure::field(
             field,

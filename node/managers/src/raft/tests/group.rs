@@ -143,6 +143,7 @@ impl Cluster {
         GroupConfig {
             id,
             dir: dir.to_path_buf(),
+            discovered_through: Default::default(),
             has_cluster: false,
             initial_managers: if member {
                 self.initial.clone()

@@ -18,6 +18,7 @@ fn config(id: u64, dir: &Path, initial_managers: BTreeMap<u64, ManagerNode>) -> 
     GroupConfig {
         id,
         dir: dir.to_path_buf(),
+        discovered_through: Default::default(),
         has_cluster: false,
         initial_managers,
         internal_address: String::new(),

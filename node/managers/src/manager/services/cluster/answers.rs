@@ -14,6 +14,7 @@ use understudy_wire::tables::{node_ids, primary_id, state_name};
 pub(super) fn manager_info(manager: Manager) -> ManagerInfo {
     ManagerInfo {
         id: manager.id,
+        name: manager.name,
         public_address: manager.node.public_address,
         internal_address: manager.node.internal_address,
         voter: manager.voter,
