@@ -9,6 +9,7 @@ use super::cluster_verify;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::listing::Listing;
 use super::managers_recover;
+use super::member_arg::MemberArg;
 use super::output::Rows;
 use super::promote;
 use super::show::{or_dash, position_json, yes_no};
@@ -58,9 +59,9 @@ enum Verb {
     Transfer {
         /// The shard's index inside the namespace
         shard: u32,
-        /// The node's id. By default the managers choose a node
+        /// The node's name or id. By default the managers choose a node
         #[arg(long, value_name = "NODE")]
-        to: Option<u64>,
+        to: Option<MemberArg>,
         #[command(flatten)]
         client: ClientFlags,
     },
@@ -70,8 +71,8 @@ enum Verb {
     Replace(cluster_replace::Args),
     /// Remove an empty node for good
     Remove {
-        /// The node's id
-        node: u64,
+        /// The node's name or id
+        node: MemberArg,
         #[command(flatten)]
         client: ClientFlags,
     },
@@ -111,7 +112,8 @@ enum Managers {
     },
     /// Remove a manager for good. Its process ends
     Remove {
-        id: u64,
+        /// The manager's name or id
+        id: MemberArg,
         #[command(flatten)]
         client: ClientFlags,
     },
@@ -511,6 +513,7 @@ async fn managers(verb: Managers) -> CommandResult {
         }
         Managers::Remove { id, client } => {
             let context = client.connect().await?;
+            let id = id.manager_id(&context).await?;
             let managers = context.client.cluster().remove_manager(id).await;
             print_managers(&context, &format!("removing manager {id}"), true, managers)
         }
@@ -532,6 +535,7 @@ fn print_managers(
     context.output.print_after(changed, &document, || {
         let mut rows = Rows::new([
             "ID",
+            "NAME",
             "PUBLIC",
             "INTERNAL",
             "VOTER",
@@ -542,6 +546,7 @@ fn print_managers(
         for manager in &managers {
             rows.row([
                 manager.id.to_string(),
+                or_dash(manager.name.clone()),
                 or_dash(manager.public_address.clone()),
                 manager.internal_address.clone(),
                 yes_no(manager.voter),
@@ -569,6 +574,7 @@ fn round_trip_text(manager: &v1::ManagerInfo) -> String {
 fn manager_json(manager: &v1::ManagerInfo) -> Value {
     json!({
         "id": manager.id,
+        "name": manager.name,
         "public_address": manager.public_address,
         "internal_address": manager.internal_address,
         "voter": manager.voter,
@@ -579,7 +585,11 @@ fn manager_json(manager: &v1::ManagerInfo) -> Value {
     })
 }
 
-async fn transfer(context: &Context, shard: u32, to: Option<u64>) -> CommandResult {
+async fn transfer(context: &Context, shard: u32, to: Option<MemberArg>) -> CommandResult {
+    let to = match to {
+        Some(node) => Some(node.node_id(context).await?),
+        None => None,
+    };
     let namespace = context.namespace_name();
     let moved = context
         .client
@@ -604,7 +614,8 @@ async fn transfer(context: &Context, shard: u32, to: Option<u64>) -> CommandResu
     Ok(Exit::Done)
 }
 
-async fn remove(context: &Context, node: u64) -> CommandResult {
+async fn remove(context: &Context, node: MemberArg) -> CommandResult {
+    let node = node.node_id(context).await?;
     let removed = context.client.cluster().remove_node(node).await;
     let removed =
         removed.map_err(|error| CommandError::of(format!("removing node {node}"), &error))?;

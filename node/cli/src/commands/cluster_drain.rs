@@ -4,6 +4,7 @@
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
+use super::member_arg::MemberArg;
 use super::output::Rows;
 use serde_json::json;
 use std::time::Duration;
@@ -14,8 +15,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The node's id
-    node: u64,
+    /// The node's name or id
+    node: MemberArg,
     /// Use it again
     #[arg(long)]
     undo: bool,
@@ -31,18 +32,15 @@ pub struct Args {
 
 pub async fn run(args: Args) -> CommandResult {
     let context = args.client.connect().await?;
-    let result = context
-        .client
-        .cluster()
-        .drain_node(args.node, args.undo)
-        .await;
+    let id = args.node.node_id(&context).await?;
+    let result = context.client.cluster().drain_node(id, args.undo).await;
     result.map_err(|error| CommandError::of(format!("draining node {}", args.node), &error))?;
     let end = Instant::now() + Duration::from_secs(args.wait);
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     let mut seen = None;
     loop {
         let polled = tokio::select! {
-            polled = fetch_node(&context, args.node) => polled,
+            polled = fetch_node(&context, id) => polled,
             _ = &mut interrupted => {
                 if let Some(node) = &seen {
                     print_node(&context, node);

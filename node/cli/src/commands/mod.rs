@@ -41,6 +41,7 @@ mod listing;
 mod log;
 mod man;
 mod managers_recover;
+mod member_arg;
 mod namespace;
 mod naming;
 mod orphans;

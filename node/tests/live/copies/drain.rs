@@ -40,13 +40,13 @@ async fn a_node_is_emptied_and_leaves_without_a_failed_write() {
     let early = run(args(&["cluster", "remove", &id])).await;
     assert_eq!(early.status, 1, "{}", early.stderr);
     assert!(early.stderr.contains("drain it first"), "{}", early.stderr);
-    let drained = run(args(&["cluster", "drain", &id, "--empty", "-o", "json"])).await;
+    let drained = run(args(&["cluster", "drain", &name, "--empty", "-o", "json"])).await;
     assert_eq!(drained.status, 0, "{} {}", drained.stdout, drained.stderr);
     let left: serde_json::Value = serde_json::from_str(&drained.stdout).unwrap();
     let counts = ["primaries", "secondaries", "joining"].map(|of| left[of].as_u64());
     assert_eq!(counts, [Some(0); 3], "{left}");
     load.wait_for_writes(200).await;
-    let removed = run(args(&["cluster", "remove", &id])).await;
+    let removed = run(args(&["cluster", "remove", &name])).await;
     assert_eq!(removed.status, 0, "{}", removed.stderr);
     let polling = Polling::every_ms(50, TIMEOUT);
     while cluster

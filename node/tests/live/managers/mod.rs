@@ -5,4 +5,5 @@ mod few_files;
 mod found;
 mod lost;
 mod one_left;
+mod rejoin;
 mod set_back;
