@@ -286,6 +286,21 @@ fn certificate_names_its_holder_and_renewal_keeps_its_hosts() {
 }
 
 #[test]
+fn wildcard_certificate_covers_exactly_one_label() {
+    let cluster = Cluster::new();
+    let request = CertificateRequest {
+        hosts: vec!["*.db.example".to_string()],
+        ..Cluster::request("pods", Role::Node)
+    };
+    let authority = Authority::open(cluster.dir.path()).unwrap();
+    authority.issue(request).unwrap();
+    let tls = Tls::load(Files::beside(cluster.file("pods.crt"))).unwrap();
+    let own = tls.own().unwrap();
+    assert!(own.is_for("node-7.db.example"));
+    assert!(!own.is_for("db.example") && !own.is_for("a.b.db.example"));
+}
+
+#[test]
 fn invalid_certificate_requests_are_refused() {
     let cluster = Cluster::new();
     assert_error(Authority::create(cluster.dir.path(), 1), "is there already");
@@ -295,7 +310,19 @@ fn invalid_certificate_requests_are_refused() {
         let refused = authority.issue(Cluster::request(name, Role::Client));
         assert_error(refused, "cannot be the name");
     }
-    for host in ["10.0.0.1:7420", "http://db1", "a b", ""] {
+    for host in [
+        "10.0.0.1:7420",
+        "http://db1",
+        "a b",
+        "",
+        "*",
+        "*.db",
+        "*.db.",
+        "n*.db.example",
+        "a.*.example",
+        "*.*.db.example",
+        "*.10.0.0.1",
+    ] {
         let hosts = vec![host.to_string()];
         let request = CertificateRequest {
             hosts,

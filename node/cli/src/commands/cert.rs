@@ -37,7 +37,7 @@ enum Verb {
     CreateServer {
         /// The name of the machine's node in the cluster
         name: String,
-        /// Names and addresses at which others reach it, without ports. localhost is always included
+        /// Names and addresses at which others reach it, without ports, or wildcards such as '*.db.example'. localhost is always included
         hosts: Vec<String>,
         /// The roles of the certificate [default: manager,node,agent, or as before with --renew]
         #[arg(long, value_enum, value_delimiter = ',', value_name = "LIST")]

@@ -342,11 +342,25 @@ fn alternative_names(hosts: &[String]) -> Result<Vec<SanType>, String> {
         if let Ok(address) = host.parse::<IpAddr>() {
             return Ok(SanType::IpAddress(address));
         }
-        ServerName::try_from(host.as_str()).map_err(|_| invalid())?;
+        if !host.contains('*') {
+            ServerName::try_from(host.as_str()).map_err(|_| invalid())?;
+        } else if !is_wildcard(host) {
+            return Err(format!(
+                "'{host}' is not a valid host: a wildcard is the whole first label, before at least two more, as in *.db.example"
+            ));
+        }
         let name = host.as_str().try_into().map_err(|_| invalid())?;
         Ok(SanType::DnsName(name))
     };
     all.iter().map(name).collect()
+}
+
+/// Returns whether `host` is a wildcard name that TLS clients accept. They ignore one with a single label after the `*`.
+fn is_wildcard(host: &str) -> bool {
+    host.strip_prefix("*.").is_some_and(|domain| {
+        let is_name = matches!(ServerName::try_from(domain), Ok(ServerName::DnsName(_)));
+        is_name && domain.contains('.') && !domain.ends_with('.')
+    })
 }
 
 fn now() -> OffsetDateTime {
