@@ -100,6 +100,14 @@ impl Cluster {
         rpc!(self, Idempotent::Read, status, v1::StatusRequest { stale }).await
     }
 
+    /// Lists the obstacles to taking a process down. Poll with a growing `waited_ms` until there are none.
+    pub async fn check_safety(
+        &self,
+        request: v1::CheckSafetyRequest,
+    ) -> Result<v1::CheckSafetyResponse, Error> {
+        rpc!(self, Idempotent::Read, check_safety, request).await
+    }
+
     pub async fn nodes(&self) -> Result<v1::ListNodesResponse, Error> {
         let stale = self.stale;
         let request = v1::ListNodesRequest { stale };

@@ -1,13 +1,16 @@
-//! The admin port: `/metrics`, `/livez`, `/readyz` and `/status` over HTTP, and web pages for the operator.
+//! The admin port: `/metrics`, `/livez`, `/readyz`, `/safez` and `/status` over HTTP, and web pages for the operator.
 //!
-//! The port only reads what the process's role has stored in [`Admin`], and never calls into the role. `/livez`
+//! The port only uses what the process's role has stored in [`Admin`]. `/livez`
 //! responds as long as the process runs. `/readyz` returns 200 while the role reports that it is ready and no condition
-//! blocks the process. `/status` is a JSON document that the role supplies. The pages are defined elsewhere
+//! blocks the process. `/safez` also requires the role's safety check to pass, if the role has one.
+//! `/status` is a JSON document that the role supplies. The pages are defined elsewhere
 //! ([`Admin::set_pages`]) and do their own access checks.
 
 mod conditions;
+mod safety;
 
 pub use conditions::Condition;
+pub use safety::{SAFETY_TIMEOUT, Verdict};
 
 use crate::access::{Access, Resource, status_of, with_challenge};
 use crate::listening::{Listener, http_connections};
@@ -24,6 +27,7 @@ use conditions::Conditions;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
+use safety::SafetyProbe;
 use serde_json::{Value, json};
 use std::fmt;
 use std::net::IpAddr;
@@ -42,6 +46,7 @@ struct Inner {
     registry: Mutex<Registry>,
     conditions: Conditions,
     status: RwLock<StatusSource>,
+    safety: RwLock<Option<SafetyProbe>>,
     pages: RwLock<Router>,
     /// The host names of this machine. `None` until they are set.
     names: RwLock<Option<Vec<String>>>,
@@ -71,6 +76,7 @@ impl Default for Admin {
                 conditions: Conditions::new(starting, &mut registry),
                 registry: Mutex::new(registry),
                 status: RwLock::new(Box::new(|| json!({}))),
+                safety: RwLock::default(),
                 pages: RwLock::default(),
                 names: RwLock::default(),
             }),
@@ -129,6 +135,26 @@ impl Admin {
     /// Sets the function that computes the JSON object of `/status`. It is called once per request.
     pub fn set_status(&self, status: impl Fn() -> Value + Send + Sync + 'static) {
         *self.inner.status.write() = Box::new(status);
+    }
+
+    /// Sets the check of `/safez`. A role that stores data must call this before it reports that it is ready.
+    pub fn set_safety_check<F>(&self, check: impl Fn() -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = Verdict> + Send + 'static,
+    {
+        *self.inner.safety.write() = Some(SafetyProbe::new(move || Box::pin(check())));
+    }
+
+    /// Returns the verdict of `/safez`.
+    async fn safety(&self) -> Verdict {
+        if let Readiness::NotReady(why) = self.readiness() {
+            return Err(why);
+        }
+        let verdict = self.inner.safety.read().as_ref().map(SafetyProbe::verdict);
+        match verdict {
+            Some(verdict) => verdict.await,
+            None => Ok(()),
+        }
     }
 
     /// Sets further routes, which take effect at the next [`Admin::serve`].
@@ -199,8 +225,9 @@ impl Admin {
             .route("/status", get(status))
             .route_layer(from_fn_with_state(gate.clone(), require_access))
             .with_state(self)
-            // Probes have no credentials, and learn only whether the process is live or ready.
+            // Probes have no credentials, and learn only whether the process is live, ready or safe.
             .route("/livez", get(|| async { "live\n" }))
+            .route("/safez", get(safez).with_state(gate.clone()))
             .route("/readyz", get(readyz).with_state(gate));
         let all = endpoints.merge(pages).fallback(fallback);
         all.layer(map_response(async |answer: Response| {
@@ -217,7 +244,7 @@ impl fmt::Debug for Admin {
     }
 }
 
-const PORT_DESCRIPTION: &str = "this is the admin port of an understudy process: a page for browsers, /livez, /readyz, /metrics and /status over HTTP; clients use its public port";
+const PORT_DESCRIPTION: &str = "this is the admin port of an understudy process: a page for browsers, /livez, /readyz, /safez, /metrics and /status over HTTP; clients use its public port";
 
 /// The state for the access check of the admin port.
 #[derive(Clone)]
@@ -280,6 +307,16 @@ async fn readyz(State(gate): State<Gate>, request: Request) -> Response {
         Readiness::Ready => return "ready\n".into_response(),
         Readiness::NotReady(why) if gate.check(&request).is_ok() => format!("not ready: {why}\n"),
         Readiness::NotReady(_) => "not ready\n".to_string(),
+    };
+    (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
+}
+
+/// Responds with the safety verdict. The reason is restricted as in [`readyz`].
+async fn safez(State(gate): State<Gate>, request: Request) -> Response {
+    let body = match gate.admin.safety().await {
+        Ok(()) => return "safe\n".into_response(),
+        Err(why) if gate.check(&request).is_ok() => format!("not safe: {why}\n"),
+        Err(_) => "not safe\n".to_string(),
     };
     (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use understudy_proto::failure::Failure;
 use understudy_proto::v1;
 use understudy_proto::{ClientId, ClusterId, ProcessId, RequestId, Revision};
+use understudy_protocol::control::SafetyQuery;
 use understudy_protocol::control::message::ExitReport;
 use understudy_protocol::tables::recovery::{LeaderMark, SeenTables, TablesVersion};
 use understudy_protocol::tables::{Registration, Session, TableChange};
@@ -47,6 +48,8 @@ pub enum NodeRequest {
     },
     /// An agent reports that a process has exited. The report is forwarded to the leader.
     Exit(ExitReport),
+    /// A node asks for the verdict of its probe `/safez`. Managers of earlier versions refuse this request.
+    Safety(SafetyQuery),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +57,8 @@ pub enum NodeResponse {
     Session(Session),
     /// The state of the exit report, as far as the called manager knows.
     Exit(ExitReportState),
+    /// One sentence for each obstacle to taking the next node down.
+    Safety(Vec<String>),
 }
 
 /// The state of an agent's report that a process has exited.

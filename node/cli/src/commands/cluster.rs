@@ -6,6 +6,7 @@ use super::cluster_failovers;
 use super::cluster_replace;
 use super::cluster_settings;
 use super::cluster_verify;
+use super::cluster_wait;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::listing::Listing;
 use super::managers_recover;
@@ -48,6 +49,8 @@ enum Verb {
     },
     /// List the latest changes of primaries: when, from where to where, why, and how long each took
     Failovers(cluster_failovers::Args),
+    /// Wait until all members are up and all copies are up to date, so that the next process may stop
+    Wait(cluster_wait::Args),
     /// List, add and remove managers
     Managers {
         #[command(subcommand)]
@@ -127,6 +130,7 @@ pub async fn run(args: Args) -> CommandResult {
         Verb::Nodes(flags) => nodes(&flags).await,
         Verb::Shards { all, look: flags } => shards(&flags, all).await,
         Verb::Failovers(args) => cluster_failovers::run(args).await,
+        Verb::Wait(args) => cluster_wait::run(args).await,
         Verb::Managers { verb } => managers(verb).await,
         Verb::Settings(args) => cluster_settings::run(args).await,
         Verb::Transfer { shard, to, client } => transfer(&client.connect().await?, shard, to).await,

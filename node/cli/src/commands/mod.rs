@@ -17,6 +17,7 @@ mod cluster_failovers;
 mod cluster_replace;
 mod cluster_settings;
 mod cluster_verify;
+mod cluster_wait;
 mod completion;
 mod config;
 mod conflicts;

@@ -34,7 +34,7 @@ use understudy_proto::{ClientId, RequestId, Sequence};
 use understudy_protocol::control::ControlSettings;
 use understudy_protocol::tables::{Command, Envelope, Refusal, SettingsChange};
 use understudy_protocol::time::Duration as CoreDuration;
-use understudy_runtime::admin::Readiness;
+use understudy_runtime::admin::{Readiness, SAFETY_TIMEOUT};
 use understudy_runtime::channels::Channels;
 use understudy_runtime::config::ManagerConfig;
 use understudy_runtime::data_dir::{DataDir, Role};
@@ -126,6 +126,11 @@ async fn serve(config: ManagerConfig, process: Process) -> Result<(), RoleError>
     ));
     let status_group = group.clone();
     admin.set_status(move || status(&status_group));
+    let probed_group = group.clone();
+    admin.set_safety_check(move || {
+        let group = probed_group.clone();
+        async move { group.check_own_safety(SAFETY_TIMEOUT).await }
+    });
     let round_trips = group.round_trips();
     admin.register(|registry| registry.register_collector(Box::new(round_trips)));
     let running = async {

@@ -18,7 +18,9 @@ use tokio::time::{Instant, sleep_until};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{ClusterId, NodeId, ProcessId};
 use understudy_protocol::control::message::{HeartbeatAnswer, HeartbeatRequest};
-use understudy_protocol::control::{Action, ControlSettings, Controller, Input, Warning};
+use understudy_protocol::control::{
+    Action, ControlSettings, Controller, Input, SafetyQuery, SafetyScope, Warning,
+};
 use understudy_protocol::features::Feature;
 use understudy_protocol::tables::access::GRANTS_FROM_FOUNDING;
 use understudy_protocol::tables::{ClusterSettings, Command, SettingsChange, Tables};
@@ -159,6 +161,13 @@ impl Worker {
                     inputs.push(Input::TransferRequested { shard, target });
                     transfers.push(answer);
                 }
+                Event::Request {
+                    request: LeaderRequest::Safety(query),
+                    answer,
+                } => {
+                    // The caller may have timed out.
+                    let _ = answer.send(self.check_safety(query));
+                }
                 Event::Request { request, answer } => {
                     // The caller may have timed out.
                     let _ = answer.send(self.respond(request));
@@ -180,6 +189,18 @@ impl Worker {
         }
         // Dropping the senders fails the unanswered heartbeats at once.
         self.waiting.clear();
+    }
+
+    /// Returns `None` if this manager has stepped down.
+    fn check_safety(&mut self, query: SafetyQuery) -> Option<LeaderResponse> {
+        let (controller, view) = (&mut self.controller, &self.group.view);
+        let mut obstacles =
+            view.with(|tables| controller.safety_obstacles(clock::now(), tables, query))?;
+        if query.scope == SafetyScope::Cluster {
+            let waited = Duration::from_micros(query.waited.0);
+            obstacles.extend(self.group.manager_obstacles(waited));
+        }
+        Some(LeaderResponse::Safety(obstacles))
     }
 
     /// Responds to a request that only reads the controller's state. Returns `None` if this manager has stepped down.

@@ -22,7 +22,9 @@ use understudy_proto::v1::ForwardRequest;
 use understudy_proto::v1::forward_request::Kind;
 use understudy_proto::{CopyId, NodeId, Revision, ShardId};
 use understudy_protocol::control::message::ExitReport;
-use understudy_protocol::control::{Degradation, FailoverProgress, Lags, MemberLevels};
+use understudy_protocol::control::{
+    Degradation, FailoverProgress, Lags, MemberLevels, SafetyQuery,
+};
 use understudy_runtime::identity::MemberId;
 
 /// A membership change.
@@ -73,6 +75,8 @@ pub enum LeaderRequest {
     Certificates,
     /// Lists the nodes that may still use tables older than that revision.
     Behind { revision: Revision },
+    /// Lists the obstacles to taking a process down.
+    Safety(SafetyQuery),
     /// Lists the managers that lack that log entry, or do not respond to the leader.
     Lacking { index: u64 },
     /// Lists the degraded replicas.
@@ -96,6 +100,8 @@ pub enum LeaderResponse {
     MembersKnow(MemberLevels),
     /// One sentence for each certificate.
     Certificates(Vec<String>),
+    /// One sentence for each obstacle.
+    Safety(Vec<String>),
     Behind(Vec<NodeId>),
     Degradations(Vec<Degradation>),
 }

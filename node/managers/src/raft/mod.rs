@@ -48,6 +48,7 @@ mod probe;
 mod recover;
 mod round_trips;
 mod runtime;
+mod safety;
 mod server;
 mod set_back;
 mod settings;

@@ -11,6 +11,7 @@ use super::message::{
     ExitReport, FailoverProgress, HandOverAnswer, HandOverRequest, HeartbeatAnswer,
     HeartbeatOutcome, HeartbeatRefusal, HeartbeatRequest, RestartRequest, SealAnswer, SealRequest,
 };
+use super::safety::SafetyQuery;
 use super::step_context::StepContext;
 use crate::features::FeatureLevel;
 use crate::tables::{Command, Tables};
@@ -254,6 +255,23 @@ impl Controller {
             Role::Following { .. } => None,
             Role::Leading(leader) => Some(leader.nodes_behind(tables, revision)),
         }
+    }
+
+    /// Returns the obstacles to taking a node down, or `None` unless this manager is the active leader.
+    pub fn safety_obstacles(
+        &mut self,
+        now: Instant,
+        tables: &Tables,
+        query: SafetyQuery,
+    ) -> Option<Vec<String>> {
+        let Role::Leading(leader) = &mut self.role else {
+            return None;
+        };
+        let mut no_actions = Vec::new();
+        let ctx = StepContext::new(now, tables, &self.settings, &mut no_actions);
+        leader
+            .is_active()
+            .then(|| leader.safety_obstacles(&ctx, query))
     }
 
     /// Processes one input. `tables` are this manager's tables, and must be at least as new as in the previous call.

@@ -9,6 +9,7 @@ use super::health::Health;
 use super::near_writers::NearWriters;
 use super::nodes::Nodes;
 use super::plan::Dirty;
+use super::safety::Checkpoints;
 use super::shard_index::ShardIndex;
 use super::shards::{Proposed, Shards};
 use super::stall::Stall;
@@ -32,6 +33,7 @@ pub(super) struct Leader {
     pub(super) nodes: Nodes,
     pub(super) shards: Shards,
     pub(super) dirty: Dirty,
+    pub(super) checkpoints: Checkpoints,
     pub(super) clock: Clock,
     /// The revision of the settings, and the time since which `lower_lease` has waited under it.
     lease_wait: Option<(Revision, Instant)>,
@@ -54,6 +56,7 @@ impl Leader {
             nodes: Nodes::default(),
             shards: Shards::default(),
             dirty: Dirty::default(),
+            checkpoints: Checkpoints::default(),
             clock: Clock::default(),
             lease_wait: None,
             balance: Balance::default(),

@@ -16,7 +16,7 @@
 //! - `plan` finds a shard's next change, and `placement` chooses nodes for replicas. `balance` and `near_writers` move
 //!   replicas and primaries to better nodes. `damaged_store` decides when a damaged store may be discarded.
 //! - `agents` requests process restarts, `clock` advances the tables' clock, `features` raises the cluster's feature
-//!   level, and `behind` finds nodes with outdated tables.
+//!   level, and `behind` finds nodes with outdated tables. `safety` decides whether the next node may be taken down.
 //! - `nodes`, `process_status`, `shards` and `shard_index` hold the leader's in-memory state. `lag` reports replication
 //!   lag, and `message` defines the messages.
 //! - `mistakes` lists the mutants: deliberate bugs that the tests must catch.
@@ -52,6 +52,7 @@ mod placement;
 mod plan;
 mod process_status;
 mod promotion;
+mod safety;
 mod shard_index;
 mod shards;
 mod stall;
@@ -65,3 +66,4 @@ pub use lag::Lags;
 pub use lease::LeaseHolder;
 pub use message::{Awaited, FailoverProgress};
 pub use node::{HeartbeatFollowUp, NodeControl};
+pub use safety::{CHECK_GAP_MAX, SafetyQuery, SafetyScope};

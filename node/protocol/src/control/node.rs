@@ -23,7 +23,7 @@ use understudy_proto::ids::{ClientId, Epoch, NodeId, ProcessId, Revision, ShardI
 /// The maximum number of heartbeats that await a response. Beyond it, the oldest is considered lost.
 const OUTSTANDING_MAX: usize = 64;
 /// A report in which only the log position changed is sent only in every n-th heartbeat. This is n.
-const POSITION_EVERY: u64 = 10;
+pub(super) const POSITION_EVERY: u64 = 10;
 /// The maximum number of clients whose activity waits to be reported. The activity of further clients is dropped.
 const ACTIVE_MAX: usize = 100_000;
 

@@ -64,6 +64,11 @@ impl ProcessStatus {
         self.sequence
     }
 
+    /// Returns the arrival time of the newest heartbeat.
+    pub(super) fn heard_at(&self) -> Instant {
+        self.at
+    }
+
     pub(super) fn condition(&self) -> Condition {
         self.condition
     }

@@ -56,6 +56,7 @@ pub const fn needs_of(call: Call) -> Needs {
         | Call::NamingListBindings
         | Call::NamingWatch => Content,
         Call::ClusterStatus
+        | Call::ClusterCheckSafety
         | Call::ClusterListNodes
         | Call::ClusterListShards
         | Call::ClusterListFailovers

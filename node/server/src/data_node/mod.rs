@@ -19,6 +19,7 @@ mod long_calls;
 mod manager_client;
 mod node;
 mod registration;
+mod safety;
 mod scouts;
 mod scrub;
 pub mod services;
@@ -104,10 +105,6 @@ use understudy_wire::manager_calls::RegisterResponse;
 const FREE_BYTES_TO_START: u64 = 2 * 1024 * 1024;
 /// The time that a stopped node waits for the trace collector to accept its last spans.
 const TRACE_FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
-/// The time for which registration is retried after this node's store was replaced. Until the managers consider the
-/// previous process down, that process still holds the node's name. This timeout exceeds the longest such delay: 2.5
-/// times the longest heartbeat interval of 60 s.
-const REPLACED_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs a data node until it has shut down.
 ///
@@ -169,17 +166,10 @@ async fn run_node(config: NodeConfig, process: Process) -> Result<(), RoleError>
     }
     let (port, connections_max) = (&process.internal, process.connections_max.internal);
     let early_server = TemporaryServer::start(port, connections_max, source.clone());
-    // A node that already has an id may have a replaced store, from this start or from an earlier one that did not
-    // register.
-    let timeout = match dir.identity().id {
-        Some(_) => REPLACED_TIMEOUT,
-        None => Duration::ZERO,
-    };
     let registered = register(
         &managers,
         cluster,
         registration,
-        timeout,
         !config.name.is_empty(),
         &process,
     )
@@ -402,6 +392,7 @@ async fn serve(
         &config.advertise.inside,
         &config.advertise.internal,
     );
+    safety::register(&admin, node.me, node.managers.clone());
     let own = ServerId::node(node.cluster, node.me.node);
     let [public, internal] = [public, internal].map(|it| it.with_own_id(OwnId::new(move || own)));
     status::register(&admin, &node);

@@ -4,6 +4,7 @@
 use super::manager_client::{self, ManagerClient};
 use std::io::{BufRead, Read};
 use std::time::Duration;
+use tokio::time::Instant;
 use understudy_proto::failure::Reason;
 use understudy_proto::{ClientId, ClusterId, RequestId, Revision, Sequence, StoreId};
 use understudy_protocol::features::FeatureLevel;
@@ -21,6 +22,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The time for which registration is retried while a process with another store holds the node's name. It exceeds the
+/// time until a dead process counts as down with the longest heartbeat interval: 2.5 times 60 s.
+const NAME_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Builds the registration. `knows` is the highest feature level that this build supports. `revision` is set by
 /// `register` if the managers demand it. `forgot_by`, left unset here, is the newest revision of the managers' tables
@@ -110,13 +114,12 @@ fn name_of(config: &NodeConfig) -> String {
 /// includes the accepted registration, whose name may have changed.
 ///
 /// If the node's store was replaced, the managers keep the node's name reserved until the old process counts as down.
-/// The registration is then retried for `name_timeout`. The old process has certainly ended, because this one has its
-/// data directory. `name_is_fixed` means that the operator chose the name.
+/// The registration is then retried for [`NAME_TIMEOUT`]. A name that stays reserved belongs to another running
+/// node. `name_is_fixed` means that the operator chose the name.
 pub(super) async fn register(
     managers: &ManagerClient,
     cluster: Option<ClusterId>,
     registration: Registration,
-    name_timeout: Duration,
     mut name_is_fixed: bool,
     process: &Process,
 ) -> Result<Option<(RegisterResponse, Registration)>, RoleError> {
@@ -127,7 +130,7 @@ pub(super) async fn register(
     };
     let mut request = RegisterRequest { id, registration };
     let mut logged = false;
-    let began = tokio::time::Instant::now();
+    let mut name_taken_since: Option<Instant> = None;
     loop {
         let failure = match managers.register(cluster, &request, CALL_TIMEOUT).await {
             Ok(response) => return Ok(Some((response, request.registration.clone()))),
@@ -168,10 +171,12 @@ pub(super) async fn register(
                     failure.message
                 )));
             }
-            Reason::AlreadyExists if began.elapsed() < name_timeout => {
-                if !logged {
-                    tracing::info!(%failure, "registration: waiting until the process with the old store counts as down");
-                    logged = true;
+            Reason::AlreadyExists
+                if name_taken_since.is_none_or(|since| since.elapsed() < NAME_TIMEOUT) =>
+            {
+                if name_taken_since.is_none() {
+                    tracing::warn!(%failure, "registration: waiting until the process with the old store counts as down");
+                    name_taken_since = Some(Instant::now());
                 }
                 // Use a new request id, because a retry under the old one would get the same response.
                 request.id.sequence = Sequence(request.id.sequence.0 + 1);

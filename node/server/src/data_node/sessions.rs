@@ -162,9 +162,7 @@ impl Sessions {
                     Ok(session)
                 }
                 Ok(NodeResponse::Session(_)) => Err(session_ended()),
-                Ok(NodeResponse::Exit(_)) => {
-                    Err(Failure::no(Reason::Internal, "unexpected response type"))
-                }
+                Ok(_) => Err(Failure::no(Reason::Internal, "unexpected response type")),
                 Err(failure) => Err(failure),
             }
         };

@@ -4,5 +4,6 @@ mod catch_up;
 mod drain;
 mod lost_store;
 mod near_writers;
+mod safety;
 mod slow_link;
 mod verify;

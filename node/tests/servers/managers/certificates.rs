@@ -36,6 +36,9 @@ use understudy_runtime::transport::connector;
 use understudy_wire::manager_calls::RegisterRequest;
 use understudy_wire::request_id;
 
+/// The name of the certificate whose host is a wildcard.
+const WILDCARD_HOLDER: &str = "pods";
+
 static IDS: AtomicU64 = AtomicU64::new(1);
 
 fn next_id() -> RequestId {
@@ -135,6 +138,7 @@ fn certify(dir: &Path, name: &str, role: Role) -> Tls {
         roles: vec![role],
         hosts: match role {
             Role::Client | Role::Admin => Vec::new(),
+            _ if name == WILDCARD_HOLDER => vec!["*.db.example".to_string()],
             _ => vec!["127.0.0.1".to_string()],
         },
         days: 1,
@@ -208,6 +212,14 @@ async fn a_known_store_comes_back_under_any_certificate_and_a_new_node_needs_its
     assert_eq!(new.reason, Reason::NotAllowed);
     assert!(new.message.contains("create-server"), "{new}");
     assert_eq!(register(&db1, "db1", 2).await, Ok(()));
+
+    let pods = port.channel(WILDCARD_HOLDER, Role::Node);
+    assert_eq!(register(&pods, "node-7", 3).await, Ok(()));
+    assert_eq!(register(&pods, "node-8.db.example", 4).await, Ok(()));
+    for name in ["node-9.other.example", "a.b.db.example"] {
+        let refused = register(&pods, name, 5).await.unwrap_err();
+        assert_eq!(refused.reason, Reason::NotAllowed, "{name}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -183,6 +183,10 @@ impl HeartbeatServer {
                     other => Err(unexpected(&other)),
                 }
             }
+            NodeRequest::Safety(query) => {
+                let obstacles = self.group.safety_obstacles(query, COMMAND_TIMEOUT).await?;
+                Ok(NodeResponse::Safety(obstacles))
+            }
             NodeRequest::Exit(report) => {
                 let launch = report.launch.clone();
                 self.group
@@ -331,13 +335,19 @@ impl Heartbeat for HeartbeatServer {
     }
 }
 
-/// Returns whether `name` is the certificate's name or one of its hosts, with or without the domain.
+/// Returns whether `name` is the certificate's name or one of its hosts, with or without the domain. A wildcard host
+/// stands for every host that it covers.
 fn matches_name(certificate: &Certificate, name: &str) -> bool {
     let is_short_for = |short: &str, long: &str| {
         let domain = long.strip_prefix(short);
         domain.is_some_and(|domain| domain.is_empty() || domain.starts_with('.'))
     };
     let hosts = certificate.hosts.iter().map(String::as_str);
+    let label = name.split('.').next().unwrap_or_default();
+    let mut domains = hosts.clone().filter_map(|host| host.strip_prefix("*."));
+    if domains.any(|domain| is_short_for(name, &format!("{label}.{domain}"))) {
+        return true;
+    }
     let mut names = hosts.chain([certificate.name.as_str()]);
     names.any(|known| !known.is_empty() && (is_short_for(name, known) || is_short_for(known, name)))
 }

@@ -26,6 +26,7 @@ mod near_writers;
 mod old_copies;
 mod placement;
 mod recovered_sites;
+mod safety;
 mod stall;
 mod stopping;
 mod witnesses;

@@ -12,6 +12,7 @@ mod leader;
 mod namespaces;
 mod overview;
 mod primary_move;
+mod safety;
 mod sessions;
 mod settings;
 
@@ -183,6 +184,15 @@ impl Cluster for ClusterServer {
         let (stale, timeout) = (request.get_ref().stale, call_timeout(&request));
         let status = Overview(&self.access).status(stale, timeout).await?;
         Ok(Response::new(status))
+    }
+
+    async fn check_safety(
+        &self,
+        request: Request<CheckSafetyRequest>,
+    ) -> Result<Response<CheckSafetyResponse>, Status> {
+        let timeout = call_timeout(&request);
+        let checked = safety::check(&self.access.group, request.into_inner(), timeout).await?;
+        Ok(Response::new(checked))
     }
 
     async fn list_nodes(

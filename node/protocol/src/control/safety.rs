@@ -1,0 +1,288 @@
+//! Decides whether the next node may be taken down, for the probe `/safez` and for `cluster wait`.
+//!
+//! The check only reads the tables and the nodes' reports, and proposes nothing, so no invariant depends on it.
+//!
+//! A replica is *current* if the tables call it complete, its process serves, it follows the present primary, it has no
+//! orphans, and it has the acknowledged writes. In an `in_sync` shard, membership in the in-sync set proves the last
+//! point. A replica of a busy `lazy` shard never has the primary's newest record, so it is compared with a *checkpoint*:
+//! the primaries' log positions at an earlier check, but after the caller began to wait. Missing evidence counts against
+//! a replica, so a new leader confirms nothing until the nodes have reported to it.
+//!
+//! Kubernetes uses one probe both to pace disruptions and to route clients. One failing pod blocks evictions, and a
+//! failure of all pods is an outage. So a fault fails only the probe of the node that has it. [`SafetyScope`] has the
+//! rules.
+
+use super::leader::Leader;
+use super::message::Condition;
+use super::node::POSITION_EVERY;
+use super::step_context::StepContext;
+use crate::tables::{Namespace, NodeRow, NodeState, ShardRow, Tables};
+use crate::time::{Duration, Instant};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use understudy_proto::ids::{CopyId, LogPosition, ProcessId, ShardId};
+
+/// The longest supported time between two checks by one caller. Kubernetes probes every 10 s by default.
+pub const CHECK_GAP_MAX: Duration = Duration::from_millis(15_000);
+/// The maximum number of obstacles in a response. One is enough for the verdict.
+const OBSTACLES_MAX: usize = 8;
+/// The number of retained checkpoints. The oldest leaves a replica one report period to catch up, and one to report it.
+const CHECKPOINTS_MAX: usize = 3;
+
+/// A request for the obstacles to taking a node down. Field and variant names are part of the wire format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SafetyQuery {
+    pub scope: SafetyScope,
+    /// The time for which the caller has been waiting. Older evidence does not count.
+    pub waited: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SafetyScope {
+    /// All nodes serve, and all shards have their configured number of current replicas.
+    Cluster,
+    /// For a process that has started or was away: every shard has as many current replicas as the serving nodes can
+    /// hold. Its own replicas would prove nothing, because an empty store has none until the leader assigns them, and
+    /// the lost ones may be rebuilt on other nodes.
+    Returning(ProcessId),
+    /// For a process that has recently passed: none of its own replicas has failed. Replicas that it receives in place
+    /// of another node's do not count against it.
+    Established(ProcessId),
+}
+
+/// The primaries' log positions at recent checks, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Checkpoints(VecDeque<(Instant, Positions)>);
+
+type Positions = BTreeMap<ShardId, LogPosition>;
+
+impl Leader {
+    /// Returns the obstacles as sentences for the operator. An empty list means that the check has passed.
+    pub(super) fn safety_obstacles(
+        &mut self,
+        ctx: &StepContext,
+        query: SafetyQuery,
+    ) -> Vec<String> {
+        if !matches!(query.scope, SafetyScope::Established(_)) {
+            self.take_checkpoint(ctx);
+        }
+        let check = Check::new(self, ctx, query.waited);
+        match query.scope {
+            SafetyScope::Cluster => check.cluster(),
+            SafetyScope::Returning(process) | SafetyScope::Established(process)
+                if !check.is_serving(process) =>
+            {
+                vec!["the managers do not count this process as a working node".to_string()]
+            }
+            SafetyScope::Returning(_) => check.returning(),
+            SafetyScope::Established(process) => check.established(process.copy()),
+        }
+    }
+
+    fn take_checkpoint(&mut self, ctx: &StepContext) {
+        let newest = self.checkpoints.0.back();
+        if newest.is_some_and(|(at, _)| ctx.now.since(*at) < report_period(ctx.tables)) {
+            return;
+        }
+        let rows = ctx.tables.shards().iter();
+        let heads =
+            rows.filter_map(|(shard, row)| Some((*shard, self.primary_position(*shard, row)?)));
+        let heads = heads.collect();
+        if self.checkpoints.0.len() == CHECKPOINTS_MAX {
+            self.checkpoints.0.pop_front();
+        }
+        self.checkpoints.0.push_back((ctx.now, heads));
+    }
+
+    /// Returns the end of the primary's log, if the primary has begun its epoch and is not being replaced.
+    fn primary_position(&self, shard: ShardId, row: &ShardRow) -> Option<LogPosition> {
+        let last = self.nodes.report(shard, row.primary?.copy())?.last;
+        (last.epoch == row.epoch && row.begun.is_none() && !self.is_latched(shard)).then_some(last)
+    }
+}
+
+/// Returns the time within which a node reports a new log position.
+fn report_period(tables: &Tables) -> Duration {
+    tables
+        .settings()
+        .heartbeat_interval
+        .scale(POSITION_EVERY + 1, 1)
+}
+
+/// One evaluation of a query.
+struct Check<'a> {
+    leader: &'a Leader,
+    ctx: &'a StepContext<'a>,
+    waited: Duration,
+    /// The processes that send heartbeats and can store replicas.
+    serving: BTreeSet<ProcessId>,
+}
+
+impl<'a> Check<'a> {
+    fn new(leader: &'a Leader, ctx: &'a StepContext<'a>, waited: Duration) -> Check<'a> {
+        let serves = |node: &&NodeRow| {
+            let status = leader.nodes.status(node.id);
+            status.is_some_and(|it| {
+                it.process() == node.process() && it.condition() == Condition::Serving
+            }) && node.state == node.alive_state()
+                && leader.is_running(ctx, node.copy())
+                && !ctx.tables.is_lost(node.copy())
+        };
+        let serving = ctx
+            .tables
+            .nodes()
+            .filter(serves)
+            .map(NodeRow::process)
+            .collect();
+        Check {
+            leader,
+            ctx,
+            waited,
+            serving,
+        }
+    }
+
+    fn cluster(&self) -> Vec<String> {
+        // A process that was killed just before the wait still counts as up, so a later heartbeat is required.
+        let is_confirmed = |node: &NodeRow| {
+            let status = self.leader.nodes.status(node.id);
+            self.is_serving(node.process())
+                && status.is_some_and(|it| self.ctx.now.since(it.heard_at()) < self.waited)
+        };
+        let nodes = self.ctx.tables.nodes();
+        let nodes = nodes.filter(|node| node.state != NodeState::Removed && !is_confirmed(node));
+        let nodes = nodes.map(|node| {
+            format!(
+                "node {} ({}) is silent, is stopping, or cannot use its store",
+                node.id, node.name
+            )
+        });
+        let shards = self.each_shard(|shard, row, namespace| {
+            self.shortage(shard, row, namespace.settings.copies as usize)
+        });
+        nodes.chain(shards).take(OBSTACLES_MAX).collect()
+    }
+
+    fn returning(&self) -> Vec<String> {
+        // A node that this leader has not heard yet is expected to serve, until the tables say that it is down.
+        let is_expected = |node: &&NodeRow| {
+            let status = self.leader.nodes.status(node.id);
+            !matches!(node.state, NodeState::Down | NodeState::Removed)
+                && status.is_none_or(|it| it.condition() == Condition::Serving)
+                && !self.ctx.tables.is_lost(node.copy())
+        };
+        let expected: Vec<&NodeRow> = self.ctx.tables.nodes().filter(is_expected).collect();
+        self.each_shard(|shard, row, namespace| {
+            let settings = &namespace.settings;
+            let hosts = expected
+                .iter()
+                .filter(|node| settings.allows_site(&node.site));
+            self.shortage(shard, row, hosts.take(settings.copies as usize).count())
+        })
+    }
+
+    fn established(&self, own: CopyId) -> Vec<String> {
+        let degraded = self.leader.degradations(self.ctx).into_iter();
+        let degraded: BTreeSet<_> = degraded.flat_map(|it| it.copies).collect();
+        self.each_shard(|shard, row, namespace| {
+            if !row.has_copy(own) || row.leaving.contains(&own) {
+                return None;
+            }
+            // A replacement is complete for a moment before it enters the in-sync set.
+            let has_extra = row.copies().count() > namespace.settings.copies as usize;
+            let is_dropped =
+                row.is_in_sync() && row.is_secondary(own) && !row.in_sync.contains(&own);
+            let fault = if self
+                .leader
+                .nodes
+                .report(shard, own)
+                .is_some_and(|it| it.damaged)
+            {
+                "is damaged"
+            } else if degraded.contains(&(shard, own.node)) {
+                "is degraded"
+            } else if is_dropped && !has_extra && self.head(shard, row).is_some() {
+                "is not in sync"
+            } else {
+                return None;
+            };
+            Some(format!("this node's copy {fault}"))
+        })
+    }
+
+    /// Collects the first obstacles that `find` returns, each with the name of its shard.
+    fn each_shard(
+        &self,
+        find: impl Fn(ShardId, &ShardRow, &Namespace) -> Option<String>,
+    ) -> Vec<String> {
+        let tables = self.ctx.tables;
+        let obstacles = tables.shards().iter().filter_map(|(shard, row)| {
+            let namespace = tables.namespace(row.namespace)?;
+            let why = find(*shard, row, namespace)?;
+            let index = shard.0 - namespace.first_shard.0;
+            Some(format!("shard {index} of {}: {why}", namespace.name))
+        });
+        obstacles.take(OBSTACLES_MAX).collect()
+    }
+
+    /// Describes the shortage if the shard has fewer than `required` current replicas.
+    fn shortage(&self, shard: ShardId, row: &ShardRow, required: usize) -> Option<String> {
+        let Some(head) = self.head(shard, row) else {
+            return (required > 0).then(|| "no primary is working".to_string());
+        };
+        let target = self.target(shard, head);
+        let copies = row.complete_copies();
+        let current = copies
+            .filter(|copy| self.is_current(shard, row, *copy, target))
+            .count();
+        (current < required)
+            .then(|| format!("{current} of {required} copies are known to be up to date"))
+    }
+
+    /// Returns the end of the primary's log, if the shard has a working primary.
+    fn head(&self, shard: ShardId, row: &ShardRow) -> Option<LogPosition> {
+        row.primary.filter(|primary| self.is_serving(*primary))?;
+        self.leader.primary_position(shard, row)
+    }
+
+    /// Returns the position that a `lazy` replica must have reached. Returns `None` while the primary may not have
+    /// reported all writes from before the wait.
+    fn target(&self, shard: ShardId, head: LogPosition) -> Option<LogPosition> {
+        let period = report_period(self.ctx.tables);
+        let age_max = CHECK_GAP_MAX + period.scale(CHECKPOINTS_MAX as u64, 1);
+        let checkpoints = self.leader.checkpoints.0.iter();
+        let earlier = checkpoints
+            .filter_map(|(at, heads)| Some((self.ctx.now.since(*at), *heads.get(&shard)?)));
+        let (_, oldest) = earlier
+            .chain([(Duration(0), head)])
+            .find(|(age, position)| {
+                *age <= age_max && *age + period <= self.waited && position.epoch == head.epoch
+            })?;
+        Some(oldest)
+    }
+
+    fn is_current(
+        &self,
+        shard: ShardId,
+        row: &ShardRow,
+        copy: CopyId,
+        target: Option<LogPosition>,
+    ) -> bool {
+        let process = self.ctx.tables.process_of(copy);
+        let Some(report) = self.leader.nodes.report(shard, copy) else {
+            return false;
+        };
+        let has_writes = match row.is_in_sync() {
+            true => row.in_sync.contains(&copy),
+            false => target.is_some_and(|target| report.last >= target),
+        };
+        process.is_some_and(|process| self.is_serving(process))
+            && !report.damaged
+            && report.orphans == 0
+            && (process == row.primary || (report.followed == row.epoch && has_writes))
+    }
+
+    fn is_serving(&self, process: ProcessId) -> bool {
+        self.serving.contains(&process)
+    }
+}

@@ -1,0 +1,196 @@
+//! Tests when the leader confirms that the next node may be taken down.
+
+use super::*;
+use crate::builders::{alter_namespace, in_sync_with_minimum};
+use understudy_protocol::control::SafetyScope::{Cluster, Established, Returning};
+use understudy_protocol::control::{SafetyQuery, SafetyScope};
+
+const ALL: [u64; 3] = [1, 2, 3];
+const LONG_MS: u64 = 60_000;
+
+/// Returns a cluster with one shard, whose primary is node 1 and whose replicas all end at version 10.
+fn replicated(nodes: u64, settings: NamespaceSettings) -> LeaderHarness {
+    let mut harness = LeaderHarness::empty(ControlSettings::default(), FeatureLevel::KNOWN);
+    let nodes: Vec<u64> = (1..=nodes).collect();
+    nodes.iter().for_each(|n| harness.register(*n));
+    harness.elect();
+    harness.run(100, &nodes);
+    harness.create("main", 1, settings);
+    harness.run(100, &nodes);
+    assert_eq!(
+        (harness.primary(S1), harness.secondaries(S1)),
+        (1, vec![2, 3])
+    );
+    for n in ALL {
+        send(&mut harness, n, at(10));
+    }
+    assert!(passes(&mut harness, Cluster, LONG_MS));
+    harness
+}
+
+fn at(version: u64) -> CopyReport {
+    CopyReport {
+        shard: S1,
+        present: true,
+        last: LogPosition::new(1, version),
+        promised: Epoch(1),
+        followed: Epoch(1),
+        orphans: 0,
+        damaged: false,
+        transfer_batches: 0,
+    }
+}
+
+fn send(harness: &mut LeaderHarness, n: u64, report: CopyReport) {
+    let mut request = harness.heartbeat(n);
+    request.reports = vec![report];
+    harness.send(request);
+}
+
+fn passes(harness: &mut LeaderHarness, scope: SafetyScope, waited_ms: u64) -> bool {
+    let waited = Duration::from_millis(waited_ms);
+    let query = SafetyQuery { scope, waited };
+    let obstacles = harness
+        .controller
+        .safety_obstacles(harness.now, &harness.tables, query);
+    obstacles.unwrap().is_empty()
+}
+
+/// Returns the nodes that pass in this scope.
+fn passing(harness: &mut LeaderHarness, scope: fn(ProcessId) -> SafetyScope) -> Vec<u64> {
+    let mut processes: Vec<_> = harness.tables.nodes().map(NodeRow::process).collect();
+    processes.retain(|process| passes(harness, scope(*process), LONG_MS));
+    processes.iter().map(|process| process.node.0).collect()
+}
+
+#[test]
+fn a_dead_node_fails_the_cluster_but_no_other_node() {
+    for (dead, alive) in [(1, [2, 3]), (3, [1, 2])] {
+        let mut harness = replicated(3, in_sync_with_minimum(2));
+        harness.run(100, &alive);
+        assert!(
+            !passes(&mut harness, Cluster, 100),
+            "node {dead} is not suspect yet"
+        );
+        harness.run(2_000, &alive);
+        assert!(!passes(&mut harness, Cluster, LONG_MS));
+        assert_eq!(passing(&mut harness, Established), alive);
+    }
+}
+
+#[test]
+fn an_empty_node_waits_for_the_rebuild_wherever_it_happens() {
+    let mut harness = replicated(4, NamespaceSettings::default());
+    let replace_after = harness.tables.settings().replace_after.as_millis();
+    harness.run(replace_after + 3_000, &[1, 2, 4]);
+    let copy = harness.process(4).copy();
+    assert!(harness.row(S1).joining.contains(&copy));
+    assert_eq!(passing(&mut harness, Established), [1, 2, 4]);
+    harness.register_as(Registration {
+        name: "n3".to_string(),
+        store: StoreId(33),
+        launch: LaunchId("empty".to_string()),
+        ..Registration::default()
+    });
+    harness.run(100, &[1, 2, 3, 4]);
+    let empty = harness.process(3);
+    assert!(!harness.row(S1).has_copy(empty.copy()));
+    send(&mut harness, 4, at(10));
+    assert!(!passes(&mut harness, Returning(empty), LONG_MS));
+    let mut request = harness.heartbeat(1);
+    let revision = harness.row(S1).revision;
+    request.asks = vec![crate::builders::complete_request(
+        S1,
+        Epoch(1),
+        revision,
+        copy,
+    )];
+    harness.send(request);
+    assert!(passes(&mut harness, Returning(empty), LONG_MS));
+}
+
+#[test]
+fn a_lazy_replica_needs_the_writes_from_before_the_wait_but_not_the_newest() {
+    let mut harness = replicated(3, NamespaceSettings::default());
+    assert!(
+        !passes(&mut harness, Cluster, 500),
+        "reports may be outstanding"
+    );
+    send(&mut harness, 1, at(100));
+    send(&mut harness, 2, at(100));
+    send(&mut harness, 3, at(99));
+    harness.run(1_200, &ALL);
+    assert!(!passes(&mut harness, Cluster, 1_200));
+    harness.run(1_200, &ALL);
+    send(&mut harness, 1, at(200));
+    assert!(!passes(&mut harness, Cluster, 2_400));
+    send(&mut harness, 3, at(100));
+    assert!(passes(&mut harness, Cluster, 2_400));
+    harness.run(20_000, &ALL);
+    assert!(
+        !passes(&mut harness, Cluster, 22_400),
+        "the checkpoints have expired"
+    );
+}
+
+#[test]
+fn a_replica_outside_the_in_sync_set_fails_its_own_node() {
+    let mut harness = replicated(3, in_sync_with_minimum(2));
+    let (revision, copy) = (harness.row(S1).revision, harness.process(3).copy());
+    let mut request = harness.heartbeat(1);
+    request.asks = vec![crate::builders::drop_request(S1, Epoch(1), revision, copy)];
+    harness.send(request);
+    assert_eq!(passing(&mut harness, Established), [1, 2]);
+    assert!(passing(&mut harness, Returning).is_empty());
+}
+
+#[test]
+fn a_damaged_or_unreconciled_replica_does_not_count() {
+    let reports = [
+        CopyReport {
+            damaged: true,
+            ..at(10)
+        },
+        CopyReport {
+            orphans: 1,
+            ..at(10)
+        },
+        CopyReport {
+            followed: Epoch::ZERO,
+            ..at(10)
+        },
+    ];
+    for report in reports {
+        let mut harness = replicated(3, NamespaceSettings::default());
+        send(&mut harness, 3, report);
+        assert!(passing(&mut harness, Returning).is_empty(), "{report:?}");
+    }
+}
+
+#[test]
+fn with_fewer_nodes_than_copies_the_nodes_pass_and_the_cluster_does_not() {
+    let mut harness = replicated(3, NamespaceSettings::default());
+    let settings = NamespaceSettings {
+        copies: 5,
+        ..NamespaceSettings::default()
+    };
+    harness.apply(alter_namespace("main", settings));
+    assert_eq!(passing(&mut harness, Returning), ALL);
+    assert!(!passes(&mut harness, Cluster, LONG_MS));
+}
+
+#[test]
+fn a_new_leader_confirms_nothing_until_it_has_heard_all_nodes_that_are_up() {
+    let mut harness = replicated(3, NamespaceSettings::default());
+    harness.elect();
+    for n in ALL {
+        assert!(
+            passing(&mut harness, Returning).is_empty(),
+            "before node {n}"
+        );
+        send(&mut harness, n, at(10));
+    }
+    assert_eq!(passing(&mut harness, Returning), ALL);
+    harness.run(2_000, &[1, 2]);
+    assert_eq!(passing(&mut harness, Returning), [1, 2]);
+}
