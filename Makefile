@@ -22,6 +22,11 @@ setup:
 fmt clippy unit doc instructions processes fuzz mutants black_box upgrade package live libraries conformance shop stubs released:
 	@bash .ci/run $@
 
+# Tests the image, the Compose file and the manifests, outside the gate. Example: make kubernetes BINARY=target/release/understudy
+.PHONY: kubernetes
+kubernetes: $(if $(BINARY),,build)
+	@python3 -B node/packaging/test-containers "$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/understudy)" $(FLAGS)
+
 # Counts the instructions of one operation in the release build. Example: make counts FLAGS='--workloads lazy --functions 20'
 counts: setup
 	@[ -n "$(findstring --binary,$(FLAGS))$(findstring --help,$(FLAGS))" ] || cargo build --release --locked --package understudy-node

@@ -7,18 +7,21 @@ use std::fs;
 use std::path::PathBuf;
 
 /// The system tools that code blocks may call. Before you add one, make sure that the block is a command at all.
-const SYSTEM_TOOLS: [&str; 18] = [
+const SYSTEM_TOOLS: &[&str] = &[
     "apt",
+    "buildah",
     "cat",
     "cp",
     "curl",
     "df",
+    "docker",
     "etcdctl",
     "export",
     "flock",
     "grep",
     "grpcurl",
     "kill",
+    "kubectl",
     "perf",
     "printf",
     "rm",
