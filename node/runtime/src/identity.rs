@@ -17,12 +17,14 @@ const CHECK_CLUSTER_THEMSELVES: [&str; 4] = [
     // A new manager learns its cluster from the leader's first request. Also, a manager that has lost its data
     // directory may have created a new, empty cluster. It notices that mistake when requests of its old cluster arrive.
     "/understudy.v1.Raft/",
-    "/understudy.v1.Heartbeat/",
+    HEARTBEAT,
     // A recovery of the managers also queries nodes that have never registered.
     "/understudy.v1.Inventory/",
     // An agent belongs to no cluster. A manager's request names a random launch id instead.
     "/understudy.v1.Agent/",
 ];
+
+const HEARTBEAT: &str = "/understudy.v1.Heartbeat/";
 
 /// This call finds out which manager is at an address, so every manager has to respond.
 const GREET: &str = "/understudy.v1.Raft/Greet";
@@ -59,16 +61,19 @@ impl OwnId {
             failure,
             mismatch: None,
         })?;
+        let own = (self.0)();
+        let is_foreign = || Mismatch::between(expected, own) == Some(Mismatch::Cluster);
         let checks_itself = |service: &&str| path.starts_with(service);
         let checked = match CHECK_CLUSTER_THEMSELVES.iter().any(checks_itself) {
             true if path == GREET => return Ok(()),
+            // The manager may have had another id in its old cluster.
+            true if path.starts_with(HEARTBEAT) && is_foreign() => return Ok(()),
             true => ServerId {
                 cluster: None,
                 ..expected
             },
             false => expected,
         };
-        let own = (self.0)();
         match Mismatch::between(checked, own) {
             None => Ok(()),
             Some(mismatch) => Err(Refusal {
@@ -142,6 +147,8 @@ mod tests {
             (ServerId::node(OURS, NodeId(1)), "/", Some(Mismatch::Member)),
             (manager(OURS, 2), RAFT, Some(Mismatch::Member)),
             (manager(THEIRS, 1), RAFT, None),
+            (manager(THEIRS, 2), HEARTBEAT, None),
+            (manager(OURS, 2), HEARTBEAT, Some(Mismatch::Member)),
             (manager(THEIRS, 2), GREET, None),
         ] {
             assert_eq!(check(own, expected, path), mismatch, "{expected:?} {path}");

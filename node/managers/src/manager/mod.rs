@@ -134,13 +134,19 @@ async fn serve(config: ManagerConfig, process: Process) -> Result<(), RoleError>
     let round_trips = group.round_trips();
     admin.register(|registry| registry.register_collector(Box::new(round_trips)));
     let running = async {
-        let mut recovered = group.recovered();
+        let mut ready = std::pin::pin!(async {
+            let _ = group.recovered().wait_for(|recovered| *recovered).await;
+            // A supervisor may replace the next manager as soon as this one is ready.
+            if group.has_discovered_id() {
+                group.wait_until_voter().await;
+            }
+        });
         let mut waiting = group.waiting();
         // Also report a waiting reason that was published before this loop started.
         waiting.mark_changed();
         loop {
             tokio::select! {
-                _ = recovered.wait_for(|recovered| *recovered) => break,
+                () = &mut ready => break,
                 () = stop.wait() => return Ok(()),
                 Ok(()) = waiting.changed() => {
                     let reason = match waiting.borrow_and_update().as_str() {

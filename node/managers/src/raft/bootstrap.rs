@@ -42,9 +42,7 @@ pub(super) async fn bootstrap(prober: Prober) {
         let founding = admission.part() == Participation::None && !initial.is_empty();
         if founding {
             try_found(&prober, initial).await;
-        } else if admission.part() == Participation::None
-            && member.config.discovered_through.is_empty()
-        {
+        } else if admission.part() == Participation::None && !member.has_discovered_id() {
             let id = member.id();
             admission.set_waiting(&format!(
                 "this manager has no initial_managers and has not been added yet: run `understudy cluster managers add {id}`"

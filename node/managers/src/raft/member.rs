@@ -184,6 +184,24 @@ impl Member {
         membership.nodes().map(manager).collect()
     }
 
+    /// Returns whether this manager found its id itself, instead of having it configured.
+    pub fn has_discovered_id(&self) -> bool {
+        !self.config.discovered_through.is_empty()
+    }
+
+    /// Waits until this manager has applied a membership in which it fully counts. During the joint configuration that adds this manager,
+    /// the earlier voters still need a majority of their own.
+    pub async fn wait_until_voter(&self) {
+        let is_voter = || {
+            let (applied, _) = self.view.members();
+            let sets = applied.membership().get_joint_config();
+            !sets.is_empty() && sets.iter().all(|voters| voters.contains(&self.id()))
+        };
+        while !is_voter() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Returns the name that the manager has published, or the default name.
     pub fn name_of(&self, id: u64) -> String {
         let key = format!("{NAME_BINDINGS}{id}");

@@ -22,7 +22,15 @@ pub(super) async fn find_moved(member: &Member) -> BTreeMap<u64, ManagerNode> {
     let members = member.membership();
     let members = members.membership();
     let initial = &member.config.initial_managers;
-    let suspects = initial.iter().filter_map(|(id, node)| {
+    // Without configured ids, any member may be at a listed address that the membership lacks.
+    let is_new = |node: &&ManagerNode| {
+        members
+            .nodes()
+            .all(|(_, known)| known.internal_address != node.internal_address)
+    };
+    let new = member.config.discovered_through.values().filter(is_new);
+    let anywhere = new.flat_map(|node| members.nodes().map(move |(id, _)| (id, node)));
+    let suspects = initial.iter().chain(anywhere).filter_map(|(id, node)| {
         let recorded = &members.get_node(id)?.internal_address;
         let moved =
             *recorded != node.internal_address && may_have_moved(member, *id, recorded, node);

@@ -85,19 +85,17 @@ impl LostManager {
         let known = known.map(|(id, node)| (*id, node.internal_address.clone()));
         let all: BTreeSet<(u64, String)> = known.chain(reported).collect();
         let probes = all.into_iter().map(|(id, address)| async move {
-            let runs = self.is_running(id, &address, connector).await;
-            runs.then_some((id, address))
+            Some((self.running_at(id, &address, connector).await?, address))
         });
         let probes = futures::future::join_all(probes).await;
-        probes.into_iter().flatten().collect()
+        Vec::from_iter(probes.into_iter().flatten().collect::<BTreeSet<_>>())
     }
 
-    async fn is_running(&self, id: u64, address: &str, connector: &Connector) -> bool {
-        let Ok(channel) =
-            connector.checked_channel(address, |endpoint| endpoint.connect_timeout(TIMEOUT))
-        else {
-            return false;
-        };
+    /// Returns the manager of this cluster that runs at the address of manager `id`. That may be a successor with another id.
+    async fn running_at(&self, id: u64, address: &str, connector: &Connector) -> Option<u64> {
+        let channel = connector
+            .checked_channel(address, |endpoint| endpoint.connect_timeout(TIMEOUT))
+            .ok()?;
         let greet_request = GreetRequest {
             cluster_id: self.wire_ids.clone().into(),
             manager: self.id,
@@ -109,10 +107,10 @@ impl LostManager {
             // cluster.
             ProbeResult::Manager(greeting) => {
                 let cluster = cluster_of(&greeting.cluster_id);
-                greeting.manager == id && cluster.is_some() && cluster == self.tables.cluster()
+                (cluster.is_some() && cluster == self.tables.cluster()).then_some(greeting.manager)
             }
-            ProbeResult::OlderManager => self.is_older_running(id, channel).await,
-            _ => false,
+            ProbeResult::OlderManager => self.is_older_running(id, channel).await.then_some(id),
+            _ => None,
         }
     }
 

@@ -119,25 +119,33 @@ impl Pods {
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn empty_managers_replace_their_predecessors_and_new_ones_are_added() {
     let mut pods = Pods::found().await;
-    for (pod, voters) in [[2, 3, 4], [3, 4, 5], [4, 5, 6]].iter().enumerate() {
+    for pod in 0..3 {
         pods.lose_volume(pod).await;
         pods.start(pod);
-        pods.wait_for_voters(voters).await;
+        // The next volume is lost as soon as this pod is ready.
+        let polling = Polling::every_ms(1, TIMEOUT);
+        while !matches!(
+            http_get(pods.ports[pod].admin, "/readyz").await,
+            Ok((200, _))
+        ) {
+            pause!(polling, "{}", pods.logs());
+        }
     }
+    pods.wait_for_voters(&[4, 5, 6]).await;
+
+    // A restart keeps the ids, even at other addresses.
+    for pod in 0..3 {
+        pods.kill(pod).await;
+    }
+    pods.ports = free_ports(6).unwrap();
+    (0..3).for_each(|pod| pods.start(pod));
     pods.start(3);
     pods.start(4);
     pods.wait_for_voters(&[4, 5, 6, 7, 8]).await;
-
-    // A restart keeps the ids.
-    for pod in 0..5 {
-        pods.kill(pod).await;
-    }
-    (0..5).for_each(|pod| pods.start(pod));
     assert!(
         pods.succeed(&["naming", "lookup", "kept"])
             .contains("host:1")
     );
-    pods.wait_for_voters(&[4, 5, 6, 7, 8]).await;
 
     // A manager of another cluster is refused, and so is one with the name of a running member.
     pods.start_as(5, "pod-5", 1);

@@ -69,7 +69,9 @@ impl HeartbeatServer {
             )),
             (_, None) => Err(Failure::field("cluster_id", "cluster_id has 16 bytes")),
             (Some(ours), Some(theirs)) => {
-                if request.manager == self.group.id() {
+                // Without configured ids, the node may know the manager at this address under any id.
+                let is_any_id = request.manager != 0 && self.group.has_discovered_id();
+                if is_any_id || request.manager == self.group.id() {
                     self.group.on_other_cluster(theirs);
                 }
                 let why =

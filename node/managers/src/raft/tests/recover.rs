@@ -114,6 +114,11 @@ async fn running_managers_are_found_and_a_probe_admits_none() {
         .find_running(reported.clone(), &Connector::plain())
         .await;
     assert_eq!(running, Vec::from_iter(reported));
+    let predecessor = BTreeSet::from([(9, cluster.node(2).internal_address)]);
+    assert_eq!(
+        lost.find_running(predecessor, &Connector::plain()).await,
+        running
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
