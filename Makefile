@@ -39,3 +39,8 @@ check-counts: counts
 # Runs the benchmarks of docs/benchmarks.md, which are not part of the gate. Example: make bench-peers FLAGS='--rows 1,4'
 bench-peers: setup
 	@bash jepsen/examples/peers/run.sh $(FLAGS)
+
+# Stores ten times as much data as the nodes' cgroups have memory. Needs root. Example: make memory-limit FLAGS='mode=in_sync writers=16'
+.PHONY: memory-limit
+memory-limit: build
+	@bash node/tests/memory-limit.sh $(or $(CARGO_TARGET_DIR),target)/release/understudy $(FLAGS)

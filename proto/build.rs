@@ -15,6 +15,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "understudy/v1/backup.proto",
         "understudy/v1/usage.proto",
         "understudy/v1/distribution.proto",
+        "understudy/v1/maintenance.proto",
     ];
     for file in files {
         println!("cargo:rerun-if-changed={file}");

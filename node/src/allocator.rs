@@ -11,6 +11,19 @@ use std::alloc::{GlobalAlloc, Layout};
 
 pub struct Allocator;
 
+/// Returns free pages to the kernel. mimalloc does so by itself only after a second, and only while threads allocate.
+#[allow(unsafe_code)] // The crate declares these functions only with a feature that needs another dependency.
+pub fn release() {
+    // SAFETY: the signatures are those of mimalloc.h. Any thread may call either function at any time.
+    unsafe extern "C" {
+        safe fn mi_thread_init();
+        safe fn mi_collect(force: bool);
+    }
+    // A thread that has never allocated would collect nothing.
+    mi_thread_init();
+    mi_collect(true);
+}
+
 /// Whether every block of `size` bytes has this alignment. Like C's `malloc`, mimalloc aligns a block for any
 /// fundamental type that fits into it: every block to a word, and blocks of at least 16 bytes to 16
 /// (`MI_MAX_ALIGN_SIZE`).

@@ -11,5 +11,6 @@ use std::process::ExitCode;
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
+    understudy_cli::set_release_hook(allocator::release);
     understudy_cli::main()
 }

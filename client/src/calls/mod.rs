@@ -8,6 +8,7 @@ pub(crate) mod count;
 pub(crate) mod decision;
 pub(crate) mod delete_batches;
 pub(crate) mod grants;
+pub(crate) mod maintenance;
 pub(crate) mod naming;
 pub(crate) mod orphans;
 pub(crate) mod outcome;

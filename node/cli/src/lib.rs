@@ -10,3 +10,4 @@ mod recovery;
 mod version;
 
 pub use commands::{Cli, main};
+pub use understudy_runtime::memory::heap::set_release_hook;

@@ -348,6 +348,14 @@ pub fn internal_request(position: LogPosition, ops: Vec<Op>) -> Request {
 const FIELD_OVERHEAD: usize = 24;
 
 impl Request {
+    /// Returns the bytes of the request's keys, names and values.
+    pub fn size(&self) -> usize {
+        let ops = self.ops.iter().map(Op::size);
+        let conditions = self.preconditions.iter().map(Precondition::size);
+        let input = self.call.as_ref().map_or(0, |call| call.input.len());
+        ops.sum::<usize>() + conditions.sum::<usize>() + input
+    }
+
     /// Whether the request needs the feature `Expiry`.
     pub fn has_expire(&self) -> bool {
         self.ops.iter().any(|op| matches!(op, Op::Expire { .. }))

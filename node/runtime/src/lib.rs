@@ -26,6 +26,7 @@ pub mod data_dir;
 pub mod free_space;
 pub mod log_files;
 pub mod machine;
+pub mod memory;
 mod on_wake;
 pub mod process;
 pub mod progress;

@@ -11,10 +11,11 @@
 //! | `processors` | the number of data threads, runtime threads and parallel compactions |
 //! | `disk_bytes` | the reserve, the write buffers, and the free space that a start needs. Writes beyond this size do not fail |
 //! | `block_bytes` | whether the journal can use direct writes |
-//!
-//! The size of the memory decides nothing: all caches and buffers have fixed or configured sizes.
+//! | `memory_bytes` | a node's default memory limit, in place of the cgroup's limit. Allocations beyond this size do not fail |
 
+use crate::memory::cgroup;
 use std::io;
+use std::path::Path;
 use std::str::FromStr;
 use std::sync::OnceLock;
 use tokio::runtime::{Builder, Runtime};
@@ -29,6 +30,7 @@ static CURRENT: OnceLock<Machine> = OnceLock::new();
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Machine {
     processors: Option<usize>,
+    memory_bytes: Option<u64>,
     pub disk_bytes: Option<u64>,
     pub block_bytes: Option<u64>,
 }
@@ -53,13 +55,28 @@ impl Machine {
         self.processors.unwrap_or_else(real)
     }
 
-    /// The number of data threads of a node with this setting of `shard_threads`.
-    pub fn data_threads(&self, shard_threads: u32) -> usize {
-        match shard_threads {
-            // The other half is for the disk and for long calls, and larger batches on fewer threads cost less.
-            0 => self.processors().div_ceil(2),
-            threads => threads as usize,
+    /// The memory limit of the process's cgroup when it was first read, if there is one.
+    pub fn memory_bytes(&self) -> Option<u64> {
+        static REAL: OnceLock<Option<u64>> = OnceLock::new();
+        let real = || *REAL.get_or_init(|| cgroup::memory_limit(Path::new("/")));
+        self.memory_bytes.or_else(real)
+    }
+
+    /// Runs `work` so that its tasks use at most this many threads. Must be called on [`Machine::runtime`].
+    pub async fn run_on<F: Future>(&self, processors: usize, work: F) -> io::Result<F::Output> {
+        if processors >= self.processors() {
+            return Ok(work.await);
         }
+        // A runtime cannot shrink. The threads of the first one stay idle, and so allocate nothing.
+        let processors = Some(processors);
+        let runtime = Machine {
+            processors,
+            ..*self
+        }
+        .runtime()?;
+        let output = tokio::task::block_in_place(|| runtime.block_on(work));
+        runtime.shutdown_background();
+        Ok(output)
     }
 
     /// A runtime with one thread for each processor.
@@ -85,11 +102,12 @@ impl FromStr for Machine {
             };
             match key {
                 "processors" => machine.processors = Some(number(PROCESSORS_MAX)? as usize),
+                "memory_bytes" => machine.memory_bytes = Some(number(u64::MAX)?),
                 "disk_bytes" => machine.disk_bytes = Some(number(u64::MAX)?),
                 "block_bytes" => machine.block_bytes = Some(number(u64::MAX)?),
                 _ => {
                     return Err(format!(
-                        "unknown key '{key}'; the keys are processors, disk_bytes and block_bytes"
+                        "unknown key '{key}'; the keys are processors, memory_bytes, disk_bytes and block_bytes"
                     ));
                 }
             }

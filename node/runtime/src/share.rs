@@ -6,6 +6,7 @@
 //! call and stream message, not for each request in a stream, and only connections of the same client share them.
 
 use crate::config::PerClient;
+use crate::memory::{THROTTLE, Work};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -25,6 +26,11 @@ pub const BOUND: &str = "bound";
 
 /// Smaller responses are not counted. For all pending requests of a client, they total at most 512 MiB.
 const LARGE_ANSWER: usize = 16 * 1024;
+
+/// A request passes the memory throttle when this much of it has arrived, so that it is not refused just before its end.
+/// Its size is still unknown then, so it is charged as `UPLOAD_CHARGE`.
+const LARGE_UPLOAD: u64 = 64 * 1024;
+const UPLOAD_CHARGE: usize = 256 * 1024;
 
 /// A limited resource.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -347,6 +353,10 @@ impl Call {
     /// Counts `bytes` received. `complete` is the size of the messages that these bytes complete.
     pub fn receive(&self, bytes: u64, complete: u64) -> Result<(), Failure> {
         let mut usage = self.usage.lock();
+        let becomes_large = usage.bytes < LARGE_UPLOAD && usage.bytes + bytes >= LARGE_UPLOAD;
+        if becomes_large && !usage.is_stream && !usage.may_have_run {
+            THROTTLE.admit(Work::Upload, UPLOAD_CHARGE)?;
+        }
         usage.bytes += bytes;
         self.slot.add(Limit::Bytes, bytes);
         let result = match usage.is_stream {
@@ -400,6 +410,7 @@ impl Call {
     /// Counts the response of a call until it is sent. On an error, the error must be sent instead.
     pub fn add_response(&self, bytes: usize) -> Result<(), Failure> {
         if bytes >= LARGE_ANSWER {
+            THROTTLE.admit(Work::Response, bytes)?;
             self.slot.acquire(Limit::Bytes, bytes as u64)?;
             self.usage.lock().bytes += bytes as u64;
         }
@@ -411,6 +422,7 @@ impl Call {
         if bytes < LARGE_ANSWER {
             return Ok(None);
         }
+        THROTTLE.admit(Work::Response, bytes)?;
         let bytes = bytes as u64;
         self.slot.acquire(Limit::Bytes, bytes)?;
         let call = self.clone();

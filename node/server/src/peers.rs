@@ -139,6 +139,21 @@ impl Peers {
         outbox.is_none_or(|outbox| outbox.inspect(|queue| queue.has_room(bulk)))
     }
 
+    /// Returns the bytes in the send queue to that node.
+    pub fn unsent_bytes(&self, to: NodeId) -> usize {
+        let outbox = self.outboxes.read().get(&to).cloned();
+        outbox.map_or(0, |outbox| outbox.inspect(|queue| queue.unsent_bytes()))
+    }
+
+    /// Returns the bytes in all send queues, and the number of queues.
+    pub fn total_unsent(&self) -> (usize, usize) {
+        let outboxes = self.outboxes.read();
+        let bytes = outboxes
+            .values()
+            .map(|outbox| outbox.inspect(|queue| queue.unsent_bytes()));
+        (bytes.sum(), outboxes.len())
+    }
+
     /// Returns the shard's records that are still queued for that node.
     pub fn in_transit(&self, to: NodeId, shard: ShardId) -> Option<InTransit> {
         let outbox = self.outboxes.read().get(&to).cloned()?;

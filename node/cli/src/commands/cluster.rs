@@ -1,6 +1,7 @@
 //! `understudy cluster`: shows the status, nodes, shards and managers, changes the members, and transfers a primary.
 
 use super::client::{ClientFlags, Context};
+use super::cluster_compact;
 use super::cluster_drain;
 use super::cluster_failovers;
 use super::cluster_replace;
@@ -83,6 +84,8 @@ enum Verb {
     DeclareLost(promote::DeclareLostArgs),
     /// Compare the objects of all copies with their primaries', while writes go on
     Verify(cluster_verify::Args),
+    /// Free the disk space of deleted objects and trimmed logs now, on one node after the other
+    Compact(cluster_compact::Args),
     /// Make a copy primary although others may have more data. First shows what would be lost
     Promote(promote::PromoteArgs),
 }
@@ -138,6 +141,7 @@ pub async fn run(args: Args) -> CommandResult {
         Verb::Replace(args) => cluster_replace::run(args).await,
         Verb::Remove { node, client } => remove(&client.connect().await?, node).await,
         Verb::DeclareLost(args) => promote::declare_lost(&args).await,
+        Verb::Compact(args) => cluster_compact::run(args).await,
         Verb::Verify(args) => cluster_verify::run(args).await,
         Verb::Promote(args) => promote::promote(&args).await,
     }

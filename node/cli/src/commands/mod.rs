@@ -12,6 +12,7 @@ mod bytes;
 mod cert;
 mod client;
 mod cluster;
+mod cluster_compact;
 mod cluster_drain;
 mod cluster_failovers;
 mod cluster_replace;

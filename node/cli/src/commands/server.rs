@@ -29,6 +29,7 @@ use understudy_runtime::config::{
 use understudy_runtime::free_space::restartable_if_transient;
 use understudy_runtime::listening::ConnectionLimits;
 use understudy_runtime::machine::Machine;
+use understudy_runtime::memory::Budget;
 use understudy_runtime::process::{
     BoundAddrs, Listeners, Process, RoleError, Stop, Stopper, stopper,
 };
@@ -70,6 +71,8 @@ pub(super) trait RoleConfig: Section + Default + DeserializeOwned + Advertised {
     fn tls(&self) -> &TlsSettings;
     fn audit(&self) -> &AuditSettings;
     fn per_client(&self) -> &PerClient;
+    /// The memory budget, which only nodes have.
+    fn budget(&self) -> Option<Budget>;
     fn shutdown_timeout_ms(&self) -> u64;
     /// The number of files that the store and the data threads may keep open.
     fn store_files(&self) -> u32;
@@ -80,7 +83,7 @@ pub(super) trait RoleConfig: Section + Default + DeserializeOwned + Advertised {
 }
 
 macro_rules! role_config {
-    ($config:ty, $role:literal, $store_files:expr, $title:expr, $advertised:expr) => {
+    ($config:ty, $role:literal, $budget:expr, $store_files:expr, $title:expr, $advertised:expr) => {
         impl RoleConfig for $config {
             const ROLE: &'static str = $role;
             fn problems(&self) -> Vec<Problem> {
@@ -100,6 +103,10 @@ macro_rules! role_config {
             }
             fn per_client(&self) -> &PerClient {
                 &self.per_client
+            }
+            fn budget(&self) -> Option<Budget> {
+                let budget: fn(&$config) -> Option<Budget> = $budget;
+                budget(self)
             }
             fn shutdown_timeout_ms(&self) -> u64 {
                 self.shutdown_timeout_ms
@@ -123,6 +130,7 @@ macro_rules! role_config {
 role_config!(
     ManagerConfig,
     "manager",
+    |_| None,
     |_| 64,
     |config| match config.id {
         0 => format!("manager {}", config.name).trim_end().to_string(),
@@ -133,9 +141,10 @@ role_config!(
 role_config!(
     NodeConfig,
     "node",
+    |config| Some(Budget::new(config, Machine::current())),
     |config| {
         // Each data thread's runtime holds up to four descriptors: 256 on a machine with 128 processors.
-        let threads = Machine::current().data_threads(config.shard_threads);
+        let threads = Budget::new(config, Machine::current()).data_threads;
         config.storage.open_files.saturating_add(4 * threads as u32)
     },
     |config| match config.name.as_str() {
@@ -181,8 +190,12 @@ where
     // Install the signal handlers before starting anything that they would have to stop.
     let signals = Signals::new(watch_parent)?;
     let limit = Duration::from_millis(config.shutdown_timeout_ms());
+    let processors = config.budget().map_or(usize::MAX, |it| it.processors);
     let running = start(config, role, stop, print_ports, &log);
-    let result = run_until_stopped(running, signals, stopper, limit).await;
+    let running = Box::pin(run_until_stopped(running, signals, stopper, limit));
+    let result = Machine::current().run_on(processors, running).await;
+    let result = result
+        .unwrap_or_else(|error| Err(RoleError::Failed(format!("cannot start threads: {error}"))));
     log_final_error(&log, exit_result(result, C::ROLE))
 }
 
@@ -285,8 +298,12 @@ where
     transport.follow_certificate(&admin);
     let refusals = Refusals::default();
     admin.register(|registry| refusals.register(registry));
+    let per_client = match config.budget() {
+        Some(budget) => budget.per_client(config.per_client()),
+        None => config.per_client().clone(),
+    };
     let with_limits = |port, max| {
-        let shares = Shares::new(config.per_client(), max, &refusals);
+        let shares = Shares::new(&per_client, max, &refusals);
         transport.listen(port).with_shares(shares)
     };
     let public = with_limits(listeners.public, connections_max.public).with_tokens();

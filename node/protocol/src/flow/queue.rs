@@ -262,6 +262,10 @@ impl<M> SendQueue<M> {
         }
     }
 
+    pub fn unsent_bytes(&self) -> usize {
+        self.unsent.total
+    }
+
     /// Returns whether the queue can take more catch-up data of this kind.
     pub fn has_room(&self, bulk: Bulk) -> bool {
         let window = self.window.as_ref();

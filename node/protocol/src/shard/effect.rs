@@ -93,6 +93,18 @@ pub trait Pace {
         true
     }
 
+    /// Whether the send queue to node `to` has used up its share of the node's memory. Each follower there then gets
+    /// one small message per acknowledgement, so no stream stalls (I13).
+    fn is_queue_full(&self, to: NodeId) -> bool {
+        let _ = to;
+        false
+    }
+
+    /// Returns the bytes of durable records that one primary may cache. Any value is safe, because the store has them.
+    fn cached_log_bytes(&self) -> u64 {
+        u64::MAX
+    }
+
     /// Returns the shard's records that are still in the send queue to node `to`, if any.
     fn in_transit(&self, to: NodeId, shard: ShardId) -> Option<InTransit> {
         let _ = (to, shard);

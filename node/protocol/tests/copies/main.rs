@@ -2,6 +2,7 @@
 
 mod bounds;
 mod catching_up;
+mod memory;
 mod process;
 mod rows;
 mod slow_links;

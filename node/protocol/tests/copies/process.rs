@@ -36,8 +36,8 @@ impl Lease for AlwaysLease {
     }
 }
 
-/// A `Pace` in which only the link limits sending.
-struct LinkPace<'a>(Option<&'a LimitedLink>);
+/// A `Pace` in which only the link limits sending, and the memory if the flag is set.
+struct LinkPace<'a>(Option<&'a LimitedLink>, bool);
 
 impl Pace for LinkPace<'_> {
     fn may_send_chunk(&self, _: Instant) -> bool {
@@ -50,6 +50,14 @@ impl Pace for LinkPace<'_> {
         self.0.is_none_or(|link| link.queue.has_room(bulk))
     }
 
+    fn is_queue_full(&self, _: NodeId) -> bool {
+        self.1
+    }
+
+    fn cached_log_bytes(&self) -> u64 {
+        if self.1 { 0 } else { u64::MAX }
+    }
+
     fn in_transit(&self, _: NodeId, shard: ShardId) -> Option<InTransit> {
         self.0?.queue.in_transit(shard)
     }
@@ -60,6 +68,9 @@ pub struct Process {
     pub copies: Copies,
     pub store: MemoryStore,
     pub now: Instant,
+    pub wall_ms: u64,
+    /// Whether the send queues count as full, and no durable record is cached.
+    pub is_short_of_memory: bool,
     /// The number of batches written to the store.
     pub batches: usize,
     pub clients: KnownClients,
@@ -129,6 +140,8 @@ impl Process {
             copies: Copies::new(id, settings),
             store: MemoryStore::new(),
             now: Instant(1_000_000),
+            wall_ms: 0,
+            is_short_of_memory: false,
             batches: 0,
             clients: KnownClients::default(),
             sent: Vec::new(),
@@ -159,13 +172,13 @@ impl Process {
     pub fn step_of(&mut self, shard: ShardId, input: Input) -> Vec<Notice> {
         let context = Context {
             now: self.now,
-            wall_ms: 0,
+            wall_ms: self.wall_ms,
             stored: &self.store,
             lease: &AlwaysLease {
                 sends_beacons: self.link.is_some(),
             },
             clients: &self.clients,
-            pace: &LinkPace(self.link.as_ref()),
+            pace: &LinkPace(self.link.as_ref(), self.is_short_of_memory),
             functions: &BuiltIn,
         };
         let mut out = StepOutput::default();
@@ -192,6 +205,13 @@ impl Process {
             }
         }
         notices
+    }
+
+    /// Passes the sent messages to another process. `from` is this process's node.
+    pub fn deliver(&mut self, from: NodeId, to: &mut Process) {
+        for (_, shard, message) in self.outbox.drain(..) {
+            to.step_of(shard, Input::Message { from, message });
+        }
     }
 
     /// Advances time by a second, as a data thread would. Returns the number of ticks that were due.

@@ -90,6 +90,7 @@ pub const fn needs_of(call: Call) -> Needs {
         | Call::DistributionListSubscribers
         | Call::DistributionTell => Content,
         Call::UsageGet => Cluster(Read),
+        Call::MaintenanceCompact => Cluster(Write),
         Call::BackupReadShard
         | Call::BackupReadOrphans
         | Call::BackupPrepareRestore

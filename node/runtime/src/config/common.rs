@@ -28,7 +28,8 @@ section! {
         connections: u64 = 4_096 => 16..=u64::MAX,
         /// Requests without an answer that one client may have at a port, watches and other streams included.
         requests: u64 = understudy_proto::limits::SHARD_MAILBOX_MAX as u64 / 2 => 1_024..=u64::MAX,
-        /// Bytes of such requests, also of those that have only partly arrived, and of large answers to reads until they are sent.
+        /// Bytes of such requests, also of those that have only partly arrived, and of large answers to reads until they are sent. A
+        /// node lowers the default to a third of its memory limit.
         bytes: u64 = 256 * 1024 * 1024 => 16 * 1024 * 1024..=u64::MAX,
     }
 }

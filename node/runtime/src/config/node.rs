@@ -6,6 +6,7 @@ use super::{
     AuditSettings, GrantsSettings, Listen, LogSettings, Network, PerClient, Problem, TlsSettings,
     Tracing, check_remote_address,
 };
+use crate::memory::LIMIT_BYTES_MIN;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,15 +26,26 @@ section! {
 section! {
     /// The resources that the store may use.
     pub struct Storage {
-        /// Memory for blocks read, filters, indexes and write buffers together. At least storage.write_buffer_bytes.
-        cache_bytes: u64 = 128 * 1024 * 1024,
-        /// The part of storage.cache_bytes for write buffers. Beyond this, they are written to disk.
-        write_buffer_bytes: u64 = 64 * 1024 * 1024 => 1024 * 1024..=u64::MAX,
+        /// Memory for blocks read, filters, indexes and write buffers together. At least storage.write_buffer_bytes. 0: a quarter
+        /// of the memory limit, or 128 MiB without a limit.
+        cache_bytes: u64 = 0,
+        /// The part of storage.cache_bytes for write buffers. Beyond this, they are written to disk. At least 1 MiB. 0: half of
+        /// the cache, at most 64 MiB.
+        write_buffer_bytes: u64 = 0,
         /// Files held open.
         open_files: u32 = 512 => 64..=u64::MAX,
         /// Free space that the node keeps on its disk for its own work, at most an eighth of the disk. Writes that would use it are
         /// refused with STORAGE_FULL.
         reserve_bytes: u64 = 256 * 1024 * 1024,
+    }
+}
+
+impl Storage {
+    /// The lowest memory limit that leaves the configured cache at most half of the memory.
+    pub fn memory_needed(&self) -> u64 {
+        self.cache_bytes
+            .max(self.write_buffer_bytes)
+            .saturating_mul(2)
     }
 }
 
@@ -78,7 +90,11 @@ section! {
         insecure: bool = false,
         /// Time between two heartbeats, until the node knows the cluster's own setting.
         heartbeat_interval_ms: u64 = 100 => 50..=60_000,
-        /// Threads that serve the data: each has connections and shards. 0: one for every two processors.
+        /// The memory limit of the process, at least 128 MiB. It sizes caches, buffers and queues, and near it the node slows clients
+        /// down. 0: three quarters of the cgroup's limit, or no limit if the cgroup has none.
+        memory_bytes: u64 = 0,
+        /// Threads that serve the data: each has connections and shards. 0: one for every two processors, but at most one for every 64 MiB
+        /// of the memory limit.
         shard_threads: u32 = 0 => 0..=1_024,
         /// Bytes of full copies that this node sends in a second, for all its shards together. Records of the log do
         /// not count. If it is too low, copies never get complete: each restarts after four times retention.log_bytes
@@ -164,15 +180,36 @@ impl NodeConfig {
             "listen.internal",
             &self.listen.internal,
         );
-        let storage = &self.storage;
-        let fits = storage.cache_bytes >= storage.write_buffer_bytes;
-        checks.require(
-            "storage.cache_bytes",
-            fits,
-            "has to be at least storage.write_buffer_bytes, which is a part of it",
-        );
+        self.check_memory(&mut checks);
         checks.otlp(&self.tracing.otlp);
         checks.log(&self.log);
         checks.problems()
+    }
+
+    fn check_memory(&self, checks: &mut Checks) {
+        const MIB: u64 = 1024 * 1024;
+        let storage = &self.storage;
+        let mut at_least = |key, bytes: u64, min: u64, why: &str| {
+            let message = format!("has to be 0 or at least {min}{why}");
+            checks.require(key, bytes == 0 || bytes >= min, &message);
+        };
+        at_least(
+            "storage.write_buffer_bytes",
+            storage.write_buffer_bytes,
+            MIB,
+            "",
+        );
+        at_least(
+            "storage.cache_bytes",
+            storage.cache_bytes,
+            storage.write_buffer_bytes.max(MIB),
+            ", because storage.write_buffer_bytes is a part of it",
+        );
+        at_least(
+            "memory_bytes",
+            self.memory_bytes,
+            storage.memory_needed().max(LIMIT_BYTES_MIN),
+            ": 128 MiB, and twice storage.cache_bytes and storage.write_buffer_bytes",
+        );
     }
 }

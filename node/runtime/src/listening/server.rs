@@ -72,6 +72,11 @@ pub fn server_with(network: &Network) -> Server {
 }
 
 impl Server {
+    /// Lowers the window of each stream, if `bytes` is less than the default.
+    pub fn limit_stream_window(self, bytes: u64) -> Server {
+        self.initial_stream_window_size(bytes.min(STREAM_WINDOW.into()) as u32)
+    }
+
     pub fn initial_stream_window_size(mut self, bytes: u32) -> Server {
         self.0.http2().initial_stream_window_size(bytes);
         self

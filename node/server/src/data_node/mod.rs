@@ -17,6 +17,7 @@ mod leader_revision;
 mod leave;
 mod long_calls;
 mod manager_client;
+mod memory;
 mod node;
 mod registration;
 mod safety;
@@ -33,6 +34,7 @@ mod store_reads;
 use crate::data_threads::{DataThread, data_threads};
 use crate::directory::{Directory, KnownClients};
 use crate::peers::Peers;
+use crate::shard::admission::Admission;
 use crate::shard::{Counts, Environment, NodePace, ShardHost, condition};
 use axum::middleware::from_fn_with_state;
 use etcd::EtcdServer;
@@ -48,6 +50,7 @@ use scouts::Scouts;
 use services::backup::BackupServer;
 use services::distribution::DistributionServer;
 use services::inventory::{InventoryServer, TemporaryServer};
+use services::maintenance::MaintenanceServer;
 use services::naming::RoutesServer;
 use services::objects::{ObjectsServer, SCAN_PARTS_MAX, stream_route};
 use services::replica::ReplicaServer;
@@ -67,12 +70,13 @@ use tokio::task::JoinSet;
 use tonic::service::{Routes, RoutesBuilder};
 use understudy_proto::Revision;
 use understudy_proto::limits::{
-    DELTA_RECORDS_MIN, DELTA_SCANS_MAX, INTERNAL_MESSAGE_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX,
-    REQUEST_LOG_RESPONSE_BYTES_MAX,
+    DELTA_BYTES_MAX, DELTA_RECORDS_MIN, DELTA_SCANS_MAX, INTERNAL_MESSAGE_BYTES_MAX,
+    PUBLIC_MESSAGE_BYTES_MAX, REQUEST_LOG_RESPONSE_BYTES_MAX, SCAN_PAGE_BYTES_MAX,
 };
 use understudy_proto::v1::backup_server::BackupServer as BackupService;
 use understudy_proto::v1::distribution_server::DistributionServer as DistributionService;
 use understudy_proto::v1::inventory_server::InventoryServer as InventoryService;
+use understudy_proto::v1::maintenance_server::MaintenanceServer as MaintenanceService;
 use understudy_proto::v1::naming_server::NamingServer as NamingService;
 use understudy_proto::v1::objects_server::ObjectsServer as ObjectsService;
 use understudy_proto::v1::replica_server::ReplicaServer as ReplicaService;
@@ -92,6 +96,7 @@ use understudy_runtime::identity::{OwnId, ServerId};
 use understudy_runtime::known_managers::KnownManagers;
 use understudy_runtime::listening::{self, Server};
 use understudy_runtime::machine::Machine;
+use understudy_runtime::memory::Budget;
 use understudy_runtime::ports::Ports;
 use understudy_runtime::process::{Process, RoleError, stopper};
 use understudy_runtime::reflection::add_standard_services;
@@ -116,6 +121,7 @@ pub fn run(config: NodeConfig, process: Process) -> LocalBoxFuture<'static, Resu
 async fn run_node(config: NodeConfig, process: Process) -> Result<(), RoleError> {
     let age_max = Duration::from_millis(config.grants.max_age_ms);
     process.transport.expect_tables(age_max);
+    memory::prepare(&Budget::new(&config, Machine::current()));
     let startup = StorageOpener {
         data: &config.data_dir,
         bytes_needed: FREE_BYTES_TO_START,
@@ -223,12 +229,14 @@ async fn prepare_store(
     config: &NodeConfig,
 ) -> Result<(DataDir, start_check::CheckedStore), RoleError> {
     let machine = Machine::current();
+    let budget = Budget::new(config, machine);
     let options = Options {
-        cache_bytes: config.storage.cache_bytes as usize,
-        write_buffer_bytes: config.storage.write_buffer_bytes as usize,
+        cache_bytes: budget.cache_bytes as usize,
+        write_buffer_bytes: budget.write_buffer_bytes as usize,
+        queue_bytes: budget.queue_bytes(),
         open_files: config.storage.open_files as i32,
         reserve_bytes: config.storage.reserve_bytes,
-        processors: machine.processors(),
+        processors: budget.processors,
         disk_bytes: machine.disk_bytes,
         block_bytes: machine.block_bytes,
     };
@@ -259,7 +267,8 @@ fn start(
     let control = Arc::new(Mutex::new(control));
     let urgent = Arc::new(Notify::new());
     let directory = Arc::new(RwLock::new(Directory::new(config.site.clone())));
-    let threads = Machine::current().data_threads(config.shard_threads);
+    let budget = Budget::new(config, Machine::current());
+    let threads = budget.data_threads;
     let data_threads = data_threads(threads)
         .map_err(|error| RoleError::Failed(format!("cannot start the data threads: {error}")))?;
     let peers = Arc::new(Peers::new(
@@ -272,6 +281,12 @@ fn start(
     let database = source.database.clone();
     let writer = Writer::start(database.clone(), Arc::new(clock::now));
     let counts = Arc::new(Counts::default());
+    let pace = Arc::new(NodePace::new(
+        config.full_copy_bytes_per_second,
+        &budget,
+        peers.clone(),
+    ));
+    let delta_scans = DELTA_SCANS_MAX.min(2 * budget.queue_bytes() / DELTA_BYTES_MAX);
     let environment = Environment {
         clients: Arc::new(KnownClients(directory.clone())),
         me,
@@ -280,7 +295,7 @@ fn start(
             log_bytes: config.retention.log_bytes,
             log_age: CoreDuration::from_millis(config.retention.log_age_ms),
             delta_records_min: DELTA_RECORDS_MIN,
-            delta_scans_max: (DELTA_SCANS_MAX / threads).max(1),
+            delta_scans_max: (delta_scans / threads).max(1),
             buffers_records: true,
             steps: Default::default(),
         },
@@ -289,11 +304,8 @@ fn start(
         wake_heartbeat: urgent.clone(),
         peers: peers.clone(),
         counts: counts.clone(),
-        pace: Arc::new(NodePace::new(
-            config.full_copy_bytes_per_second,
-            threads,
-            peers.clone(),
-        )),
+        pace: pace.clone(),
+        admission: Arc::new(Admission::new(budget.queue_bytes())),
         on_broken: Arc::new(
             |shard, error| tracing::error!(%shard, %error, "shard: a copy has failed"),
         ),
@@ -329,11 +341,14 @@ fn start(
         managers,
         channels,
         peers,
+        pace,
         stall: StallDetector::new(1 + threads, clock::now()),
         scouts: Scouts::default(),
         stop: process.stop.clone(),
         stopping_peers: StoppingPeers::default(),
-        scan_parts: Semaphore::new(SCAN_PARTS_MAX),
+        scan_parts: Semaphore::new(
+            SCAN_PARTS_MAX.min(2 * budget.queue_bytes() / SCAN_PAGE_BYTES_MAX),
+        ),
         store_reads: StoreReads::new(),
         restore: tokio::sync::RwLock::new(0),
         etcd_leases: Leases::default(),
@@ -396,6 +411,9 @@ async fn serve(
     let own = ServerId::node(node.cluster, node.me.node);
     let [public, internal] = [public, internal].map(|it| it.with_own_id(OwnId::new(move || own)));
     status::register(&admin, &node);
+    let budget = Budget::new(&config, Machine::current());
+    let _memory_watcher = memory::watch(&node, budget, &admin)
+        .map_err(|error| RoleError::Failed(format!("cannot start the memory thread: {error}")))?;
     // The servers keep running until the node has handed over its primaries.
     let (servers, stopped) = stopper();
     let data_threads = node.host.runtimes();
@@ -440,7 +458,7 @@ async fn serve(
     );
     let public = tokio::spawn(listening::serve_on(
         data_threads,
-        listening::server_with(&config.network),
+        listening::server_with(&config.network).limit_stream_window(budget.stream_window_bytes()),
         routes,
         public.with_http1(),
         connections_max.public,
@@ -547,6 +565,7 @@ fn add_public(routes: &mut RoutesBuilder, node: &Arc<Node>) {
         .add_service(
             NamingService::new(RoutesServer::new(node.clone())).max_decoding_message_size(limit),
         )
+        .add_service(MaintenanceService::new(MaintenanceServer(node.clone())))
         .add_service(UsageService::new(UsageServer::new(node.clone())));
 }
 

@@ -18,7 +18,7 @@ use super::stopping_peers::StoppingPeers;
 use super::store_reads::StoreReads;
 use crate::directory::Directory;
 use crate::peers::Peers;
-use crate::shard::{Counts, ShardHost};
+use crate::shard::{Counts, NodePace, ShardHost};
 use parking_lot::RwLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -88,6 +88,7 @@ pub struct Node {
     pub channels: Channels,
     pub sessions: Sessions,
     pub peers: Arc<Peers>,
+    pub pace: Arc<NodePace>,
     pub stall: StallDetector,
     /// One shared log reader (a *scout*) per shard, which wakes the watches whose key prefix a new record matches.
     pub scouts: Scouts,

@@ -79,6 +79,8 @@ pub(super) enum Command {
     Write {
         shard: ShardId,
         write: ClientWrite,
+        /// The bytes that `Admission` counts while the write is queued.
+        admitted_bytes: usize,
         responder: Responder,
     },
     Read {

@@ -1,5 +1,6 @@
 //! The node's resources that a data thread uses, and the context that a replica's step gets from them.
 
+use super::admission::Admission;
 use super::counts::Counts;
 use super::pace::NodePace;
 use crate::peers::Peers;
@@ -32,6 +33,7 @@ pub struct Environment {
     pub clients: Arc<dyn Clients + Send + Sync>,
     pub peers: Arc<Peers>,
     pub pace: Arc<NodePace>,
+    pub admission: Arc<Admission>,
     /// Called once for each replica that fails.
     pub on_broken: OnBroken,
     /// The replicas that the startup check found damaged.

@@ -4,6 +4,7 @@
 //! `ShardHost` only queues commands, and the replicas decide. A write that has reached the mailbox completes even if
 //! its call is cancelled.
 
+use super::admission::Admission;
 use super::command::{ClientWrite, Command, DedupLookup, ReadMode, ShardView};
 use super::delivery::Delivery;
 use super::driver::Driver;
@@ -41,6 +42,7 @@ const SCRUB_GRACE: std::time::Duration = std::time::Duration::from_secs(1);
 pub struct ShardHost {
     threads: Vec<ShardThread>,
     panics: Panics,
+    pub admission: Arc<Admission>,
 }
 
 /// One data thread, and the mailbox for the commands of its shards.
@@ -100,6 +102,7 @@ impl ShardHost {
         Ok(ShardHost {
             threads: started,
             panics,
+            admission: environment.admission,
         })
     }
 
@@ -131,14 +134,20 @@ impl ShardHost {
 
     /// Queues a client's write. `responder` receives the result.
     pub fn write(&self, shard: ShardId, write: ClientWrite, responder: Responder) {
+        let admitted_bytes = match self.admission.admit_write(&write) {
+            Ok(bytes) => bytes,
+            Err(failure) => return responder.send(Err(failure)),
+        };
         let command = Command::Write {
             shard,
             write,
+            admitted_bytes,
             responder,
         };
         if let Err(Command::Write { responder, .. }) =
             self.mailbox(shard).push_bounded(command, SHARD_MAILBOX_MAX)
         {
+            self.admission.release(admitted_bytes);
             responder.send(Err(overloaded()));
         }
     }

@@ -4,8 +4,9 @@
 //! `host` is that interface, `command` defines the requests to a thread, and `mailbox` queues them. `driver` is a
 //! thread's loop, whose counterpart in the simulator is the simulated host. `environment` holds the node's resources
 //! that a driver uses. `responder` returns responses to callers. `counts` and `usage` hold statistics, and `traced`
-//! adds spans to traced writes. `delivery` sorts the messages from a peer by thread.
+//! adds spans to traced writes. `delivery` sorts the messages from a peer by thread. `admission` bounds the queued bytes.
 
+pub mod admission;
 mod command;
 mod counts;
 mod delivery;

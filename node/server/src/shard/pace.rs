@@ -1,31 +1,64 @@
-//! The rate limits for full copies and for expiry, and the state of the send queues, shared by all data threads of a node.
+//! The rate limits for full copies and for expiry, and the memory for replication, shared by all data threads of a node.
 
 use crate::peers::Peers;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use understudy_proto::limits::SHARDS_PER_NAMESPACE_DEFAULT;
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::expiry_pace::ExpiryPace;
 use understudy_protocol::pace::CopyPace;
 use understudy_protocol::shard::effect::{Bulk, InTransit, Pace};
 use understudy_protocol::time::Instant;
 use understudy_runtime::clock;
+use understudy_runtime::memory::{Budget, THROTTLE};
+
+/// The most that all primaries of a node cache of their logs, however much memory it has.
+const CACHED_LOGS_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// The node's budgets, across all its shards.
 pub struct NodePace {
     copy_rate: Mutex<CopyPace>,
     expiry_rate: Mutex<ExpiryPace>,
     peers: Arc<Peers>,
+    /// The memory for all send queues, and as much again for the cached records of all primaries.
+    queue_bytes: usize,
+    /// The share of each send queue while their total exceeds `queue_bytes`. Otherwise `usize::MAX`.
+    peer_bytes: AtomicUsize,
+    /// The share of each primary.
+    cached_log_bytes: AtomicU64,
 }
 
 impl NodePace {
     /// A rate of zero means unlimited.
-    pub fn new(bytes_per_second: u64, data_threads: usize, peers: Arc<Peers>) -> NodePace {
+    pub fn new(bytes_per_second: u64, budget: &Budget, peers: Arc<Peers>) -> NodePace {
         let copies = Mutex::new(CopyPace::new(bytes_per_second, clock::now()));
         NodePace {
             copy_rate: copies,
-            expiry_rate: Mutex::new(ExpiryPace::new(data_threads)),
+            expiry_rate: Mutex::new(ExpiryPace::new(budget.data_threads)),
             peers,
+            queue_bytes: budget.queue_bytes(),
+            peer_bytes: AtomicUsize::new(usize::MAX),
+            cached_log_bytes: AtomicU64::new(u64::MAX),
         }
+    }
+
+    /// Divides the memory for cached records among this many primaries.
+    pub fn set_primaries(&self, count: usize) {
+        // The next namespace may fill its caches before the primaries are counted again.
+        let count = count + SHARDS_PER_NAMESPACE_DEFAULT as usize;
+        let share = self.queue_bytes.min(CACHED_LOGS_BYTES_MAX) / count;
+        self.cached_log_bytes.store(share as u64, Relaxed);
+    }
+
+    /// Compares the send queues with their memory. This runs periodically, so that sending a record needs no further lock.
+    pub fn check_send_queues(&self) {
+        let (bytes, queues) = self.peers.total_unsent();
+        let share = match bytes > self.queue_bytes {
+            true => self.queue_bytes / queues,
+            false => usize::MAX,
+        };
+        self.peer_bytes.store(share, Relaxed);
     }
 }
 
@@ -48,6 +81,18 @@ impl Pace for NodePace {
 
     fn has_capacity(&self, to: NodeId, bulk: Bulk) -> bool {
         self.peers.has_capacity(to, bulk)
+    }
+
+    fn is_queue_full(&self, to: NodeId) -> bool {
+        let share = self.peer_bytes.load(Relaxed);
+        share != usize::MAX && self.peers.unsent_bytes(to) > share
+    }
+
+    fn cached_log_bytes(&self) -> u64 {
+        match THROTTLE.is_on() {
+            true => 0,
+            false => self.cached_log_bytes.load(Relaxed),
+        }
     }
 
     fn in_transit(&self, to: NodeId, shard: ShardId) -> Option<InTransit> {

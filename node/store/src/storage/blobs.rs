@@ -19,8 +19,8 @@
 
 use super::keys::Family;
 use super::open_error::{OpenError, io_error};
+use super::report::WriteFailure;
 use super::rocks::Rocks;
-use rocksdb::{BottommostLevelCompaction, CompactOptions};
 use std::io;
 use std::path::Path;
 use understudy_protocol::store::DiskSpace;
@@ -61,6 +61,11 @@ impl LogFiles {
         self.blobs.first().map(|file| file.number)
     }
 
+    pub fn newest_with_garbage(&self) -> Option<u64> {
+        let file = self.blobs.iter().rfind(|file| file.garbage > 0);
+        file.map(|file| file.number)
+    }
+
     pub fn blob_bytes(&self) -> u64 {
         self.blobs.iter().map(|file| file.bytes).sum()
     }
@@ -84,39 +89,41 @@ impl LogFiles {
 }
 
 /// Whether the garbage is worth a collection. With enough free space, collections rewrite about one byte for each byte
-/// that they free. With little, they rewrite up to eight.
-pub(super) fn has_enough_garbage(db: &Rocks, space: DiskSpace, write_buffer_bytes: u64) -> bool {
+/// that they free, or two in a store with few writes. With little, they rewrite up to eight.
+pub(super) fn has_enough_garbage(
+    db: &Rocks,
+    space: DiskSpace,
+    is_quiet: bool,
+    write_buffer_bytes: u64,
+) -> bool {
     let property = |name| db.int_property(Family::Log, name);
     let garbage = property("rocksdb.live-blob-file-garbage-size");
     let all = property("rocksdb.live-blob-file-size") + property("rocksdb.live-sst-files-size");
     let rest = all.saturating_sub(garbage);
     match space {
+        DiskSpace::Enough if is_quiet => garbage > rest / 2 + write_buffer_bytes / 64,
         DiskSpace::Enough => garbage > rest + 2 * write_buffer_bytes,
         _ => garbage > rest / 8 + write_buffer_bytes / 64,
     }
 }
 
 /// Compacts all SST files of the log, so that all trimmed runs count as garbage. Flushes first.
-pub(super) fn compact(db: &Rocks) {
-    let mut options = CompactOptions::default();
-    options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-    let all = None::<&[u8]>;
-    db.compact_range_cf_opt(db.family(Family::Log), all, all, &options);
+pub(super) fn compact(db: &Rocks) -> Result<(), WriteFailure> {
+    db.rewrite(Family::Log, None, None)
 }
 
 /// Like [`compact`], and moves the live runs out of this share of the blob files, oldest first.
-pub(super) fn collect(db: &Rocks, share: f64) -> Result<(), rocksdb::Error> {
+pub(super) fn collect(db: &Rocks, share: f64) -> Result<(), WriteFailure> {
     let set_share = |share: f64| {
         let share = share.to_string();
         let option = ("blob_garbage_collection_age_cutoff", share.as_str());
         db.set_options_cf(db.family(Family::Log), &[option])
     };
     // RocksDB applies an option even if it then fails to write its file of options.
-    let started = set_share(share);
-    if started.is_ok() {
-        compact(db);
-    }
-    started.and(set_share(0.0))
+    let started = set_share(share).map_err(WriteFailure::from);
+    let compacted = started.and_then(|()| compact(db));
+    set_share(0.0)?;
+    compacted
 }
 
 /// Checks that each blob file in RocksDB's manifest exists, and has the size that the manifest gives.

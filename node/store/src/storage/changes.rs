@@ -146,6 +146,11 @@ impl Changes {
         self.0[start - 4..start].copy_from_slice(&length.to_be_bytes());
     }
 
+    /// Returns the size of the changes so far.
+    pub fn encoded_bytes(&self) -> usize {
+        self.0.len() - 1
+    }
+
     pub fn finish(mut self) -> Encoded {
         if self.0.capacity() - self.0.len() > self.0.len() / 4 {
             self.0.shrink_to_fit();

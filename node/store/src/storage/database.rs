@@ -5,6 +5,7 @@
 
 use super::changes::Changes;
 use super::commit::{encoded_bytes, put_change, put_dedup_flush};
+use super::compaction_requests::CompactionRequests;
 use super::damage;
 use super::dead_ranges::DeadRanges;
 use super::decode::read_error;
@@ -27,7 +28,7 @@ use rocksdb::{Cache, WriteBufferManager};
 use std::fmt;
 use std::fs::File;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use understudy_proto::ShardId;
 use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::store::{Batch, Page, StoreChange, StoreError};
@@ -44,6 +45,13 @@ pub struct Database {
     pub(super) dropped: AtomicBool,
     /// True if blob files may hold dropped logs that no compaction has seen yet. That is so after every start.
     pub(super) has_dropped_logs: AtomicBool,
+    /// True if data was deleted since the reclaimer last drained.
+    pub(super) has_new_deletions: AtomicBool,
+    pub(super) written_bytes: AtomicU64,
+    /// Served while a [`super::Writer`] exists.
+    pub compactions: CompactionRequests,
+    /// The limit of the writer's queue.
+    pub(super) queue_bytes: usize,
     /// The approximate temporary disk space that one compaction needs.
     pub(super) compaction_bytes: u64,
     pub(super) durability: Mutex<Durability>,
@@ -74,21 +82,29 @@ impl Database {
         let may_defer = self.level.durable().has(Feature::EntriesInLog);
         let dedup_flush = self.dedup_memtable.plan_flush(batches.clone(), may_defer);
         put_dedup_flush(&dedup_flush, &mut out);
-        let mut has_drop = false;
+        let (mut has_drop, mut has_deletion) = (false, false);
         for batch in batches.clone() {
             let with_dedup = dedup_flush.writes_entries(batch.shard);
             for change in &batch.changes {
                 put_change(batch.shard, change, with_dedup, &mut out);
-                has_drop |= matches!(
-                    change,
-                    StoreChange::DropGeneration { .. } | StoreChange::DropCopy
-                );
+                match change {
+                    StoreChange::DropGeneration { .. } | StoreChange::DropCopy => has_drop = true,
+                    StoreChange::PutObject { object: None, .. }
+                    | StoreChange::TrimLog { .. }
+                    | StoreChange::DropOrphan { .. } => has_deletion = true,
+                    _ => {}
+                }
             }
         }
         let new_level = self.level.put_level(&mut out);
+        let bytes = out.encoded_bytes() as u64;
         self.sync(out, new_level.unwrap_or(self.level.durable()))?;
         if let Some(new_level) = new_level {
             self.level.set_durable_level(new_level);
+        }
+        self.written_bytes.fetch_add(bytes, Relaxed);
+        if has_drop || has_deletion {
+            self.has_new_deletions.store(true, Relaxed);
         }
         if has_drop {
             self.dropped.store(true, Relaxed);
@@ -154,10 +170,24 @@ impl Database {
         self.disk.bytes_of(|_| true)
     }
 
+    /// Returns the bytes of all changes since the store was opened.
+    pub fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Relaxed)
+    }
+
+    /// Changes the capacity of the cache, which includes the memtables. Evicts blocks if necessary.
+    pub fn set_cache_bytes(&self, bytes: usize) {
+        self.cache.clone().set_capacity(bytes);
+    }
+
+    pub(super) fn write_buffer_bytes(&self) -> u64 {
+        self.write_buffers.get_buffer_size() as u64
+    }
+
     pub fn backlog(&self) -> Backlog {
         // This property excludes flushed memtables that readers still hold.
         let memtables = self.db.int_properties("rocksdb.cur-size-all-mem-tables");
-        let budget = self.write_buffers.get_buffer_size().max(1) as u64;
+        let budget = self.write_buffer_bytes().max(1);
         let max_of = |name| self.db.int_properties(name).into_iter().max().unwrap_or(0);
         Backlog {
             memtables_percent: memtables.iter().sum::<u64>() * 100 / budget,

@@ -33,6 +33,21 @@ impl DeadRanges {
         self.0.lock().is_empty()
     }
 
+    /// Returns the family's ranges that were deleted as a whole. Such a range begins with a shard or a generation. The
+    /// others span single deleted keys, and may be mostly alive.
+    pub fn cleared(&self, family: Family) -> Vec<KeyRange> {
+        let ranges = self.0.lock();
+        let cleared = ranges
+            .iter()
+            .filter(|((of, _), range)| *of == family && range.from.len() <= PREFIX);
+        cleared.map(|(_, range)| range.clone()).collect()
+    }
+
+    /// Forgets the ranges of a family that is about to be compacted as a whole.
+    pub fn forget(&self, family: Family) {
+        self.0.lock().retain(|(of, _), _| *of != family);
+    }
+
     pub fn take(&self) -> Vec<(Family, KeyRange)> {
         let ranges = std::mem::take(&mut *self.0.lock());
         ranges

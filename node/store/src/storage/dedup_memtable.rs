@@ -97,6 +97,13 @@ impl DedupFlush {
 }
 
 impl DedupMemtable {
+    /// `bytes_max` may lower the limit for the entries of all replicas.
+    pub fn new(bytes_max: usize) -> DedupMemtable {
+        let mut tails = Tails::default();
+        tails.limits.entry_bytes = LIMITS.entry_bytes.min(bytes_max);
+        DedupMemtable(RwLock::new(tails))
+    }
+
     // ---- writing a round
 
     /// Plans the dedup writes of a round with these batches. `may_defer` allows new entries to stay in memory.

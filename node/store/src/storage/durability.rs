@@ -204,10 +204,13 @@ impl Syncing<'_> {
     }
 
     /// Frees the journal's space for flushed frames: one file now, and the other at a later call.
-    pub(super) fn shrink_journal(&self) -> io::Result<()> {
+    pub(super) fn shrink_journal(&self) -> Result<(), WriteFailure> {
         // Read the checkpoint under the lock. One from two rotations ago would be mistaken for a current one.
         match (&mut *self.durability.lock(), self.flushed_checkpoint()) {
-            (Durability::Journal(state), Some(flushed)) => state.journal.shrink(flushed),
+            (Durability::Journal(state), Some(flushed)) => state
+                .journal
+                .shrink(flushed)
+                .map_err(|e| journal_failure(&e)),
             _ => Ok(()),
         }
     }

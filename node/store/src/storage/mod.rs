@@ -21,7 +21,7 @@
 //!      `dedup_memtable` delays the writing of dedup entries, which it indexes with `by_request`.
 //!    - `disk_space` decides which writes a nearly full disk accepts, and `pace` throttles writes. `dead_ranges` lists
 //!      the deleted keys that still take space, and `damage` marks a store with unreadable blocks. `feature_level` is
-//!      the store's format number.
+//!      the store's format number. `compaction_requests` passes the operator's requests to `reclaim`.
 //! 5. The formats and plain types: `keys` lists everything that is stored, `changes` encodes a round, and `runs` the
 //!    log. `options`, `open_error` and `report` have the settings, the errors and the writer's reports.
 //!
@@ -38,6 +38,7 @@ mod blobs;
 mod by_request;
 mod changes;
 mod commit;
+mod compaction_requests;
 mod damage;
 mod database;
 mod dead_ranges;
@@ -64,6 +65,7 @@ mod subscribed;
 mod tuning;
 mod view;
 
+pub use compaction_requests::CompactionRequests;
 pub use open::{Database, OpenError, Options};
 pub use pace::Backlog;
 pub use progress::Progress;

@@ -25,6 +25,7 @@ pub use super::options::Options;
 use super::before_mark::repair_before_mark;
 use super::blobs;
 use super::changes::Changes;
+use super::compaction_requests::CompactionRequests;
 use super::damage;
 use super::dead_ranges::DeadRanges;
 use super::dedup_memtable::DedupMemtable;
@@ -46,7 +47,7 @@ use rocksdb::DB;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use understudy_proto::failure::Reason;
 use understudy_proto::{StoreId, Version};
 use understudy_protocol::store::Meta;
@@ -219,13 +220,17 @@ fn open_dir(dir: &Path, options: &Options, lock: &File) -> Result<Database, Open
         deferred: Deferred::new(
             DEFERRED_BYTES_MAX.min(options.write_buffer_bytes / DEFERRED_DIVISOR),
         ),
-        dedup_memtable: DedupMemtable::default(),
+        dedup_memtable: DedupMemtable::new(options.queue_bytes),
         cache: memory.cache,
         write_buffers: memory.write_buffers,
         disk: Disk::new(dir, options),
         dead: DeadRanges::default(),
         dropped: AtomicBool::new(false),
         has_dropped_logs: AtomicBool::new(true),
+        has_new_deletions: AtomicBool::new(false),
+        written_bytes: AtomicU64::new(0),
+        compactions: CompactionRequests::default(),
+        queue_bytes: options.queue_bytes,
         damage,
         compaction_bytes: 2 * options.write_buffer_bytes as u64,
         _lock: lock

@@ -7,6 +7,8 @@ pub struct Options {
     pub cache_bytes: usize,
     /// The memtables' part of `cache_bytes`. Beyond it they are flushed.
     pub write_buffer_bytes: usize,
+    /// The memory for the writer's queue, and as much again for dedup entries. Each also has a fixed maximum.
+    pub queue_bytes: usize,
     pub open_files: i32,
     /// Disk space that is reserved for flushes and compactions. A write that would use it up waits as on a full disk.
     pub reserve_bytes: u64,
@@ -24,6 +26,7 @@ impl Default for Options {
         Options {
             cache_bytes: 128 * MIB,
             write_buffer_bytes: 64 * MIB,
+            queue_bytes: usize::MAX,
             open_files: 512,
             reserve_bytes: 256 * MIB as u64,
             processors: 2,

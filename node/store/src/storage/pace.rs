@@ -22,6 +22,8 @@ pub struct Backlog {
 /// The writer's current limits, and the measurements behind them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Pace {
+    /// The queue's limit while writes are not throttled. A round takes at most half of it.
+    queue_bytes_max: usize,
     /// The round size that the disk recently synced within `SYNC_TARGET`.
     synced_bytes: usize,
     /// The rate limit in bytes per second; `None` is unlimited.
@@ -39,6 +41,7 @@ pub(super) struct Pace {
 impl Default for Pace {
     fn default() -> Pace {
         Pace {
+            queue_bytes_max: WRITER_QUEUE_BYTES_MAX,
             synced_bytes: COMMIT_ROUND_BYTES_MAX,
             rate: None,
             unchecked_bytes: 0,
@@ -84,15 +87,25 @@ const QUICK_BYTES_MAX: usize = 256 * 1024;
 const CHECK_BYTES: usize = 1 << 20;
 
 impl Pace {
+    /// `queue_bytes` may lower the limit of the queue.
+    pub fn new(queue_bytes: usize) -> Pace {
+        Pace {
+            queue_bytes_max: queue_bytes.min(WRITER_QUEUE_BYTES_MAX),
+            ..Pace::default()
+        }
+    }
+
     /// Returns the maximum size of a round. A single batch may exceed it.
     pub fn round_bytes(&self) -> usize {
-        self.synced_bytes.min(self.bytes_per(8))
+        self.synced_bytes
+            .min(self.bytes_per(8))
+            .min(self.queue_bytes_max / 2)
     }
 
     /// Returns the queue size at which `has_capacity` becomes false, so that queued batches are written within a
     /// second.
     pub fn queue_bytes(&self) -> usize {
-        WRITER_QUEUE_BYTES_MAX.min(self.bytes_per(1))
+        self.queue_bytes_max.min(self.bytes_per(1))
     }
 
     /// Whether a round of this size is likely so quick that waking another thread for it would not pay.

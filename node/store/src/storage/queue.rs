@@ -179,6 +179,11 @@ impl Queue {
         inner.has_capacity()
     }
 
+    pub fn has_room_for(&self, bytes: usize) -> bool {
+        let inner = self.lock();
+        inner.bytes + bytes <= inner.pace.queue_bytes() / 2
+    }
+
     pub fn request_probe(&self) {
         let mut inner = self.lock();
         inner.probe = true;

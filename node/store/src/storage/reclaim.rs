@@ -1,15 +1,31 @@
-//! Reclaims disk space in a background thread. The thread collects the garbage in the log's blob files (`blobs.rs`).
-//! While space is low, it also removes other dead data at once instead of waiting for RocksDB.
+//! Reclaims disk space in a background thread. Deleted and trimmed data stays in RocksDB's files until a compaction, and
+//! the journal keeps the size that it once needed.
 //!
-//! Two more things hold space needlessly. The journal or RocksDB's WAL holds the data of the memtables until a flush.
-//! Deleted and trimmed data stays in SST files until a compaction. Flushes and compactions use space before they free
-//! any, so each runs only if it fits, and only if there is something to gain.
+//! | when | work | module |
+//! |---|---|---|
+//! | always | frees the blob files of dropped and trimmed logs | `log_files` |
+//! | the store has few writes | compacts the families in which enough was deleted | `quiet`, `job` |
+//! | the operator requests it | compacts everything | `job` |
+//! | the disk is nearly full | compacts every range with deletions at once | `low_space` |
+//!
+//! # Why reclaiming loses nothing
+//!
+//! The thread writes no key of a replica. It only starts drains, flushes of all families, and compactions, each of
+//! which may happen at any time anyway (`durability.rs`). The journal frees a file only when the flushed checkpoint is
+//! in the other one. Flushes and compactions use space before they free any, so each runs only if it fits.
 
-use super::blobs::{self, LogFiles};
+mod job;
+pub(super) mod log_files;
+mod low_space;
+mod quiet;
+
 use super::database::Database;
 use super::report::WriteFailure;
+use job::Job;
+use log_files::{collect_garbage, compact_dropped_logs};
+use low_space::Pass;
+use quiet::QuietPlanner;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -26,8 +42,8 @@ const NO_GAIN_PAUSE: Duration = Duration::from_secs(3);
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 /// The shortest interval between two compactions for dropped logs. Each needs a flush.
 const DROPPED_INTERVAL: Duration = Duration::from_secs(5);
-/// A flush is not worthwhile if the journal and WAL files together are smaller than this.
-const LOGS_BYTES_MIN: u64 = 4 * 1024 * 1024;
+/// The interval at which the write rate is measured, and compactions of a quiet store are planned.
+const QUIET_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The handle of the reclaimer thread. Dropping it stops the thread.
 #[derive(Debug)]
@@ -64,130 +80,157 @@ impl Drop for Reclaimer {
     }
 }
 
-/// The result of one reclaim pass.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Pass {
-    Freed,
-    /// There was nothing to free, or no space for the work.
-    NoGain,
-    /// RocksDB is itself waiting for space.
-    Refused,
+fn run(database: &Database, stopped: &Receiver<()>) {
+    let mut schedule = Schedule::new(database, Instant::now());
+    let stop = || stopped.try_recv() == Err(TryRecvError::Disconnected);
+    let mut pause = CHECK_INTERVAL;
+    while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+        schedule.tick(&Instant::now, &stop);
+        let next = schedule.rest_until.max(schedule.refused_until);
+        pause = CHECK_INTERVAL.min(next.saturating_duration_since(Instant::now()));
+    }
 }
 
-fn run(database: &Database, stopped: &Receiver<()>) {
-    let (mut pause, mut next_dropped) = (CHECK_INTERVAL, Instant::now());
-    while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-        let began = Instant::now();
-        let stop = || stopped.try_recv() == Err(TryRecvError::Disconnected);
-        pause = match database.disk.gauge.space() {
-            DiskSpace::Enough => CHECK_INTERVAL,
-            _ => match reclaim(database, &stop) {
-                Pass::Freed => CHECK_INTERVAL,
-                Pass::NoGain => NO_GAIN_PAUSE,
-                Pass::Refused => REFUSED_PAUSE,
-            },
+/// The work of the thread, and the times at which it is due.
+struct Schedule<'a> {
+    database: &'a Database,
+    planner: QuietPlanner,
+    planned_at: Instant,
+    /// The job that the planner started, and the job that the operator requested. At most one exists.
+    automatic: Option<Job>,
+    requested: Option<Job>,
+    next_dropped: Instant,
+    /// The end of the rest after a pass. A request or a fuller disk ends the rest early.
+    rest_until: Instant,
+    /// The end of the pause after RocksDB rejected work. Nothing ends this pause early.
+    refused_until: Instant,
+    /// The result of `fullness` when the last pass began.
+    fullness: u8,
+}
+
+impl Schedule<'_> {
+    fn new(database: &Database, now: Instant) -> Schedule<'_> {
+        Schedule {
+            database,
+            planner: QuietPlanner::default(),
+            planned_at: now,
+            automatic: None,
+            requested: None,
+            next_dropped: now,
+            rest_until: now,
+            refused_until: now,
+            fullness: 0,
+        }
+    }
+
+    /// Runs a pass if one is due.
+    fn tick(&mut self, clock: &dyn Fn() -> Instant, stop: &dyn Fn() -> bool) {
+        let (began, fullness) = (clock(), fullness(self.database.disk.gauge.space()));
+        let is_urgent = self.take_request() || fullness > self.fullness;
+        if is_urgent {
+            self.rest_until = began;
+        }
+        if began < self.rest_until.max(self.refused_until) {
+            return;
+        }
+        self.fullness = fullness;
+        let result = self.pass(began, stop);
+        let ended = clock();
+        self.rest_until = match self.requested {
+            Some(_) => ended,
+            None => ended + (ended - began) * REST_FACTOR,
         };
-        if pause != REFUSED_PAUSE && !stop() && database.damage().is_none() {
-            let mut result = Ok(());
-            if began >= next_dropped {
-                next_dropped = began + DROPPED_INTERVAL;
-                result = compact_dropped_logs(database);
-            }
-            match result.and_then(|()| collect_garbage(database)) {
-                // More garbage may be waiting.
-                Ok(true) => pause = Duration::ZERO,
-                Ok(false) => {}
-                Err(WriteFailure { message, .. }) => {
-                    // The writer reports a failure of the disk.
-                    tracing::debug!(error = message, "reclaimer: freeing blob files failed");
-                    pause = REFUSED_PAUSE;
+        match result {
+            Ok(pause) => self.rest_until += pause,
+            Err(failure) => {
+                // The writer reports a failure of the disk.
+                tracing::debug!(%failure, "reclaimer: freeing disk space failed");
+                (self.automatic, self.refused_until) = (None, ended + REFUSED_PAUSE);
+                if self.requested.is_some() {
+                    self.end_request(Err(failure));
                 }
             }
         }
-        pause += began.elapsed() * REST_FACTOR;
     }
-}
 
-/// Removes the references of dropped logs, as soon as that fits on the disk. They are too small for RocksDB to start a
-/// compaction for them, so an idle store would keep their blob files.
-pub(super) fn compact_dropped_logs(database: &Database) -> Result<(), WriteFailure> {
-    if !database.has_dropped_logs.swap(false, Relaxed) {
-        return Ok(());
-    }
-    let files = LogFiles::list(&database.db);
-    if files.blob_bytes() <= files.table_bytes {
-        return Ok(());
-    }
-    let flushed = database.flush_all();
-    let table_bytes = LogFiles::list(&database.db).table_bytes;
-    let needed = database.compaction_bytes.min(2 * table_bytes);
-    match matches!(flushed, Ok(true)) && database.disk.fits(needed) {
-        true => blobs::compact(&database.db),
-        false => database.has_dropped_logs.store(true, Relaxed),
-    }
-    flushed.map(drop)
-}
-
-/// Runs one collection if the log has enough garbage, and the disk has space for it. Returns whether that freed a file.
-pub(super) fn collect_garbage(database: &Database) -> Result<bool, WriteFailure> {
-    let (db, disk) = (&database.db, &database.disk);
-    let buffer = database.write_buffers.get_buffer_size() as u64;
-    // A manual compaction would flush without checking the free space.
-    if !blobs::has_enough_garbage(db, disk.gauge.space(), buffer)
-        || !disk.fits(database.compaction_bytes)
-        || !database.flush(true)?
-    {
-        return Ok(false);
-    }
-    // A collection rewrites all SST files, so it should move at least as much as those have.
-    let files = LogFiles::list(db);
-    let budget = match disk.fits(files.table_bytes + 2 * database.compaction_bytes) {
-        true => buffer.max(files.table_bytes),
-        false => buffer,
-    };
-    blobs::collect(db, files.share_to_collect(budget))?;
-    // The library does not report a failed compaction.
-    Ok(LogFiles::list(db).oldest() != files.oldest())
-}
-
-fn reclaim(database: &Database, stop: &dyn Fn() -> bool) -> Pass {
-    // Drain first: only data in RocksDB can be flushed, and the drain records the dead ranges. If the drain fails,
-    // so will the flush.
-    let _ = database.drain();
-    let may_compact = database.damage().is_none() && database.disk.fits(database.compaction_bytes);
-    let logs = database.disk.logs_bytes();
-    let has_dead = may_compact && !database.dead.is_empty();
-    if (logs >= LOGS_BYTES_MIN || has_dead)
-        && !stop()
-        && let Err(error) = database.flush(true)
-    {
-        // The writer reports the full disk.
-        tracing::debug!(%error, "reclaimer: flushing the memtables failed");
-        return Pass::Refused;
-    }
-    if let Err(error) = database.syncing().shrink_journal() {
-        tracing::warn!(%error, "reclaimer: shrinking the journal failed");
-    }
-    if !has_dead {
-        // RocksDB still compacts on its own schedule.
-        return match database.disk.logs_bytes() < logs {
-            true => Pass::Freed,
-            false => Pass::NoGain,
-        };
-    }
-    for (family, range) in database.dead.take() {
-        // A manual compaction flushes first if a memtable overlaps its range.
-        if stop()
-            || !database.disk.fits(database.compaction_bytes)
-            || !database.flushing().flush_fits()
-        {
-            database.dead.add(family, range);
-            continue;
+    /// Starts a requested job, unless one is running. Returns whether it did.
+    fn take_request(&mut self) -> bool {
+        if self.requested.is_some() || !self.database.compactions.start() {
+            return false;
         }
-        let (from, to) = (Some(&range.from), Some(&range.to));
-        database
-            .db
-            .compact_range_cf(database.family(family), from, to);
+        tracing::info!("store: the requested compaction has started");
+        match Job::everything(self.database) {
+            Ok(job) => (self.automatic, self.requested) = (None, Some(job)),
+            Err(failure) => self.end_request(Err(failure)),
+        }
+        self.requested.is_some()
     }
-    Pass::Freed
+
+    fn end_request(&mut self, result: Result<(), WriteFailure>) {
+        match &result {
+            Ok(()) => tracing::info!("store: the requested compaction is complete"),
+            Err(failure) => tracing::warn!(%failure, "store: the requested compaction failed"),
+        }
+        self.requested = None;
+        self.database.compactions.end(result);
+    }
+
+    /// Returns the pause before the next pass.
+    fn pass(&mut self, now: Instant, stop: &dyn Fn() -> bool) -> Result<Duration, WriteFailure> {
+        let (database, mut pause) = (self.database, CHECK_INTERVAL);
+        let is_low = self.fullness > 0;
+        if is_low && low_space::reclaim(database, stop)? == Pass::NoGain {
+            pause = NO_GAIN_PAUSE;
+        }
+        if stop() {
+            return Ok(pause);
+        }
+        if let Some(job) = &mut self.requested {
+            match job.advance(database)? {
+                Some(pause) => return Ok(pause),
+                None => self.end_request(Ok(())),
+            }
+        }
+        if database.damage().is_some() {
+            return Ok(pause);
+        }
+        if now >= self.next_dropped {
+            self.next_dropped = now + DROPPED_INTERVAL;
+            compact_dropped_logs(database)?;
+        }
+        if collect_garbage(database, self.planner.is_quiet)? {
+            // More garbage may be waiting.
+            return Ok(Duration::ZERO);
+        }
+        // A failed step would also pause the work for a full disk.
+        if is_low && !database.disk.fits(2 * database.compaction_bytes) {
+            return Ok(pause);
+        }
+        Ok(self.advance_automatic(now)?.unwrap_or(pause))
+    }
+
+    /// Plans a job if it is time, and runs one step. Returns the pause before the next step, if there is one.
+    fn advance_automatic(&mut self, now: Instant) -> Result<Option<Duration>, WriteFailure> {
+        if self.automatic.is_none() && now >= self.planned_at + QUIET_INTERVAL {
+            let elapsed = now - std::mem::replace(&mut self.planned_at, now);
+            self.automatic = self.planner.check(self.database, elapsed)?;
+        }
+        let Some(job) = &mut self.automatic else {
+            return Ok(None);
+        };
+        let pause = job.advance(self.database)?;
+        self.automatic.take_if(|_| pause.is_none());
+        Ok(pause)
+    }
 }
+
+fn fullness(space: DiskSpace) -> u8 {
+    match space {
+        DiskSpace::Enough => 0,
+        DiskSpace::Tight => 1,
+        DiskSpace::Short { .. } => 2,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -2,9 +2,15 @@
 
 use super::changes::{self, Change, Encoded, LogChange};
 use super::keys::{self, Family, KeyRange, StoreKey};
+use super::report::WriteFailure;
 use crate::journal::Checkpoint;
-use rocksdb::{ColumnFamily, DB, ReadOptions, ReadTier, WriteBatch, WriteOptions};
+use rocksdb::{
+    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, LiveFile, ReadOptions, ReadTier,
+    WriteBatch, WriteOptions,
+};
+use rustc_hash::FxHashSet;
 use std::ops::Deref;
+use understudy_proto::failure::Reason;
 
 pub(super) struct Rocks(pub DB);
 
@@ -99,6 +105,46 @@ impl Rocks {
             }
         }
         out
+    }
+
+    /// Compacts the SST files with keys from `from` to `to` in all levels, which removes their dead data. `None` is
+    /// unbounded. May flush first, without checking the free space.
+    pub fn rewrite(
+        &self,
+        family: Family,
+        from: Option<&[u8]>,
+        to: Option<&[u8]>,
+    ) -> Result<(), WriteFailure> {
+        let is_inside = |file: &LiveFile| {
+            file.start_key.as_deref() >= from && (to.is_none() || file.end_key.as_deref() <= to)
+        };
+        let old = self.table_files(family)?.into_iter().filter(is_inside);
+        let old: FxHashSet<String> = old.map(|file| file.name).collect();
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        self.compact_range_cf_opt(self.family(family), from, to, &options);
+        // The library does not report a failed compaction, but a successful one replaces every file.
+        match self
+            .table_files(family)?
+            .iter()
+            .find(|file| old.contains(&file.name))
+        {
+            None => Ok(()),
+            Some(file) => Err(WriteFailure {
+                reason: Reason::StorageFailed,
+                message: format!(
+                    "RocksDB did not compact store{}; see store/LOG in the data directory",
+                    file.name
+                ),
+            }),
+        }
+    }
+
+    /// Lists the SST files of a family.
+    pub fn table_files(&self, family: Family) -> Result<Vec<LiveFile>, rocksdb::Error> {
+        let mut files = self.live_files()?;
+        files.retain(|file| file.column_family_name == family.name());
+        Ok(files)
     }
 
     pub fn int_properties(&self, name: &str) -> [u64; Family::ALL.len()] {

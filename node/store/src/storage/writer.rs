@@ -21,6 +21,7 @@ pub use rounds::{Clock, Hook, Stage};
 use super::commit;
 use super::database::Database;
 use super::drainer::Drainer;
+use super::pace::Pace;
 use super::progress::Progress;
 use super::queue::{Origin, Queue, QueuedBatch, Urgency};
 use super::reclaim::Reclaimer;
@@ -57,9 +58,11 @@ impl Writer {
     }
 
     pub fn start_with_hook(database: Arc<Database>, clock: Clock, hook: Hook) -> Writer {
+        let queue = Queue::default();
+        queue.set_pace(Pace::new(database.queue_bytes));
         let shared = Arc::new(Shared {
             database,
-            queue: Queue::default(),
+            queue,
             progress: Progress::default(),
             clock,
             hook,
@@ -102,6 +105,11 @@ impl Writer {
     /// `storage.reserve_bytes` runs out.
     pub fn probe(&self) {
         self.shared.queue.request_probe();
+    }
+
+    /// Whether the queue would be at most half full with this many more bytes.
+    pub fn has_room_for(&self, bytes: usize) -> bool {
+        self.shared.queue.has_room_for(bytes)
     }
 
     pub fn progress(&self) -> &Progress {

@@ -246,10 +246,7 @@ fn print_config_includes_flags() {
         line("listen.admin"),
         "listen.admin \"127.0.0.1:9002\" flag --port-base"
     );
-    assert_eq!(
-        line("storage.cache_bytes"),
-        "storage.cache_bytes 134217728 default"
-    );
+    assert_eq!(line("storage.cache_bytes"), "storage.cache_bytes 0 default");
     assert!(
         text.lines()
             .all(|line| line == line.trim_end() && !line.contains('\u{1b}'))

@@ -1,6 +1,7 @@
 //! Tests disks that fill up, fail, or return corrupt data.
 
 mod alert;
+mod compact;
 mod damage_while_serving;
 mod full_disk;
 mod machines;

@@ -15,7 +15,7 @@ use crate::evaluate::Written;
 use crate::policy::ReplicationFormat;
 use crate::record::{Body, PlainPut, Record};
 use crate::shard::branch;
-use crate::shard::effect::{Context, Effect};
+use crate::shard::effect::{Context, Effect, Pace};
 use crate::shard::local::LocalCopy;
 use crate::shard::message::{BranchMode, Subscribe};
 use crate::store::StoreError;
@@ -246,12 +246,13 @@ impl Log {
     /// A follower that missed a message is served from the store. But in the replication format `Object`, records are
     /// sent with the resulting objects, which exist only in this cache. So that format also keeps records that were
     /// sent.
-    pub fn evict(&mut self, durable: LogPosition, sent: Option<LogPosition>) {
+    pub fn evict(&mut self, durable: LogPosition, sent: Option<LogPosition>, pace: &dyn Pace) {
+        let bytes_max = || TAIL_BYTES_MAX.min(pace.cached_log_bytes());
         let sent = sent.filter(|_| self.format != ReplicationFormat::Object);
         while let Some(front) = self.tail.front() {
             let position = front.record.position;
             let is_needed = sent.is_none_or(|sent| position > sent);
-            if position > durable || (is_needed && self.tail_bytes <= TAIL_BYTES_MAX) {
+            if position > durable || (is_needed && self.tail_bytes <= bytes_max()) {
                 break;
             }
             self.tail_bytes -= front.size();

@@ -348,9 +348,10 @@ impl Streams {
                     break;
                 };
                 // While the link has a backlog, a follower that is catching up gets one small message per
-                // acknowledgement.
-                let is_backlogged = follower.is_catching_up(local, *copy)
-                    && !context.pace.has_capacity(copy.node, Bulk::Records);
+                // acknowledgement. So does every follower while the send queue is full.
+                let is_backlogged = context.pace.is_queue_full(copy.node)
+                    || follower.is_catching_up(local, *copy)
+                        && !context.pace.has_capacity(copy.node, Bulk::Records);
                 if is_backlogged && !follower.window.is_empty() {
                     follower.held_back = true;
                     break;
@@ -407,7 +408,7 @@ impl Streams {
             }
         }
         if log.may_evict(local.durable()) {
-            log.evict(local.durable(), self.sent_to_all(local));
+            log.evict(local.durable(), self.sent_to_all(local), context.pace);
         }
         Ok(())
     }

@@ -127,5 +127,9 @@ fn trim_target(
             LogNeeded::Preferred { .. } | LogNeeded::No => {}
         }
     }
-    Some(upto)
+    // The last visible record always stays. Trimming less is safe for every follower and every open cut.
+    match upto < local.visible() {
+        true => Some(upto),
+        false => trim_points.last_before(upto),
+    }
 }

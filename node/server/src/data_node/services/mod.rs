@@ -4,6 +4,7 @@
 pub mod backup;
 pub mod distribution;
 pub mod inventory;
+pub mod maintenance;
 pub mod naming;
 pub mod objects;
 pub mod replica;

@@ -11,6 +11,7 @@ use crate::data_node::node::Node;
 use crate::framing::MessageReader;
 use crate::peers::{BatchDecoder, DELIVER_PATH, SEND_PATH};
 use crate::shard::Delivery;
+use crate::shard::admission::admit_message;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
@@ -119,9 +120,12 @@ impl Incoming {
         let stage = Stage::from_wire(batch.stop_stage);
         self.node.stopping_peers.on_stage(from.node, stage);
         let mut arrival = Arrival::Bytes;
+        let is_writer_full = self.node.host.admission.is_writer_full(&self.node.writer);
         let result = self.decoder.decode(from, batch, |shard, message| {
             arrival = Arrival::Message;
-            self.delivery.push(from.node, shard, message);
+            if admit_message(&message, is_writer_full) {
+                self.delivery.push(from.node, shard, message);
+            }
         });
         self.meter.on_batch(&self.node, from.node, arrival);
         // Messages before a malformed one are still delivered, because the batch carries the replication heartbeats of

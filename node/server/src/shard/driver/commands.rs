@@ -22,8 +22,10 @@ impl Driver {
             Command::Write {
                 shard,
                 mut write,
+                admitted_bytes,
                 mut responder,
             } => {
+                self.environment.admission.release(admitted_bytes);
                 self.traced.set_current(responder.on_dequeued());
                 let pending = PendingReply::Write(responder, write.site.take(), self.now);
                 self.write(shard, write, pending);

@@ -4,7 +4,8 @@ use super::*;
 use crate::storage::database::Database;
 use crate::storage::disk_space::DiskUsage;
 use crate::storage::options::{MIB, Options};
-use crate::storage::reclaim::{Reclaimer, collect_garbage, compact_dropped_logs};
+use crate::storage::reclaim::Reclaimer;
+use crate::storage::reclaim::log_files::{collect_garbage, compact_dropped_logs};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -64,7 +65,7 @@ fn fill(database: &Database, flushes: u8) -> [History; 2] {
 
 fn compact(database: &Database) {
     assert!(database.flush_all().unwrap());
-    super::compact(&database.db);
+    super::compact(&database.db).unwrap();
 }
 
 fn garbage(database: &Database) -> u64 {
@@ -141,12 +142,12 @@ fn a_little_garbage_is_collected_only_when_space_is_low() {
     let mut histories = fill(&database, 10);
     trim(&database, &mut histories[0], 100);
     let before = files(dir.path());
-    assert!(!collect_garbage(&database).unwrap());
+    assert!(!collect_garbage(&database, false).unwrap());
     assert_eq!(files(dir.path()), before);
 
     let (free, total) = (RESERVE_BYTES, 1 << 30);
     database.disk.gauge.set(DiskUsage { free, total });
-    assert!(collect_garbage(&database).unwrap());
+    assert!(collect_garbage(&database, false).unwrap());
     // The newer files have no garbage, and stay.
     let after = files(dir.path());
     assert_eq!(before.difference(&after).count(), 5);
@@ -200,6 +201,25 @@ fn an_idle_store_frees_the_files_of_dropped_logs() {
 }
 
 #[test]
+fn a_failed_compaction_of_dropped_logs_stays_due() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
+    fill(&database, 1);
+    let table = database.db.table_files(Family::Log).unwrap().remove(0);
+    let path = dir.path().join(format!("store{}", table.name));
+    let mut contents = std::fs::read(&path).unwrap();
+    contents[10] ^= 0xff;
+    std::fs::write(&path, contents).unwrap();
+    write(&database, QUIET, vec![StoreChange::DropCopy]);
+    assert!(compact_dropped_logs(&database).is_err());
+    assert!(
+        database
+            .has_dropped_logs
+            .load(std::sync::atomic::Ordering::Relaxed)
+    );
+}
+
+#[test]
 fn a_missing_or_truncated_file_is_damage_at_the_start() {
     let dir = tempfile::tempdir().unwrap();
     let histories = fill(&open(dir.path()), 3);
@@ -230,7 +250,7 @@ fn a_collection_never_copies_a_corrupt_run() {
     contents[at] ^= 0xff;
     std::fs::write(&file, contents).unwrap();
 
-    drop(collect_garbage(&database));
+    drop(collect_garbage(&database, false));
     assert!(file.exists());
     let read = database.records(QUIET, 0, Version(0), usize::MAX);
     assert!(matches!(read, Err(StoreError::Corrupt(_))));

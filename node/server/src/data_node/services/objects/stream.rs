@@ -14,6 +14,7 @@ use super::write::{CheckedWrite, Trace};
 use super::{ObjectsServer, call_handle, read, waiting, write};
 use crate::data_node::node::Node;
 use crate::framing::MessageReader;
+use crate::shard::admission::LARGE_WRITE_BYTES;
 use crate::shard::responder::{StreamReplyKind, StreamSlot};
 use crate::shard::{ReadResponder, Responder, StreamReply, StreamSink};
 use axum::Router;
@@ -163,6 +164,9 @@ impl Session {
                     self.reply(item.tag, ShardId::ZERO, kind);
                 }
             } else {
+                if message.len() >= LARGE_WRITE_BYTES {
+                    self.wait_for_room(batch.items()).await;
+                }
                 let rights = self.caller.rights();
                 for item in batch.items() {
                     if !self.acquire_permit().await {
@@ -172,6 +176,19 @@ impl Session {
                 }
             }
             batch.clear();
+        }
+    }
+
+    /// Delays a message with writes while the node's queues are full. A refusal would make the client send it again.
+    async fn wait_for_room(&mut self, items: &[v1::StreamItem]) {
+        let is_write = |item: &v1::StreamItem| matches!(item.kind, Some(ItemKind::Execute(_)));
+        if items.iter().any(is_write) {
+            self.node
+                .host
+                .admission
+                .wait_for_room(&self.node.writer)
+                .await;
+            self.now = clock::now();
         }
     }
 

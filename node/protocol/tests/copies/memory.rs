@@ -1,0 +1,45 @@
+//! Tests that a primary frees memory and disk space that it does not need.
+
+use crate::process::{Process, SHARD, assignment, process, put};
+
+/// The last record is a trim point of its own, but a log cannot be trimmed up to its end.
+#[test]
+fn an_old_log_that_ends_with_a_large_record_is_trimmed() {
+    let me = process(1, 1);
+    let mut primary = Process::new(me);
+    primary.assign(assignment(1, 4, me, &[]));
+    for sequence in 1..=10 {
+        primary.write(SHARD, sequence, vec![put(300_000)]);
+    }
+    let before = primary.log_bytes(SHARD);
+    primary.wall_ms += 60_000;
+    primary.pass_a_second();
+    assert!(primary.log_bytes(SHARD) < before / 8);
+}
+
+#[test]
+fn a_follower_behind_a_full_send_queue_gets_one_message_for_each_acknowledgement() {
+    let nodes = [process(1, 1), process(2, 1)];
+    let [mut primary, mut follower] = nodes.map(Process::new);
+    for process in [&mut primary, &mut follower] {
+        process.assign(assignment(1, 4, nodes[0], &[nodes[1].copy()]));
+    }
+    let mut settle = |primary: &mut Process| {
+        for _ in 0..100 {
+            primary.pass_10_ms();
+            follower.pass_10_ms();
+            primary.deliver(nodes[0].node, &mut follower);
+            follower.deliver(nodes[1].node, primary);
+        }
+    };
+    settle(&mut primary);
+    primary.sent.clear();
+    primary.is_short_of_memory = true;
+    for sequence in 1..=10 {
+        primary.write(SHARD, sequence, vec![put(30_000)]);
+    }
+    assert_eq!(primary.sent.len(), 1);
+    settle(&mut primary);
+    assert_eq!(primary.sent.len(), 10);
+    assert_eq!(follower.log_bytes(SHARD), primary.log_bytes(SHARD));
+}

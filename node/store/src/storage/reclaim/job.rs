@@ -1,0 +1,116 @@
+//! A compaction of whole families, divided into steps. Between two steps the reclaimer checks the free space, rests, or
+//! stops, so a large store does not occupy it for hours at a time.
+
+use super::log_files::collect_oldest;
+use super::low_space::LOGS_BYTES_MIN;
+use crate::storage::blobs::LogFiles;
+use crate::storage::database::Database;
+use crate::storage::keys::Family;
+use crate::storage::report::WriteFailure;
+use std::collections::VecDeque;
+use std::time::Duration;
+use understudy_proto::failure::Reason;
+
+/// The size of one step, in RocksDB's largest compactions. Each step costs a flush, and rewrites a file at its boundary twice.
+const STEP_COMPACTIONS: u64 = 4;
+/// The journal frees its second file only after the writer has switched files, at its next round or probe. Under load
+/// the files grow again at once, so the attempts are limited.
+const JOURNAL_ATTEMPTS: usize = 6;
+const JOURNAL_PAUSE: Duration = Duration::from_millis(500);
+
+#[derive(Debug)]
+pub(super) struct Job(VecDeque<Step>);
+
+#[derive(Debug)]
+enum Step {
+    /// Compacts the keys from the first bound to the second. `None` is unbounded.
+    Compact(Family, Option<Vec<u8>>, Option<Vec<u8>>),
+    /// Collects the blob files up to this number. `None` stands for the newest one that has garbage.
+    Collect(Option<u64>),
+    ShrinkJournal,
+}
+
+impl Job {
+    /// Plans the removal of all dead data.
+    pub fn everything(database: &Database) -> Result<Job, WriteFailure> {
+        let mut job = Job::of_families(database, &Family::ALL)?;
+        job.0.push_back(Step::Collect(None));
+        Ok(job.with_journal())
+    }
+
+    pub fn of_families(database: &Database, families: &[Family]) -> Result<Job, WriteFailure> {
+        let mut steps = VecDeque::new();
+        for &family in families {
+            let mut files = database.db.table_files(family)?;
+            files.sort_unstable_by(|a, b| a.end_key.cmp(&b.end_key));
+            let (mut from, mut bytes) = (None, 0);
+            for file in files {
+                bytes += file.size as u64;
+                if bytes >= STEP_COMPACTIONS * database.compaction_bytes {
+                    steps.push_back(Step::Compact(family, from, file.end_key.clone()));
+                    (from, bytes) = (file.end_key, 0);
+                }
+            }
+            steps.push_back(Step::Compact(family, from, None));
+        }
+        Ok(Job(steps))
+    }
+
+    /// Also shrinks the journal, at the end.
+    pub fn with_journal(mut self) -> Job {
+        self.0
+            .extend((0..JOURNAL_ATTEMPTS).map(|_| Step::ShrinkJournal));
+        self
+    }
+
+    /// Runs the next step. Returns the pause that must follow it, or `None` if the job is complete. An error ends the job.
+    pub fn advance(&mut self, database: &Database) -> Result<Option<Duration>, WriteFailure> {
+        let Some(step) = self.0.pop_front() else {
+            return Ok(None);
+        };
+        match step {
+            Step::Compact(family, from, to) => {
+                prepare(database)?;
+                database
+                    .db
+                    .rewrite(family, from.as_deref(), to.as_deref())?;
+            }
+            Step::Collect(upto) => {
+                let files = LogFiles::list(&database.db);
+                let upto = upto.or(files.newest_with_garbage());
+                if files.oldest().is_some_and(|oldest| Some(oldest) <= upto) {
+                    prepare(database)?;
+                    if collect_oldest(database)? {
+                        self.0.push_front(Step::Collect(upto));
+                    }
+                }
+            }
+            Step::ShrinkJournal if database.disk.logs_bytes() < LOGS_BYTES_MIN => {}
+            Step::ShrinkJournal => {
+                database.flush_all()?;
+                database.syncing().shrink_journal()?;
+                return Ok(Some(JOURNAL_PAUSE));
+            }
+        }
+        Ok(Some(Duration::ZERO))
+    }
+}
+
+/// Flushes, and checks that a compaction may run. RocksDB rejects all writes after a compaction has met a corrupt block
+/// or a full disk.
+fn prepare(database: &Database) -> Result<(), WriteFailure> {
+    if let Some(damage) = database.damage() {
+        return Err(WriteFailure {
+            reason: Reason::StorageCorrupt,
+            message: format!("a damaged store cannot be compacted: {damage}"),
+        });
+    }
+    let needed = database.compaction_bytes;
+    if !database.flush_all()? || !database.disk.fits(needed) {
+        return Err(WriteFailure {
+            reason: Reason::StorageFull,
+            message: format!("a compaction needs {needed} bytes of free disk space"),
+        });
+    }
+    Ok(())
+}

@@ -1,0 +1,187 @@
+//! Tests that deleted data leaves the disk without further writes, and that little is rewritten in vain.
+
+use super::*;
+use crate::storage::changes::Changes;
+use crate::storage::disk_space::DiskUsage;
+use crate::storage::keys::{self, Family};
+use crate::storage::options::{MIB, Options};
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use std::ops::Range;
+use std::path::Path;
+use understudy_proto::failure::Reason;
+use understudy_proto::{ShardId, Version};
+use understudy_protocol::features::FeatureLevel;
+use understudy_protocol::store::{Batch, StoreChange, Stored};
+use understudy_protocol::testing::History;
+
+const SHARD: ShardId = ShardId(5);
+const OBJECTS: u32 = 1_200;
+
+fn open(dir: &Path) -> Database {
+    let options = Options {
+        write_buffer_bytes: 16 * MIB,
+        reserve_bytes: MIB as u64,
+        ..Options::default()
+    };
+    let mut database = Database::open(dir, &options).unwrap();
+    // Jobs get several steps.
+    database.compaction_bytes = MIB as u64;
+    database.raise_feature_level(FeatureLevel::KNOWN);
+    database.write_synced(std::iter::empty()).unwrap();
+    database
+}
+
+fn write(database: &Database, shard: ShardId, changes: Vec<StoreChange>) {
+    let batch = Batch {
+        shard,
+        number: 1,
+        changes,
+    };
+    database.repair(&batch).unwrap();
+}
+
+fn key(number: u32) -> Vec<u8> {
+    keys::object(SHARD, 0, &number.to_be_bytes())
+}
+
+/// Opens a store with 12 MB of incompressible objects in its last level. They earn no credit for written bytes.
+fn filled(dir: &Path) -> Database {
+    let (database, mut changes) = (open(dir), Changes::default());
+    let mut value = vec![0; 10_000];
+    ChaCha8Rng::seed_from_u64(1).fill_bytes(&mut value);
+    for number in 0..OBJECTS {
+        changes.put(Family::Objects, &key(number), value.clone().into());
+    }
+    database.sync(changes, FeatureLevel::KNOWN).unwrap();
+    assert!(database.flush_all().unwrap());
+    database.db.rewrite(Family::Objects, None, None).unwrap();
+    assert!(object_bytes(&database) > 12_000_000);
+    database
+}
+
+fn delete(database: &Database, numbers: Range<u32>) {
+    let delete = |number: u32| StoreChange::PutObject {
+        generation: 0,
+        key: number.to_be_bytes().to_vec().into(),
+        object: None,
+    };
+    write(database, SHARD, numbers.map(delete).collect());
+}
+
+fn object_bytes(database: &Database) -> u64 {
+    let name = "rocksdb.live-sst-files-size";
+    database.db.int_property(Family::Objects, name)
+}
+
+/// Runs a reclaimer for this simulated time, with the probes that an idle node writes.
+fn pass_seconds(database: &Database, seconds: u64) {
+    let start = Instant::now();
+    let mut schedule = Schedule::new(database, start);
+    for second in 0..seconds {
+        database.write_synced(std::iter::empty()).unwrap();
+        schedule.tick(&|| start + Duration::from_secs(second), &|| false);
+    }
+}
+
+#[test]
+fn a_quiet_store_frees_deleted_objects_and_its_journal() {
+    for restarts in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut database = filled(dir.path());
+        delete(&database, 12..OBJECTS);
+        if restarts {
+            assert!(database.flush_all().unwrap());
+            drop(database);
+            database = open(dir.path());
+        }
+        pass_seconds(&database, 40);
+        assert!(object_bytes(&database) < 200_000);
+        assert!(database.disk.logs_bytes() < low_space::LOGS_BYTES_MIN);
+        for number in 0..OBJECTS {
+            let value = database.get(Family::Objects, &key(number)).unwrap();
+            assert_eq!(value.is_some(), number < 12);
+        }
+    }
+}
+
+#[test]
+fn a_quiet_store_frees_a_dropped_replica() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = filled(dir.path());
+    write(&database, SHARD, vec![StoreChange::DropCopy]);
+    pass_seconds(&database, 20);
+    assert_eq!(object_bytes(&database), 0);
+}
+
+#[test]
+fn a_few_deletions_cause_a_compaction_only_after_a_long_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = filled(dir.path());
+    delete(&database, 0..10);
+    let mut planner = QuietPlanner::default();
+    let mut is_due = |elapsed| planner.check(&database, elapsed).unwrap().is_some();
+    assert!(!is_due(QUIET_INTERVAL));
+    assert!(is_due(Duration::from_secs(3_600)));
+}
+
+#[test]
+fn a_requested_compaction_frees_even_a_little() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = filled(dir.path());
+    let mut history = History::new(ShardId(6));
+    let mut changes = history.start_epoch();
+    changes.extend((0..10).flat_map(|n| history.put(format!("k{n}"), vec![n; 20_000])));
+    write(&database, history.shard, changes);
+    assert!(database.flush_all().unwrap());
+    let blob_bytes = || crate::storage::blobs::LogFiles::list(&database.db).blob_bytes();
+    let before = blob_bytes();
+    let (generation, upto) = (0, Version(3));
+    let trim = StoreChange::TrimLog { generation, upto };
+    write(&database, history.shard, vec![trim]);
+    delete(&database, 0..50);
+
+    let run = database.compactions.request();
+    assert_eq!(database.compactions.request(), run);
+    assert_eq!(database.compactions.result(run), None);
+    assert!(!database.compactions.is_known(run + 1));
+    pass_seconds(&database, 30);
+    assert_eq!(database.compactions.result(run), Some(Ok(())));
+    assert!(object_bytes(&database) < 11_700_000);
+    assert!(blob_bytes() <= before - 40_000);
+    let records = database.records(history.shard, 0, Version(4), usize::MAX);
+    assert!(records.unwrap() == history.records[3..]);
+}
+
+#[test]
+fn a_requested_compaction_is_refused_on_a_damaged_store_or_a_full_disk() {
+    for reason in [Reason::StorageCorrupt, Reason::StorageFull] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut database = open(dir.path());
+        match reason {
+            Reason::StorageFull => database.compaction_bytes = 1 << 60,
+            _ => database.damage = Some("a block".into()),
+        }
+        let run = database.compactions.request();
+        pass_seconds(&database, 2);
+        let result = database.compactions.result(run).unwrap();
+        assert_eq!(result.unwrap_err().reason, reason);
+    }
+}
+
+#[test]
+fn a_rest_ends_when_the_disk_fills() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = filled(dir.path());
+    delete(&database, 12..OBJECTS);
+    let now = Instant::now();
+    let mut schedule = Schedule::new(&database, now);
+    schedule.rest_until = now + Duration::from_secs(3_600);
+    schedule.tick(&|| now, &|| false);
+    assert!(object_bytes(&database) > 12_000_000);
+
+    let (free, total) = (MIB as u64, 1 << 30);
+    database.disk.gauge.set(DiskUsage { free, total });
+    schedule.tick(&|| now, &|| false);
+    assert!(object_bytes(&database) < 200_000);
+}
