@@ -169,6 +169,12 @@ pub const ORPHANS_JUDGED_MAX: usize = 100_000;
 pub const OUTCOME_NODES_MAX: usize = 32;
 /// Nodes to which a node measures round trips for [`advise`](forecast.md#advice); others are left out.
 pub const ROUND_TRIP_NODES_MAX: usize = 32;
+/// The time that one sample of a node's load history covers.
+pub const LOAD_SAMPLE_MS: u64 = 5_000;
+/// Samples of its load that a node keeps for the charts of the admin page. The oldest is dropped.
+pub const LOAD_SAMPLES_KEPT: usize = 180;
+/// Namespaces with their own request metrics on one node. Further namespaces share the empty label.
+pub const METRIC_NAMESPACES_MAX: usize = 200;
 /// Shards in which a node looks for a request at the same time; others wait.
 pub const OUTCOME_SHARDS_MAX: usize = 256;
 /// Writes that wait for a shard; `OVERLOADED`.

@@ -1,4 +1,4 @@
-//! Reads the usage statistics of single nodes, as input for planning the placement of copies.
+//! Reads the usage statistics of single nodes: their load and the sizes of their shards.
 
 use super::cluster::Cluster;
 use crate::check;
@@ -16,17 +16,41 @@ impl Cluster {
         round_trips: bool,
     ) -> Result<v1::GetUsageResponse, Error> {
         check::name("namespace", namespace).map_err(Error::Invalid)?;
-        let shared = self.shared();
-        let servers = vec![address.to_string()];
-        let call = Call::new(servers, shared.deadline(None), Idempotent::Read).direct_only();
         let request = v1::GetUsageRequest {
             namespace: namespace.to_string(),
             round_trips,
         };
-        let answer = any_server::call(shared, call.long_running(), move |channel| {
+        let answer = any_server::call(self.shared(), self.call_to(address), move |channel| {
             let request = request.clone();
             async move { UsageClient::new(channel).get(request).await }
         });
         answer.await
+    }
+
+    /// Returns the sizes of the shards whose primary is the node at this public address, by namespace.
+    pub async fn sizes(&self, address: &str) -> Result<v1::GetSizesResponse, Error> {
+        let send = |channel| async move {
+            UsageClient::new(channel)
+                .get_sizes(v1::GetSizesRequest {})
+                .await
+        };
+        any_server::call(self.shared(), self.call_to(address), send).await
+    }
+
+    /// Returns the recent request rate, latency and replication lag of the node at this public address.
+    pub async fn load_history(&self, address: &str) -> Result<v1::GetLoadHistoryResponse, Error> {
+        let send = |channel| async move {
+            UsageClient::new(channel)
+                .get_load_history(v1::GetLoadHistoryRequest {})
+                .await
+        };
+        any_server::call(self.shared(), self.call_to(address), send).await
+    }
+
+    fn call_to(&self, address: &str) -> Call {
+        let (servers, deadline) = (vec![address.to_string()], self.shared().deadline(None));
+        Call::new(servers, deadline, Idempotent::Read)
+            .direct_only()
+            .long_running()
     }
 }

@@ -4,6 +4,7 @@
 
 mod backup;
 mod commands;
+mod each_node;
 mod expiry_change;
 mod page;
 mod recovery;

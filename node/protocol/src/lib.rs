@@ -17,6 +17,7 @@ pub mod features;
 pub mod feed;
 pub mod fence;
 pub mod flow;
+pub mod histogram;
 pub mod invariants;
 pub mod mutant;
 pub mod object;

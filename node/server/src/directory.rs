@@ -131,6 +131,10 @@ impl Directory {
         self.by_name.get(name).cloned()
     }
 
+    pub fn namespace_id(&self, name: &str) -> Option<NamespaceId> {
+        self.by_name.get(name).map(|namespace| namespace.id)
+    }
+
     pub fn namespaces(&self) -> impl Iterator<Item = &Arc<Namespace>> {
         self.by_name.values()
     }

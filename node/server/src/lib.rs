@@ -10,6 +10,7 @@ pub mod directory;
 mod framing;
 pub mod peers;
 mod request_ids;
+pub mod request_stats;
 pub mod shard;
 
 // The distribution of data from nodes and relays to subscribers.

@@ -157,9 +157,12 @@ async fn page_lists_every_exported_metric() {
     ports.push(("relays", relay.admin));
     let began = Instant::now();
     let metrics = loop {
+        // The labels of the request metrics appear only after a request has failed.
+        let public = cluster.member("node-1").unwrap().ports.public;
+        let refused = http_get_over(Some(&tls), public, "/v1/unknown/objects/key").await;
         let metrics = scrape(&tls, &ports).await;
         let has = |(name, _): &(&str, &str)| metrics.contains_key(*name);
-        if CONDITIONAL.iter().all(has) {
+        if matches!(refused, Ok((404, _))) && CONDITIONAL.iter().all(has) {
             break metrics;
         }
         assert!(

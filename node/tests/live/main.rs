@@ -23,6 +23,7 @@ mod large_files;
 mod load;
 mod managers;
 mod manual;
+mod metrics;
 mod page;
 mod panics;
 mod plain;

@@ -132,6 +132,7 @@ async fn operator_sees_a_failover_and_resolves_its_conflict() {
     site.browser.errors().await;
     for (path, name) in [
         ("/", "overview"),
+        ("/load", "load"),
         ("/shards", "shards"),
         ("/failovers", "failovers"),
         ("/conflicts", "conflicts"),

@@ -45,6 +45,7 @@ mod man;
 mod managers_recover;
 mod member_arg;
 mod namespace;
+mod namespace_sizes;
 mod naming;
 mod orphans;
 mod output;
@@ -70,6 +71,8 @@ mod txn;
 mod unfinished;
 mod watch;
 mod write;
+
+pub(crate) use client::public_address;
 
 use crate::version;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};

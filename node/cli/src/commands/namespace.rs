@@ -2,6 +2,7 @@
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
+use super::namespace_sizes::Sizes;
 use super::output::Rows;
 use super::show::or_dash;
 use clap::{Subcommand, ValueEnum};
@@ -259,7 +260,7 @@ fn print_namespace(
     }
     context
         .output
-        .print_done(&info_json(&info), || rows([&info]));
+        .print_done(&info_json(&info), || rows([&info], None));
     Ok(Exit::Done)
 }
 
@@ -268,11 +269,19 @@ async fn list(context: &Context, stale: bool) -> CommandResult {
     let cluster = if stale { cluster.stale() } else { cluster };
     let listed = cluster.namespaces().await;
     let listed = listed.map_err(|error| CommandError::of("listing the namespaces", &error))?;
-    let list: Vec<Value> = listed.namespaces.iter().map(info_json).collect();
+    let sizes = Sizes::fetch(&context.client, &cluster).await;
+    let with_size = |info: &NamespaceInfo| {
+        let (mut document, size) = (info_json(info), sizes.of(info));
+        document["objects"] = json!(size.map(|size| size.objects));
+        document["bytes"] = json!(size.map(|size| size.bytes));
+        document["size_estimated"] = json!(size.map(|size| size.estimated));
+        document
+    };
+    let list: Vec<Value> = listed.namespaces.iter().map(with_size).collect();
     let document = json!({ "namespaces": list, "revision": listed.revision });
     context
         .output
-        .print(&document, || rows(&listed.namespaces))?;
+        .print(&document, || rows(&listed.namespaces, Some(&sizes)))?;
     Ok(Exit::Done)
 }
 
@@ -336,13 +345,15 @@ fn info_json(info: &NamespaceInfo) -> Value {
     })
 }
 
-fn rows<'a>(infos: impl IntoIterator<Item = &'a NamespaceInfo>) -> Rows {
-    let mut rows = Rows::new([
+fn rows<'a>(infos: impl IntoIterator<Item = &'a NamespaceInfo>, sizes: Option<&Sizes>) -> Rows {
+    let heading = [
         "NAME", "ID", "MODE", "COPIES", "SHARDS", "SITES", "REVISION",
-    ]);
+    ];
+    let size_heading = sizes.iter().flat_map(|_| ["OBJECTS", "SIZE"]);
+    let mut rows = Rows::new(heading.into_iter().chain(size_heading));
     for info in infos {
         let policy = info.policy.clone().unwrap_or_default();
-        rows.row([
+        let cells = [
             info.name.clone(),
             info.id.to_string(),
             mode_text(policy.mode()).to_string(),
@@ -350,7 +361,9 @@ fn rows<'a>(infos: impl IntoIterator<Item = &'a NamespaceInfo>) -> Rows {
             policy.shards.to_string(),
             or_dash(policy.sites.join(",")),
             info.revision.to_string(),
-        ]);
+        ];
+        let size_cells = sizes.iter().flat_map(|sizes| sizes.cells(info));
+        rows.row(cells.into_iter().chain(size_cells));
     }
     rows
 }

@@ -32,14 +32,16 @@ static POLICY: LazyLock<HeaderValue> = LazyLock::new(|| {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tab {
     Overview,
+    Load,
     Shards,
     Failovers,
     Conflicts,
     Subscribers,
 }
 
-const TABS: [(Tab, &str, &str); 5] = [
+const TABS: [(Tab, &str, &str); 6] = [
     (Tab::Overview, "./", "Overview"),
+    (Tab::Load, "load", "Load"),
     (Tab::Shards, "shards", "Shards"),
     (Tab::Failovers, "failovers", "Failovers"),
     (Tab::Conflicts, "conflicts", "Conflicts"),

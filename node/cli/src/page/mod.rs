@@ -9,6 +9,7 @@
 //! shard always appear a few records behind. If no manager responds, the page shows the last known state with a warning. An agent
 //! assumes that a manager's public port is just below its internal port, and shows only its own state if it finds none.
 
+mod chart;
 mod conflict;
 mod conflicts;
 mod decide;
@@ -18,6 +19,7 @@ mod frame;
 mod gatherer;
 mod guard;
 mod html;
+mod load;
 mod login;
 mod overview;
 mod request;
@@ -32,6 +34,7 @@ use axum::routing::{get, post};
 use conflicts::OpenConflicts;
 use facts::Facts;
 use gatherer::Gatherer;
+use load::Load;
 use login::Logins;
 use request::RequestSigner;
 use std::sync::Arc;
@@ -87,6 +90,7 @@ pub struct Inner {
 struct Cluster {
     client: Client,
     facts: Arc<Gatherer<Facts>>,
+    load: Arc<Gatherer<Load>>,
     conflicts: Arc<Gatherer<OpenConflicts>>,
     subscribers: Arc<Gatherer<Distributions>>,
 }
@@ -115,6 +119,7 @@ impl Page {
                 let client = client.map_err(|error| error.to_string())?;
                 Some(Cluster {
                     facts: facts::gatherer(client.clone()),
+                    load: load::gatherer(client.clone()),
                     conflicts: conflicts::gatherer(client.clone()),
                     subscribers: subscribers::gatherer(client.clone()),
                     client,
@@ -147,6 +152,7 @@ impl Page {
     pub fn router(self) -> Router {
         Router::new()
             .route("/", get(overview::show))
+            .route("/load", get(load::show))
             .route("/shards", get(shards::show))
             .route("/failovers", get(failovers::show))
             .route("/conflicts", get(conflicts::show))

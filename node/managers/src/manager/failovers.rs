@@ -5,6 +5,7 @@
 //! log (`event_log`), except those that a manager replays when it starts.
 
 use super::event_log::{Event, EventLog, FORCED, HAND_OVER, Phase};
+use super::metrics::FailoverMetrics;
 use crate::raft::{Group, TablesView};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,6 +17,7 @@ use understudy_proto::v1::cluster_client::ClusterClient;
 use understudy_proto::v1::{FailoverInfo, ListFailoversRequest, ListFailoversResponse};
 use understudy_proto::{Epoch, Incarnation, NodeId, ProcessId, Revision, ShardId};
 use understudy_protocol::tables::{Changed, NodeRow, NodeState, PendingFailover, ShardRow, Tables};
+use understudy_runtime::admin::Admin;
 use understudy_runtime::channels::Channels;
 use understudy_runtime::clock;
 use understudy_runtime::identity::{MemberId, ServerId};
@@ -48,6 +50,8 @@ struct History {
     events: Vec<Event>,
     /// `None` until this manager has caught up with the leader after its start.
     log: Option<EventLog>,
+    /// Like the log, the metrics omit the failovers that are replayed at the start.
+    metrics: FailoverMetrics,
 }
 
 /// A shard as it was last seen.
@@ -60,6 +64,11 @@ struct ObservedShard {
 }
 
 impl Failovers {
+    pub fn register_metrics(&self, admin: &Admin) {
+        let metrics = self.history.lock().metrics.clone();
+        admin.register(|registry| metrics.register(registry));
+    }
+
     /// Follows the tables for as long as the process runs.
     pub async fn follow(self, group: Group, channels: Channels) {
         let mut recovered = group.recovered();
@@ -147,7 +156,12 @@ impl History {
         let events = std::mem::take(&mut self.events);
         if let Some(log) = &mut self.log {
             let now = Instant::now();
-            events.into_iter().for_each(|event| log.record(event, now));
+            for event in events {
+                if let Event::Shard(Phase::Completed, failover) = &event {
+                    self.metrics.record(failover);
+                }
+                log.record(event, now);
+            }
         }
     }
 
@@ -276,6 +290,16 @@ impl History {
 
 /// The reason for a failover whose old primary still runs.
 const GAVE_UP: &str = "gave-up";
+/// All reasons that a completed failover can have.
+pub(super) const REASONS: [&str; 7] = [
+    FORCED,
+    GAVE_UP,
+    HAND_OVER,
+    "node-down",
+    "process-ended",
+    "restarted",
+    "store-replaced",
+];
 
 fn reason(tables: &Tables, old: ProcessId, begun: &PendingFailover) -> &'static str {
     match (begun.forced, begun.preferred) {

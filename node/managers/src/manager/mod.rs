@@ -8,6 +8,7 @@ mod degraded;
 mod event_log;
 mod failovers;
 mod health;
+mod metrics;
 mod missing;
 mod own_id;
 pub mod services;
@@ -73,6 +74,12 @@ async fn serve(config: ManagerConfig, process: Process) -> Result<(), RoleError>
     ));
     let control = ClusterControl::start(group.clone(), control_settings(&config));
     let failovers = Failovers::default();
+    failovers.register_metrics(&process.admin);
+    tokio::spawn(metrics::watch(
+        group.clone(),
+        process.admin.clone(),
+        process.stop.clone(),
+    ));
     let channels = Channels::new(process.transport.connector().with_timeouts(&config.network));
     tokio::spawn(failovers.clone().follow(group.clone(), channels));
     let Process {

@@ -27,4 +27,5 @@ pub mod subscriber_call;
 
 pub use crate::shard::effect::{Freshness, ReadAnswer, ReadLevel, ScrubbedCopy, ScrubbedPage};
 pub use local::{LogView, Settings, Steps};
+pub use primary::Lag;
 pub use replica::Replica;

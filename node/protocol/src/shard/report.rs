@@ -1,7 +1,7 @@
 //! The read-only queries that a driver can make on a replica between two steps.
 
 use super::local::LogView;
-use super::primary::{Primary, deletion_time, is_due};
+use super::primary::{Lag, Primary, deletion_time, is_due};
 use super::replica::Replica;
 use super::role::Role;
 use super::subscriber_call::DistributionReport;
@@ -198,6 +198,11 @@ impl Replica {
     pub fn is_ahead_of_copies(&self, now: Instant) -> bool {
         self.as_primary()
             .is_some_and(|primary| primary.is_ahead_of_copies(&self.local, now))
+    }
+
+    /// Returns the lag of the slowest secondary, or `None` if there is no lag or this is not the primary.
+    pub fn lag(&self) -> Option<Lag> {
+        self.as_primary()?.lag(&self.local)
     }
 
     /// Returns the subscribers and the updates that wait for consent, or `None` if this is not the primary.

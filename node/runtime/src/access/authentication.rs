@@ -38,6 +38,12 @@ pub fn caller_header(principal: &Principal) -> (&'static str, String) {
     (CALLER, URL_SAFE_NO_PAD.encode(header_value))
 }
 
+/// Whether the request says that a node forwarded it for a client. The claim is not verified, so use it only for
+/// statistics.
+pub fn is_forwarded<T>(request: &tonic::Request<T>) -> bool {
+    request.metadata().contains_key(CALLER)
+}
+
 impl Access {
     /// Identifies the caller of `path`. Fails if its credentials are invalid, or are required and missing.
     pub fn authenticate(

@@ -89,8 +89,8 @@ pub const fn needs_of(call: Call) -> Needs {
         Call::DistributionSubscribe
         | Call::DistributionListSubscribers
         | Call::DistributionTell => Content,
-        Call::UsageGet => Cluster(Read),
         Call::MaintenanceCompact => Cluster(Write),
+        Call::UsageGet | Call::UsageGetSizes | Call::UsageGetLoadHistory => Cluster(Read),
         Call::BackupReadShard
         | Call::BackupReadOrphans
         | Call::BackupPrepareRestore

@@ -18,6 +18,7 @@ mod leave;
 mod long_calls;
 mod manager_client;
 mod memory;
+mod metrics;
 mod node;
 mod registration;
 mod safety;
@@ -337,6 +338,7 @@ fn start(
         start: checked,
         host,
         counts,
+        metrics: metrics::Metrics::default(),
         tracer,
         managers,
         channels,
@@ -431,6 +433,7 @@ async fn serve(
     let mut health_checks = tokio::spawn(health::run(node.clone(), admin.clone()));
     let tracer = node.tracer.clone();
     let tracing = tokio::spawn(async move { tracer.run().await });
+    let samplers = metrics::start(&admin, &node);
     let stalls = spawn_stall_tickers(&node, &data_threads);
     let mut routes = RoutesBuilder::default();
     add_standard_services(&mut routes, &admin)
@@ -512,6 +515,7 @@ async fn serve(
     scrubbing.abort();
     lease_expiry.abort();
     health_checks.abort();
+    drop(samplers);
     drop(stalls);
     // Streams of peers and log followers never end by themselves.
     let _ = tokio::time::timeout(Duration::from_millis(500), async {

@@ -10,6 +10,7 @@ use super::etcd::leases::Leases;
 use super::inventory::InventorySource;
 use super::leader_revision::LeaderRevision;
 use super::manager_client::ManagerClient;
+use super::metrics::Metrics;
 use super::scouts::Scouts;
 use super::sessions::Sessions;
 use super::stall::StallDetector;
@@ -83,6 +84,7 @@ pub struct Node {
     pub start: StartCheck,
     pub host: ShardHost,
     pub counts: Arc<Counts>,
+    pub metrics: Metrics,
     pub tracer: Tracer,
     pub managers: Arc<ManagerClient>,
     pub channels: Channels,

@@ -4,7 +4,7 @@ use super::responder::{ReadResponder, Responder};
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use understudy_proto::failure::Failure;
-use understudy_proto::{NodeId, RequestId, Revision, ShardId};
+use understudy_proto::{LogPosition, NodeId, RequestId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::consent::Consent;
 use understudy_protocol::control::message as control;
@@ -15,8 +15,8 @@ use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::subscriber_call::{
     DistributionReport, SubscriberReply, SubscriberRequest,
 };
-use understudy_protocol::shard::{Freshness, LogView, ReadLevel, ScrubbedPage};
-use understudy_protocol::store::StoreChange;
+use understudy_protocol::shard::{Freshness, Lag, LogView, ReadLevel, ScrubbedPage};
+use understudy_protocol::store::{Generation, StoreChange};
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_store::storage::Report as StoreReport;
 
@@ -145,6 +145,10 @@ pub(super) enum Command {
     Reports {
         reply: oneshot::Sender<Vec<(ShardId, Report)>>,
     },
+    /// Lists the local primaries.
+    Primaries {
+        reply: oneshot::Sender<Vec<PrimaryState>>,
+    },
     /// Counts the local primaries with records that a following replica still lacks.
     AheadOfCopies {
         reply: oneshot::Sender<usize>,
@@ -167,4 +171,14 @@ pub(super) enum Command {
     /// A notification from the store: batches became durable, or its state changed.
     StoreReport(StoreReport),
     Stop,
+}
+
+/// The state of a local primary, for metrics.
+#[derive(Clone, Copy, Debug)]
+pub struct PrimaryState {
+    pub shard: ShardId,
+    pub generation: Generation,
+    /// The position up to which the log is applied to the stored objects.
+    pub applied: LogPosition,
+    pub lag: Option<Lag>,
 }

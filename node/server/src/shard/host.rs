@@ -5,7 +5,7 @@
 //! its call is cancelled.
 
 use super::admission::Admission;
-use super::command::{ClientWrite, Command, DedupLookup, ReadMode, ShardView};
+use super::command::{ClientWrite, Command, DedupLookup, PrimaryState, ReadMode, ShardView};
 use super::delivery::Delivery;
 use super::driver::Driver;
 use super::environment::Environment;
@@ -264,6 +264,17 @@ impl ShardHost {
             all.extend(answer.await.unwrap_or_default());
         }
         all.sort_by_key(|(shard, _)| *shard);
+        all
+    }
+
+    /// Returns the state of every local primary.
+    pub async fn primaries(&self) -> Vec<PrimaryState> {
+        let mut all = Vec::new();
+        for thread in &self.threads {
+            let (reply, answer) = oneshot::channel();
+            thread.mailbox.push(Command::Primaries { reply });
+            all.extend(answer.await.unwrap_or_default());
+        }
         all
     }
 

@@ -19,7 +19,7 @@ pub mod responder;
 mod traced;
 mod usage;
 
-pub use command::{ClientWrite, DedupLookup, ReadMode, ShardView};
+pub use command::{ClientWrite, DedupLookup, PrimaryState, ReadMode, ShardView};
 pub use counts::Counts;
 pub use delivery::Delivery;
 pub use environment::{Environment, condition};

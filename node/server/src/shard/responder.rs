@@ -3,6 +3,7 @@
 //! A stream's responses collect in its sink until the connection takes them all. There is no channel or task per
 //! response.
 
+use crate::request_stats::RequestStart;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -42,11 +43,19 @@ pub enum ReadResponder {
     Stream(StreamSlot),
 }
 
+/// Accompanies an item of a stream from its arrival to its response.
+#[derive(Clone, Copy, Debug)]
+pub struct Ticket {
+    /// The number by which the client matches the response to its request.
+    pub tag: u64,
+    pub start: RequestStart,
+}
+
 /// One item of a stream.
 #[derive(Debug)]
 pub struct StreamSlot {
     pub sink: Arc<StreamSink>,
-    pub tag: u64,
+    pub ticket: Ticket,
     pub shard: ShardId,
     /// The number of secondaries that a write requested.
     pub copies: u32,
@@ -57,7 +66,7 @@ pub struct StreamSlot {
 /// A response that is queued for a stream.
 #[derive(Debug)]
 pub struct StreamReply {
-    pub tag: u64,
+    pub ticket: Ticket,
     pub shard: ShardId,
     pub copies: u32,
     pub keys: Vec<Bytes>,
@@ -68,9 +77,9 @@ pub struct StreamReply {
 
 impl StreamReply {
     /// Creates a reply that needs no keys or other details of its request.
-    pub fn new(tag: u64, shard: ShardId, kind: StreamReplyKind) -> StreamReply {
+    pub fn new(ticket: Ticket, shard: ShardId, kind: StreamReplyKind) -> StreamReply {
         StreamReply {
-            tag,
+            ticket,
             shard,
             copies: 0,
             keys: Vec::new(),
@@ -167,7 +176,7 @@ impl StreamSlot {
 
     fn reply_counted(self, kind: StreamReplyKind, unsent: Option<Unsent>) {
         let reply = StreamReply {
-            tag: self.tag,
+            ticket: self.ticket,
             shard: self.shard,
             copies: self.copies,
             keys: self.keys,

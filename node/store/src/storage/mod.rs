@@ -69,6 +69,6 @@ pub use compaction_requests::CompactionRequests;
 pub use open::{Database, OpenError, Options};
 pub use pace::Backlog;
 pub use progress::Progress;
-pub use reader::{KeyCount, ObjectRange, Scanned};
+pub use reader::{KeyCount, ObjectRange, Scanned, Size, SizePass};
 pub use subscribed::{CatchUp, Change, Changed, Consent, HeldState, OpenEntry, OpenUpdates};
 pub use writer::{Clock, Hook, Report, Sink, Stage, State, Submitter, WriteFailure, Writer};

@@ -1,6 +1,8 @@
-//! The writer's statistics, as atomic counters that any thread may read.
+//! The writer's statistics, which any thread may read.
 
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use understudy_protocol::histogram::Histogram;
 use understudy_protocol::time::Instant;
 
 /// Counters since the writer's start. They are read individually, so they may be mutually inconsistent.
@@ -30,6 +32,8 @@ pub struct Progress {
     /// The time at which the last synced write ended or a full disk rejected one, in microseconds on the node's clock.
     /// 0 if there was none.
     last_synced_us: AtomicU64,
+    /// Only one thread syncs at a time, so the lock is contended only by a scrape.
+    sync_durations: Mutex<Histogram>,
 }
 
 impl Progress {
@@ -40,8 +44,14 @@ impl Progress {
         (at != 0).then_some(Instant(at))
     }
 
+    /// Returns the durations of the synced writes.
+    pub fn sync_durations(&self) -> Histogram {
+        self.sync_durations.lock().clone()
+    }
+
     pub(super) fn on_synced(&self, began: Instant, ended: Instant) {
         let took = ended.since(began).0;
+        self.sync_durations.lock().record(ended.since(began));
         self.syncs.fetch_add(1, Relaxed);
         self.sync_us.fetch_add(took, Relaxed);
         self.sync_us_max.fetch_max(took, Relaxed);

@@ -7,10 +7,12 @@
 mod dedup;
 mod scan;
 mod shards;
+mod size;
 mod stored;
 
 pub use scan::{KeyCount, ObjectRange, Scanned};
 pub(super) use shards::readable_records;
+pub use size::{Size, SizePass};
 
 use super::database::Database;
 use super::decode::unknown_key;

@@ -13,6 +13,7 @@ mod large_files;
 mod machines;
 mod power_cut;
 mod saved;
+mod size;
 mod subscribed;
 mod unreadable;
 mod volume;

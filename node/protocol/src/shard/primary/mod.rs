@@ -7,7 +7,8 @@
 //!
 //! - `write` deduplicates and runs a request, and `compute` runs a request that names a function. `log` assigns log
 //!   positions. `answers` queues responses until they may be sent.
-//! - `tracker` records each follower's progress, and is the only source for which followers count.
+//! - `tracker` records each follower's progress, and is the only source for which followers count. `lag` reports
+//!   that progress for metrics.
 //! - `lease` maintains the lease from the witnesses, and `commit` the commit point and the in-sync set. Both track
 //!   their requests to the managers in `additions`. `pulses` schedules the heartbeats.
 //! - `replication` streams records, using `cached_record` for the wire forms and `window` for flow control. `catch_up`
@@ -39,6 +40,7 @@ mod full_copy;
 mod hand_over;
 mod joining;
 mod key_expiry;
+mod lag;
 mod lease;
 mod log;
 #[cfg(feature = "mutants")]
@@ -72,6 +74,7 @@ use delta::Deltas;
 use distribution::Distribution;
 use hand_over::HandingOver;
 use joining::Joining;
+pub use lag::Lag;
 use lease::Witnesses;
 use log::Log;
 use object_expiry::Sweeps;

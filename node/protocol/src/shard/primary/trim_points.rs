@@ -146,6 +146,31 @@ impl TrimPoints {
             .map_or(0, |point| point.bytes_after)
     }
 
+    /// Estimates the size of the log after `version`, where `end` is its last record. Unlike `bytes_after`, this does not
+    /// round to a trim point, but assumes that the records between two points have equal sizes.
+    pub fn interpolate_bytes_after(&self, version: Version, end: Version) -> u64 {
+        let inherited_end = self.inherited.end;
+        if version <= inherited_end.version {
+            return self.inherited.bytes_after(LogPosition {
+                version,
+                ..inherited_end
+            }) + self.bytes;
+        }
+        let point = |index: usize| {
+            self.points
+                .get(index)
+                .map(|(at, upto, _)| (at.version, *upto))
+        };
+        let next = self
+            .points
+            .partition_point(|(at, ..)| at.version <= version);
+        let previous = next.checked_sub(1).and_then(point);
+        let (from, from_bytes) = previous.unwrap_or((inherited_end.version, 0));
+        let (to, to_bytes) = point(next).unwrap_or((end, self.bytes));
+        let mean = (to_bytes - from_bytes) / to.0.saturating_sub(from.0).max(1);
+        self.bytes - to_bytes + mean * to.0.saturating_sub(version.0)
+    }
+
     /// Drops the points up to `base`, to which the log was trimmed.
     pub fn on_trimmed(&mut self, base: LogPosition) {
         self.inherited.on_trimmed(base);
@@ -205,5 +230,23 @@ impl InheritedLog {
     fn on_trimmed(&mut self, base: LogPosition) {
         self.unsampled.retain(|version| *version > base.version);
         self.samples.retain(|(position, _)| *position > base);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_interpolated_between_trim_points() {
+        let (zero, at) = (LogPosition::ZERO, |version| LogPosition::new(1, version));
+        let mut points = TrimPoints::new(zero, zero, at(1), 0, 1_000);
+        (2..=11).for_each(|version| points.on_logged(at(version), 100, 0));
+        (12..=15).for_each(|version| points.on_logged(at(version), 10, 0));
+        let after = |version| points.interpolate_bytes_after(Version(version), Version(15));
+        assert_eq!(
+            [0, 1, 8, 11, 14, 15].map(after),
+            [1_040, 1_040, 340, 40, 10, 0]
+        );
     }
 }

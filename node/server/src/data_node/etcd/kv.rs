@@ -1,7 +1,9 @@
 //! etcd's `KV` service.
 
-use super::EtcdServer;
 use super::caller::etcd_caller;
+use super::status::finish;
+use super::{EtcdServer, NAMESPACE};
+use crate::request_stats::Operation;
 use tonic::{Request, Response, Status};
 use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
@@ -32,32 +34,44 @@ impl Kv for EtcdServer {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<pb::RangeResponse>, Status> {
-        let caller = etcd_caller(&request)?;
-        let answer = self.read_range(&caller, request.into_inner()).await?;
-        Ok(Response::new(answer))
+        let timer = self.node.time_request(NAMESPACE, Operation::EtcdRange);
+        let serve = async {
+            let caller = etcd_caller(&request)?;
+            let answer = self.read_range(&caller, request.into_inner()).await?;
+            Ok(Response::new(answer))
+        };
+        finish(timer, serve.await)
     }
 
     async fn put(
         &self,
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
-        answered!(self, request, Put)
+        let timer = self.node.time_request(NAMESPACE, Operation::EtcdPut);
+        let serve = async { answered!(self, request, Put) };
+        finish(timer, serve.await)
     }
 
     async fn delete_range(
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        answered!(self, request, DeleteRange)
+        let timer = self.node.time_request(NAMESPACE, Operation::EtcdDelete);
+        let serve = async { answered!(self, request, DeleteRange) };
+        finish(timer, serve.await)
     }
 
     async fn txn(
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        let caller = etcd_caller(&request)?;
-        let answer = self.transaction(&caller, request.into_inner()).await?;
-        Ok(Response::new(answer))
+        let timer = self.node.time_request(NAMESPACE, Operation::EtcdTxn);
+        let serve = async {
+            let caller = etcd_caller(&request)?;
+            let answer = self.transaction(&caller, request.into_inner()).await?;
+            Ok(Response::new(answer))
+        };
+        finish(timer, serve.await)
     }
 
     async fn compact(

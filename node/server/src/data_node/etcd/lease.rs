@@ -1,9 +1,11 @@
 //! etcd's `Lease` service.
 
-use super::EtcdServer;
 use super::caller::{EtcdCaller, etcd_caller};
 use super::execute::CommandError;
 use super::kv::answered;
+use super::status::finish;
+use super::{EtcdServer, NAMESPACE};
+use crate::request_stats::Operation;
 use futures::{Stream, StreamExt};
 use std::pin::Pin;
 use tonic::{Request, Response, Status, Streaming};
@@ -27,15 +29,19 @@ impl EtcdServer {
         caller: &EtcdCaller,
         req: pb::LeaseKeepAliveRequest,
     ) -> RenewResult {
-        match self.execute(caller, Kind::KeepAlive(req)).await? {
-            (Answered::KeepAlive(mut answer), at) => {
-                answer.header = self.header(at);
-                Ok(answer)
+        let timer = self.node.time_request(NAMESPACE, Operation::EtcdLease);
+        let serve = async {
+            match self.execute(caller, Kind::KeepAlive(req)).await? {
+                (Answered::KeepAlive(mut answer), at) => {
+                    answer.header = self.header(at);
+                    Ok(answer)
+                }
+                _ => Err(Status::internal(
+                    "unexpected response type from the primary",
+                )),
             }
-            _ => Err(Status::internal(
-                "unexpected response type from the primary",
-            )),
-        }
+        };
+        finish(timer, serve.await)
     }
 
     async fn time_to_live(
@@ -105,24 +111,32 @@ impl Lease for EtcdServer {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        let mut request = request;
-        let req = request.get_mut();
-        if req.id == 0 {
-            // Choose the id here, so that all attempts use the same one.
-            req.id = rand::random_range(1..=i64::MAX);
-        }
-        answered!(self, request, Grant)
+        let timer = self.node.time_request(NAMESPACE, Operation::EtcdLease);
+        let serve = async {
+            let mut request = request;
+            let req = request.get_mut();
+            if req.id == 0 {
+                // Choose the id here, so that all attempts use the same one.
+                req.id = rand::random_range(1..=i64::MAX);
+            }
+            answered!(self, request, Grant)
+        };
+        finish(timer, serve.await)
     }
 
     async fn lease_revoke(
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let caller = etcd_caller(&request)?;
-        let req = Kind::Revoke(request.into_inner());
-        let (mut answer, at) = self.end_lease(&caller, req).await?;
-        answer.header = self.header(at);
-        Ok(Response::new(answer))
+        let timer = self.node.time_request(NAMESPACE, Operation::EtcdLease);
+        let serve = async {
+            let caller = etcd_caller(&request)?;
+            let req = Kind::Revoke(request.into_inner());
+            let (mut answer, at) = self.end_lease(&caller, req).await?;
+            answer.header = self.header(at);
+            Ok(Response::new(answer))
+        };
+        finish(timer, serve.await)
     }
 
     type LeaseKeepAliveStream = Pin<Box<dyn Stream<Item = RenewResult> + Send>>;
@@ -147,30 +161,39 @@ impl Lease for EtcdServer {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let caller = etcd_caller(&request)?;
-        let req = request.into_inner();
-        let response = match self.time_to_live(&caller, req).await {
-            // Only the primary can check the keys of a user who is not root.
-            Err(CommandError::Failed(failure))
-                if failure.reason == Reason::TooLarge && self.check_root(&caller).await.is_ok() =>
-            {
-                self.time_to_live_in_pages(&caller, req.id).await?
-            }
-            response => response?,
+        let timer = self.node.time_request(NAMESPACE, Operation::EtcdLease);
+        let serve = async {
+            let caller = etcd_caller(&request)?;
+            let req = request.into_inner();
+            let response = match self.time_to_live(&caller, req).await {
+                // Only the primary can check the keys of a user who is not root.
+                Err(CommandError::Failed(failure))
+                    if failure.reason == Reason::TooLarge
+                        && self.check_root(&caller).await.is_ok() =>
+                {
+                    self.time_to_live_in_pages(&caller, req.id).await?
+                }
+                response => response?,
+            };
+            Ok(Response::new(response))
         };
-        Ok(Response::new(response))
+        finish(timer, serve.await)
     }
 
     async fn lease_leases(
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        let caller = etcd_caller(&request)?;
-        let at = self.head_for(&caller, Check::default()).await?.position;
-        let leases = self.leases(&caller.identity).await?.into_iter();
-        Ok(Response::new(pb::LeaseLeasesResponse {
-            header: self.header(at),
-            leases: leases.map(|(id, _)| pb::LeaseStatus { id }).collect(),
-        }))
+        let timer = self.node.time_request(NAMESPACE, Operation::EtcdLease);
+        let serve = async {
+            let caller = etcd_caller(&request)?;
+            let at = self.head_for(&caller, Check::default()).await?.position;
+            let leases = self.leases(&caller.identity).await?.into_iter();
+            Ok(Response::new(pb::LeaseLeasesResponse {
+                header: self.header(at),
+                leases: leases.map(|(id, _)| pb::LeaseStatus { id }).collect(),
+            }))
+        };
+        finish(timer, serve.await)
     }
 }

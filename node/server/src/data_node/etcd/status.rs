@@ -2,6 +2,7 @@
 //! on `Unavailable`.
 
 use super::NAMESPACE;
+use crate::request_stats::Timer;
 use tonic::{Code, Status};
 use understudy_etcd::messages::Refusal;
 use understudy_etcd::refusal::{self, Refused};
@@ -47,6 +48,26 @@ pub fn failed(failure: &Failure) -> Status {
         Reason::NotAllowed => Status::failed_precondition(failure.message.clone()),
         Reason::Unimplemented => Status::unimplemented(failure.message.clone()),
         _ => status(refusal::TIMEOUT),
+    }
+}
+
+/// Records the result of a call in the request metrics, and passes it on.
+pub fn finish<T>(timer: Timer<'_>, result: Result<T, Status>) -> Result<T, Status> {
+    timer.finish(result.as_ref().err().map(nearest_reason));
+    result
+}
+
+fn nearest_reason(status: &Status) -> Reason {
+    match status.code() {
+        Code::InvalidArgument => Reason::FieldInvalid,
+        Code::NotFound => Reason::NotFound,
+        Code::OutOfRange if status.message() == refusal::COMPACTED.text => Reason::Compacted,
+        Code::PermissionDenied => Reason::PermissionDenied,
+        Code::Unauthenticated => Reason::Unauthenticated,
+        Code::ResourceExhausted => Reason::StorageFull,
+        Code::Unavailable | Code::DeadlineExceeded => Reason::DeadlinePassed,
+        Code::Internal => Reason::Internal,
+        _ => Reason::NotAllowed,
     }
 }
 

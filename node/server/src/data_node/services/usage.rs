@@ -1,5 +1,5 @@
-//! The `Usage` service of a data node. It reports a namespace's load on this node, the resources used, and the
-//! round-trip times to other nodes.
+//! The `Usage` service of a data node. It reports a namespace's load on this node, the resources used, the
+//! round-trip times to other nodes, the sizes of namespaces, and the node's recent load.
 
 use crate::data_node::node::Node;
 use bytes::Bytes;
@@ -13,7 +13,8 @@ use understudy_proto::limits::ROUND_TRIP_NODES_MAX;
 use understudy_proto::v1::replica_client::ReplicaClient;
 use understudy_proto::v1::usage_server::Usage;
 use understudy_proto::v1::{
-    ControlRequest, GetUsageRequest, GetUsageResponse, RoundTrip, SiteUsage,
+    ControlRequest, GetLoadHistoryRequest, GetLoadHistoryResponse, GetSizesRequest,
+    GetSizesResponse, GetUsageRequest, GetUsageResponse, NamespaceSize, RoundTrip, SiteUsage,
 };
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::tables::NodeState;
@@ -80,6 +81,32 @@ impl Usage for UsageServer {
             update_us: times.us,
             round_trips,
         }))
+    }
+
+    async fn get_sizes(
+        &self,
+        _: Request<GetSizesRequest>,
+    ) -> Result<Response<GetSizesResponse>, Status> {
+        let census = &self.node.metrics.objects;
+        census.refresh(&self.node).await;
+        let counts = census.latest();
+        let sizes = counts.iter().map(|(id, count)| NamespaceSize {
+            namespace_id: id.0,
+            shards: count.shards,
+            objects: count.size.objects,
+            bytes: count.size.bytes,
+            estimated: count.is_estimate,
+        });
+        let namespaces = sizes.collect();
+        Ok(Response::new(GetSizesResponse { namespaces }))
+    }
+
+    async fn get_load_history(
+        &self,
+        _: Request<GetLoadHistoryRequest>,
+    ) -> Result<Response<GetLoadHistoryResponse>, Status> {
+        let samples = self.node.metrics.history.lock().clone().into();
+        Ok(Response::new(GetLoadHistoryResponse { samples }))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::restore::RESTORE_BASE;
 use super::{Driver, PendingReply, no_replica};
+use crate::shard::PrimaryState;
 use crate::shard::command::{ClientWrite, Command};
 use crate::shard::environment::{condition, lock};
 use tokio::sync::oneshot;
@@ -66,6 +67,17 @@ impl Driver {
                 let reports = self.replicas.iter();
                 let reports = reports.map(|(shard, replica)| (shard, replica.report()));
                 drop(reply.send(reports.collect()));
+            }
+            Command::Primaries { reply } => {
+                let replicas = self.replicas.iter();
+                let primaries = replicas.filter(|(_, replica)| replica.primary_epoch().is_some());
+                let states = primaries.map(|(shard, replica)| PrimaryState {
+                    shard,
+                    generation: replica.meta().live.generation,
+                    applied: replica.report().applied,
+                    lag: replica.lag(),
+                });
+                drop(reply.send(states.collect()));
             }
             Command::AheadOfCopies { reply } => {
                 let now = clock::now();

@@ -18,6 +18,7 @@ mod watch;
 mod write;
 
 use crate::data_node::node::Node;
+use crate::request_stats::{Operation, Timer};
 use prost::Message;
 pub use scan::PARTS_MAX as SCAN_PARTS_MAX;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1;
 use understudy_proto::v1::objects_server::Objects;
 use understudy_protocol::time::Instant;
-use understudy_runtime::access::{Principal, principal_of};
+use understudy_runtime::access::{Principal, is_forwarded, principal_of};
 use understudy_runtime::clock;
 use understudy_runtime::share::Call;
 use understudy_runtime::traces::{TRACEPARENT, TraceContext};
@@ -45,6 +46,16 @@ pub struct ObjectsServer {
 impl ObjectsServer {
     pub fn new(node: Arc<Node>) -> ObjectsServer {
         ObjectsServer { node }
+    }
+
+    /// Starts timing a call, unless another node forwarded the call and counts it already.
+    fn timer<T>(
+        &self,
+        request: &Request<T>,
+        namespace: &str,
+        operation: Operation,
+    ) -> Option<Timer<'_>> {
+        (!is_forwarded(request)).then(|| self.node.time_request(namespace, operation))
     }
 }
 
@@ -106,6 +117,14 @@ impl ObjectsServer {
     }
 }
 
+/// Records the result of a call in the request metrics, and passes it on.
+fn finish<T>(timer: Option<Timer<'_>>, result: Result<T, Failure>) -> Result<T, Status> {
+    if let Some(timer) = timer {
+        timer.finish(result.as_ref().err().map(|failure| failure.reason));
+    }
+    Ok(result?)
+}
+
 /// Returns the handle that counts this request against its client's limits.
 fn call_handle<T>(request: &Request<T>) -> Option<Arc<Call>> {
     request.extensions().get().cloned()
@@ -119,7 +138,7 @@ fn trace_context<T>(request: &Request<T>) -> Option<TraceContext> {
 }
 
 /// Wraps the response to a read-only call. Fails if the client already has too many response bytes waiting.
-fn respond<T: Message>(call: Option<Arc<Call>>, answer: T) -> Result<Response<T>, Status> {
+fn respond<T: Message>(call: Option<Arc<Call>>, answer: T) -> Result<Response<T>, Failure> {
     if let Some(call) = call {
         call.add_response(answer.encoded_len())?;
     }
@@ -144,16 +163,21 @@ impl Objects for ObjectsServer {
         &self,
         request: Request<v1::ExecuteRequest>,
     ) -> Result<Response<v1::ExecuteResponse>, Status> {
-        let arrived = self.node.stall.arrived(clock::now());
-        let caller = principal_of(&request)?;
-        caller.check(request.get_ref())?;
-        let call = call_handle(&request);
-        let parent = trace_context(&request);
-        let request = with_capped_deadline(request);
-        let trace = Trace::begin(&self.node, &request, parent);
-        // The server drops this future at the call's deadline.
-        let answer = self.spawn_write(caller, request, arrived, trace, call);
-        Ok(Response::new(answer.await?))
+        let operation = Operation::of_write(request.get_ref());
+        let timer = self.timer(&request, &request.get_ref().namespace, operation);
+        let serve = async {
+            let arrived = self.node.stall.arrived(clock::now());
+            let caller = principal_of(&request)?;
+            caller.check(request.get_ref())?;
+            let call = call_handle(&request);
+            let parent = trace_context(&request);
+            let request = with_capped_deadline(request);
+            let trace = Trace::begin(&self.node, &request, parent);
+            // The server drops this future at the call's deadline.
+            let answer = self.spawn_write(caller, request, arrived, trace, call);
+            Ok(Response::new(answer.await?))
+        };
+        finish(timer, serve.await)
     }
 
     type ExecuteStreamStream = futures::stream::Empty<Result<v1::StreamResponse, Status>>;
@@ -170,41 +194,57 @@ impl Objects for ObjectsServer {
         &self,
         request: Request<v1::ReadRequest>,
     ) -> Result<Response<v1::ReadResponse>, Status> {
-        let (caller, call) = (principal_of(&request)?, call_handle(&request));
-        caller.check(request.get_ref())?;
-        let answer = read::run(&self.node, &caller, request.into_inner()).await?;
-        respond(call, answer)
+        let timer = self.timer(&request, &request.get_ref().namespace, Operation::Get);
+        let serve = async {
+            let (caller, call) = (principal_of(&request)?, call_handle(&request));
+            caller.check(request.get_ref())?;
+            let answer = read::run(&self.node, &caller, request.into_inner()).await?;
+            respond(call, answer)
+        };
+        finish(timer, serve.await)
     }
 
     async fn read_many(
         &self,
         request: Request<v1::ReadManyRequest>,
     ) -> Result<Response<v1::ReadManyResponse>, Status> {
-        let (caller, call) = (principal_of(&request)?, call_handle(&request));
-        let request = request.into_inner();
-        caller.check(&request)?;
-        respond(call, read_many::run(&self.node, &caller, request).await?)
+        let timer = self.timer(&request, &request.get_ref().namespace, Operation::GetMany);
+        let serve = async {
+            let (caller, call) = (principal_of(&request)?, call_handle(&request));
+            let request = request.into_inner();
+            caller.check(&request)?;
+            respond(call, read_many::run(&self.node, &caller, request).await?)
+        };
+        finish(timer, serve.await)
     }
 
     async fn count(
         &self,
         request: Request<v1::CountRequest>,
     ) -> Result<Response<v1::CountResponse>, Status> {
-        let (caller, call) = (principal_of(&request)?, call_handle(&request));
-        let request = request.into_inner();
-        caller.check(&request)?;
-        respond(call, count::run(&self.node, &caller, request).await?)
+        let timer = self.timer(&request, &request.get_ref().namespace, Operation::Count);
+        let serve = async {
+            let (caller, call) = (principal_of(&request)?, call_handle(&request));
+            let request = request.into_inner();
+            caller.check(&request)?;
+            respond(call, count::run(&self.node, &caller, request).await?)
+        };
+        finish(timer, serve.await)
     }
 
     async fn scan(
         &self,
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<v1::ScanResponse>, Status> {
-        let (caller, call) = (principal_of(&request)?, call_handle(&request));
-        let request = request.into_inner();
-        caller.check(&request)?;
-        self.node.wait_for_namespace(&request.namespace).await;
-        respond(call, scan::run(&self.node, &caller, request).await?)
+        let timer = self.timer(&request, &request.get_ref().namespace, Operation::Scan);
+        let serve = async {
+            let (caller, call) = (principal_of(&request)?, call_handle(&request));
+            let request = request.into_inner();
+            caller.check(&request)?;
+            self.node.wait_for_namespace(&request.namespace).await;
+            respond(call, scan::run(&self.node, &caller, request).await?)
+        };
+        finish(timer, serve.await)
     }
 
     async fn verify(
@@ -226,11 +266,15 @@ impl Objects for ObjectsServer {
         &self,
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<WatchOut>, Status> {
-        let caller = principal_of(&request)?;
-        let request = request.into_inner();
-        caller.check_while_open(request.clone())?;
-        self.node.wait_for_namespace(&request.namespace).await;
-        Ok(Response::new(watch::start(self.node.clone(), request)?))
+        let timer = self.timer(&request, &request.get_ref().namespace, Operation::Watch);
+        let serve = async {
+            let caller = principal_of(&request)?;
+            let request = request.into_inner();
+            caller.check_while_open(request.clone())?;
+            self.node.wait_for_namespace(&request.namespace).await;
+            Ok(Response::new(watch::start(self.node.clone(), request)?))
+        };
+        finish(timer, serve.await)
     }
 }
 

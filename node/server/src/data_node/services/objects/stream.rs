@@ -14,8 +14,9 @@ use super::write::{CheckedWrite, Trace};
 use super::{ObjectsServer, call_handle, read, waiting, write};
 use crate::data_node::node::Node;
 use crate::framing::MessageReader;
+use crate::request_stats::{Operation, RequestKind, RequestStart};
 use crate::shard::admission::LARGE_WRITE_BYTES;
-use crate::shard::responder::{StreamReplyKind, StreamSlot};
+use crate::shard::responder::{StreamReplyKind, StreamSlot, Ticket};
 use crate::shard::{ReadResponder, Responder, StreamReply, StreamSink};
 use axum::Router;
 use axum::body::Body;
@@ -131,13 +132,13 @@ fn start(
 fn submit_write(
     node: &Node,
     sink: &Arc<StreamSink>,
-    tag: u64,
+    ticket: Ticket,
     write: CheckedWrite,
     span: Option<Arc<Span>>,
 ) {
     let slot = StreamSlot {
         sink: sink.clone(),
-        tag,
+        ticket,
         shard: write.shard,
         copies: write.write.copies,
         keys: write.keys,
@@ -160,8 +161,9 @@ impl Session {
                     if !self.acquire_permit().await {
                         return;
                     }
+                    let (ticket, _) = self.identify(item);
                     let kind = StreamReplyKind::Failed(failure.clone());
-                    self.reply(item.tag, ShardId::ZERO, kind);
+                    self.reply(ticket, ShardId::ZERO, kind);
                 }
             } else {
                 if message.len() >= LARGE_WRITE_BYTES {
@@ -230,6 +232,24 @@ impl Session {
         acquired.is_ok()
     }
 
+    /// Looks up the item's namespace, and creates the item's ticket.
+    fn identify(&self, item: &v1::StreamItem) -> (Ticket, Option<Arc<Namespace>>) {
+        let (name, operation) = match &item.kind {
+            Some(ItemKind::Execute(write)) => {
+                (write.namespace.as_str(), Operation::of_write(write))
+            }
+            Some(ItemKind::Read(read)) => (read.namespace.as_str(), Operation::Get),
+            None => ("", Operation::Txn),
+        };
+        let namespace = self.node.directory.read().namespace(name);
+        let kind = RequestKind {
+            namespace: namespace.as_ref().map(|it| it.id),
+            operation,
+        };
+        let (tag, start) = (item.tag, RequestStart { kind, at: self.now });
+        (Ticket { tag, start }, namespace)
+    }
+
     /// Authorizes and starts one item. `rights` are the caller's rights at the time when the message arrived.
     fn on_item(
         &mut self,
@@ -237,46 +257,51 @@ impl Session {
         rights: &Result<Rights, Failure>,
         arrived: Instant,
     ) {
-        let tag = item.tag;
+        let (ticket, namespace) = self.identify(item);
         let checked = match &item.kind {
             Some(ItemKind::Execute(request)) => self.caller.check_with(rights, request),
             Some(ItemKind::Read(request)) => self.caller.check_with(rights, request),
             None => Ok(()),
         };
         if let Err(failure) = checked {
-            return self.reply(tag, ShardId::ZERO, StreamReplyKind::Failed(failure));
+            return self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
         }
         match &mut item.kind {
-            Some(ItemKind::Execute(request)) => self.execute(tag, request, arrived),
-            Some(ItemKind::Read(request)) => self.read(tag, request),
+            Some(ItemKind::Execute(request)) => self.execute(ticket, namespace, request, arrived),
+            Some(ItemKind::Read(request)) => self.read(ticket, namespace, request),
             None => {
                 let failure = Failure::field("items.kind", "each item needs a kind");
-                self.reply(tag, ShardId::ZERO, StreamReplyKind::Failed(failure));
+                self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
         }
     }
 
-    fn execute(&mut self, tag: u64, request: &mut v1::ExecuteRequest, arrived: Instant) {
+    fn execute(
+        &mut self,
+        ticket: Ticket,
+        namespace: Option<Arc<Namespace>>,
+        request: &mut v1::ExecuteRequest,
+        arrived: Instant,
+    ) {
         // The stream's metadata belongs to no single request, so this node alone decides whether to trace the request.
         let trace = Trace::begin(&self.node, request, None);
         // A write that waits for another node or for newer tables must not block other items.
-        let namespace = self.node.directory.read().namespace(&request.namespace);
         let Some(namespace) = namespace.filter(|it| !self.may_wait(it, request)) else {
-            return self.execute_in_task(tag, take(request), arrived, trace);
+            return self.execute_in_task(ticket, take(request), arrived, trace);
         };
         let write = match write::check(&self.node, Ok(namespace), request, arrived) {
             Ok(write) => write,
             Err(failure) => {
-                return self.reply(tag, ShardId::ZERO, StreamReplyKind::Failed(failure));
+                return self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
         };
         let client = write.write.request.id.client;
         match self.node.sessions.check_cached(client, &self.caller) {
             Some(Ok(())) => {
                 self.note_activity(client);
-                submit_write(&self.node, &self.sink, tag, write, trace.span);
+                submit_write(&self.node, &self.sink, ticket, write, trace.span);
             }
-            Some(Err(failure)) => self.reply(tag, write.shard, StreamReplyKind::Failed(failure)),
+            Some(Err(failure)) => self.reply(ticket, write.shard, StreamReplyKind::Failed(failure)),
             // The client must be registered with the managers. A separate task keeps known clients from waiting for
             // that.
             None => {
@@ -286,11 +311,11 @@ impl Session {
                     match write::admit(&node, &caller, client, write.write.deadline).await {
                         Ok(()) => {
                             node.sessions.mark_active(client);
-                            submit_write(&node, &sink, tag, write, trace.span);
+                            submit_write(&node, &sink, ticket, write, trace.span);
                         }
                         Err(failure) => {
                             let kind = StreamReplyKind::Failed(failure);
-                            sink.push(StreamReply::new(tag, write.shard, kind));
+                            sink.push(StreamReply::new(ticket, write.shard, kind));
                         }
                     }
                 });
@@ -325,7 +350,7 @@ impl Session {
 
     fn execute_in_task(
         &self,
-        tag: u64,
+        ticket: Ticket,
         request: v1::ExecuteRequest,
         arrived: Instant,
         trace: Trace,
@@ -341,27 +366,31 @@ impl Session {
                 }
                 Err(failure) => StreamReplyKind::Failed(failure),
             };
-            sink.push(StreamReply::new(tag, ShardId::ZERO, kind));
+            sink.push(StreamReply::new(ticket, ShardId::ZERO, kind));
         });
     }
 
-    fn read(&self, tag: u64, request: &mut v1::ReadRequest) {
-        let namespace = self.node.directory.read().namespace(&request.namespace);
+    fn read(
+        &self,
+        ticket: Ticket,
+        namespace: Option<Arc<Namespace>>,
+        request: &mut v1::ReadRequest,
+    ) {
         let Some(namespace) = namespace else {
-            return self.read_in_task(tag, take(request));
+            return self.read_in_task(ticket, take(request));
         };
         let read = match read::check(&self.node, &namespace, request, self.now) {
             Ok(read) => read,
             Err(failure) => {
-                return self.reply(tag, ShardId::ZERO, StreamReplyKind::Failed(failure));
+                return self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
         };
         if read.is_remote && read.mode.needs_primary() && !request.refuse_forwarding {
-            return self.read_in_task(tag, take(request));
+            return self.read_in_task(ticket, take(request));
         }
         let slot = StreamSlot {
             sink: self.sink.clone(),
-            tag,
+            ticket,
             shard: read.shard,
             copies: 0,
             keys: read.keys.clone(),
@@ -374,7 +403,7 @@ impl Session {
         );
     }
 
-    fn read_in_task(&self, tag: u64, request: v1::ReadRequest) {
+    fn read_in_task(&self, ticket: Ticket, request: v1::ReadRequest) {
         let (node, sink) = (self.node.clone(), self.sink.clone());
         let caller = self.caller.clone();
         tokio::spawn(async move {
@@ -393,12 +422,12 @@ impl Session {
             };
             sink.push(StreamReply {
                 unsent,
-                ..StreamReply::new(tag, ShardId::ZERO, kind)
+                ..StreamReply::new(ticket, ShardId::ZERO, kind)
             });
         });
     }
 
-    fn reply(&self, tag: u64, shard: ShardId, kind: StreamReplyKind) {
-        self.sink.push(StreamReply::new(tag, shard, kind));
+    fn reply(&self, ticket: Ticket, shard: ShardId, kind: StreamReplyKind) {
+        self.sink.push(StreamReply::new(ticket, shard, kind));
     }
 }

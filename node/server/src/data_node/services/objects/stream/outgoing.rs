@@ -58,6 +58,20 @@ impl Outgoing {
         }
     }
 
+    /// Records the replies that were just taken from the sink in the request metrics.
+    fn record_pending(&self) {
+        let mut recorder = self.node.metrics.requests.recorder();
+        for reply in &self.pending {
+            let failure = match &reply.kind {
+                StreamReplyKind::Failed(failure) => {
+                    Some(self.node.with_primary(reply.shard, failure.clone()).reason)
+                }
+                _ => None,
+            };
+            recorder.record(reply.ticket.start, failure);
+        }
+    }
+
     /// Encodes as many pending replies as fit into one message, and returns their permits.
     #[inline(never)]
     fn next_message(&mut self) -> Bytes {
@@ -102,8 +116,11 @@ impl Body for Outgoing {
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let this = self.get_mut();
         let is_idle = this.pending.is_empty() && this.builder.carried_over.is_none();
-        if is_idle && !ready!(this.sink.poll_take(cx, &mut this.pending)) {
-            return Poll::Ready(this.end().map(Ok));
+        if is_idle {
+            if !ready!(this.sink.poll_take(cx, &mut this.pending)) {
+                return Poll::Ready(this.end().map(Ok));
+            }
+            this.record_pending();
         }
         Poll::Ready(Some(Ok(Frame::data(this.next_message()))))
     }
@@ -157,7 +174,7 @@ impl MessageBuilder {
     /// Adds a common, small reply without converting it to the generated types. Returns false for any other reply.
     fn add_directly(&mut self, node: &Node, reply: &StreamReply) -> bool {
         let origin = Origin {
-            tag: reply.tag,
+            tag: reply.ticket.tag,
             shard: reply.shard,
             node: node.me.node,
         };
@@ -238,7 +255,7 @@ fn to_stream_answer(node: &Node, reply: StreamReply) -> v1::StreamAnswer {
         StreamReplyKind::Forwarded(kind) => *kind,
     };
     v1::StreamAnswer {
-        tag: reply.tag,
+        tag: reply.ticket.tag,
         kind: Some(kind),
     }
 }

@@ -1,0 +1,80 @@
+//! Samples the replication lag of the node's primaries.
+//!
+//! A shard's lag in time is the age of the oldest record that a secondary has not acknowledged. The age comes from the
+//! record's own timestamp, so writes need no bookkeeping, and an idle shard has no lag.
+
+use crate::data_node::node::Node;
+use crate::shard::PrimaryState;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use understudy_proto::{NamespaceId, ShardId};
+use understudy_protocol::record::Record;
+use understudy_protocol::shard::Lag;
+use understudy_protocol::store::Stored;
+use understudy_runtime::clock;
+use understudy_store::storage::Database;
+
+/// A sample reads one record of each shard whose slowest secondary has advanced and still lags.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The namespaces that lag.
+pub type Lags = BTreeMap<NamespaceId, NamespaceLag>;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NamespaceLag {
+    /// The maximum over the shards.
+    pub age_ms: u64,
+    /// The sum over the shards.
+    pub bytes: u64,
+}
+
+/// The shards that lag, each with the timestamp of its first missing record, if that record could be read.
+type Lagging = BTreeMap<ShardId, (Lag, Option<u64>)>;
+
+pub(super) async fn run(node: Arc<Node>) {
+    let mut lagging = Lagging::new();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let now_ms = clock::unix_ms();
+        let mut primaries = node.host.primaries().await;
+        primaries.retain(|primary| primary.lag.is_some());
+        let previous = std::mem::take(&mut lagging);
+        if !primaries.is_empty() {
+            let database = node.database.clone();
+            let read = move || with_timestamps(&database, &primaries, &previous);
+            lagging = node.store_reads.run(read).await.unwrap_or_default();
+        }
+        *node.metrics.lags.lock() = by_namespace(&node, &lagging, now_ms);
+    }
+}
+
+fn with_timestamps(database: &Database, primaries: &[PrimaryState], previous: &Lagging) -> Lagging {
+    let entry = |primary: &PrimaryState| {
+        let lag = primary.lag?;
+        let known = previous.get(&primary.shard);
+        let known = known.filter(|(old, _)| old.first_missing == lag.first_missing);
+        // The record may just have been trimmed. Replication reports a record that is unreadable.
+        let read = || {
+            let stored = database.record(primary.shard, primary.generation, lag.first_missing);
+            let (record, _) = Record::decode(&stored.ok()??.bytes).ok()?;
+            Some(record.time_ms)
+        };
+        let written_ms = known.and_then(|(_, written_ms)| *written_ms).or_else(read);
+        Some((primary.shard, (lag, written_ms)))
+    };
+    primaries.iter().filter_map(entry).collect()
+}
+
+fn by_namespace(node: &Node, lagging: &Lagging, now_ms: u64) -> Lags {
+    let (directory, mut lags) = (node.directory.read(), Lags::new());
+    for (shard, (lag, written_ms)) in lagging {
+        if let Some(row) = directory.shard(*shard) {
+            let total = lags.entry(row.namespace).or_default();
+            let age_ms = written_ms.map_or(0, |at_ms| now_ms.saturating_sub(at_ms));
+            total.age_ms = total.age_ms.max(age_ms);
+            total.bytes += lag.bytes;
+        }
+    }
+    lags
+}

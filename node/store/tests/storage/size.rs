@@ -1,0 +1,38 @@
+//! Tests the measuring of a shard that is larger than one page.
+
+use crate::world::{batch, open};
+use bytes::Bytes;
+use understudy_proto::ShardId;
+use understudy_protocol::testing::History;
+use understudy_store::storage::{ObjectRange, SizePass};
+
+#[test]
+fn a_size_is_extrapolated_after_the_first_page_and_exact_after_the_last() {
+    const OBJECTS: u64 = 200;
+    const VALUE_BYTES: u64 = 64 * 1024;
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
+    // The second shard must not be counted.
+    for (shard, objects) in [(ShardId(1), OBJECTS), (ShardId(2), 50)] {
+        let mut history = History::new(shard);
+        let mut changes = history.start_epoch();
+        let value = Bytes::from(vec![7; VALUE_BYTES as usize]);
+        changes.extend((0..objects).flat_map(|n| history.put(format!("k{n}"), value.clone())));
+        database.repair(&batch(shard, 1, changes)).unwrap();
+    }
+    database.flush_all().unwrap();
+
+    let advance = |pass| {
+        database
+            .measure(ShardId(1), &ObjectRange::default(), pass)
+            .unwrap()
+    };
+    let mut pass = advance(SizePass::default());
+    assert!(!pass.is_complete);
+    assert!(pass.total.objects.abs_diff(OBJECTS) <= 10, "{pass:?}");
+    while !pass.is_complete {
+        pass = advance(pass);
+    }
+    assert_eq!(pass.total.objects, OBJECTS);
+    assert!(pass.total.bytes / OBJECTS - VALUE_BYTES < 100, "{pass:?}");
+}
