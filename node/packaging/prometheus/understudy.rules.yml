@@ -1,5 +1,6 @@
 # Alerts for Prometheus; docs/metrics.md says how to use them. `manual` names a page of the documentation and a chapter in it.
-# Each `expr` is one line: a test reads them, and compares their names with the program's.
+# Each `expr` is one line: a test reads them, and compares their names with the program's. Each alert needs a case in
+# understudy.rules.test.yml.
 groups:
   - name: understudy-cluster
     rules:
@@ -10,7 +11,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          description: "Start it, or replace it. Others have taken over what it led."
+          description: "Start the process, or replace it. `understudy cluster status` shows the effect on the cluster."
           manual: "repair.md: When something is wrong"
 
       - alert: UnderstudyNoMajority
@@ -23,15 +24,15 @@ groups:
           description: "If all managers say so, nothing fails over and new clients cannot write. Start managers until a majority runs."
           manual: "repair.md: When the managers are lost"
 
-      # Told by the leading manager alone. Without the instance an alert goes on when another one leads.
+      # Only the leading manager reports these conditions. Dropping the instance keeps an alert active when the leader changes.
       - alert: UnderstudyShardsWithoutPrimary
         expr: max by (name) (understudy_condition{name="primaries"}) == 1
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "Some shards have no primary and answer nobody"
-          description: "`understudy cluster shards` names them, and the nodes that have to be started."
+          summary: "Some shards have no primary and are unavailable"
+          description: "`understudy cluster status` names the nodes to start, or prints the command that promotes other copies."
           manual: "repair.md: A shard without a primary"
 
       - alert: UnderstudyCopiesMissing
@@ -41,7 +42,7 @@ groups:
           severity: warning
         annotations:
           summary: "Some shards have fewer copies than wanted"
-          description: "Start the missing node, or another one."
+          description: "Start the missing node, or another one. `understudy cluster status` prints the alternatives."
           manual: "repair.md: Replacing a machine"
 
       - alert: UnderstudyCopiesDegraded
@@ -63,6 +64,99 @@ groups:
           summary: "The cluster lacks {{ $labels.name }}"
           description: "`understudy cluster status` names them. Start them, or take them out."
           manual: "repair.md: Replacing a machine"
+
+      - alert: UnderstudyTooFewInSync
+        expr: max by (name) (understudy_condition{name="in_sync"}) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Some in_sync shards have fewer copies than min_in_sync, and accept no writes"
+          description: "Start the missing nodes. `understudy cluster status` names them, and prints the alternatives."
+          manual: "repair.md: Too few copies in sync"
+
+      - alert: UnderstudyOpenCuts
+        expr: max by (namespace) (understudy_open_cuts) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Writes to namespace '{{ $labels.namespace }}' may exist only on a disk that is away"
+          description: "The logs of these shards grow until the disk is back or declared lost. `understudy cluster status` prints the command."
+          manual: "repair.md: A lost disk"
+
+      - alert: UnderstudyConflicts
+        expr: sum by (namespace) (understudy_open_conflicts) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Conflicts in namespace '{{ $labels.namespace }}' wait for a decision"
+          description: "Decide them on the admin page. `understudy cluster status` prints the command that lists them."
+          manual: "consistency.md: Deciding a conflict"
+
+      # One failed node causes a failover for each of its shards, so the rule looks at how long failovers continue, not at their number.
+      - alert: UnderstudyFailoversRepeat
+        expr: max(increase(understudy_failovers_total{reason!="hand-over"}[10m])) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Shards have kept failing over for half an hour"
+          description: "`understudy cluster failovers` names the nodes and the reasons."
+          manual: "metrics.md: Failovers and elections"
+
+      - alert: UnderstudyLeaderUnstable
+        expr: max(increase(understudy_leader_changes_total[10m])) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The managers have kept electing new leaders for half an hour"
+          description: "Check the managers' disks and network. `understudy cluster status` reports managers that are too far apart."
+          manual: "metrics.md: Failovers and elections"
+
+  - name: understudy-load
+    rules:
+      # `for` exceeds the window of the rate, so that the retries during one failover raise no alert.
+      - alert: UnderstudyRequestsFail
+        expr: sum by (namespace) (rate(understudy_request_errors_total{class="server"}[5m])) / sum by (namespace) (rate(understudy_requests_total[5m])) > 0.05
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: "More than 5 % of the requests to namespace '{{ $labels.namespace }}' fail"
+          description: "Run `understudy cluster status`. The dashboard shows the errors by reason."
+          manual: "metrics.md: Requests"
+
+      - alert: UnderstudyRequestsSlow
+        expr: histogram_quantile(0.99, sum by (namespace, operation, le) (rate(understudy_request_duration_seconds_bucket[5m]))) > 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "More than 1 % of the {{ $labels.operation }} requests to namespace '{{ $labels.namespace }}' take over a second"
+          description: "Compare the latency with the sync times and the replication lag on the dashboard."
+          manual: "metrics.md: Requests"
+
+      - alert: UnderstudyReplicationLags
+        expr: max by (namespace) (understudy_replication_lag_seconds) > 30
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A secondary of namespace '{{ $labels.namespace }}' is more than 30 s behind"
+          description: "`understudy cluster shards --all` shows the copies. Start the node, or check its disk and network."
+          manual: "metrics.md: Replication lag"
+
+      - alert: UnderstudySyncsSlow
+        expr: histogram_quantile(0.99, sum by (instance, le) (rate(understudy_journal_sync_duration_seconds_bucket[5m]))) > 0.25
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "More than 1 % of the journal syncs of {{ $labels.instance }} take over 250 ms"
+          description: "Every write waits for a sync. Move other load off the disk, or use a faster one."
+          manual: "metrics.md: Metrics to watch"
 
   - name: understudy-node
     rules:
@@ -96,7 +190,7 @@ groups:
           description: "It reaches neither the managers nor the other copies. Look at its network."
           manual: "repair.md: When something is wrong"
 
-      # Of a thousand thousand microseconds in a second.
+      # The rate is in microseconds per second.
       - alert: UnderstudyWritesHeldBack
         expr: rate(understudy_store_held_back_us_total[10m]) > 100000
         for: 15m
@@ -107,7 +201,7 @@ groups:
           description: "More is written than its disk and processors take. Write less, or use a faster disk."
           manual: "metrics.md: Metrics to watch"
 
-      # A full disk refuses them, too, and is no broken one: UnderstudyDiskUnusable tells of it.
+      # A full disk also fails writes without being broken. UnderstudyDiskUnusable covers that case.
       - alert: UnderstudyWritesFail
         expr: increase(understudy_store_failures_total[10m]) > 0 unless max_over_time(understudy_store_full[15m]) > 0
         labels:
@@ -141,8 +235,8 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} repaired data when it started"
-          description: "Its log names them. Look at the disk, and run `understudy cluster verify`."
-          manual: "metrics.md: Metrics to watch"
+          description: "Its log names the shards. Check the disk, and compare the copies of their namespaces."
+          manual: "repair.md: Comparing the copies"
 
       - alert: UnderstudyCopiesDiffer
         expr: increase(understudy_scrub_differing_total[1h]) + increase(understudy_forward_mended_total[1h]) > 0
@@ -150,17 +244,8 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} found copies with other objects than their primary"
-          description: "They are set right. The log names them: look at their disks."
+          description: "The copies are repaired automatically. The log names them: check their disks."
           manual: "repair.md: Comparing the copies"
-
-      - alert: UnderstudyConflicts
-        expr: increase(understudy_orphans_conflicts_total[1h]) > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: "Writes that a failover cut off wait for a decision"
-          description: "`understudy conflicts list` shows them in each namespace."
-          manual: "consistency.md: Deciding a conflict"
 
       - alert: UnderstudyReadsBehind
         expr: rate(understudy_reads_behind_total[10m]) > 0
@@ -178,7 +263,7 @@ groups:
           severity: warning
         annotations:
           summary: "A failover cut off what clients of {{ $labels.instance }} had read"
-          description: "They are told so, and have to act."
+          description: "These clients get the error FORKED, and have to handle it."
           manual: "consistency.md: Reads"
 
   - name: understudy-process
@@ -188,7 +273,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} ends again and again"
+          summary: "{{ $labels.instance }} keeps restarting"
           description: "The last lines of its log say why."
           manual: "repair.md: When something is wrong"
 
@@ -198,7 +283,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends within 30 days"
+          summary: "The certificate of {{ $labels.instance }} expires within 30 days"
           description: "Renew it; no restart is needed."
           manual: "security.md: Renewing and revoking"
 
@@ -208,7 +293,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends within 3 days; then nobody talks to it any more"
+          summary: "The certificate of {{ $labels.instance }} expires within 3 days, after which its connections are refused"
           description: "Renew it; no restart is needed."
           manual: "security.md: Renewing and revoking"
 
@@ -228,5 +313,5 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} drops lines of its log"
-          description: "Whoever reads its standard error stands still."
+          description: "The reader of its standard error has stalled."
           manual: "metrics.md: Logs and other tools"

@@ -15,6 +15,7 @@ use understudy_runtime::config::{
 };
 
 const RULES: &str = "node/packaging/prometheus/understudy.rules.yml";
+const RULE_TESTS: &str = "node/packaging/prometheus/understudy.rules.test.yml";
 const DASHBOARD: &str = "node/packaging/grafana/understudy.json";
 
 /// The labels that Prometheus adds to every scraped series.
@@ -215,6 +216,21 @@ fn alerts_use_only_known_names() {
     }
     assert!(wrong.is_empty(), "{RULES}: {wrong:#?}");
     promtool_accepts(&root().join(RULES));
+}
+
+/// The gate's part `alerts` runs the tests themselves.
+#[test]
+fn every_alert_fires_in_a_rule_test() {
+    let [rules, tests] = [RULES, RULE_TESTS].map(|it| fs::read_to_string(root().join(it)).unwrap());
+    for name in rules
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("- alert: "))
+    {
+        assert!(
+            tests.contains(&format!("alertname=\"{name}\"")),
+            "{RULE_TESTS} lacks {name}"
+        );
+    }
 }
 
 #[test]
