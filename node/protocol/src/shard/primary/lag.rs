@@ -1,16 +1,23 @@
 //! Reports how far a primary's slowest secondary is behind, for metrics.
 //!
-//! The query changes no state, and no protocol decision uses its result, so it cannot affect an invariant.
+//! No protocol decision reads the state or the results of this file, so it cannot affect an invariant.
 
 use super::Primary;
 use crate::shard::local::LocalCopy;
+use std::collections::VecDeque;
 use understudy_proto::Version;
+
+/// The precision of [`WriteTimes`], and its number of entries. Together they cover the lag of a healthy secondary.
+const PRECISION_MS: u64 = 10;
+const TIMES_KEPT: usize = 32;
 
 /// The part of the primary's durable log that its slowest secondary has not acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lag {
     /// The oldest missing record that the log still has.
     pub first_missing: Version,
+    /// The wall-clock time of that record, if it is among the newest. Otherwise the caller has to read the record.
+    pub written_ms: Option<u64>,
     /// The estimated size of the missing records.
     pub bytes: u64,
 }
@@ -31,7 +38,34 @@ impl Primary {
         let (trim_points, end) = (self.log.trim_points(), local.position().version);
         (slowest < local.durable().version).then(|| Lag {
             first_missing: slowest.next(),
+            written_ms: self.log.write_times().of(slowest.next()),
             bytes: trim_points.interpolate_bytes_after(slowest, end),
         })
+    }
+}
+
+/// The wall-clock times of the newest records. A busy shard always lags by a few records, and to read one of them the
+/// store would first have to index all its recent writes.
+#[derive(Debug, Default)]
+pub struct WriteTimes(VecDeque<(Version, u64)>);
+
+impl WriteTimes {
+    pub fn on_logged(&mut self, version: Version, wall_ms: u64) {
+        if self
+            .0
+            .back()
+            .is_some_and(|(_, at_ms)| at_ms.abs_diff(wall_ms) < PRECISION_MS)
+        {
+            return;
+        }
+        if self.0.len() == TIMES_KEPT {
+            self.0.pop_front();
+        }
+        self.0.push_back((version, wall_ms));
+    }
+
+    fn of(&self, version: Version) -> Option<u64> {
+        let entry = self.0.iter().rfind(|(first, _)| *first <= version);
+        entry.map(|(_, at_ms)| *at_ms)
     }
 }

@@ -9,6 +9,7 @@
 
 use super::cached_record::CachedRecord;
 use super::deletions::{Coverage, Deletions};
+use super::lag::WriteTimes;
 use super::trim_points::TrimPoints;
 use super::upcoming::Upcoming;
 use crate::evaluate::Written;
@@ -39,6 +40,7 @@ pub struct Log {
     format: ReplicationFormat,
     /// The positions to which the log could be trimmed.
     trim_points: TrimPoints,
+    write_times: WriteTimes,
     /// An index of the keys deleted since a failover. An orphan may depend on a key being absent. If the key is absent
     /// now, only this index shows whether it was created and deleted in between. The index is kept only while orphans
     /// may still arrive.
@@ -64,6 +66,7 @@ impl Log {
             tail: VecDeque::new(),
             tail_bytes: 0,
             format: context.clients.replication_format(local.shard()),
+            write_times: WriteTimes::default(),
             trim_points: TrimPoints::new(
                 base,
                 old_end,
@@ -122,6 +125,10 @@ impl Log {
         &self.trim_points
     }
 
+    pub fn write_times(&self) -> &WriteTimes {
+        &self.write_times
+    }
+
     /// Samples one more record to estimate the age and size of the log inherited from earlier primaries.
     pub fn sample_inherited(
         &mut self,
@@ -159,6 +166,8 @@ impl Log {
         self.upcoming.on_logged(&record);
         let batch = local.append(record, encoded, written, out);
         self.trim_points.on_logged(position, bytes, context.wall_ms);
+        self.write_times
+            .on_logged(position.version, context.wall_ms);
         self.push(cached);
         batch
     }
@@ -182,6 +191,8 @@ impl Log {
         let record = put.record().clone();
         self.trim_points
             .on_logged(record.position, record.bytes.len(), context.wall_ms);
+        self.write_times
+            .on_logged(record.position.version, context.wall_ms);
         self.push(CachedRecord::new(record));
         local.append_put(put, out)
     }

@@ -1,7 +1,7 @@
 //! Samples the replication lag of the node's primaries.
 //!
-//! A shard's lag in time is the age of the oldest record that a secondary has not acknowledged. The age comes from the
-//! record's own timestamp, so writes need no bookkeeping, and an idle shard has no lag.
+//! A shard's lag in time is the age of the oldest record that a secondary has not acknowledged. So an idle shard has
+//! no lag. The primary knows the times of its newest records, and an older record is read from the store.
 
 use crate::data_node::node::Node;
 use crate::shard::PrimaryState;
@@ -15,7 +15,7 @@ use understudy_protocol::store::Stored;
 use understudy_runtime::clock;
 use understudy_store::storage::Database;
 
-/// A sample reads one record of each shard whose slowest secondary has advanced and still lags.
+/// A sample reads one record of each shard whose slowest secondary has advanced and is still far behind.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// The namespaces that lag.
@@ -30,7 +30,7 @@ pub struct NamespaceLag {
 }
 
 /// The shards that lag, each with the timestamp of its first missing record, if that record could be read.
-type Lagging = BTreeMap<ShardId, (Lag, Option<u64>)>;
+type Lagging = BTreeMap<ShardId, Lag>;
 
 pub(super) async fn run(node: Arc<Node>) {
     let mut lagging = Lagging::new();
@@ -53,25 +53,30 @@ fn with_timestamps(database: &Database, primaries: &[PrimaryState], previous: &L
     let entry = |primary: &PrimaryState| {
         let lag = primary.lag?;
         let known = previous.get(&primary.shard);
-        let known = known.filter(|(old, _)| old.first_missing == lag.first_missing);
+        let known = known.filter(|old| old.first_missing == lag.first_missing);
         // The record may just have been trimmed. Replication reports a record that is unreadable.
         let read = || {
             let stored = database.record(primary.shard, primary.generation, lag.first_missing);
             let (record, _) = Record::decode(&stored.ok()??.bytes).ok()?;
             Some(record.time_ms)
         };
-        let written_ms = known.and_then(|(_, written_ms)| *written_ms).or_else(read);
-        Some((primary.shard, (lag, written_ms)))
+        let written_ms = lag
+            .written_ms
+            .or(known.and_then(|old| old.written_ms))
+            .or_else(read);
+        Some((primary.shard, Lag { written_ms, ..lag }))
     };
     primaries.iter().filter_map(entry).collect()
 }
 
 fn by_namespace(node: &Node, lagging: &Lagging, now_ms: u64) -> Lags {
     let (directory, mut lags) = (node.directory.read(), Lags::new());
-    for (shard, (lag, written_ms)) in lagging {
+    for (shard, lag) in lagging {
         if let Some(row) = directory.shard(*shard) {
             let total = lags.entry(row.namespace).or_default();
-            let age_ms = written_ms.map_or(0, |at_ms| now_ms.saturating_sub(at_ms));
+            let age_ms = lag
+                .written_ms
+                .map_or(0, |at_ms| now_ms.saturating_sub(at_ms));
             total.age_ms = total.age_ms.max(age_ms);
             total.bytes += lag.bytes;
         }
