@@ -16,6 +16,7 @@ pub mod limits;
 pub mod no_answer;
 pub mod scope;
 pub mod shard_of_key;
+pub mod shell;
 
 pub use ids::*;
 

@@ -220,6 +220,10 @@ pub const COPY_CHUNK_BYTES_MAX: usize = 1024 * 1024;
 pub const BACKUP_STREAMS_MAX: usize = 8;
 /// [backups that build on each other](backup.md#incremental-backups), including the first one.
 pub const BACKUP_CHAIN_MAX: usize = 100;
+/// Unfinished [restores of one namespace](backup.md#restoring-one-namespace) in a cluster.
+pub const RESTORES_MAX: usize = 16;
+/// Shards into which a restore splits one shard. Each of them gets all its remembered outcomes.
+pub const RESTORE_SPLIT_MAX: u32 = 64;
 /// Key prefixes of [a subscriber](distribution.md).
 pub const SCOPE_PREFIXES_MAX: usize = 64;
 /// Subscribers of a namespace at one node, and subscribers that are asked for [consent](distribution.md#publish-with-consent)

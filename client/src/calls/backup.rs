@@ -145,6 +145,49 @@ impl Cluster {
         answer
     }
 
+    /// Begins or resumes the restore of one namespace. `parts` and `newest` are as for [`Cluster::restore_tables`].
+    pub async fn begin_namespace_restore(
+        &self,
+        options: v1::NamespaceRestore,
+        parts: Vec<Bytes>,
+        newest: Vec<Bytes>,
+    ) -> Result<v1::BeginNamespaceRestoreResponse, Error> {
+        let message = |options, part, newest_part| v1::BeginNamespaceRestoreRequest {
+            options,
+            part,
+            newest_part,
+        };
+        let mut messages = vec![message(Some(options), Bytes::new(), Bytes::new())];
+        messages.extend(
+            parts
+                .into_iter()
+                .map(|part| message(None, part, Bytes::new())),
+        );
+        messages.extend(
+            newest
+                .into_iter()
+                .map(|part| message(None, Bytes::new(), part)),
+        );
+        let deadline = self.shared().deadline(Some(TABLES_TIMEOUT));
+        let begun = self.call_until(deadline, true, Idempotent::Repeatable, move |mut stub| {
+            let mut request = tonic::Request::new(futures::stream::iter(messages.clone()));
+            request.set_timeout(deadline.saturating_duration_since(Instant::now()));
+            async move { stub.begin_namespace_restore(request).await }
+        });
+        begun.await
+    }
+
+    /// Records that [`Cluster::restore_shard`] has stored a shard of the namespace, or makes the namespace available.
+    pub async fn advance_namespace_restore(
+        &self,
+        request: v1::AdvanceNamespaceRestoreRequest,
+    ) -> Result<v1::AdvanceNamespaceRestoreResponse, Error> {
+        let advanced = self.call(Idempotent::Repeatable, move |mut stub| async move {
+            stub.advance_namespace_restore(request).await
+        });
+        advanced.await
+    }
+
     /// Makes the node at this public address discard the data of earlier restores, and accept the parts of this one.
     pub async fn prepare_restore(
         &self,

@@ -5,12 +5,18 @@
 //!
 //! An incremental backup has only the records since the previous backup. A restore passes them in after the snapshot,
 //! and they are applied to the objects, optionally up to a point in time. Only the end of their log is kept
-//! (`kept_log.rs`).
+//! (`kept_log.rs`). The shard's mode may change within a chain: records are the same in both modes, and each head says
+//! how far they are applied. `relocation.rs` restores a shard under other ids.
 //!
 //! A *generation* is one set of a replica's contents on disk. A log's *base* is the position after which its stored
 //! records begin.
 
 mod kept_log;
+mod relocation;
+mod split;
+
+pub use relocation::{Relocation, TargetChanges};
+pub use split::Split;
 
 use crate::codec::Malformed;
 use crate::dedup::DedupEntry;
@@ -194,7 +200,7 @@ impl Restoring {
             }
             SavedPart::Records(records) => self.append(records),
             SavedPart::Orphans(orphans) => restore_orphans(orphans, self.until_ms),
-            SavedPart::End => self.finish(),
+            SavedPart::End => Ok(vec![StoreChange::PutMeta(Box::new(self.final_meta()?))]),
         }
     }
 
@@ -211,8 +217,7 @@ impl Restoring {
             checksum: head.contents.base_checksum,
         };
         let is_complete = self.last.position == self.head.end.position;
-        let same_mode = head.contents.applied.is_some() == self.head.contents.applied.is_some();
-        if !is_complete || base != self.last || !same_mode {
+        if !is_complete || base != self.last {
             return Err(Malformed(
                 "incremental backup does not continue the previous one",
             ));
@@ -293,6 +298,16 @@ impl Restoring {
 
     /// Applies some of the waiting records to the objects. `stored` must reflect all earlier changes.
     pub fn apply_records(&mut self, stored: &dyn Stored) -> Result<Vec<StoreChange>, StoreError> {
+        let shard = self.shard;
+        self.apply_with(|_| true, |key| stored.object(shard, GENERATION, key))
+    }
+
+    /// Like `apply_records`, for the keys that `includes` selects. `lookup` reads a restored object.
+    fn apply_with(
+        &mut self,
+        includes: impl Fn(&[u8]) -> bool,
+        lookup: impl Fn(&Bytes) -> Result<Option<Object>, StoreError>,
+    ) -> Result<Vec<StoreChange>, StoreError> {
         let target = self.apply_target();
         let mut written: BTreeMap<Bytes, Option<Object>> = BTreeMap::new();
         let mut bytes = 0;
@@ -307,12 +322,13 @@ impl Restoring {
             let Some(request) = record.request_id() else {
                 continue;
             };
-            for change in record.changes().iter().filter(|change| change.is_write()) {
+            let changes = record.changes().iter();
+            for change in changes.filter(|change| change.is_write() && includes(&change.key)) {
                 let before = match written.remove(&change.key) {
                     Some(before) => before,
                     None => match record.old_object(change) {
                         Some(old) => old,
-                        None => stored.object(self.shard, GENERATION, &change.key)?,
+                        None => lookup(&change.key)?,
                     },
                 };
                 let existed = u64::from(before.is_some());
@@ -339,8 +355,8 @@ impl Restoring {
         Ok(written.into_iter().map(put).collect())
     }
 
-    /// Finishes the restore, and makes the restored contents live.
-    fn finish(&self) -> Result<Vec<StoreChange>, Malformed> {
+    /// Returns the metadata that makes the restored contents live.
+    fn final_meta(&self) -> Result<Meta, Malformed> {
         assert!(
             !self.has_unapplied(),
             "shard {}: objects lack records",
@@ -354,13 +370,12 @@ impl Restoring {
         (live.base, live.base_checksum) = (self.base.position, self.base.checksum);
         live.epoch_starts
             .retain(|start| start.version <= last.version);
-        live.applied = live.applied.map(|applied| applied.min(last));
-        let meta = Meta {
+        live.applied = live.applied.and(Some(self.applied));
+        Ok(Meta {
             promise: self.head.promise,
             live,
             staging: None,
-        };
-        Ok(vec![StoreChange::PutMeta(Box::new(meta))])
+        })
     }
 }
 

@@ -18,8 +18,8 @@ use understudy_protocol::tables::recovery::{
     CachedTables, LeaderMark, RECOVERY, TablesVersion, recovery_number,
 };
 use understudy_protocol::tables::{
-    AccessTable, Binding, Changed, ClusterSettings, Namespace, NodeRow, NodeState, Session,
-    SessionState, ShardRow, TableChange, Tables,
+    AccessTable, Binding, Changed, ClusterSettings, Namespace, NodeRow, NodeState, Reservation,
+    Session, SessionState, ShardRow, TableChange, Tables,
 };
 use understudy_wire::manager_calls::MANAGER_BINDINGS;
 
@@ -30,6 +30,8 @@ pub struct Directory {
     by_name: HashMap<String, Arc<Namespace>>,
     by_id: HashMap<NamespaceId, Arc<Namespace>>,
     shards: BTreeMap<ShardId, ShardRow>,
+    /// The namespaces that are being restored.
+    reservations: BTreeMap<NamespaceId, Arc<Reservation>>,
     nodes: BTreeMap<NodeId, NodeRow>,
     /// The client sessions that the tables contain.
     sessions: HashMap<ClientId, KnownSession>,
@@ -137,6 +139,10 @@ impl Directory {
 
     pub fn namespaces(&self) -> impl Iterator<Item = &Arc<Namespace>> {
         self.by_name.values()
+    }
+
+    pub fn reservations(&self) -> impl Iterator<Item = &Arc<Reservation>> {
+        self.reservations.values()
     }
 
     pub fn has_namespace(&self, id: NamespaceId) -> bool {
@@ -320,6 +326,10 @@ impl Directory {
             .copied()
             .collect();
         self.shards = tables.shards().clone();
+        let reservations = tables.pending_restores().map(|it| it.reservation.clone());
+        self.reservations = reservations
+            .map(|it| (it.namespace.id, Arc::new(it)))
+            .collect();
         self.managers.clear();
         for (name, binding) in tables.bindings(MANAGER_BINDINGS.trim_end_matches('/')) {
             self.on_binding(name.to_string(), Some(binding));
@@ -359,6 +369,12 @@ impl Directory {
             Changed::NamespaceDeleted(id) => {
                 self.by_id.remove(&id);
                 self.by_name.retain(|_, namespace| namespace.id != id);
+            }
+            Changed::Restore(id, Some(reservation)) => {
+                self.reservations.insert(id, reservation.into());
+            }
+            Changed::Restore(id, None) => {
+                self.reservations.remove(&id);
             }
             Changed::Session(client, session) => {
                 self.sessions.insert(client, session.into());

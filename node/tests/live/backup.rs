@@ -2,6 +2,8 @@
 //! must continue where the old one stopped.
 
 mod expiry;
+mod interrupted;
+mod one_namespace;
 mod since;
 mod trouble;
 

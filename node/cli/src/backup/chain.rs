@@ -1,10 +1,12 @@
 //! A chain of backups: a full backup, followed by incremental backups that each build on the previous one.
 //!
-//! A backup names its predecessor by directory and by manifest checksum. So the directories can be moved together, and
-//! a different backup with the same name is detected.
+//! A backup names its predecessor by directory and by manifest checksum. So the directories can be moved together
+//! and renamed, and a different backup with the same name is detected.
 
+use super::directory::is_backup;
 use super::manifest::{Predecessor, SavedFile};
 use super::{BackupDir, BadBackup};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use understudy_proto::limits::BACKUP_CHAIN_MAX;
 
@@ -17,11 +19,21 @@ pub struct Chain {
 impl Chain {
     /// Finds the backup at `path` and all its predecessors. Reads only the manifests.
     pub fn open(path: &Path) -> Result<Chain, BadBackup> {
-        let mut newer = BackupDir::open(path)?;
-        let mut dirs = Vec::new();
+        Chain::ending_with(BackupDir::open(path)?)
+    }
+
+    pub(super) fn ending_with(mut newer: BackupDir) -> Result<Chain, BadBackup> {
+        let path = newer.path().to_path_buf();
+        let (mut dirs, mut siblings) = (Vec::new(), None);
         while let Some(since) = newer.manifest.since.clone() {
-            let older = find_predecessor(&newer, &since)?;
-            dirs.push(std::mem::replace(&mut newer, older));
+            let mut older = find_predecessor(&newer, &since);
+            if !older.as_ref().is_ok_and(BackupDir::has_any_file) {
+                let siblings = siblings.get_or_insert_with(|| list_siblings(&path));
+                older = siblings
+                    .get(&since.sha256)
+                    .map_or(older, |it| BackupDir::open(it));
+            }
+            dirs.push(std::mem::replace(&mut newer, older?));
             if dirs.len() == BACKUP_CHAIN_MAX {
                 let what = format!(
                     "{} builds on more than {BACKUP_CHAIN_MAX} backups",
@@ -57,34 +69,22 @@ impl Chain {
         }
         Ok(())
     }
-
-    /// Fails if a file of any backup is missing or has the wrong size.
-    pub fn check_sizes(&self) -> Result<(), BadBackup> {
-        self.dirs.iter().try_for_each(BackupDir::check_sizes)
-    }
-
-    /// Returns the reference by which a new incremental backup names the newest backup of this chain.
-    pub fn as_predecessor(&self) -> Result<Predecessor, BadBackup> {
-        let newest = self.newest();
-        if self.dirs.len() >= BACKUP_CHAIN_MAX {
-            let what = format!(
-                "the chain of {} already has the maximum of {BACKUP_CHAIN_MAX} backups",
-                newest.path().display()
-            );
-            return Err(BadBackup::new(what, "make a backup without --since"));
-        }
-        let path = newest.path().canonicalize();
-        let path = path.map_err(|error| BadBackup::io(newest.path(), "found", &error))?;
-        let dir = path.file_name().unwrap_or_default();
-        Ok(Predecessor {
-            folder: dir.to_string_lossy().into_owned(),
-            path: path.to_string_lossy().into_owned(),
-            sha256: newest.manifest.sha256.clone(),
-        })
-    }
 }
 
-/// Finds the predecessor of `newer`: first in the same parent directory, then at its original path.
+/// Returns the complete backups in the parent directory of `dir`, by the checksums of their manifests.
+fn list_siblings(dir: &Path) -> HashMap<String, PathBuf> {
+    let entries = std::fs::read_dir(dir.join(".."))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let backups = entries.filter_map(|entry| BackupDir::open(&entry.path()).ok());
+    let backups = backups.filter(BackupDir::has_any_file);
+    backups
+        .map(|it| (it.manifest.sha256.clone(), it.path().to_path_buf()))
+        .collect()
+}
+
+/// Finds the predecessor of `newer` by its name: first in the same parent directory, then at its original path.
 fn find_predecessor(newer: &BackupDir, since: &Predecessor) -> Result<BackupDir, BadBackup> {
     let name = newer.path().display();
     let sibling = newer.path().canonicalize().ok();
@@ -101,7 +101,8 @@ fn find_predecessor(newer: &BackupDir, since: &Predecessor) -> Result<BackupDir,
                 let remedy = format!("put the right one beside {name}");
                 first_error.get_or_insert(BadBackup::new(what, remedy));
             }
-            Err(bad) if bad.absent => {}
+            // The original path may be a working directory that held a copy of the manifest.
+            Err(_) if !is_backup(&candidate) => {}
             Err(bad) => {
                 first_error.get_or_insert(bad);
             }
@@ -119,7 +120,7 @@ fn find_predecessor(newer: &BackupDir, since: &Predecessor) -> Result<BackupDir,
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::backup::{Manifest, NewBackup, SavedNamespace, SavedShard};
+    use crate::backup::{Manifest, NewBackup, Previous, SavedNamespace, SavedShard};
 
     /// Returns a time on the day of the test backups. Each backup starts on the hour and takes a minute.
     fn time(hour: u32, minute: u32) -> String {
@@ -132,12 +133,7 @@ pub(super) mod tests {
         let mut manifest = Manifest {
             began: time(hour, 0),
             ended: time(hour, 1),
-            since: since.map(|since| {
-                Chain::open(&root.join(since))
-                    .unwrap()
-                    .as_predecessor()
-                    .unwrap()
-            }),
+            since: since.map(|since| Previous::open(&root.join(since)).unwrap().reference),
             ..Manifest::default()
         };
         for (shard_id, continues) in shards {
@@ -188,15 +184,13 @@ pub(super) mod tests {
         let root = root.path();
         make(root, "mo", 1, None, &[(1, false)]);
         make(root, "tu", 2, Some("mo"), &[(1, true)]);
-        let chain = Chain::open(&root.join("tu")).unwrap();
-        assert_eq!(chain.check_sizes(), Ok(()));
         let tables = root.join("mo/tables");
         let intact = std::fs::read(&tables).unwrap();
         std::fs::write(&tables, &intact[1..]).unwrap();
-        let bad = chain.check_sizes().unwrap_err().to_string();
+        let bad = Previous::open(&root.join("mo")).unwrap_err().to_string();
         assert!(bad.contains("mo/tables is truncated"), "{bad}");
         std::fs::write(&tables, intact).unwrap();
-        std::fs::rename(root.join("mo"), root.join("away")).unwrap();
+        std::fs::remove_dir_all(root.join("mo")).unwrap();
         let bad = Chain::open(&root.join("tu")).unwrap_err().to_string();
         assert!(
             bad.contains("builds on the backup mo, which is neither beside it"),
@@ -216,8 +210,10 @@ pub(super) mod tests {
             make(root.path(), &number.to_string(), 1, Some(&before), &[]);
         }
         let last = (BACKUP_CHAIN_MAX - 1).to_string();
-        let chain = Chain::open(&root.path().join(last)).unwrap();
-        let refused = chain.as_predecessor().unwrap_err().to_string();
+        Chain::open(&root.path().join(&last)).unwrap();
+        let refused = Previous::open(&root.path().join(last))
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("without --since"), "{refused}");
     }
 }

@@ -6,12 +6,14 @@ use super::manifest::{Manifest, SavedFile};
 use super::parts::{PartReader, PartWriter};
 use rustix::fs::FlockOperation;
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 const MANIFEST: &str = "manifest.json";
 const UNFINISHED: &str = "manifest.json.unfinished";
+/// More than the manifest of the largest cluster. It bounds the read if a data file is named by mistake.
+const MANIFEST_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Owner only, because the files contain all data of the cluster.
 const MODE: u32 = 0o700;
 /// Owner only as well, in case the files are copied to a directory with another mode.
@@ -68,6 +70,12 @@ impl NewBackup {
 
     /// Completes the backup by writing the manifest with the list of files. The files must already be synced.
     pub fn finish(mut self, mut manifest: Manifest) -> io::Result<Manifest> {
+        let path = self.path.canonicalize()?;
+        manifest.name = path
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
         manifest.files = self.files;
         let encoded = manifest.encode();
         let dir = File::open(&self.path)?;
@@ -77,8 +85,7 @@ impl NewBackup {
         fs::rename(self.path.join(UNFINISHED), self.path.join(MANIFEST))?;
         dir.sync_all()?;
         // Also sync the parent, because the directory itself is new. The parent may be unreadable for this user.
-        let parent = self.path.canonicalize()?;
-        if let Some(Ok(parent)) = parent.parent().map(File::open) {
+        if let Some(Ok(parent)) = path.parent().map(File::open) {
             parent.sync_all()?;
         }
         Manifest::decode(&self.path.join(MANIFEST), &encoded).map_err(io::Error::other)
@@ -150,8 +157,14 @@ fn is_backup_file(name: &str) -> bool {
         || numbered.is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
+/// Returns false if the directory certainly holds neither a backup nor a part of one.
+pub(super) fn is_backup(path: &Path) -> bool {
+    let may_exist = |name| path.join(name).try_exists().unwrap_or(true);
+    [MANIFEST, UNFINISHED, "tables"].into_iter().any(may_exist)
+}
+
 /// A complete backup.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct BackupDir {
     path: PathBuf,
     pub manifest: Manifest,
@@ -192,6 +205,37 @@ impl BackupDir {
         })
     }
 
+    /// Reads a manifest that may have been copied out of its directory.
+    pub(super) fn from_manifest(file: &Path) -> Result<BackupDir, BadBackup> {
+        let mut bytes = Vec::new();
+        let read =
+            File::open(file).and_then(|it| it.take(MANIFEST_BYTES_MAX).read_to_end(&mut bytes));
+        read.map_err(|error| BadBackup::io(file, "read", &error))?;
+        if !bytes.starts_with(b"{") {
+            let what = format!("{} is not a manifest", file.display());
+            return Err(BadBackup::new(
+                what,
+                format!("name the directory of a backup, or its {MANIFEST}"),
+            ));
+        }
+        Ok(BackupDir {
+            path: Path::new(".").join(file.parent().unwrap_or(file)),
+            manifest: Manifest::decode(file, &bytes)?,
+        })
+    }
+
+    /// Returns false if the directory has only the manifest.
+    pub(super) fn has_any_file(&self) -> bool {
+        let mut files = self.manifest.files.iter();
+        files.any(|file| self.path.join(&file.name).exists())
+    }
+
+    pub fn orphan_files(&self) -> impl Iterator<Item = FileRef> {
+        let files = self.manifest.files.iter();
+        let orphans = files.filter(|file| file.name.starts_with("orphans-"));
+        orphans.map(|file| self.file_ref(file))
+    }
+
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -208,8 +252,7 @@ impl BackupDir {
         self.check_sizes()?;
         for file in &self.manifest.files {
             on_file(file);
-            let mut parts = PartReader::open(&self.path, file)?;
-            while parts.next_part()?.is_some() {}
+            self.file_ref(file).verify()?;
         }
         Ok(())
     }
@@ -246,6 +289,17 @@ impl FileRef {
     #[cfg(test)]
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    pub fn path(&self) -> PathBuf {
+        self.dir.join(&self.file.name)
+    }
+
+    /// Checks the file's size and checksums.
+    pub fn verify(&self) -> Result<(), BadBackup> {
+        let mut parts = self.read()?;
+        while parts.next_part()?.is_some() {}
+        Ok(())
     }
 
     pub fn read(&self) -> Result<PartReader, BadBackup> {

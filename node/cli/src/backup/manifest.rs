@@ -21,6 +21,8 @@ const SHA256_FIELD: &str = "sha256";
 pub struct Manifest {
     /// The version of the program that wrote the backup.
     pub version: String,
+    /// The name of the directory in which the backup was made. Empty in backups of earlier versions.
+    pub name: String,
     pub cluster_id: String,
     /// The feature level that the restoring cluster must support.
     pub feature_level: u32,
@@ -49,6 +51,12 @@ pub struct Predecessor {
     pub path: String,
     /// The checksum of its manifest.
     pub sha256: String,
+    /// The number of backups in the chain that ends with it. Zero in backups of earlier versions.
+    #[serde(default)]
+    pub chain_length: usize,
+    /// The time at which the first of these backups ended.
+    #[serde(default)]
+    pub chain_start: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,12 +17,14 @@ mod directory;
 mod manifest;
 mod moment;
 mod parts;
+mod previous;
 
 pub use chain::Chain;
 pub use directory::{BackupDir, FileRef, NewBackup};
 pub use manifest::{Manifest, SavedNamespace, SavedShard, time_text};
 pub use moment::{RestorePoint, ShardSource};
 pub use parts::{PartReader, PartWriter};
+pub use previous::Previous;
 
 use std::fmt;
 use std::io;
@@ -33,7 +35,7 @@ use std::path::Path;
 pub struct BadBackup {
     pub problem: String,
     pub remedy: String,
-    /// The directory does not exist.
+    /// The directory, or the requested namespace in it, does not exist.
     pub absent: bool,
 }
 

@@ -7,7 +7,7 @@
 //! The primaries' clocks decide which records are too new. The clock of the machine that made the backups may differ
 //! from them, so it decides only whether a backup is expected to cover a shard up to the target time.
 
-use super::manifest::{Manifest, SavedShard, time_text};
+use super::manifest::{Manifest, SavedNamespace, SavedShard, time_text};
 use super::{BackupDir, BadBackup, Chain, FileRef};
 use std::collections::{BTreeSet, HashMap};
 
@@ -110,7 +110,56 @@ impl<'a> RestorePoint<'a> {
         later.map(|namespace| &*namespace.name).collect()
     }
 
+    /// Returns a text that is equal for two restore points only if they restore the same data.
+    pub fn identity(&self) -> String {
+        let manifest = &self.chain.newest().manifest;
+        format!("{}@{}", manifest.sha256, self.until_ms.unwrap_or_default())
+    }
+
+    /// Finds a namespace of the base backup.
+    pub fn namespace(&self, name: &str) -> Result<&'a SavedNamespace, BadBackup> {
+        let find = |dir: &'a BackupDir| dir.manifest.namespaces.iter().find(|it| it.name == name);
+        find(self.base()).ok_or_else(|| {
+            let later = self.later_backups().iter().find(|dir| find(dir).is_some());
+            let earlier = self.chain.dirs.iter().rfind(|dir| find(dir).is_some());
+            let remedy = match later.or(earlier) {
+                Some(dir) => format!("restore it from {}, without --until", dir.path().display()),
+                None => "name one of the namespaces in its manifest.json".to_string(),
+            };
+            let what = format!("{} has no namespace {name:?}", self.base().path().display());
+            BadBackup {
+                absent: true,
+                ..BadBackup::new(what, remedy)
+            }
+        })
+    }
+
     pub fn shards(&self) -> Result<Vec<ShardSource<'a>>, BadBackup> {
+        self.sources(self.base().manifest.shards.iter())
+    }
+
+    /// Returns all shards of one namespace, ordered by index.
+    pub fn shards_of(&self, namespace: &SavedNamespace) -> Result<Vec<ShardSource<'a>>, BadBackup> {
+        let shards = self.base().manifest.shards.iter();
+        let mut sources = self.sources(shards.filter(|it| it.namespace == namespace.name))?;
+        sources.sort_by_key(|it| it.saved.shard);
+        if !sources
+            .iter()
+            .map(|it| it.saved.shard)
+            .eq(0..namespace.shards)
+        {
+            return Err(BadBackup::damaged(
+                self.base().path(),
+                "lacks shards of the namespace",
+            ));
+        }
+        Ok(sources)
+    }
+
+    fn sources(
+        &self,
+        shards: impl Iterator<Item = &'a SavedShard>,
+    ) -> Result<Vec<ShardSource<'a>>, BadBackup> {
         let dirs = self.chain.dirs.iter();
         let indexes: Vec<HashMap<u64, &SavedShard>> =
             dirs.map(|dir| by_id(&dir.manifest)).collect();
@@ -119,7 +168,7 @@ impl<'a> RestorePoint<'a> {
             let entries: Vec<Option<&SavedShard>> = in_each.map(Option::<&&_>::copied).collect();
             self.source(saved, &entries)
         };
-        self.base().manifest.shards.iter().map(source).collect()
+        shards.map(source).collect()
     }
 
     /// Selects the files of one shard. `entries` has the shard's entry in each backup of the chain.

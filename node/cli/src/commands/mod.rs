@@ -169,7 +169,7 @@ enum Verb {
     Token(token::Args),
     /// Back up the cluster into a directory, and check such directories
     Backup(backup::Args),
-    /// Put a backup into a cluster without namespaces
+    /// Restore a backup into an empty cluster, or one namespace into a running cluster
     Restore(restore::Args),
     /// Generate load and measure
     Bench(bench::Args),

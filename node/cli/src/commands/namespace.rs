@@ -4,6 +4,7 @@ use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::namespace_sizes::Sizes;
 use super::output::Rows;
+use super::restore::unfinished;
 use super::show::or_dash;
 use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
@@ -54,7 +55,7 @@ enum Verb {
         #[command(flatten)]
         client: ClientFlags,
     },
-    /// Delete a namespace and everything in it
+    /// Delete a namespace and everything in it, or an unfinished restore
     Delete {
         name: String,
         #[command(flatten)]
@@ -278,10 +279,13 @@ async fn list(context: &Context, stale: bool) -> CommandResult {
         document
     };
     let list: Vec<Value> = listed.namespaces.iter().map(with_size).collect();
-    let document = json!({ "namespaces": list, "revision": listed.revision });
+    let restoring = unfinished::to_json(&listed.restoring);
+    let document =
+        json!({ "namespaces": list, "restoring": restoring, "revision": listed.revision });
     context
         .output
         .print(&document, || rows(&listed.namespaces, Some(&sizes)))?;
+    listed.restoring.iter().for_each(unfinished::note);
     Ok(Exit::Done)
 }
 

@@ -1,13 +1,16 @@
-//! `understudy restore`: restores a backup into a cluster without namespaces.
+//! `understudy restore`: restores a backup into a cluster without namespaces. `namespace.rs` handles `--only`.
 //!
 //! The backup is verified before the cluster is contacted. Each shard is sent to one node, with its records from later
 //! backups. The managers then register all shards in one command, and create their other replicas. Until then only the
 //! naming bindings are visible, and running the command again starts over.
 
+mod namespace;
+mod orphans;
 mod partial;
 mod parts;
 mod paused;
 mod targets;
+pub mod unfinished;
 
 use super::backup::check_admin;
 use super::client::ClientFlags;
@@ -27,6 +30,7 @@ use targets::{Target, assign_shards};
 use tokio::time::{Instant, sleep};
 use understudy_client::proto::failure::Reason;
 use understudy_client::{Class, Cluster, Error, v1};
+use understudy_proto::shell::namespace_command;
 use understudy_protocol::features::Feature;
 use understudy_runtime::config::date;
 
@@ -43,6 +47,8 @@ pub struct Args {
     /// Keep objects whose time to live is over, until `namespace alter --pause-expiry false`. By default they are deleted at once
     #[arg(long)]
     pause_expiry: bool,
+    #[command(flatten)]
+    one: namespace::NamespaceFlags,
     #[command(flatten)]
     client: ClientFlags,
 }
@@ -68,6 +74,9 @@ pub async fn run(args: Args) -> CommandResult {
         None => RestorePoint::newest(&chain),
         Some(until_ms) => RestorePoint::at(&chain, until_ms)?,
     };
+    if let Some(source) = &args.one.only {
+        return namespace::run(&args, &point, source).await;
+    }
     let mut progress = Progress::new();
     chain.verify(|dir, file| {
         progress.update(|| format!("checking {}/{}", dir.path().display(), file.name));
@@ -114,10 +123,9 @@ pub async fn run(args: Args) -> CommandResult {
         placement: assign_shards(&point.base().manifest, &sources, &targets),
         targets,
     };
-    job.restore_orphans(point.base(), 0).await?;
-    for dir in point.later_backups() {
-        job.restore_orphans(dir, job.until_ms).await?;
-    }
+    let addresses = job.placement.iter();
+    let addresses = addresses.map(|(shard, index)| (*shard, &*job.targets[*index].address));
+    orphans::send_orphans(&cluster, restore, &point, &addresses.collect()).await?;
     let Restored {
         shards,
         objects,
@@ -156,11 +164,16 @@ pub async fn run(args: Args) -> CommandResult {
         note!("{missing} shards have no primary yet; `understudy cluster status` says why");
     }
     if args.pause_expiry {
-        note!(
-            "expiry is paused in all namespaces; `understudy namespace alter NAME --pause-expiry false` resumes it"
-        );
+        for namespace in &manifest.namespaces {
+            note_paused(&namespace.name);
+        }
     }
     Ok(Exit::Done)
+}
+
+fn note_paused(namespace: &str) {
+    let resume = namespace_command("alter", namespace, "--pause-expiry false");
+    note!("expiry is paused; `{resume}` resumes it");
 }
 
 async fn check_empty(cluster: &Cluster) -> Result<(), CommandError> {
@@ -170,13 +183,14 @@ async fn check_empty(cluster: &Cluster) -> Result<(), CommandError> {
         .namespaces
         .iter()
         .map(|it| it.name.as_str())
+        .chain(listed.restoring.iter().map(|it| it.name.as_str()))
         .collect();
     if names.is_empty() {
         return Ok(());
     }
     let sample = names.iter().take(3).copied().collect::<Vec<_>>().join(", ");
     let what = format!(
-        "the cluster has data, namespace {sample}{}; restore into a new cluster, or delete its namespaces first",
+        "the cluster has data, namespace {sample}{}; restore one namespace with --only, or restore into a new cluster",
         if names.len() > 3 { " and others" } else { "" }
     );
     Err(CommandError::new(Exit::Failed, what, "", ""))
@@ -199,7 +213,7 @@ async fn wait_for_level(cluster: &Cluster, needed: u32) -> Result<(), CommandErr
                 return Ok(());
             }
             let what = format!(
-                "the backup needs feature level {needed}, and the cluster has {} of {}",
+                "the restore needs feature level {needed}, and the cluster has {} of {}",
                 features.level, features.newest
             );
             let why = features.waits_for.join("; ");
@@ -227,7 +241,9 @@ async fn wait_for_primaries(cluster: &Cluster) -> u64 {
 /// Reads the parts of the tables, exactly as the manager returned them.
 fn read_tables(dir: &BackupDir) -> Result<Vec<Bytes>, CommandError> {
     let file = dir.manifest.file("tables");
-    let mut reader = dir.read(file.expect("a backup without it is not complete"))?;
+    let what = || format!("the manifest of {} lists no tables", dir.path().display());
+    let file = file.ok_or_else(|| CommandError::usage(what(), "use another backup"))?;
+    let mut reader = dir.read(file)?;
     let mut parts = Vec::new();
     while let Some(bytes) = reader.next_part()? {
         let part = v1::TablesPart::decode(Bytes::from(bytes)).map_err(|_| reader.unreadable())?;
@@ -257,36 +273,6 @@ struct Restored<'a> {
 }
 
 impl RestoreJob<'_> {
-    /// Sends a backup's orphans (writes that a failover left unreplicated) to the nodes of their shards, which decide
-    /// on them. Orphans written after `until_ms` are skipped.
-    async fn restore_orphans(&self, dir: &BackupDir, until_ms: u64) -> Result<(), CommandError> {
-        let files = dir.manifest.files.iter();
-        for file in files.filter(|file| file.name.starts_with("orphans-")) {
-            let parts = FileParts::new(vec![dir.file_ref(file)]);
-            let findings = parts.findings();
-            for part in parts {
-                let shard = part.shard;
-                let Some(index) = self.placement.get(&shard) else {
-                    continue;
-                };
-                let end = v1::ShardPart {
-                    shard,
-                    end: true,
-                    ..v1::ShardPart::default()
-                };
-                let parts = stream::iter([part, end]);
-                let address = &self.targets[*index].address;
-                let sent = self
-                    .cluster
-                    .restore_shard(address, self.restore, until_ms, parts);
-                let what = format!("the restore of what failovers cut off in shard {shard}");
-                sent.await.map_err(|error| failed(&what, &error))?;
-            }
-            findings.check()?;
-        }
-        Ok(())
-    }
-
     async fn restore_shards<'a>(
         &self,
         sources: &'a [ShardSource<'a>],

@@ -48,6 +48,18 @@ use understudy_proto::{LogPosition, RequestId};
 /// A record that is known to be a request's.
 pub type RequestRecord = LogEntry<RequestBody>;
 
+impl RequestRecord {
+    /// Returns the record with the position at which its request ran, as a conflict stores it.
+    pub(crate) fn into_original(mut self) -> RequestRecord {
+        if let Some(first) = self.body.earlier.first() {
+            self.position = *first;
+            self.body.earlier.clear();
+            self.body.merged = None;
+        }
+        self
+    }
+}
+
 /// A client's request and the result of running it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RequestBody {

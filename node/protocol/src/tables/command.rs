@@ -8,6 +8,7 @@
 use super::access::{AccessChange, Administrator};
 use super::forced::Forced;
 use super::membership::{LaunchId, NodeState, Registration};
+use super::namespace_restore::NamespaceRestoreStep;
 use super::naming::{Namespace, NamespaceChange, NamespaceSettings};
 use super::refusal::Refusal;
 use super::saved::RestoreStep;
@@ -159,6 +160,8 @@ pub enum Command {
     TakeStoreBack {
         copy: CopyId,
     },
+    /// One step of restoring a single namespace beside the existing ones.
+    RestoreNamespace(NamespaceRestoreStep),
 }
 
 impl Command {
@@ -190,6 +193,7 @@ impl Command {
             | Command::AlterNamespace { settings, .. } => settings.required_level(),
             Command::RaiseFeatureLevel { to, .. } => *to,
             Command::Restore(step) => step.required_level(),
+            Command::RestoreNamespace(_) => Feature::Operations.level(),
             Command::OpenSession { .. } | Command::ChangeAccess { .. } => Feature::Access.level(),
             Command::ChangeNamespace { change, .. } => {
                 change.required_level().max(Feature::StrictTables.level())

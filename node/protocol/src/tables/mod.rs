@@ -13,6 +13,7 @@
 //!   (`forced`).
 //! - `watch` keeps the recent changes, `snapshot` serializes the tables, `saved` is their part of a backup, and
 //!   `recovery` rebuilds them after the managers were lost.
+//! - `namespace_restore` holds the namespaces that are being restored beside the others.
 //! - `invariants` has checks for tests, and `mistakes` has the mutants.
 
 pub mod access;
@@ -27,6 +28,7 @@ pub mod invariants;
 pub mod membership;
 #[cfg(feature = "mutants")]
 mod mistakes;
+pub mod namespace_restore;
 pub mod naming;
 pub mod recovery;
 pub mod refusal;
@@ -46,6 +48,7 @@ pub use command::{Answer, Command, Envelope, RowChange, RowOp};
 pub use features::hold_feature_level;
 pub use forced::Forced;
 pub use membership::{Address, BootId, LaunchId, NodeRow, NodeState, Registration};
+pub use namespace_restore::{NamespaceRestoreStep, Reservation};
 pub use naming::{Namespace, NamespaceChange, NamespaceSettings, ReplicationMode};
 pub use refusal::Refusal;
 pub use row::{OpenCut, PendingFailover, ShardRow};

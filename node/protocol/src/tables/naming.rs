@@ -3,14 +3,16 @@
 //! A namespace's shards have consecutive ids. Ids are never reused, not even for a recreated namespace.
 
 use super::apply::{COUNTER_MAX, EPOCH_MARGIN};
+use super::namespace_restore::PendingRestore;
 use super::recovery::REVISION_MARGIN;
-use super::refusal::{Refusal, check_name, invalid};
+use super::refusal::{Refusal, check_name, invalid, not_allowed};
 use super::row::ShardRow;
 use crate::features::{Feature, FeatureLevel, MERGE};
 use crate::policy::{ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat};
 use crate::time::Duration;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use understudy_proto::ids::{CopyId, Epoch, NamespaceId, Revision, ShardId};
 use understudy_proto::limits;
 
@@ -220,9 +222,22 @@ pub struct Namespace {
     /// Fixed at creation.
     pub shards: u32,
     pub settings: NamespaceSettings,
+    /// For a namespace that was restored under a new id, the id that it had at first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<NamespaceId>,
 }
 
 impl Namespace {
+    /// Returns the id that goes into the fingerprints of requests. A restore keeps it, so that a retry still matches its
+    /// dedup entry.
+    pub fn fingerprint_id(&self) -> NamespaceId {
+        self.origin.unwrap_or(self.id)
+    }
+
+    pub fn shard_range(&self) -> RangeInclusive<ShardId> {
+        self.first_shard..=ShardId(self.first_shard.0 + u64::from(self.shards) - 1)
+    }
+
     /// Returns the id of the shard with this zero-based index.
     pub fn shard(&self, number: u32) -> Option<ShardId> {
         (number < self.shards).then(|| ShardId(self.first_shard.0 + u64::from(number)))
@@ -257,6 +272,9 @@ pub(super) struct Naming {
     /// The starting revision of the latest restore, while that restore is unfinished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) restore: Option<Revision>,
+    /// The unfinished restores of single namespaces. Their names and ids are in no other field.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) restores: BTreeMap<NamespaceId, PendingRestore>,
 }
 
 fn is_zero(epoch: &Epoch) -> bool {
@@ -288,6 +306,27 @@ impl Naming {
         revision: Revision,
         strict: bool,
     ) -> Result<Namespace, Refusal> {
+        let namespace = self.allocate(name, shards, settings, revision, strict)?;
+        for shard in namespace.shard_ids() {
+            let mut row = ShardRow::new(namespace.id, settings.row_min_in_sync());
+            row.revision = revision;
+            let reused = self.shards.insert(shard, row);
+            assert!(reused.is_none(), "shard {shard} exists already");
+        }
+        self.names.insert(name.to_string(), namespace.id);
+        self.namespaces.insert(namespace.id, namespace.clone());
+        Ok(namespace)
+    }
+
+    /// Checks the name and the limits, and assigns the ids of a new namespace without adding it.
+    pub(super) fn allocate(
+        &mut self,
+        name: &str,
+        shards: u32,
+        settings: &NamespaceSettings,
+        revision: Revision,
+        strict: bool,
+    ) -> Result<Namespace, Refusal> {
         check_name("name", name)?;
         settings.check()?;
         if shards == 0 || shards > limits::SHARDS_PER_NAMESPACE_MAX {
@@ -298,13 +337,19 @@ impl Naming {
                 what: format!("namespace {name}"),
             });
         }
-        if self.namespaces.len() >= limits::NAMESPACES_MAX {
+        if self.restore_by_name(name).is_some() {
+            return Err(not_allowed(
+                "an unfinished restore has reserved this name; resume the restore, or delete the namespace",
+            ));
+        }
+        if self.namespaces.len() + self.restores.len() >= limits::NAMESPACES_MAX {
             return Err(Refusal::TooMany {
                 field: "namespaces".to_string(),
                 limit: limits::NAMESPACES_MAX as u64,
             });
         }
-        if strict && self.shards.len() + shards as usize > limits::SHARDS_MAX {
+        let reserved: u32 = self.reserved().map(|it| it.shards).sum();
+        if strict && self.shards.len() + (reserved + shards) as usize > limits::SHARDS_MAX {
             return Err(Refusal::TooMany {
                 field: "shards of all namespaces".to_string(),
                 limit: limits::SHARDS_MAX as u64,
@@ -318,16 +363,9 @@ impl Naming {
             first_shard: self.last_shard.next(),
             shards,
             settings: settings.clone(),
+            origin: None,
         };
         self.last_shard = ShardId(self.last_shard.0 + u64::from(shards));
-        for shard in namespace.shard_ids() {
-            let mut row = ShardRow::new(namespace.id, settings.row_min_in_sync());
-            row.revision = revision;
-            let reused = self.shards.insert(shard, row);
-            assert!(reused.is_none(), "shard {shard} exists already");
-        }
-        self.names.insert(name.to_string(), namespace.id);
-        self.namespaces.insert(namespace.id, namespace.clone());
         Ok(namespace)
     }
 }

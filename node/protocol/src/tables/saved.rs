@@ -79,7 +79,7 @@ impl Tables {
 /// The epoch of a shard that was never placed.
 const NOT_PLACED: Epoch = Epoch::ZERO;
 /// The maximum number of clients per command.
-const CLIENTS_MAX: usize = 4_096;
+pub(super) const CLIENTS_MAX: usize = 4_096;
 /// The approximate bytes of names and endpoints per command. A larger binding is not split.
 const BINDING_BYTES: usize = 256 * 1024;
 /// The maximum number of grants per command. A grant has at most 5 KiB.

@@ -115,6 +115,10 @@ impl Tables {
         !unknown.any(|(first, last)| (*first..=*last).contains(&shard))
             && shard <= self.naming.last_shard
             && shard > ShardId::ZERO
+            && !self
+                .naming
+                .reserved()
+                .any(|it| it.shard_range().contains(&shard))
             && !self.naming.shards.contains_key(&shard)
     }
 

@@ -4,6 +4,7 @@
 use super::access::AccessUpdate;
 use super::bindings::Binding;
 use super::membership::NodeRow;
+use super::namespace_restore::Reservation;
 use super::naming::Namespace;
 use super::row::ShardRow;
 use super::sessions::Session;
@@ -33,6 +34,8 @@ pub enum Changed {
     Bound(String, Binding),
     Unbound(String),
     Access(AccessUpdate),
+    /// An attempt to restore the namespace has begun. `None`: the restore has finished or was removed.
+    Restore(NamespaceId, Option<Box<Reservation>>),
 }
 
 /// The requested changes are no longer kept. The watcher must read the tables, and then watch from their revision.

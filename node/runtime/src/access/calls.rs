@@ -82,6 +82,8 @@ pub const fn needs_of(call: Call) -> Needs {
         | Call::ClusterForcePromotion
         | Call::ClusterReadTables
         | Call::ClusterRestoreTables
+        | Call::ClusterBeginNamespaceRestore
+        | Call::ClusterAdvanceNamespaceRestore
         | Call::ClusterChangeGrants
         | Call::ClusterCreateToken
         | Call::ClusterRevokeToken => Cluster(Admin),

@@ -9,12 +9,13 @@
 
 use super::manager_client::TablesUpdate;
 use super::node::Node;
+use super::services::namespace_restore;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use understudy_proto::ShardId;
 use understudy_protocol::assignment::Assignment;
-use understudy_protocol::tables::{Changed, TableChange, Tables};
+use understudy_protocol::tables::{Changed, Reservation, TableChange, Tables};
 use understudy_protocol::time::Duration as CoreDuration;
 use understudy_runtime::clock;
 
@@ -103,7 +104,23 @@ fn deleted_shards(node: &Node, tables: &Tables) -> Vec<ShardId> {
     stored
 }
 
-fn apply_update(node: &Node, update: TablesUpdate) {
+/// Returns the unfinished restores that the update removes.
+fn removed_restores(node: &Node, update: &TablesUpdate) -> Vec<Arc<Reservation>> {
+    let is_deleted = |shard| match update {
+        TablesUpdate::Tables(tables) => tables.shard_is_deleted(shard),
+        TablesUpdate::Changes(_, changes) => changes
+            .iter()
+            .any(|it| it.what == Changed::ShardDeleted(shard)),
+    };
+    let directory = node.directory.read();
+    let removed = directory
+        .reservations()
+        .filter(|it| is_deleted(it.namespace.first_shard));
+    removed.cloned().collect()
+}
+
+fn apply_update(node: &Arc<Node>, update: TablesUpdate) {
+    let removed_restores = removed_restores(node, &update);
     let deleted = match &update {
         TablesUpdate::Tables(tables) => deleted_shards(node, tables),
         TablesUpdate::Changes(..) => Vec::new(),
@@ -167,6 +184,9 @@ fn apply_update(node: &Node, update: TablesUpdate) {
     }
     for (shard, assignment) in assignments {
         node.host.assign(shard, assignment);
+    }
+    for reservation in removed_restores {
+        tokio::spawn(namespace_restore::discard(node.clone(), reservation));
     }
     // Report the revision last, because an admin may be waiting until the node has applied all of it.
     let grants_changed = grants > old_grants;

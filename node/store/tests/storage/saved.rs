@@ -1,5 +1,7 @@
 //! Tests backing up a replica and restoring it into another store.
 
+mod relocation;
+
 use crate::world::{Disk, Killed, SHARD, Store, batch, contents, orphan, puts, trim_log, undo};
 use bytes::Bytes;
 use understudy_proto::LogPosition;
@@ -310,6 +312,27 @@ fn chain_of(times_ms: &[u64]) -> (Disk, Vec<SavedShardPart>, Vec<Contents>) {
     chain.pop();
     chain.extend(saved_since(&disk, Some(since)));
     (disk, chain, moments)
+}
+
+#[test]
+fn a_chain_restores_across_a_change_of_mode() {
+    for ends_in_sync in [false, true] {
+        let (disk, mut chain, moments) = chain_of(&[1_000, 2_000]);
+        for (_, part) in &mut chain {
+            if let SavedPart::Head(head) = part
+                && head.is_incremental == ends_in_sync
+            {
+                head.contents.applied = Some(head.end.position);
+            }
+        }
+        for (until_ms, expected) in [(None, &all(&disk)), (Some(1_500), &moments[0])] {
+            let mut to = Disk::new();
+            restore_until(&mut to, chain.clone(), true, until_ms);
+            assert_eq!(&all(&to), expected);
+            let applied = to.database.open_shard(SHARD).unwrap().meta.live.applied;
+            assert_eq!(applied, ends_in_sync.then_some(expected.2));
+        }
+    }
 }
 
 #[test]

@@ -14,7 +14,7 @@ use understudy_devcluster::local_cluster::ready::{START_TIMEOUT, control_client,
 const KEYS: usize = 60;
 
 /// Sleeps until the next second. A backup's times are whole seconds, rounded outwards to enclose its content.
-async fn next_second() {
+pub(super) async fn next_second() {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let rest = 1_000_000_000 - since.subsec_nanos();
     sleep(Duration::from_nanos(u64::from(rest) + 1_000_000)).await;
@@ -46,7 +46,7 @@ async fn all_values(client: &Client) -> Vec<Vec<String>> {
     all
 }
 
-async fn create(endpoints: &[String], to: &Path, since: Option<&Path>) -> Value {
+pub(super) async fn create(endpoints: &[String], to: &Path, since: Option<&Path>) -> Value {
     let mut args = vec!["backup", "create", to.to_str().unwrap(), "-o", "json"];
     if let Some(since) = since {
         args.extend(["--since", since.to_str().unwrap()]);
@@ -60,7 +60,9 @@ async fn create(endpoints: &[String], to: &Path, since: Option<&Path>) -> Value 
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn cluster_is_restored_to_a_time_between_two_backups() {
     let dir = tempfile::tempdir().unwrap();
-    let [monday, tuesday, away] = ["monday", "tuesday", "away"].map(|it| dir.path().join(it));
+    let [monday, tuesday, away] =
+        ["monday", "tuesday", "away/monday"].map(|it| dir.path().join(it));
+    std::fs::create_dir(dir.path().join("away")).unwrap();
     let (cluster, old_dir) = real::cluster(1, 2, &[]).await;
     let endpoints = cluster.endpoints();
     let client = control_client(endpoints.clone()).await.unwrap();

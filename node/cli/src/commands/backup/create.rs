@@ -1,8 +1,9 @@
 //! `understudy backup create`: lists the cluster's contents and finishes the backup. `reading.rs` reads the data.
 
+use super::rate::{RATE_DEFAULT, parse_rate};
 use super::reading::{BackupJob, cannot_write, is_too_old, too_old_error};
 use super::{check_admin, document, to_rows};
-use crate::backup::{Chain, Manifest, NewBackup, SavedNamespace, time_text};
+use crate::backup::{Manifest, NewBackup, Previous, SavedNamespace, time_text};
 use crate::commands::client::ClientFlags;
 use crate::commands::exit::{CommandError, CommandResult, Exit};
 use crate::commands::output::note;
@@ -16,46 +17,33 @@ use understudy_runtime::clock;
 pub struct Args {
     /// The directory to write to. It must be new or empty
     dir: PathBuf,
-    /// Write only what is new since this backup. A restore then needs both
+    /// Write only what is new since this backup: its directory, or a copy of its manifest.json. A restore then needs both backups
     #[arg(long, value_name = "DIR")]
     since: Option<PathBuf>,
     /// How many bytes are read in a second, so that clients are not slowed down. 0: no limit
-    #[arg(long, value_name = "NUMBER", default_value_t = 32 * 1024 * 1024, value_parser = rate)]
+    #[arg(long, value_name = "NUMBER", default_value_t = RATE_DEFAULT, value_parser = parse_rate)]
     bytes_per_second: u64,
     #[command(flatten)]
     client: ClientFlags,
 }
 
-/// The minimum rate in bytes per second. Servers drop a reader that takes over a minute for one part, and an object can
-/// have 16 MiB.
-const RATE_MIN: u64 = 1024 * 1024;
-
-fn rate(text: &str) -> Result<u64, String> {
-    let rate = text.parse().ok();
-    let rate = rate.filter(|rate| *rate == 0 || *rate >= RATE_MIN);
-    rate.ok_or_else(|| format!("has to be 0, or at least {RATE_MIN}"))
-}
-
 pub async fn run(args: Args) -> CommandResult {
-    let since = args.since.as_deref().map(Chain::open).transpose()?;
-    if let Some(since) = &since {
-        // An incremental backup on top of an incomplete one could never be restored.
-        since.check_sizes()?;
-    }
+    let since = args.since.as_deref().map(Previous::open).transpose()?;
     let context = args.client.connect().await?;
     let inventory = Inventory::fetch(&context.client).await?;
     let mut manifest = inventory.manifest();
     if let Some(since) = &since {
         check_cluster(since, &manifest)?;
-        manifest.since = Some(since.as_predecessor()?);
+        manifest.since = Some(since.reference.clone());
     }
     let dir = NewBackup::begin(&args.dir)?;
     let job = BackupJob::new(&context.client, dir, args.bytes_per_second, manifest);
-    let (dir, mut manifest) = job.read(&inventory, since.as_ref()).await?;
+    let previous = since.as_ref().map(|since| &since.manifest);
+    let (dir, mut manifest) = job.read(&inventory, previous).await?;
     // Round up, so that nothing in the backup is newer than this time.
     manifest.ended = time_text(clock::unix_ms() + 999);
     let manifest = dir.finish(manifest).map_err(cannot_write)?;
-    let from = since.as_ref().map(Chain::first_time);
+    let from = since.as_ref().map(|since| &*since.reference.chain_start);
     context
         .output
         .print_done(&document(&args.dir, &manifest, from), || {
@@ -67,14 +55,13 @@ pub async fn run(args: Args) -> CommandResult {
     Ok(Exit::Done)
 }
 
-fn check_cluster(since: &Chain, manifest: &Manifest) -> Result<(), CommandError> {
-    let previous = since.newest();
+fn check_cluster(previous: &Previous, manifest: &Manifest) -> Result<(), CommandError> {
     if previous.manifest.cluster_id == manifest.cluster_id {
         return Ok(());
     }
     let what = format!(
         "{} is a backup of another cluster",
-        previous.path().display()
+        previous.reference.folder
     );
     Err(CommandError::usage(what, "make a backup without --since"))
 }

@@ -1,6 +1,7 @@
 //! `understudy backup`: creates and verifies the backups that `restore` reads.
 
 mod create;
+pub mod rate;
 mod reading;
 mod verify;
 

@@ -6,7 +6,8 @@
 //! no client that has ended can still write to the restored cluster.
 
 use super::create::Inventory;
-use crate::backup::{Chain, Manifest, NewBackup, PartWriter, SavedShard};
+use super::rate::RateLimiter;
+use crate::backup::{Manifest, NewBackup, PartWriter, SavedShard};
 use crate::commands::client::public_address;
 use crate::commands::exit::{CommandError, Exit};
 use crate::commands::output::Progress;
@@ -14,7 +15,7 @@ use prost::Message;
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 use understudy_client::proto::failure::Reason;
 use understudy_client::{Class, Client, Error, Parts, v1};
 use understudy_protocol::ttl::is_index_key;
@@ -77,14 +78,14 @@ impl<'a> BackupJob<'a> {
         }
     }
 
-    /// Reads everything, and returns the backup and manifest for the caller to finish. `since` is the chain that this
+    /// Reads everything, and returns the backup and manifest for the caller to finish. `since` is the manifest that this
     /// backup builds on.
     pub async fn read(
         mut self,
         inventory: &Inventory,
-        since: Option<&Chain>,
+        since: Option<&Manifest>,
     ) -> Result<(NewBackup, Manifest), CommandError> {
-        let shards = since.map_or(&[][..], |since| &since.newest().manifest.shards);
+        let shards = since.map_or(&[][..], |since| &since.shards);
         let previous = shards.iter().map(|shard| {
             let last = v1::Pair {
                 epoch: shard.epoch,
@@ -380,31 +381,6 @@ impl PartCounts {
         self.requests += part.requests.len() as u64;
         self.records += part.records.len() as u64;
         self.orphans += part.orphans.len();
-    }
-}
-
-/// Limits the read rate. Backpressure makes the servers read no faster.
-struct RateLimiter {
-    bytes_per_second: u64,
-    next: Instant,
-}
-
-impl RateLimiter {
-    fn new(bytes_per_second: u64) -> RateLimiter {
-        RateLimiter {
-            bytes_per_second,
-            next: Instant::now(),
-        }
-    }
-
-    async fn wait(&mut self, bytes: usize) {
-        if self.bytes_per_second == 0 {
-            return;
-        }
-        let time = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
-        // Time spent waiting for the cluster does not allow a burst afterwards.
-        self.next = self.next.max(Instant::now()) + time;
-        sleep_until(self.next).await;
     }
 }
 

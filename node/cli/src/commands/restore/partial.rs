@@ -15,12 +15,18 @@ pub struct Partial {
 impl Partial {
     /// Reports the gaps that the manifests show.
     pub fn from_manifests(point: &RestorePoint<'_>, sources: &[ShardSource<'_>]) -> Partial {
-        let mut partial = Partial::default();
+        let mut partial = Partial::from_sources(sources);
         let ended = &point.base().manifest.ended;
         for namespace in point.later_namespaces() {
             note!("namespace {namespace} is left out: it was made after {ended}");
             partial.namespaces.push(namespace.to_string());
         }
+        partial
+    }
+
+    /// Reports the shards that the backups do not cover up to the target time.
+    pub fn from_sources(sources: &[ShardSource<'_>]) -> Partial {
+        let mut partial = Partial::default();
         for source in sources {
             if let Some(as_of) = source.covered_until {
                 let why = "no backup has its log after that";

@@ -58,6 +58,7 @@ mod tests {
                 first_shard: ShardId(1),
                 shards: 2,
                 settings: NamespaceSettings::default(),
+                origin: None,
             }],
             ..SavedTables::default()
         };

@@ -28,7 +28,7 @@ impl Target {
         // A node that is down could come back with the leftovers of an earlier restore.
         if let Some(down) = nodes.iter().find(|node| node.state == "down") {
             let what = format!(
-                "node {} is down; start it, or remove it with `understudy cluster remove`, and {RETRY_ADVICE}",
+                "node {0} is down; start it, or remove it with `understudy cluster remove {0}`, and {RETRY_ADVICE}",
                 down.node
             );
             return Err(CommandError::new(Exit::Unavailable, what, "", ""));
@@ -68,20 +68,39 @@ pub fn assign_shards(
         .iter()
         .map(|namespace| (namespace.name.as_str(), &namespace.sites))
         .collect();
-    let mut load = vec![0; targets.len()];
+    let mut placer = Placer::new(targets.len());
     let mut placement = HashMap::new();
     for source in sources {
         let allowed = sites.get(source.saved.namespace.as_str());
         let is_allowed = |at: &usize| {
             allowed.is_none_or(|sites| sites.is_empty() || sites.contains(&targets[*at].site))
         };
-        let all = 0..targets.len();
-        let best = all.clone().filter(is_allowed).min_by_key(|at| load[*at]);
-        // If no node is in an allowed site, use any node.
-        let best = best.or_else(|| all.min_by_key(|at| load[*at]));
-        let best = best.expect("there is a node");
-        load[best] += source.bytes;
-        placement.insert(source.saved.shard_id, best);
+        placement.insert(
+            source.saved.shard_id,
+            placer.place(source.bytes, is_allowed),
+        );
     }
     placement
+}
+
+/// Spreads shards over nodes by their sizes.
+pub struct Placer {
+    /// The bytes assigned to each node. Never empty.
+    load: Vec<u64>,
+}
+
+impl Placer {
+    pub fn new(nodes: usize) -> Placer {
+        Placer {
+            load: vec![0; nodes],
+        }
+    }
+
+    /// Returns the index of the least loaded node that is allowed, or of any node if none is allowed.
+    pub fn place(&mut self, bytes: u64, is_allowed: impl Fn(&usize) -> bool) -> usize {
+        let best = (0..self.load.len()).min_by_key(|at| (!is_allowed(at), self.load[*at]));
+        let best = best.expect("there is a node");
+        self.load[best] += bytes;
+        best
+    }
 }

@@ -488,6 +488,7 @@ impl Watch {
             }),
             Changed::Settings(_)
             | Changed::ShardDeleted(_)
+            | Changed::Restore(..)
             | Changed::Session(..)
             | Changed::Access(_) => None,
         }

@@ -5,6 +5,7 @@
 
 mod access;
 mod lost_stores;
+mod namespace_restore;
 mod nodes;
 mod restore;
 mod sessions;
@@ -92,6 +93,7 @@ impl Tables {
                 Changed::Access(_) => {}
                 Changed::Namespace(_)
                 | Changed::NamespaceDeleted(_)
+                | Changed::Restore(..)
                 | Changed::Shard(..)
                 | Changed::ShardDeleted(_) => self.naming.revision = revision,
             }
@@ -167,6 +169,7 @@ impl Tables {
                 self.raise_feature_level(*to, *membership, changes)
             }
             Command::Restore(step) => self.restore(step, changes),
+            Command::RestoreNamespace(step) => self.apply_namespace_restore(step, changes),
             Command::ChangeAccess { by, change } => self.change_access(by, change, changes),
         }
     }

@@ -32,7 +32,7 @@ pub(in crate::tables) const COUNTER_MAX: u64 = 1 << 62;
 
 impl Tables {
     pub(super) fn restore(&mut self, step: &RestoreStep, changes: &mut Changes) -> CommandResult {
-        if !self.naming.namespaces.is_empty() {
+        if !self.naming.namespaces.is_empty() || !self.naming.restores.is_empty() {
             return Err(not_allowed(
                 "a backup is restored into a cluster without namespaces, and this one has some",
             ));
@@ -141,7 +141,7 @@ impl Tables {
     }
 
     /// Restores one session. A session that is closed in the backup is closed here too.
-    fn restore_session(&mut self, client: ClientId, open: bool, changes: &mut Changes) {
+    pub(super) fn restore_session(&mut self, client: ClientId, open: bool, changes: &mut Changes) {
         let known = self.sessions.rows.get(&client);
         if known.is_some_and(|row| open || row.state == SessionState::Closed) {
             return;
@@ -161,7 +161,7 @@ impl Tables {
     }
 
     /// Sets the owner of a restored session. A session that already has an owner keeps it.
-    fn restore_owner(&mut self, client: ClientId, owner: &str, changes: &mut Changes) {
+    pub(super) fn restore_owner(&mut self, client: ClientId, owner: &str, changes: &mut Changes) {
         let known = self.sessions.rows.get_mut(&client);
         if let Some(row) = known.filter(|row| row.owner.is_none()) {
             row.owner = Some(owner.into());
@@ -212,7 +212,7 @@ impl Tables {
         Ok(())
     }
 
-    fn restore_namespace(
+    pub(super) fn restore_namespace(
         &mut self,
         namespace: &Namespace,
         rows: &[RestoredRow],

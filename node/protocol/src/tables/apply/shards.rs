@@ -117,6 +117,9 @@ impl Tables {
     }
 
     pub(super) fn delete_namespace(&mut self, name: &str, changes: &mut Changes) -> CommandResult {
+        if self.remove_restore(name, changes) {
+            return self.done_answer(changes);
+        }
         let namespace = self.known_namespace(name)?;
         for shard in namespace.shard_ids() {
             let row = self.naming.shards.remove(&shard);

@@ -247,6 +247,7 @@ impl Tables {
     /// created later: they are not deleted, and no other shard gets their ids.
     fn reserve_ids(&mut self, inputs: &Inventories, report: &mut RecoveryReport) {
         let naming = &mut self.naming;
+        naming.forget_restores();
         let named = naming.shards.keys().next_back().copied();
         let known = naming.last_shard.max(named.unwrap_or_default());
         let mut last = known;

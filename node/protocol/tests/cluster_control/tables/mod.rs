@@ -17,6 +17,7 @@ mod harness;
 mod in_sync;
 mod late;
 mod lost_stores;
+mod namespace_restore;
 mod namespaces;
 mod random;
 mod recovered_again;

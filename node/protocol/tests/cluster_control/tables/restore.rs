@@ -9,15 +9,15 @@ use understudy_protocol::tables::invariants::violations;
 use understudy_protocol::tables::saved::RestoredRow;
 use understudy_protocol::tables::*;
 
-const NOW: u64 = 1_800_000_000_000;
+pub(super) const NOW: u64 = 1_800_000_000_000;
 /// The minimum gap between the epochs of the lost cluster and those of the restored one.
 const BEYOND: u64 = 1 << 32;
 
-fn client(n: u128) -> ClientId {
+pub(super) fn client(n: u128) -> ClientId {
     ClientId::from_parts(NOW, n)
 }
 
-fn clock(harness: &mut TablesHarness, to_ms: u64) {
+pub(super) fn clock(harness: &mut TablesHarness, to_ms: u64) {
     let from_ms = harness.tables.clock_ms();
     let step = true;
     let raise = raise_clock(from_ms, to_ms, step);
@@ -44,7 +44,7 @@ pub(super) fn backup(mode: ReplicationMode) -> (SavedTables, ShardId) {
 }
 
 /// A cluster with one node and no namespace.
-fn empty() -> (TablesHarness, ProcessId) {
+pub(super) fn empty() -> (TablesHarness, ProcessId) {
     let mut harness = TablesHarness::default();
     clock(&mut harness, NOW + 1_000);
     let node = harness.register("other", 77, "a").unwrap();

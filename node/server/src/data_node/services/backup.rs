@@ -1,7 +1,7 @@
 //! The `Backup` service of a data node: streams a consistent snapshot of a replica for a backup, and accepts restores
-//! (`restore.rs`).
+//! of a cluster (`restore.rs`) or of one namespace (`namespace_restore.rs`).
 
-use super::restore;
+use super::{namespace_restore, restore};
 use crate::data_node::node::Node;
 use futures::{Stream, StreamExt};
 use std::pin::Pin;
@@ -103,8 +103,14 @@ impl Backup for BackupServer {
         &self,
         request: Request<Streaming<RestoreShardRequest>>,
     ) -> Result<Response<RestoreResponse>, Status> {
-        let parts = request.into_inner();
-        Ok(Response::new(restore::restore(&self.node, parts).await?))
+        let mut parts = request.into_inner();
+        let first = parts.message().await?.ok_or_else(restore::truncated)?;
+        // Only the restore of a whole cluster is prepared. Both kinds of id are revisions, so they never collide.
+        let is_prepared = *self.node.restore.read().await == first.restore;
+        Ok(Response::new(match is_prepared {
+            true => restore::restore(&self.node, first, parts).await?,
+            false => namespace_restore::receive(&self.node, first, parts).await?,
+        }))
     }
 }
 

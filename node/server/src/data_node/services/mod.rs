@@ -5,6 +5,7 @@ pub mod backup;
 pub mod distribution;
 pub mod inventory;
 pub mod maintenance;
+pub(super) mod namespace_restore;
 pub mod naming;
 pub mod objects;
 pub mod replica;

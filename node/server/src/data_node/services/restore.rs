@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::{Status, Streaming};
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::v1::{RestoreResponse, RestoreShardRequest};
+use understudy_proto::v1::{RestoreResponse, RestoreShardRequest, ShardPart};
 use understudy_proto::{LogPosition, Revision, ShardId};
 use understudy_protocol::codec::Malformed;
 use understudy_protocol::saved::{
@@ -37,7 +37,7 @@ pub(super) async fn prepare(node: &Node, restore: u64) -> Result<RestoreResponse
         return Err(superseded());
     }
     catch_up(node, Revision(restore)).await?;
-    if node.directory.read().namespaces().next().is_some() {
+    if has_namespaces(node) {
         let why = "the cluster has namespaces, and a restore removes what a node has";
         return Err(Failure::no(Reason::NotAllowed, why));
     }
@@ -54,9 +54,14 @@ pub(super) async fn prepare(node: &Node, restore: u64) -> Result<RestoreResponse
     Ok(base_response(node))
 }
 
+fn has_namespaces(node: &Node) -> bool {
+    let directory = node.directory.read();
+    directory.namespaces().next().is_some() || directory.reservations().next().is_some()
+}
+
 /// Waits until this node has the tables of `revision`, which identifies the restore and fixes the feature level. Also
 /// waits for the leader's current revision, which shows whether a namespace exists.
-async fn catch_up(node: &Node, revision: Revision) -> Result<(), Failure> {
+pub(super) async fn catch_up(node: &Node, revision: Revision) -> Result<(), Failure> {
     let caught_up = async {
         let Some(newest) = node.leader_revision.after(clock::now()).await else {
             // The node is stopping.
@@ -74,7 +79,7 @@ async fn catch_up(node: &Node, revision: Revision) -> Result<(), Failure> {
     timeout(CATCH_UP_LIMIT, caught_up).await.map_err(timed_out)
 }
 
-fn orphans(stored: &dyn Stored, shard: ShardId) -> Result<Vec<LogPosition>, StoreError> {
+pub(super) fn orphans(stored: &dyn Stored, shard: ShardId) -> Result<Vec<LogPosition>, StoreError> {
     let mut positions = Vec::new();
     loop {
         let page = stored.orphans(shard, positions.last().copied(), ORPHANS_BYTES)?;
@@ -85,26 +90,19 @@ fn orphans(stored: &dyn Stored, shard: ShardId) -> Result<Vec<LogPosition>, Stor
     }
 }
 
-/// Receives and stores the parts of one shard, up to the end marker.
+/// Receives and stores the parts of one shard, up to the end marker. `message` is the first of the stream.
 pub(super) async fn restore(
     node: &Node,
+    mut message: RestoreShardRequest,
     mut parts: Streaming<RestoreShardRequest>,
 ) -> Result<RestoreResponse, Status> {
-    let malformed = |why: Malformed| Failure::field("part", why.0);
     let (mut restoring, mut until_ms) = (None, None);
-    while let Some(message) = parts.message().await? {
+    loop {
         let newest = node.restore.read().await;
         if *newest != message.restore || message.restore == 0 {
             return Err(superseded().into());
         }
-        let part = message
-            .part
-            .ok_or(Malformed("missing"))
-            .map_err(malformed)?;
-        let (shard, part) = to_saved_part(part).map_err(malformed)?;
-        if let SavedPart::Head(head) = &part {
-            check_level(node, head.feature_level.0)?;
-        }
+        let (shard, part) = decode_part(node, message.part)?;
         until_ms = until_ms.or(Some(message.until_ms).filter(|until_ms| *until_ms > 0));
         let is_end = part == SavedPart::End;
         let log_bytes = node.log_bytes;
@@ -128,8 +126,26 @@ pub(super) async fn restore(
                 ..base_response(node)
             });
         }
+        drop(newest);
+        message = parts.message().await?.ok_or_else(truncated)?;
     }
-    Err(Failure::field("part", "the stream ended before the last part").into())
+}
+
+pub(super) fn decode_part(node: &Node, part: Option<ShardPart>) -> Result<SavedShardPart, Failure> {
+    let part = part.ok_or(Malformed("missing"));
+    let (shard, part) = part.and_then(to_saved_part).map_err(malformed)?;
+    if let SavedPart::Head(head) = &part {
+        check_level(node, head.feature_level.0)?;
+    }
+    Ok((shard, part))
+}
+
+pub(super) fn malformed(why: Malformed) -> Failure {
+    Failure::field("part", why.0)
+}
+
+pub(super) fn truncated() -> Failure {
+    Failure::field("part", "the stream ended before the last part")
 }
 
 /// A backup's log may have records that its objects do not reflect yet. Applies the next few of these records.
@@ -163,10 +179,10 @@ fn changes_for(
     }
 }
 
-fn superseded() -> Failure {
+pub(super) fn superseded() -> Failure {
     Failure::no(
         Reason::NotAllowed,
-        "the restore was not prepared on this process, or another one began since",
+        "the restore was removed, another one began since, or it was not prepared on this process",
     )
 }
 
@@ -182,7 +198,7 @@ fn check_level(node: &Node, level: u32) -> Result<(), Failure> {
     }
 }
 
-fn base_response(node: &Node) -> RestoreResponse {
+pub(super) fn base_response(node: &Node) -> RestoreResponse {
     RestoreResponse {
         node: node.me.node.0,
         store_id: Bytes::copy_from_slice(&node.me.store.to_bytes()),

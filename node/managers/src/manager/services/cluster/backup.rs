@@ -18,9 +18,9 @@ use understudy_proto::limits::{COMMAND_BYTES_MAX, LIST_BYTES_MAX};
 use understudy_proto::v1::{self, RestoreTablesRequest, RestoreTablesResponse, TablesPart};
 use understudy_proto::{Epoch, Incarnation, NamespaceId, NodeId, ProcessId, Revision, ShardId};
 use understudy_protocol::control::message;
-use understudy_protocol::features::Feature;
+use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::tables::access::Administrator;
-use understudy_protocol::tables::{Command, RestoreStep, RestoredCopy, SavedTables};
+use understudy_protocol::tables::{Command, RestoreStep, RestoredCopy, SavedTables, Tables};
 use understudy_wire::to_store_id;
 
 const PART_BYTES: usize = 1024 * 1024;
@@ -102,13 +102,7 @@ impl RestoredTables {
                 shards.insert(ShardId(shard.shard), restored_copy(&shard)?);
             }
         }
-        let mut tables: SavedTables =
-            message::decode(&bytes).map_err(|why| Failure::field("part", why))?;
-        if !newest.is_empty() {
-            let newest = message::decode(&newest);
-            let newest = newest.map_err(|why| Failure::field("newest_part", why))?;
-            tables = tables.merged_with_newest(newest);
-        }
+        let tables = decode_tables(&bytes, &newest)?;
         Ok(RestoredTables {
             request_id,
             restore,
@@ -131,16 +125,8 @@ impl RestoredTables {
         timeout: Duration,
     ) -> Result<RestoreTablesResponse, Failure> {
         let view = access.view(false, timeout).await?;
-        view.with(|tables| {
-            let (current, required) = (tables.feature_level(), self.tables.feature_level);
-            let required = required.max(Feature::Restores.level());
-            let why =
-                format!("a restore needs feature level {required}, and this cluster has {current}");
-            match required <= current {
-                true => Ok(()),
-                false => Err(Failure::no(Reason::NotAllowed, why)),
-            }
-        })?;
+        let required = self.tables.feature_level.max(Feature::Restores.level());
+        view.with(|tables| check_feature_level(tables, required))?;
         let run = |id, step| access.commit(id, Command::Restore(Box::new(step)), timeout);
         if self.restore > Revision::ZERO {
             let step = self.final_step()?;
@@ -183,8 +169,27 @@ impl RestoredTables {
     }
 }
 
+pub(super) fn check_feature_level(tables: &Tables, required: FeatureLevel) -> Result<(), Failure> {
+    let current = tables.feature_level();
+    if required <= current {
+        return Ok(());
+    }
+    let why = format!("a restore needs feature level {required}, and this cluster has {current}");
+    Err(Failure::no(Reason::NotAllowed, why))
+}
+
+/// Decodes a backup's tables. `newest` is empty, or has the tables of a later backup of the same chain.
+pub(super) fn decode_tables(base: &[u8], newest: &[u8]) -> Result<SavedTables, Failure> {
+    let tables: SavedTables = message::decode(base).map_err(|why| Failure::field("part", why))?;
+    if newest.is_empty() {
+        return Ok(tables);
+    }
+    let newest = message::decode(newest).map_err(|why| Failure::field("newest_part", why))?;
+    Ok(tables.merged_with_newest(newest))
+}
+
 /// Appends a part to `bytes`, unless that exceeds the size limit.
-fn append_part(field: &str, bytes: &mut BytesMut, part: &[u8]) -> Result<(), Failure> {
+pub(super) fn append_part(field: &str, bytes: &mut BytesMut, part: &[u8]) -> Result<(), Failure> {
     let length = bytes.len() + part.len();
     if length > LIST_BYTES_MAX {
         return Err(Failure::too_large(field, length, LIST_BYTES_MAX));

@@ -9,6 +9,7 @@ mod feature_level;
 mod forced_promotion;
 mod grants;
 mod leader;
+mod namespace_restore;
 mod namespaces;
 mod overview;
 mod primary_move;
@@ -108,6 +109,28 @@ impl Cluster for ClusterServer {
         self.access.check_owner(&caller, restore.request_id())?;
         let restored = restore.apply(&self.access, admin, timeout).await?;
         Ok(Response::new(restored))
+    }
+
+    async fn begin_namespace_restore(
+        &self,
+        request: Request<Streaming<BeginNamespaceRestoreRequest>>,
+    ) -> Result<Response<BeginNamespaceRestoreResponse>, Status> {
+        let (admin, timeout) = (administrator(request.extensions()), call_timeout(&request));
+        principal_of(&request)?.begin_command(|| "begin to restore one namespace".to_string());
+        let received = namespace_restore::receive(request.into_inner()).await?;
+        let begun = namespace_restore::begin(&self.access, received, admin, timeout).await?;
+        Ok(Response::new(begun))
+    }
+
+    async fn advance_namespace_restore(
+        &self,
+        request: Request<AdvanceNamespaceRestoreRequest>,
+    ) -> Result<Response<AdvanceNamespaceRestoreResponse>, Status> {
+        let (id, timeout) = (request.get_ref().namespace_id, call_timeout(&request));
+        principal_of(&request)?.begin_command(|| format!("continue to restore namespace {id}"));
+        let revision =
+            namespace_restore::advance(&self.access, request.into_inner(), timeout).await?;
+        Ok(Response::new(AdvanceNamespaceRestoreResponse { revision }))
     }
 
     async fn change_grants(
@@ -279,9 +302,15 @@ impl Cluster for ClusterServer {
             .access
             .view(request.get_ref().stale, call_timeout(&request))
             .await?;
-        Ok(Response::new(view.with(|tables| ListNamespacesResponse {
-            namespaces: tables.namespaces().map(namespace).collect(),
-            revision: tables.revision().0,
+        Ok(Response::new(view.with(|tables| {
+            ListNamespacesResponse {
+                namespaces: tables.namespaces().map(namespace).collect(),
+                restoring: tables
+                    .pending_restores()
+                    .map(namespace_restore::progress)
+                    .collect(),
+                revision: tables.revision().0,
+            }
         })))
     }
 

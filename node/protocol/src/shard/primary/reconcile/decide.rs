@@ -371,13 +371,9 @@ impl History for OrphanCheck<'_> {
 /// again.
 fn as_original(record: &Record) -> RequestRecord {
     let record = record.clone().into_request();
-    let mut record = record.expect("the orphan is a request record");
-    if let Some(first) = record.body.earlier.first() {
-        record.position = *first;
-        record.body.earlier.clear();
-        record.body.merged = None;
-    }
     record
+        .expect("the orphan is a request record")
+        .into_original()
 }
 
 fn creates(change: &ObjectChange) -> bool {

@@ -130,7 +130,8 @@ pub(super) fn check(
         let shard = namespace
             .shard(index)
             .expect("the index is below the count");
-        let shard_request = ShardRequest::call(id, namespace.id, function_call, floor);
+        let shard_request =
+            ShardRequest::call(id, namespace.fingerprint_id(), function_call, floor);
         let write = ClientWrite {
             request: shard_request,
             copies: request.copies,
@@ -172,9 +173,10 @@ pub(super) fn check(
         Vec::new()
     };
     let (ops, preconditions) = (content.ops, content.preconditions);
+    let origin = namespace.fingerprint_id();
     let shard_request = match conflict {
-        None => ShardRequest::new(id, namespace.id, ops, preconditions, floor),
-        Some(conflict) => resolution(id, namespace.id, conflict, ops, preconditions, floor),
+        None => ShardRequest::new(id, origin, ops, preconditions, floor),
+        Some(conflict) => resolution(id, origin, conflict, ops, preconditions, floor),
     };
     Ok(CheckedWrite {
         shard,

@@ -15,6 +15,7 @@ use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::limits::{
     CONFLICT_VALUES_BYTES_MAX, CONFLICTS_PAGE_MAX, SHARDS_PER_NAMESPACE_MAX,
 };
+use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::v1::get_conflict_response::Here;
 use understudy_proto::v1::list_conflicts_response::Conflict as Listed;
 use understudy_proto::{LogPosition, NodeId, ShardId, v1};
@@ -322,7 +323,7 @@ pub(super) async fn get(
     })?;
     let (request, cut_off) = wire::to_conflict_id("id", query.id.clone())?;
     let local_failure = match get_locally(node, shard, conflict_key(request, cut_off)).await {
-        Ok(answer) => return Ok(answer),
+        Ok(answer) => return Ok(within_shard(answer, query.shard, namespace.shards)),
         Err(local_failure) => local_failure,
     };
     let primary = node.forward_target(shard, &local_failure);
@@ -343,6 +344,21 @@ pub(super) async fn get(
         }
         None => Err(node.with_primary(shard, local_failure)),
     }
+}
+
+/// Leaves out the current objects of keys that a restore has moved to other shards. This shard does not have them, and a
+/// resolution could not test them. Their changes go last, so that the other changes still line up with `here`.
+fn within_shard(
+    mut conflict: v1::GetConflictResponse,
+    index: u32,
+    shards: u32,
+) -> v1::GetConflictResponse {
+    let is_moved = |key: &Bytes| shard_index(key, shards) != index;
+    conflict.here.retain(|here| !is_moved(&here.key));
+    if let Some(record) = &mut conflict.cut_off {
+        record.changes.sort_by_key(|change| is_moved(&change.key));
+    }
+    conflict
 }
 
 async fn get_locally(

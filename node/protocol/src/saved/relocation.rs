@@ -1,0 +1,173 @@
+//! Restores a backed-up shard under new shard ids: into one shard, or split into several *targets* (`split.rs`).
+//!
+//! # Why the invariants hold
+//!
+//! - Records contain their shard's id, and may have keys of several targets. So they are applied and not stored. Each
+//!   target ends like a replica whose log is fully trimmed: its base is the source's last position, with the source's
+//!   checksum and epoch starts. Log positions in objects, conditions and tokens therefore keep their meaning.
+//! - The uncommitted records of an `in_sync` shard are applied too, as a promotion of this replica would commit them.
+//! - A dedup entry does not name its keys, so every target gets all entries and floors. A retry finds its entry in
+//!   whichever target it reaches (I8).
+//! - The shard's expiry state names a revision of the tables that knows the ended sessions. It is replaced by the revision
+//!   of the restore, because another cluster's revisions mean nothing here.
+//! - Subscribers belong to the source namespace, and are left out. So are the updates that wait for their consent, which
+//!   have not taken effect and would otherwise be applied without it (I10).
+
+use super::split::Split;
+use super::{GENERATION, Restoring, SavedHead, SavedPart};
+use crate::codec::Malformed;
+use crate::consent::{SUBSCRIBER_PREFIX, is_open_key};
+use crate::object::Object;
+use crate::record::conflict::is_conflict_key;
+use crate::record::expiry::{ShardState, shard_state_id};
+use crate::store::{StoreChange, StoreError, Stored};
+use crate::tables::{ReplicationMode, Reservation};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use understudy_proto::{Revision, ShardId};
+
+/// Converts the parts of one source shard into store changes for its targets.
+#[derive(Debug)]
+pub struct Relocation {
+    source: Restoring,
+    split: Split,
+    attempt: Revision,
+    mode: ReplicationMode,
+}
+
+/// The store changes of one step.
+#[derive(Debug)]
+pub struct TargetChanges {
+    /// Has an entry for every target.
+    own: BTreeMap<ShardId, Vec<StoreChange>>,
+    shared: Vec<StoreChange>,
+}
+
+impl TargetChanges {
+    /// Returns one batch for each target that changes. The shared changes are copied only as the iterator advances.
+    pub fn into_batches(self) -> impl Iterator<Item = (ShardId, Vec<StoreChange>)> {
+        let TargetChanges { own, shared } = self;
+        own.into_iter().filter_map(move |(shard, mut changes)| {
+            changes.extend_from_slice(&shared);
+            (!changes.is_empty()).then_some((shard, changes))
+        })
+    }
+}
+
+impl Relocation {
+    /// Starts with the head of the source shard `shard`. The changes discard the data of an earlier attempt.
+    pub fn begin(
+        reservation: &Reservation,
+        shard: ShardId,
+        head: SavedHead,
+        until_ms: Option<u64>,
+    ) -> Result<(Relocation, TargetChanges), Malformed> {
+        let index = reservation.source_index(shard);
+        let index = index.ok_or(Malformed("a shard of another namespace"))?;
+        let (source, changes) = Restoring::begin(shard, head, 0, until_ms)?;
+        let relocation = Relocation {
+            source,
+            split: Split::new(reservation, index),
+            attempt: reservation.attempt(),
+            mode: reservation.namespace.settings.mode,
+        };
+        let changes = relocation.distribute(changes);
+        Ok((relocation, changes))
+    }
+
+    /// Returns the progress of the source shard.
+    pub fn source(&self) -> &Restoring {
+        &self.source
+    }
+
+    /// Returns the changes for the next part. After each part, call `apply_records` while the source has unapplied
+    /// records. After the end marker, call `finish` too.
+    pub fn add_part(&mut self, part: SavedPart) -> Result<TargetChanges, Malformed> {
+        let changes = match part {
+            SavedPart::Objects(mut objects) => {
+                objects.retain(|(key, _)| is_restored(key));
+                self.source.add_part(SavedPart::Objects(objects))?
+            }
+            SavedPart::Orphans(_) => return Err(Malformed("orphans inside a shard")),
+            SavedPart::End => {
+                // Without a commit point, all records are due.
+                self.source.head.contents.applied = None;
+                Vec::new()
+            }
+            part => self.source.add_part(part)?,
+        };
+        Ok(self.distribute(changes))
+    }
+
+    /// Applies some of the waiting records. `stored` must reflect all earlier changes.
+    pub fn apply_records(&mut self, stored: &dyn Stored) -> Result<TargetChanges, StoreError> {
+        let lookup = |key: &Bytes| find_object(&self.split, stored, key);
+        let changes = self.source.apply_with(is_restored, lookup)?;
+        Ok(self.distribute(changes))
+    }
+
+    /// Returns the changes that make the targets' contents live.
+    pub fn finish(&self) -> Result<TargetChanges, Malformed> {
+        let (mut meta, last) = (self.source.final_meta()?, self.source.last);
+        (meta.live.base, meta.live.base_checksum) = (last.position, last.checksum);
+        meta.live.applied = (self.mode == ReplicationMode::InSync).then_some(last.position);
+        Ok(self.distribute(vec![StoreChange::PutMeta(Box::new(meta))]))
+    }
+
+    /// Assigns the source's changes to the targets. They contain each object at most once, so their order matters only
+    /// among the shared changes.
+    fn distribute(&self, changes: Vec<StoreChange>) -> TargetChanges {
+        let targets = self.split.targets().iter();
+        let mut own: BTreeMap<_, _> = targets.map(|shard| (*shard, Vec::new())).collect();
+        let mut shared = Vec::new();
+        for mut change in changes {
+            let target = match &mut change {
+                StoreChange::AppendRecord { .. } | StoreChange::TrimLog { .. } => continue,
+                StoreChange::PutObject {
+                    key,
+                    object: Some(object),
+                    ..
+                } => Some(self.split.target_of_object(key, object)),
+                StoreChange::PutObject { key, .. } if !is_conflict_key(key) => {
+                    Some(self.split.target_of_key(key))
+                }
+                StoreChange::PutDedup {
+                    id,
+                    entry: Some(entry),
+                    ..
+                } if *id == shard_state_id() => {
+                    let mut state = ShardState::from_entry(entry);
+                    state.sessions = self.attempt;
+                    *entry = state.entry();
+                    None
+                }
+                _ => None,
+            };
+            match target {
+                Some(target) => own.entry(target).or_default().push(change),
+                None => shared.push(change),
+            }
+        }
+        TargetChanges { own, shared }
+    }
+}
+
+fn is_restored(key: &[u8]) -> bool {
+    !key.starts_with(SUBSCRIBER_PREFIX) && !is_open_key(key)
+}
+
+/// Reads an object from its target. The key of a conflict does not show the target, so all are searched.
+fn find_object(
+    split: &Split,
+    stored: &dyn Stored,
+    key: &Bytes,
+) -> Result<Option<Object>, StoreError> {
+    let read = |shard| stored.object(shard, GENERATION, key);
+    if !is_conflict_key(key) {
+        return read(split.target_of_key(key));
+    }
+    let mut targets = split.targets().iter();
+    targets
+        .find_map(|shard| read(*shard).transpose())
+        .transpose()
+}

@@ -1,0 +1,93 @@
+//! Decides which new shard gets each item of a backed-up shard.
+//!
+//! A key's shard is its hash modulo the number of shards. With a multiple of N shards, the keys of source shard i
+//! therefore go to the shards i, i + N, i + 2N and so on: its *targets*. No target has keys of two source shards.
+
+use crate::codec::Malformed;
+use crate::object::Object;
+use crate::record::conflict::{
+    Conflict, ConflictBody, ConflictReason, is_conflict_key, is_reserved,
+};
+use crate::record::{Body, Record, RequestBody};
+use crate::request::Op;
+use crate::store::Orphan;
+use crate::tables::Reservation;
+use crate::ttl::parse_index_key;
+use bytes::Bytes;
+use understudy_proto::ShardId;
+use understudy_proto::shard_of_key::shard_index;
+
+/// The targets of one source shard.
+#[derive(Clone, Debug)]
+pub struct Split {
+    /// In the order of their indexes. Never empty.
+    targets: Vec<ShardId>,
+    source_shards: u32,
+    shards: u32,
+}
+
+impl Split {
+    pub fn new(reservation: &Reservation, source_index: usize) -> Split {
+        let (namespace, sources) = (&reservation.namespace, reservation.stores.len());
+        let targets = namespace.shard_ids().skip(source_index).step_by(sources);
+        Split {
+            targets: targets.collect(),
+            source_shards: sources as u32,
+            shards: namespace.shards,
+        }
+    }
+
+    pub(super) fn targets(&self) -> &[ShardId] {
+        &self.targets
+    }
+
+    /// Returns the target of any key but a conflict's. An entry of the expiry index follows its object.
+    pub(super) fn target_of_key(&self, key: &Bytes) -> ShardId {
+        let expiring = parse_index_key(key).map(|(_, key)| key);
+        let index = shard_index(expiring.as_ref().unwrap_or(key), self.shards);
+        self.targets[(index / self.source_shards) as usize]
+    }
+
+    /// Returns the target of an object. A conflict follows the first key of its request.
+    pub(super) fn target_of_object(&self, key: &Bytes, object: &Object) -> ShardId {
+        if !is_conflict_key(key) {
+            return self.target_of_key(key);
+        }
+        let conflict = Conflict::of_object(object);
+        conflict.map_or(self.targets[0], |it| self.target_of_request(it.request()))
+    }
+
+    fn target_of_request(&self, request: &RequestBody) -> ShardId {
+        let first = user_keys(request).next();
+        first.map_or(self.targets[0], |key| self.target_of_key(key))
+    }
+
+    /// Rewrites an orphan for its target. An orphan with keys in several targets cannot be applied atomically any more,
+    /// so it becomes a conflict.
+    pub fn relocate_orphan(&self, orphan: Orphan) -> Result<(ShardId, Orphan), Malformed> {
+        let (mut record, _) = Record::decode(&orphan.record.bytes)?;
+        let target = match &record.body {
+            Body::Request(request) => self.target_of_request(request),
+            Body::Conflict(body) => self.target_of_request(body.conflict.request()),
+            Body::EpochStart | Body::Expiry(_) => self.targets[0],
+        };
+        record.shard = target;
+        if let Body::Request(request) = &record.body
+            && user_keys(request).any(|key| self.target_of_key(key) != target)
+        {
+            // The primary fills in the last writers when it logs the conflict.
+            let last_writers = vec![None; request.changes.len()];
+            let original = record.with_body((**request).clone()).into_original();
+            let conflict = Conflict::new(ConflictReason::Undecidable, original, last_writers);
+            record.body = Body::Conflict(Box::new(ConflictBody::new(conflict, None, None)));
+        }
+        let record = record.encode();
+        Ok((target, Orphan { record, ..orphan }))
+    }
+}
+
+fn user_keys(request: &RequestBody) -> impl Iterator<Item = &Bytes> {
+    let changed = request.changes.iter().map(|change| &change.key);
+    let keys = changed.chain(request.ops.iter().map(Op::key));
+    keys.filter(|key| !is_reserved(key))
+}

@@ -1,0 +1,186 @@
+//! Tests restoring a replica under new shard ids, split into several shards.
+
+use super::{chain_of, head};
+use crate::world::{Disk, SHARD, Store, batch, contents};
+use bytes::Bytes;
+use understudy_proto::shard_of_key::shard_index;
+use understudy_proto::{CopyId, NamespaceId, NodeId, Revision, ShardId, StoreId};
+use understudy_protocol::consent::{OPEN_PREFIX, SUBSCRIBER_PREFIX};
+use understudy_protocol::features::FeatureLevel;
+use understudy_protocol::object::Object;
+use understudy_protocol::record::RequestRecord;
+use understudy_protocol::record::conflict::{Conflict, ConflictReason};
+use understudy_protocol::record::expiry::{ShardState, shard_state_id};
+use understudy_protocol::request::Op;
+use understudy_protocol::saved::{LogEnd, Relocation, SavedHead, SavedPart, TargetChanges};
+use understudy_protocol::startup::{self, Window};
+use understudy_protocol::store::{Contents, Stored};
+use understudy_protocol::tables::{Namespace, NamespaceSettings, Reservation};
+use understudy_protocol::testing::History;
+use understudy_protocol::ttl::index_key;
+
+const FIRST: u64 = 100;
+const ATTEMPT: Revision = Revision(7);
+
+/// Restores the parts of a namespace's only shard into `shards` shards of a new store.
+fn relocate(parts: Vec<SavedPart>, shards: u32, until_ms: Option<u64>) -> Disk {
+    let reservation = Reservation {
+        namespace: Namespace {
+            id: NamespaceId(2),
+            revision: ATTEMPT,
+            name: "copy".into(),
+            first_shard: ShardId(FIRST),
+            shards,
+            settings: NamespaceSettings::default(),
+            origin: None,
+        },
+        first_source: SHARD,
+        stores: vec![CopyId {
+            node: NodeId(1),
+            store: StoreId(1),
+        }],
+    };
+    let (mut disk, mut numbers, mut parts) = (Disk::new(), 1.., parts.into_iter());
+    disk.database.raise_feature_level(FeatureLevel::KNOWN);
+    let mut write = |disk: &mut Disk, changes: TargetChanges| {
+        for (shard, changes) in changes.into_batches() {
+            disk.write(batch(shard, numbers.next().unwrap(), changes));
+        }
+    };
+    let Some(SavedPart::Head(head)) = parts.next() else {
+        panic!("the head comes first");
+    };
+    let (mut relocation, changes) = Relocation::begin(&reservation, SHARD, head, until_ms).unwrap();
+    write(&mut disk, changes);
+    for part in parts {
+        write(&mut disk, relocation.add_part(part).unwrap());
+        while relocation.source().has_unapplied() {
+            let changes = relocation.apply_records(&*disk.database).unwrap();
+            write(&mut disk, changes);
+        }
+    }
+    write(&mut disk, relocation.finish().unwrap());
+    disk.reopen();
+    disk
+}
+
+fn target(index: u32) -> ShardId {
+    ShardId(FIRST + u64::from(index))
+}
+
+#[test]
+fn each_target_has_its_objects_and_all_dedup_entries() {
+    let (_, chain, moments) = chain_of(&[1_000, 2_000]);
+    let committed = head(&chain).end.position;
+    for (shards, until_ms, is_in_sync) in
+        [(1, None, false), (3, Some(1_500), false), (3, None, true)]
+    {
+        let mut parts: Vec<SavedPart> = chain.iter().map(|(_, part)| part.clone()).collect();
+        for part in &mut parts {
+            if let SavedPart::Head(head) = part {
+                // In an in_sync shard, all records of the incremental backup are uncommitted.
+                head.contents.applied = is_in_sync.then_some(committed);
+            }
+        }
+        let disk = relocate(parts, shards, until_ms);
+        let (objects, requests, last) = &moments[usize::from(until_ms.is_none())];
+        for index in 0..shards {
+            let (shard, stored) = (target(index), &*disk.database);
+            let mut expected = objects.clone();
+            expected.retain(|(key, _)| shard_index(key, shards) == index);
+            let found = stored.objects_after(shard, 1, None, usize::MAX).unwrap();
+            assert_eq!(found.items, expected);
+            assert_eq!(contents(stored, shard, 1).2, *requests);
+            let opened = stored.open_shard(shard).unwrap();
+            assert_eq!(
+                (opened.meta.live.base, &opened.meta.staging),
+                (*last, &None)
+            );
+            let checked = startup::check(shard, &opened, stored, Window::per_copy(1)).unwrap();
+            assert!(checked.mismatches.is_empty());
+        }
+    }
+}
+
+#[test]
+fn internal_objects_follow_their_keys_and_subscribers_are_left_out() {
+    let mut history = History::new(SHARD);
+    history.start_epoch();
+    let mut expected = vec![Vec::new(); 4];
+    let mut snapshot: Vec<(Bytes, Object)> = Vec::new();
+    for number in 0..8 {
+        let key = Bytes::from(format!("k{number}"));
+        history.put(key.clone(), "v");
+        let (orphan, _) = RequestRecord::decode(&history.records.last().unwrap().bytes).unwrap();
+        let conflict = Conflict::new(ConflictReason::ByPolicy, orphan, vec![None]);
+        history.put(conflict.key(), conflict.encode());
+        let keys = &mut expected[shard_index(&key, 4) as usize];
+        if number < 4 {
+            keys.push(conflict.key());
+        } else {
+            // With two operations, the resolved conflict has to be read from its target.
+            let ops = vec![
+                Op::Get { key: key.clone() },
+                Op::Delete {
+                    key: conflict.key(),
+                },
+            ];
+            history.run(ops, Vec::new());
+        }
+        snapshot.push((index_key(5, &key), history.objects[&key].clone()));
+        keys.extend([index_key(5, &key), key]);
+    }
+    snapshot.push((SUBSCRIBER_PREFIX.into(), snapshot[0].1.clone()));
+    history.put(OPEN_PREFIX, "waits for consent");
+
+    let end = history.records.last().unwrap();
+    let state = ShardState {
+        sessions: Revision(1 << 50),
+        removed: end.position,
+    };
+    let head = SavedHead {
+        promise: end.position.epoch,
+        end: LogEnd {
+            position: end.position,
+            checksum: end.checksum,
+        },
+        written_ms: 0,
+        is_incremental: true,
+        contents: history.meta().live,
+        feature_level: FeatureLevel::KNOWN,
+    };
+    let mut parts = vec![
+        SavedPart::Head(SavedHead {
+            end: LogEnd::default(),
+            is_incremental: false,
+            contents: Contents::default(),
+            ..head
+        }),
+        SavedPart::Objects(snapshot),
+        SavedPart::Dedup(vec![(shard_state_id(), state.entry())]),
+        SavedPart::Head(head),
+    ];
+    parts.extend(
+        history
+            .records
+            .iter()
+            .map(|it| SavedPart::Records(vec![it.clone()])),
+    );
+    parts.push(SavedPart::End);
+    let disk = relocate(parts, 4, None);
+    for (index, mut keys) in (0..).zip(expected) {
+        keys.sort();
+        assert_eq!(contents(&*disk.database, target(index), 1).0, keys);
+        let entry = disk.database.dedup(target(index), 1, shard_state_id());
+        assert_eq!(
+            entry,
+            Ok(Some(
+                ShardState {
+                    sessions: ATTEMPT,
+                    ..state
+                }
+                .entry()
+            ))
+        );
+    }
+}
