@@ -163,7 +163,8 @@ impl Cluster {
         answer
     }
 
-    /// Changes a namespace's policy. Fields that are 0 or empty stay unchanged.
+    /// Changes a namespace's policy. Fields that are 0 or empty stay unchanged. A new mode is in effect once the
+    /// namespace is listed with `shards_changing_mode` 0.
     pub async fn alter_namespace(
         &self,
         name: &str,

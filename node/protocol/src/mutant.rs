@@ -117,6 +117,8 @@ mutants! {
     DeltaKeepsDeleted = "delta-keeps-deleted";
     /// A replica outside the in-sync set can be promoted (I6).
     PromoteNotInSync = "promote-not-in-sync";
+    /// A replica that lacks records remains a candidate when its shard changes the mode (I6).
+    ModeChangeKeepsStaleCopies = "mode-change-keeps-stale-copies";
     /// A session token counts as reached by its position alone, even on another branch of the log (I9).
     TokenByNumber = "token-by-number";
     /// An update takes effect as soon as one subscriber has accepted it (I10).

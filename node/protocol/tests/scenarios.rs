@@ -301,6 +301,12 @@ stories! {
     an_addition_does_not_reach_the_next_window
     nothing_is_merged_below_the_feature_level
     a_retried_addition_is_not_merged
+    a_change_to_lazy_revives_no_uncommitted_write
+    two_changes_of_mode_revive_no_uncommitted_write
+    a_full_copy_is_staged_in_the_new_mode
+    a_change_to_in_sync_keeps_a_lazy_tail
+    an_only_copy_changes_its_mode_by_a_hand_over_to_itself
+    a_copy_in_the_old_mode_is_not_fresh
 }
 
 #[test]

@@ -17,7 +17,7 @@ pub fn binding(name: &str, binding: &Binding) -> v1::Binding {
     }
 }
 
-pub fn namespace(namespace: &Namespace) -> v1::NamespaceInfo {
+pub fn namespace(namespace: &Namespace, shards_changing_mode: u32) -> v1::NamespaceInfo {
     let settings = &namespace.settings;
     let mode = match settings.mode {
         ReplicationMode::Lazy => Mode::Lazy,
@@ -53,6 +53,7 @@ pub fn namespace(namespace: &Namespace) -> v1::NamespaceInfo {
             expiry_paused: Some(settings.expiry_paused),
         }),
         revision: namespace.revision.0,
+        shards_changing_mode,
     }
 }
 
@@ -61,12 +62,7 @@ pub fn namespace_settings(
     policy: &v1::NamespacePolicy,
     base: NamespaceSettings,
 ) -> NamespaceSettings {
-    let mode = match policy.mode() {
-        Mode::Unspecified => base.mode,
-        Mode::Lazy => ReplicationMode::Lazy,
-        Mode::InSync => ReplicationMode::InSync,
-    };
-    namespace_change(policy).apply_to(NamespaceSettings { mode, ..base })
+    namespace_change(policy).apply_to(base)
 }
 
 /// Converts a policy to a change of an existing namespace.
@@ -74,6 +70,11 @@ pub fn namespace_change(policy: &v1::NamespacePolicy) -> NamespaceChange {
     let count = |count: u32| (count != 0).then_some(count);
     let nonzero = |nonzero: u64| (nonzero != 0).then_some(nonzero);
     NamespaceChange {
+        mode: match policy.mode() {
+            Mode::Unspecified => None,
+            Mode::Lazy => Some(ReplicationMode::Lazy),
+            Mode::InSync => Some(ReplicationMode::InSync),
+        },
         copies: count(policy.copies),
         min_in_sync: count(policy.min_in_sync),
         conflicts: match policy.cut_off() {

@@ -2,12 +2,14 @@
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
+use super::namespace_mode::wait_for_shards;
 use super::namespace_sizes::Sizes;
 use super::output::Rows;
 use super::restore::unfinished;
 use super::show::or_dash;
 use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
+use std::time::Duration;
 use understudy_client::v1::namespace_policy::{
     CutOff as WireCutOff, Forward as WireForward, Mode as WireMode,
 };
@@ -28,7 +30,7 @@ enum Verb {
         /// Shards; fixed for ever [default: 16]
         #[arg(long, value_name = "NUMBER")]
         shards: Option<u32>,
-        /// When a write is acknowledged. This cannot be changed later
+        /// When a write is acknowledged
         #[arg(long, value_enum, default_value = "lazy")]
         mode: Mode,
         /// Succeed if there is already one with the same settings
@@ -50,6 +52,12 @@ enum Verb {
     /// Change what is given, and leave the rest
     Alter {
         name: String,
+        /// When a write is acknowledged. Clients can keep writing during the change. With one shard, in_sync is final
+        #[arg(long, value_enum)]
+        mode: Option<Mode>,
+        /// How many seconds to wait until all shards have the new mode. 0: do not wait
+        #[arg(long, value_name = "SECONDS", default_value_t = 600, requires = "mode", value_parser = clap::value_parser!(u64).range(0..=86_400))]
+        wait: u64,
         #[command(flatten)]
         policy: PolicyFlags,
         #[command(flatten)]
@@ -70,6 +78,15 @@ enum Mode {
     Lazy,
     /// When it is on the disk of every in-sync copy
     InSync,
+}
+
+impl Mode {
+    fn wire(self) -> WireMode {
+        match self {
+            Mode::Lazy => WireMode::Lazy,
+            Mode::InSync => WireMode::InSync,
+        }
+    }
 }
 
 /// The settings that can also be changed later.
@@ -186,33 +203,25 @@ pub async fn run(args: Args) -> CommandResult {
             policy,
             client,
         } => {
-            let mode = match mode {
-                Mode::Lazy => WireMode::Lazy,
-                Mode::InSync => WireMode::InSync,
-            };
-            let policy = policy.wire(mode, shards.unwrap_or(0));
+            let policy = policy.wire(mode.wire(), shards.unwrap_or(0));
             create(&client.connect().await?, &name, policy, if_not_exists).await
         }
         Verb::List { stale, client } => list(&client.connect().await?, stale).await,
         Verb::Alter {
             name,
+            mode,
+            wait,
             policy,
             client,
         } => {
-            let context = client.connect().await?;
-            let policy = policy.wire(WireMode::Unspecified, 0);
-            let altered = context
-                .client
-                .cluster()
-                .alter_namespace(&name, policy.clone())
-                .await;
-            print_namespace(
-                &context,
-                &policy,
-                altered.map_err(|error| {
-                    CommandError::of(format!("altering namespace '{name}'"), &error)
-                })?,
+            let policy = policy.wire(mode.map_or(WireMode::Unspecified, Mode::wire), 0);
+            alter(
+                &client.connect().await?,
+                &name,
+                policy,
+                Duration::from_secs(wait),
             )
+            .await
         }
         Verb::Delete { name, client } => delete(&client.connect().await?, &name).await,
     }
@@ -235,6 +244,22 @@ async fn create(
         created
             .map_err(|error| CommandError::of(format!("creating namespace '{name}'"), &error))?,
     )
+}
+
+async fn alter(
+    context: &Context,
+    name: &str,
+    policy: NamespacePolicy,
+    wait: Duration,
+) -> CommandResult {
+    let cluster = context.client.cluster();
+    let altered = cluster.alter_namespace(name, policy.clone()).await;
+    let mut info = altered
+        .map_err(|error| CommandError::of(format!("altering namespace '{name}'"), &error))?;
+    if policy.mode() != WireMode::Unspecified && !wait.is_zero() {
+        info = wait_for_shards(context, info, wait).await?;
+    }
+    print_namespace(context, &policy, info)
 }
 
 /// Returns the flag that the stored policy lacks. A manager of an earlier version ignores settings that it does not
@@ -310,6 +335,13 @@ fn mode_text(mode: WireMode) -> &'static str {
     }
 }
 
+fn mode_cell(mode: WireMode, shards_changing: u32) -> String {
+    match shards_changing {
+        0 => mode_text(mode).to_string(),
+        _ => format!("{} ({shards_changing} pending)", mode_text(mode)),
+    }
+}
+
 fn cut_off_text(policy: WireCutOff) -> &'static str {
     match policy {
         WireCutOff::Unspecified | WireCutOff::ReapplyIfUnchanged => "reapply_if_unchanged",
@@ -334,6 +366,7 @@ fn info_json(info: &NamespaceInfo) -> Value {
         "id": info.id,
         "revision": info.revision,
         "mode": mode_text(policy.mode()),
+        "shards_changing_mode": info.shards_changing_mode,
         "copies": policy.copies,
         "shards": policy.shards,
         "sites": policy.sites,
@@ -360,7 +393,7 @@ fn rows<'a>(infos: impl IntoIterator<Item = &'a NamespaceInfo>, sizes: Option<&S
         let cells = [
             info.name.clone(),
             info.id.to_string(),
-            mode_text(policy.mode()).to_string(),
+            mode_cell(policy.mode(), info.shards_changing_mode),
             policy.copies.to_string(),
             policy.shards.to_string(),
             or_dash(policy.sites.join(",")),

@@ -422,6 +422,7 @@ mod tests {
             promoted: new,
             last: LogPosition::ZERO,
             sealed: [new.copy(), third.copy()].into(),
+            caught_up: Default::default(),
         });
         fixture.history.log_summaries();
         let log = std::fs::read_to_string(file.path()).unwrap();

@@ -102,6 +102,11 @@ impl Failover {
         self.preferred
     }
 
+    /// Whether the old primary is its own preferred successor.
+    pub(super) fn keeps_primary(&self) -> bool {
+        self.preferred == Some(self.primary.copy())
+    }
+
     /// Excludes `copy` from promotion until `until`, so that another replica that promises by then is promoted instead.
     pub(super) fn exclude(&mut self, copy: CopyId, until: Instant) {
         self.excluded = Some((copy, until));

@@ -19,7 +19,10 @@ use understudy_proto::ids::{CopyId, Epoch, NodeId, ProcessId, ShardId};
 pub(super) struct PendingHandOver {
     primary: ProcessId,
     pub(super) epoch: Epoch,
+    /// The replica that must have the whole log before the primary promises.
     pub(super) target: CopyId,
+    /// The replica to promote: the target, or the primary itself in a change of mode.
+    pub(super) successor: CopyId,
     since: Instant,
     last_sent: Instant,
 }
@@ -31,6 +34,18 @@ impl Leader {
         shard: ShardId,
         target: CopyId,
     ) {
+        if self.may_take_over(ctx, shard, target) {
+            self.request_hand_over(ctx, shard, target, target);
+        }
+    }
+
+    pub(super) fn request_hand_over(
+        &mut self,
+        ctx: &mut StepContext,
+        shard: ShardId,
+        target: CopyId,
+        successor: CopyId,
+    ) {
         let Some(row) = ctx.tables.shard(shard) else {
             return;
         };
@@ -38,14 +53,14 @@ impl Leader {
             return;
         };
         let under_way = self.shards.of(shard);
-        let under_way = under_way.failover.is_some() || under_way.hand_over.is_some();
-        if under_way || !self.may_take_over(ctx, shard, target) {
+        if under_way.failover.is_some() || under_way.hand_over.is_some() {
             return;
         }
         let pending = PendingHandOver {
             primary,
             epoch: row.epoch,
             target,
+            successor,
             since: ctx.now,
             last_sent: ctx.now,
         };
@@ -115,19 +130,19 @@ impl Leader {
     pub(super) fn on_hand_over_answer(&mut self, ctx: &mut StepContext, answer: HandOverAnswer) {
         for (hand_over, outcome) in answer.hand_overs {
             let shard = hand_over.shard;
-            let expected = self.shards.of(shard).hand_over.as_ref().is_some_and(|h| {
+            let expected = self.shards.of(shard).hand_over.as_ref().filter(|h| {
                 h.primary == answer.from
                     && h.epoch == hand_over.epoch
                     && h.target == hand_over.target
             });
-            if !expected {
+            let Some(successor) = expected.map(|pending| pending.successor) else {
                 continue;
-            }
+            };
             match outcome {
                 HandOverOutcome::Failed => self.abort_hand_over(ctx, shard),
                 HandOverOutcome::Promised { last } => {
                     let epoch = hand_over.new_epoch;
-                    self.begin_failover(ctx, shard, epoch, Some(hand_over.target));
+                    self.begin_failover(ctx, shard, epoch, Some(successor));
                     self.shards.change(shard, |it| it.hand_over = None);
                     self.shards.change_failover(shard, |failover| {
                         let sealed = PromiseAnswer::Sealed { last };

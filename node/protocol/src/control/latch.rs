@@ -84,9 +84,9 @@ impl Leader {
             if let Some(failover) = &mut it.failover {
                 return failover.raise(epoch);
             }
-            let target = it.hand_over.as_ref().map(|h| h.target);
+            let successor = it.hand_over.as_ref().map(|h| h.successor);
             let recorded = row.begun.and_then(|b| b.preferred);
-            let preferred = preferred.or(target).or(recorded);
+            let preferred = preferred.or(successor).or(recorded);
             let failover = Failover::new((row.epoch, epoch), primary, last_grant, preferred);
             it.failover = Some(failover);
             true

@@ -6,6 +6,7 @@ use super::balance::Balance;
 use super::clock::Clock;
 use super::controller::{ControlSettings, Input};
 use super::health::Health;
+use super::mode_change::ModeChanges;
 use super::near_writers::NearWriters;
 use super::nodes::Nodes;
 use super::plan::Dirty;
@@ -39,6 +40,7 @@ pub(super) struct Leader {
     lease_wait: Option<(Revision, Instant)>,
     pub(super) balance: Balance,
     pub(super) near_writers: NearWriters,
+    pub(super) mode_changes: ModeChanges,
     pub(super) health: Health,
     /// The feature level that each manager last reported. `None` if it did not respond.
     pub(super) manager_levels: BTreeMap<NodeId, Option<FeatureLevel>>,
@@ -61,6 +63,7 @@ impl Leader {
             lease_wait: None,
             balance: Balance::default(),
             near_writers: NearWriters::default(),
+            mode_changes: ModeChanges::default(),
             health: Health::default(),
             manager_levels: BTreeMap::new(),
         }
@@ -139,6 +142,7 @@ impl Leader {
         self.balance.row_changed();
         let row = ctx.tables.shard(shard);
         self.near_writers.row_changed(shard, row, ctx.now);
+        self.mode_changes.on_row(ctx.tables, shard, ctx.now);
         let revision = row.map(|e| e.revision);
         let outdated = |proposed: &mut Proposed| Some(proposed.revision) != revision;
         self.shards.change(shard, |it| {
@@ -174,6 +178,7 @@ impl Leader {
         self.end_stalls(ctx);
         self.request_restarts(ctx);
         self.mark_due_shards(ctx);
+        self.change_modes(ctx);
         self.balance(ctx);
         self.follow_writers(ctx);
         self.lower_lease(ctx);

@@ -11,6 +11,7 @@
 //! - `latch` begins failovers, `failover` tracks the replicas' promises, and `promotion` promotes one replica.
 //!   `hand_over` changes the primary gracefully, and `stall` replaces a primary that cannot commit. `describe`
 //!   collects the data that the operator sees before a forced promotion. `leaving` is a node's graceful shutdown.
+//! - `mode_change` hands over the shards of a namespace whose mode has changed.
 //! - `health` finds degraded replicas from the traffic that nodes receive (`arrivals`), `outages` remembers broken
 //!   links, and `isolation` replaces a primary that reaches no replica.
 //! - `plan` finds a shard's next change, and `placement` chooses nodes for replicas. `balance` and `near_writers` move
@@ -44,6 +45,7 @@ pub mod leaving;
 pub mod message;
 #[cfg(feature = "mutants")]
 mod mistakes;
+mod mode_change;
 mod near_writers;
 mod node;
 mod nodes;

@@ -12,6 +12,7 @@
 use super::failover::{Failover, PromiseAnswer};
 use super::leader::Leader;
 use super::message::{Awaited, Claim, FailoverProgress, Seal, SealAnswer, SealOutcome};
+use super::mode_change::is_mode_change;
 use super::step_context::StepContext;
 use crate::detector::Liveness;
 use crate::features::Feature;
@@ -211,6 +212,12 @@ impl Leader {
         }
         let (copy, last) = self.best(ctx, shard, failover, assignment, &alive)?;
         let promoted = ctx.tables.process_of(copy)?;
+        let changes_mode =
+            copy == failover.primary().copy() && is_mode_change(ctx.tables, failover, assignment);
+        let caught_up = alive
+            .iter()
+            .filter(|(_, end)| changes_mode && **end == last);
+        let caught_up = caught_up.map(|(copy, _)| *copy).collect();
         let mut sealed: BTreeSet<CopyId> = alive.into_keys().collect();
         if assignment.forcing().is_some() {
             // In a forced promotion the other complete replicas are not candidates, but they follow the new primary
@@ -225,6 +232,7 @@ impl Leader {
             promoted,
             last,
             sealed,
+            caught_up,
         })
     }
 
@@ -244,10 +252,11 @@ impl Leader {
         }
         let wait = ctx.tables.settings().slower_candidates_wait;
         // A hand-over's target has the whole log, so wait longer for it. Otherwise the shard would return to the node
-        // that it should leave.
-        let wait = match failover.preferred() {
-            Some(target) if slower.contains(&target) => wait.max(ctx.settings.hand_over_limit),
-            _ => wait,
+        // that it should leave. A change of mode needs the seals of distant replicas too.
+        let lacks_target = failover.preferred().is_some_and(|it| slower.contains(&it));
+        let wait = match lacks_target || is_mode_change(ctx.tables, failover, assignment) {
+            true => wait.max(ctx.settings.hand_over_limit),
+            false => wait,
         };
         let waited = failover.first_sealed().map(|at| ctx.now.since(at));
         !slower.is_empty() && waited < Some(wait)

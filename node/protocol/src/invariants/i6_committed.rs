@@ -13,6 +13,9 @@
 //! it becomes possible. A forced promotion truncates the committed log where the promoted replica's log diverges. The
 //! records after that point are checked as in a lazy shard (I7), and may still be read on the replicas that have them.
 //!
+//! A change of mode commits the primary's whole log, in either direction. While the shard is lazy the committed log
+//! does not grow, and every secondary must have it. docs/protocol.md says why that holds.
+//!
 //! # Why it holds
 //!
 //! The *candidates* are the in-sync members and the eligible replicas of the newest row. Every candidate has every
@@ -178,9 +181,8 @@ impl Committed {
         self.extend_to(shard, position, branches)
     }
 
-    /// Checks that every in-sync or eligible replica has the whole committed log on disk, because any of them may be
-    /// promoted next.
-    pub(super) fn members_have_all(
+    /// Checks that every candidate has the whole committed log on disk, because any of them may be promoted next.
+    pub(super) fn candidates_have_all(
         &self,
         shard: ShardId,
         row: &Row,
@@ -190,8 +192,11 @@ impl Committed {
         let Some(end) = end.filter(|end| *end != LogPosition::ZERO) else {
             return Ok(());
         };
-        let members = row.in_sync.iter().flat_map(|set| &set.members);
-        for copy in members.chain(&row.eligible) {
+        let members = row
+            .in_sync
+            .as_ref()
+            .map_or(&row.secondaries, |set| &set.members);
+        for copy in members.iter().chain(&row.eligible) {
             let shadow = copies.get(&(shard, *copy));
             if !shadow.is_some_and(|shadow| shadow.holds(end)) {
                 let at = shadow.map_or(LogPosition::ZERO, CopyShadow::position);
@@ -203,7 +208,12 @@ impl Committed {
         Ok(())
     }
 
-    fn extend_to(&mut self, shard: ShardId, position: LogPosition, branches: &Branches) -> Checked {
+    pub(super) fn extend_to(
+        &mut self,
+        shard: ShardId,
+        position: LogPosition,
+        branches: &Branches,
+    ) -> Checked {
         let log = self.logs.entry(shard).or_default();
         if log.contains(position) {
             // A replaced primary has learned of a commit that its successor already reported.

@@ -10,7 +10,7 @@
 //! an open cut lists it. `i7_secondaries.rs` checks that every promotable replica has the records that are kept nowhere
 //! else. A discard record counts as a conflict, and `i7_acknowledged/discarded.rs` checks that the policy allows it.
 //!
-//! An acknowledged write of an in_sync shard must be in the primary's log (I6). If a forced promotion orphaned it, the
+//! An acknowledged write of an in_sync epoch must be in the primary's log (I6). If a forced promotion orphaned it, the
 //! rules for lazy shards apply.
 //!
 //! # Why it holds
@@ -46,13 +46,16 @@ use crate::record::conflict::{Conflict, is_reserved};
 use crate::record::{Body, Record};
 use crate::request::Op;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, LogPosition, NodeId, ProcessId, RequestId, ShardId, StoreId};
+use understudy_proto::{
+    CopyId, Epoch, LogPosition, NodeId, ProcessId, RequestId, ShardId, StoreId,
+};
 
 #[derive(Debug, Default)]
 pub(super) struct Acknowledged {
     writes: BTreeMap<ShardId, BTreeMap<LogPosition, RequestId>>,
     /// The stores that the operator declared lost.
     lost: BTreeSet<CopyId>,
+    in_sync_epochs: BTreeSet<(ShardId, Epoch)>,
 }
 
 /// The lowest and the highest replica id, for ranges over one shard.
@@ -206,6 +209,17 @@ impl Acknowledged {
         self.writes.entry(shard).or_default().insert(position, id);
     }
 
+    pub(super) fn on_row(&mut self, shard: ShardId, row: &Row) {
+        if row.in_sync.is_some() {
+            self.in_sync_epochs.insert((shard, row.epoch));
+        }
+    }
+
+    /// Returns whether the record at `position` was written in mode in_sync, whatever the shard's mode is now.
+    pub(super) fn was_in_sync(&self, shard: ShardId, position: LogPosition) -> bool {
+        self.in_sync_epochs.contains(&(shard, position.epoch))
+    }
+
     pub(super) fn mark_lost(&mut self, copy: CopyId) {
         self.lost.insert(copy);
     }
@@ -268,7 +282,7 @@ impl Acknowledged {
         if primary.is_some_and(holds) || row.cut_stores.iter().any(|copy| holds(*copy)) {
             return Ok(());
         }
-        if row.in_sync.is_some() && !row.precedes_forced(position) {
+        if self.was_in_sync(shard, position) && !row.precedes_forced(position) {
             let id = self.writes[&shard][&position];
             let what = format!(
                 "shard {shard}: the acknowledged {position} ({id}) is not in the log of the primary {primary:?}"

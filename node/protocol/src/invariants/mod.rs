@@ -447,6 +447,11 @@ impl Invariants {
         token: LogPosition,
         objects: &[(Bytes, Option<Object>)],
     ) -> Checked {
+        // A follower may still show the records of a lazy epoch that a failover cut off.
+        let is_lazy = token > LogPosition::ZERO && !self.acknowledged.was_in_sync(shard, token);
+        if is_lazy && !newest {
+            return Ok(());
+        }
         self.committed
             .check_read(process, shard, newest, token, objects)?;
         match self.rows.get(&shard).filter(|_| newest) {
@@ -463,13 +468,18 @@ impl Invariants {
         i6_committed::promoted_is_in_sync(shard, old, &row)?;
         i7_secondaries::check_new_secondaries(shard, old, &row, &self.copies)?;
         let old_epoch = old.map_or(Epoch::ZERO, |old| old.epoch);
+        let promoted = row.primary.map(ProcessId::copy);
+        let last = promoted.map_or(LogPosition::ZERO, |copy| self.position(copy, shard));
         if row.forced > Some(old_epoch) {
-            let promoted = row.primary.map(ProcessId::copy);
-            let last = promoted.map_or(LogPosition::ZERO, |copy| self.position(copy, shard));
             self.committed
                 .on_forced_promotion(shard, row.epoch, last, &self.branches)?;
         }
-        self.committed.members_have_all(shard, &row, &self.copies)?;
+        if old.is_some_and(|old| old.in_sync.is_some() != row.in_sync.is_some()) {
+            self.committed.extend_to(shard, last, &self.branches)?;
+        }
+        self.acknowledged.on_row(shard, &row);
+        self.committed
+            .candidates_have_all(shard, &row, &self.copies)?;
         i7_secondaries::check_base(shard, &row, &self.copies, self.now_us)?;
         self.rows.insert(shard, row);
         self.check_acknowledged(shard)

@@ -366,7 +366,8 @@ impl CopyShadow {
         }
         match meta.live.applied {
             Some(applied) if !touched.dropped => self.apply_upto(shard, applied, branches),
-            _ => Ok(()),
+            // Contents that have become lazy apply the rest of their log.
+            _ => self.apply_upto(shard, self.position(), branches),
         }
     }
 

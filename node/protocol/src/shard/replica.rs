@@ -241,7 +241,10 @@ impl Replica {
         self.become_idle(out);
         // A primary has no use for a partly received full copy or delta.
         self.local.drop_staging(out);
-        self.local.prepare_in_sync(context)?;
+        self.local.prepare_in_sync(context, out)?;
+        if self.local.must_become_lazy() {
+            self.local.become_lazy(context, out)?;
+        }
         let primary = Primary::begin(&mut self.local, context, epoch, out)?;
         self.role = Role::Primary(Box::new(primary));
         Ok(())
@@ -261,7 +264,7 @@ impl Replica {
             return Ok(());
         }
         self.become_idle(out);
-        self.local.prepare_to_follow(context)?;
+        self.local.prepare_to_follow(context, out)?;
         self.local.drop_stale_staging(context, epoch, out)?;
         let secondary = Secondary::new(&mut self.local, context, primary, epoch, out);
         self.role = Role::Secondary(Box::new(secondary));

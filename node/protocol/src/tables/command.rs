@@ -230,6 +230,10 @@ pub enum RowOp {
         promoted: ProcessId,
         last: LogPosition,
         sealed: BTreeSet<CopyId>,
+        /// The sealed replicas whose logs end at `last`, if the shard is to take the mode of its namespace. Otherwise
+        /// the field is empty and omitted, so that the command stays the same for older versions.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        caught_up: BTreeSet<CopyId>,
     },
     /// Adds a joining replica. For a replica that is leaving, `leaving: false` cancels the departure.
     AddJoining {

@@ -23,7 +23,7 @@ use understudy_proto::ids::{CopyId, Epoch, ProcessId};
 pub(super) type Present<'a> = &'a dyn Fn(CopyId) -> bool;
 
 impl ShardRow {
-    /// Whether the shard belongs to an `in_sync` namespace.
+    /// Whether the shard's mode is `in_sync`. During a change of mode, its namespace already has the other one.
     pub fn is_in_sync(&self) -> bool {
         self.min_in_sync.is_some()
     }
@@ -138,13 +138,14 @@ impl ShardRow {
 
     /// Applies the namespace's new minimum, and returns whether the row changed. During a failover the change waits for
     /// the next primary: the eligible replicas may be the only survivors, and the old primary must not commit without
-    /// them.
-    pub(super) fn set_min_in_sync(&mut self, min: u32, strict: bool) -> bool {
+    /// them. `None` means `lazy`. Only an unplaced shard changes its mode here.
+    pub(super) fn set_min_in_sync(&mut self, min: Option<u32>, strict: bool) -> bool {
         let is_deferred = strict && self.begun.is_some();
-        if is_deferred || self.min_in_sync.is_none_or(|old| old == min) {
+        let needs_epoch = self.primary.is_some() && self.is_in_sync() != min.is_some();
+        if is_deferred || needs_epoch || self.min_in_sync == min {
             return false;
         }
-        self.min_in_sync = Some(min);
+        self.min_in_sync = min;
         self.prune_eligible();
         true
     }

@@ -38,3 +38,9 @@ pub fn are_newest(are_newest: bool) -> bool {
 pub fn may_promote_any(may_promote: bool) -> bool {
     may_promote || Mutant::PromoteNotInSync.on()
 }
+
+/// Returns whether a replica remains a candidate when its shard changes the mode.
+// in mode.rs: .partition(|copy| `caught_up.contains(copy)`)
+pub fn is_caught_up(is_caught_up: bool) -> bool {
+    is_caught_up || Mutant::ModeChangeKeepsStaleCopies.on()
+}

@@ -10,7 +10,7 @@
 //! - `membership` holds the nodes, `naming` the namespaces, `sessions` the clients, `bindings` the service names of
 //!   applications, `settings` and `features` the cluster-wide configuration, and `access` the permissions.
 //! - `row` is one shard's entry, with its in-sync set (`in_sync`), witnesses (`witness`) and forced promotion
-//!   (`forced`).
+//!   (`forced`). `mode` changes a namespace and its rows between `lazy` and `in_sync`.
 //! - `watch` keeps the recent changes, `snapshot` serializes the tables, `saved` is their part of a backup, and
 //!   `recovery` rebuilds them after the managers were lost.
 //! - `namespace_restore` holds the namespaces that are being restored beside the others.
@@ -28,6 +28,7 @@ pub mod invariants;
 pub mod membership;
 #[cfg(feature = "mutants")]
 mod mistakes;
+mod mode;
 pub mod namespace_restore;
 pub mod naming;
 pub mod recovery;

@@ -32,7 +32,7 @@ pub enum ReplicationMode {
 pub struct NamespaceSettings {
     /// The number of replicas of each shard, including the primary.
     pub copies: u32,
-    /// Fixed at creation.
+    /// After a change, each shard keeps its old mode until a hand-over (`mode.rs`).
     #[serde(rename = "policy")]
     pub mode: ReplicationMode,
     /// In mode in_sync, nothing commits while the in-sync set is smaller than this. At most `copies`.
@@ -175,18 +175,24 @@ pub struct NamespaceChange {
     /// Omitted when unset, so that the command and its fingerprint stay the same for older versions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expiry_paused: Option<bool>,
+    /// Omitted when unset, like `expiry_paused`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mode: Option<ReplicationMode>,
 }
 
 impl NamespaceChange {
     /// Returns the feature level that a manager needs to read the fields that this change sets.
     pub fn required_level(&self) -> FeatureLevel {
-        level_for(self.conflicts, self.expiry_paused.is_some())
+        match self.mode {
+            Some(_) => Feature::Operations.level(),
+            None => level_for(self.conflicts, self.expiry_paused.is_some()),
+        }
     }
 
     pub fn apply_to(self, old: NamespaceSettings) -> NamespaceSettings {
         NamespaceSettings {
             copies: self.copies.unwrap_or(old.copies),
-            mode: old.mode,
+            mode: self.mode.unwrap_or(old.mode),
             min_in_sync: self.min_in_sync.unwrap_or(old.min_in_sync),
             sites: self.sites.unwrap_or(old.sites),
             replication_format: self.replication_format.unwrap_or(old.replication_format),

@@ -195,15 +195,17 @@ impl ShardRow {
                 promoted,
                 last,
                 sealed,
+                caught_up,
             } => {
                 if !ctx.strict && self.joining.contains(&promoted.copy()) {
                     return Err(not_allowed("a copy that joins is not promoted"));
                 }
                 self.promote(*epoch, *promoted, *last, sealed, ctx)?;
                 if ctx.strict && self.is_in_sync() {
-                    self.min_in_sync = ctx.min_in_sync;
+                    self.min_in_sync = ctx.min_in_sync.or(self.min_in_sync);
                 }
                 self.promote_in_sync(promoted.copy(), sealed, present);
+                self.change_mode(ctx.min_in_sync, caught_up);
                 Ok(())
             }
             RowOp::AddJoining { copy, leaving } => self.add_joining(*copy, *leaving),

@@ -64,6 +64,7 @@ pub fn promotion(
         promoted,
         last,
         sealed: sealed.iter().map(|process| process.copy()).collect(),
+        caught_up: Default::default(),
     }
 }
 

@@ -837,6 +837,7 @@ impl Walk {
             promoted,
             last,
             sealed: sealed.into_iter().map(|(_, copy)| copy).collect(),
+            caught_up: Default::default(),
         })?;
         self.exec(&format!("lease n{} epoch={epoch}", copy.node))
     }

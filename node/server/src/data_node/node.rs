@@ -157,6 +157,23 @@ impl Node {
         self.namespace(name)
     }
 
+    /// Fails while the only shard of a namespace that was changed to `in_sync` is still `lazy`. Subscribers and etcd
+    /// clients must not see writes that a failover could undo.
+    pub(super) fn check_in_sync(&self, namespace: &Namespace) -> Result<(), Failure> {
+        let directory = self.directory.read();
+        if directory
+            .shard(namespace.first_shard)
+            .is_none_or(|row| row.is_in_sync())
+        {
+            return Ok(());
+        }
+        let why = format!(
+            "'{}' is still changing its mode to in_sync; retry",
+            namespace.name
+        );
+        Err(Failure::no(Reason::Starting, why))
+    }
+
     /// Checks that writes to the namespace can require the consent of subscribers.
     pub(super) fn check_consent(&self, namespace: &Namespace) -> Result<(), Failure> {
         let name = &namespace.name;
@@ -168,7 +185,7 @@ impl Node {
             "a member of the cluster may have an older version, which does not know of consent; if none has, retry in a moment"
                 .to_string()
         } else {
-            return Ok(());
+            return self.check_in_sync(namespace);
         };
         Err(Failure::no(Reason::NotAllowed, why))
     }

@@ -3,6 +3,7 @@
 mod catch_up;
 mod drain;
 mod lost_store;
+mod mode_change;
 mod near_writers;
 mod safety;
 mod slow_link;

@@ -3,6 +3,7 @@
 
 use super::model::Layout;
 use super::observed::Observed;
+use understudy_client::v1::NamespacePolicy;
 use understudy_client::v1::namespace_policy::{Forward, Mode};
 
 /// An alternative to the current settings.
@@ -102,45 +103,30 @@ pub fn alternatives(observed: &Observed) -> Vec<Change> {
         let what = format!("{forward} sent to the copies");
         add(what, alter(&format!("--forward {forward}")), "", copies);
     }
-    let (mode, note) = match current.in_sync {
-        true => (
-            "lazy",
-            "a new namespace, because the mode is fixed; the newest updates are on one disk only",
-        ),
-        false => ("in_sync", "a new namespace, because the mode is fixed"),
-    };
-    let command = create_in_mode(observed, mode);
-    let copies = Layout {
-        in_sync: !current.in_sync,
-        ..current.clone()
-    };
-    add(format!("mode {mode}"), command, note, copies);
+    if let Some((mode, flags, note)) = other_mode(&observed.policy) {
+        let copies = Layout {
+            in_sync: !current.in_sync,
+            ..current.clone()
+        };
+        add(format!("mode {mode}"), alter(&flags), note, copies);
+    }
     changes
 }
 
-/// Returns the command that creates a namespace like the observed one, but in another mode.
-fn create_in_mode(observed: &Observed, mode: &str) -> String {
-    let policy = &observed.policy;
-    let name = quoted(&format!("{}-{mode}", observed.namespace));
-    let mut command = format!(
-        "understudy namespace create {name} --mode {mode} --shards {} --copies {}",
-        policy.shards, policy.copies
-    );
+/// Returns the other mode, the flags that change to it, and the side effects. Returns `None` if the mode is final.
+fn other_mode(policy: &NamespacePolicy) -> Option<(&'static str, String, &'static str)> {
+    let (mode, note) = match (policy.mode(), policy.shards) {
+        (Mode::InSync, 1) => return None,
+        (Mode::InSync, _) => ("lazy", "the newest updates are on one disk only"),
+        (_, 1) => ("in_sync", "with one shard, this cannot be undone"),
+        _ => ("in_sync", ""),
+    };
     // Lazy namespaces also store `min_in_sync`, and there it may exceed the number of replicas.
-    let min_in_sync = policy.min_in_sync.min(policy.copies);
-    if mode == "in_sync" && min_in_sync > 0 {
-        command += &format!(" --min-in-sync {min_in_sync}");
-    }
-    if !policy.sites.is_empty() {
-        command += &format!(" --sites {}", quoted(&policy.sites.join(",")));
-    }
-    if policy.primary_near_writers() {
-        command += " --primary-near-writers";
-    }
-    match name_of(policy.forward()) {
-        "components" => command,
-        forward => format!("{command} --forward {forward}"),
-    }
+    let flags = match policy.min_in_sync > policy.copies {
+        true => format!("--mode {mode} --min-in-sync {}", policy.copies),
+        false => format!("--mode {mode}"),
+    };
+    Some((mode, flags, note))
 }
 
 fn name_of(forward: Forward) -> &'static str {
@@ -277,7 +263,7 @@ mod tests {
             "understudy namespace alter shop --copies 2",
             "understudy namespace alter shop --forward operation",
             "understudy namespace alter shop --forward object",
-            "understudy namespace create shop-in_sync --mode in_sync --shards 16 --copies 3",
+            "understudy namespace alter shop --mode in_sync",
         ];
         assert_eq!(commands, expected);
         // The writers' site is the third site by name, and its node is the second node.
@@ -298,17 +284,14 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_in_another_mode_keeps_the_other_settings() {
-        let mut observed = observed();
-        observed.policy.sites = vec!["eu".to_string(), "us east".to_string()];
-        observed.policy.min_in_sync = 4;
-        observed.policy.primary_near_writers = Some(true);
-        observed.policy.set_forward(Forward::Object);
-        assert_eq!(
-            create_in_mode(&observed, "in_sync"),
-            "understudy namespace create shop-in_sync --mode in_sync --shards 16 --copies 3 --min-in-sync 3 --sites 'eu,us east' \
-             --primary-near-writers --forward object"
-        );
+    fn only_a_change_of_mode_that_the_managers_accept_is_advised() {
+        let mut policy = observed().policy;
+        policy.min_in_sync = 4;
+        let (_, flags, _) = other_mode(&policy).unwrap();
+        assert_eq!(flags, "--mode in_sync --min-in-sync 3");
+        policy.set_mode(Mode::InSync);
+        policy.shards = 1;
+        assert_eq!(other_mode(&policy), None);
     }
 
     #[test]

@@ -186,7 +186,7 @@ impl LocalCopy {
 
     /// Advances the commit point of an `in_sync` shard, at most to the end of the log. Adds the changes to write, and
     /// returns whether the commit point moved. The caller must also write the metadata.
-    fn apply_commit(
+    pub(super) fn apply_commit(
         &mut self,
         context: &Context<'_>,
         commit: LogPosition,

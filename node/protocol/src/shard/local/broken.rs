@@ -19,7 +19,7 @@
 
 use super::copy::{AssignedRole, LocalCopy, storage_failure};
 use crate::record::EncodedRecord;
-use crate::shard::effect::Context;
+use crate::shard::effect::{Context, Effect};
 use crate::store::{Meta, Saved, StoreError};
 use crate::time::Instant;
 use bytes::Bytes;
@@ -87,8 +87,12 @@ impl LocalCopy {
     /// Loads the uncommitted records of an `in_sync` shard before the replica follows a primary. A damaged replica that
     /// still cannot read them follows without them. It can neither commit nor undo these records, so it salvages them
     /// and is rebuilt.
-    pub fn prepare_to_follow(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
-        match self.prepare_in_sync(context) {
+    pub fn prepare_to_follow(
+        &mut self,
+        context: &Context<'_>,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        match self.prepare_in_sync(context, out) {
             Err(StoreError::Corrupt(_)) if self.is_damaged() => {
                 self.damage.mark_cannot_undo();
                 Ok(())

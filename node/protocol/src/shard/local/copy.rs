@@ -351,7 +351,8 @@ impl LocalCopy {
         self.live.applied.unwrap_or(self.live.position)
     }
 
-    /// Whether the shard's mode is `in_sync`, not `lazy`. This says nothing about whether the replica has caught up.
+    /// Whether the live contents are in mode `in_sync`, which at a primary is the shard's mode. This says nothing about
+    /// whether the replica has caught up.
     pub fn is_in_sync(&self) -> bool {
         self.live.applied.is_some()
     }
@@ -395,18 +396,6 @@ impl LocalCopy {
     /// Whether a full copy or a delta is being staged beside the live contents.
     pub fn is_staging(&self) -> bool {
         self.staged.is_some()
-    }
-
-    /// Loads the uncommitted records of an `in_sync` shard into memory. Must be called before the replica takes a role.
-    pub fn prepare_in_sync(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
-        if self.in_sync_set().is_none() {
-            return Ok(());
-        }
-        if self.live.applied.is_none() {
-            self.live.applied = Some(self.live.position);
-            self.meta.live.applied = self.live.applied;
-        }
-        self.live.load_uncommitted(self.shard, context.stored)
     }
 
     /// Drops the cached object states of the uncommitted records when a role ends. The next role replays the records if

@@ -48,7 +48,8 @@ impl LocalCopy {
         }
         // A replica with orphans must resubmit them first, and catches up by records meanwhile.
         let accepts = self.orphans == 0 && !refuses_delta && !self.is_damaged();
-        accepts.then(|| self.objects_upto())
+        // A delta is staged in the mode of the live contents.
+        (accepts && !self.must_become_lazy()).then(|| self.objects_upto())
     }
 
     pub fn has_delta_staged(&self) -> bool {

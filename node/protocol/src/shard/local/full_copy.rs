@@ -21,7 +21,7 @@ impl LocalCopy {
         );
         let contents = Contents {
             generation: self.meta.live.generation + 1,
-            applied: self.live.applied.map(|_| LogPosition::ZERO),
+            applied: self.in_sync_set().map(|_| LogPosition::ZERO),
             ..Contents::default()
         };
         self.staged = Some(GenerationState::open(&contents, None));
@@ -139,9 +139,7 @@ impl LocalCopy {
         if self.is_damaged() || stale {
             self.drop_staging(out);
         }
-        if let Some(staged) = &mut self.staged
-            && self.live.applied.is_some()
-        {
+        if let Some(staged) = &mut self.staged {
             match staged.load_uncommitted(self.shard, context.stored) {
                 // The staged data can be transferred again.
                 Err(StoreError::Corrupt(_)) => self.drop_staging(out),

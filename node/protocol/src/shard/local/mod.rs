@@ -3,7 +3,7 @@
 //! - `copy` defines the state. `generation` tracks one *generation*: a set of objects, dedup entries and log. A replica
 //!   has a *live* generation, and a *staged* one while it receives a full copy or a delta.
 //! - `overlay` (built on `in_flight`) holds writes that are not durable yet, and `uncommitted` the records after the
-//!   commit point. `batches` tracks which batches are durable.
+//!   commit point. `batches` tracks which batches are durable. `mode` converts between `lazy` and `in_sync`.
 //! - `log` appends records at a primary, and `apply` at a follower (`received` decodes one record).
 //! - `undo` removes records from the end of the log, and `orphans` keeps them until they are reconciled. `salvage`
 //!   saves the records that cannot be undone.
@@ -31,6 +31,7 @@ mod in_flight;
 mod log;
 #[cfg(feature = "mutants")]
 mod mistakes;
+mod mode;
 mod newest_range;
 mod orphans;
 mod overlay;

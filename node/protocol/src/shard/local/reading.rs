@@ -93,7 +93,7 @@ impl LocalCopy {
     /// Updates the staleness bound from a pulse that echoes an acknowledgement of this process.
     pub fn on_echo(&mut self, pulse: &Pulse) {
         // No write after this position had been acknowledged to a client.
-        let position = match self.live.applied {
+        let position = match self.in_sync_set() {
             Some(_) => pulse.commit,
             None => pulse.position,
         };

@@ -112,7 +112,12 @@ impl HandingOver {
         let settled = local.too_few_in_sync() || local.committed().is_none_or(|at| at >= position);
         let has_time = now < active.others_deadline || context.lease.is_retired();
         let awaits_others = has_time && tracker.has_lagging_candidate(local, now);
-        if settled && !awaits_others && tracker.durable(active.plan.to) >= position {
+        // In a change of mode, the primary can be its own target.
+        let target_end = match active.plan.to == local.id() {
+            true => local.durable(),
+            false => tracker.durable(active.plan.to),
+        };
+        if settled && !awaits_others && target_end >= position {
             return HandOverStatus::Done(std::mem::take(&mut active.callers), active.epoch);
         }
         if now < active.plan.deadline {

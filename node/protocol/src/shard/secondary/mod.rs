@@ -370,6 +370,10 @@ impl Secondary {
         if !is_ready || local.needs_rebuild() || !fits || local.awaits_chunks() {
             return Ok(());
         }
+        // The primary sends records only to a follower without diverged records.
+        if local.must_become_lazy() && !local.is_staging() {
+            local.become_lazy(context, out)?;
+        }
         let appended = local.append_records(context, message.records, message.commit, out)?;
         if appended.differs {
             self.subscription.require_full_records();

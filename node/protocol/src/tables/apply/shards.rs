@@ -71,9 +71,7 @@ impl Tables {
     ) -> CommandResult {
         settings.check()?;
         if namespace.settings.mode != settings.mode {
-            return Err(not_allowed(
-                "the mode of a namespace is fixed at its creation",
-            ));
+            self.check_mode_change(&namespace)?;
         }
         if namespace.settings != *settings {
             self.set_min_in_sync(&namespace, settings, changes);
@@ -92,9 +90,7 @@ impl Tables {
         settings: &NamespaceSettings,
         changes: &mut Changes,
     ) {
-        let Some(min) = settings.row_min_in_sync() else {
-            return;
-        };
+        let min = settings.row_min_in_sync();
         let strict = self.is_strict();
         for shard in namespace.shard_ids() {
             let row = self.naming.shards.get_mut(&shard);

@@ -71,6 +71,8 @@ pub struct HeldCopy {
     /// False if only the promise is left.
     pub present: bool,
     pub orphans: u64,
+    /// Whether the contents are in mode `in_sync`. `None` if the node's version cannot change the mode.
+    pub in_sync: Option<bool>,
 }
 
 impl HeldCopy {
@@ -86,6 +88,7 @@ impl HeldCopy {
             complete: meta.staging.is_none(),
             present: data || meta.staging.is_some() || saved.orphans > 0,
             orphans: saved.orphans,
+            in_sync: Some(meta.live.applied.is_some()),
         }
     }
 

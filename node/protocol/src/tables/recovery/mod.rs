@@ -16,6 +16,7 @@ mod clients;
 mod epochs;
 mod held;
 mod left_out;
+mod modes;
 mod report;
 mod rows;
 mod stores;
@@ -102,6 +103,7 @@ pub fn recover(
         tables.record_lost_range(known_upto, now_ms);
     }
     tables.distrust_deletions(&base, &inputs, report.newer.is_some());
+    tables.recover_modes(inventories);
     tables.recover_rows(&inputs, &mut report);
     tables.reserve_ids(&inputs, &mut report);
     tables.raise_floor(inventories);

@@ -22,6 +22,7 @@ mod hand_overs;
 mod leases;
 mod links;
 mod lost_stores;
+mod mode_change;
 mod near_writers;
 mod old_copies;
 mod placement;

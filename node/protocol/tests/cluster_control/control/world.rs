@@ -201,6 +201,7 @@ impl World {
                 last,
                 sealed,
                 epoch,
+                ..
             } = &change.op
             else {
                 continue;

@@ -190,6 +190,7 @@ fn neither_a_witness_nor_a_later_cut_vouches_for_a_readmitted_store() {
             promoted: second,
             last: shared,
             sealed: witness.into_iter().chain([second.copy()]).collect(),
+            caught_up: Default::default(),
         };
         harness.change(shard, first).unwrap();
         harness.set_down(copy.node);

@@ -23,6 +23,7 @@ mod random;
 mod recovered_again;
 mod recovered_branch;
 mod recovered_cuts;
+mod recovered_modes;
 mod recovered_nodes;
 mod recovered_restore;
 mod recovered_rows;
@@ -181,6 +182,7 @@ fn only_a_sealed_candidate_of_a_begun_failover_is_promoted() {
         promoted: nodes[n],
         last: LogPosition::new(1, 4),
         sealed: sealed.iter().map(|s| nodes[*s].copy()).collect(),
+        caught_up: Default::default(),
     };
     assert!(
         harness.change(shard, promote(1, &[1])).is_err(),
@@ -249,6 +251,7 @@ fn open_cut_is_at_the_divergence_point() {
             promoted: nodes[promoted],
             last,
             sealed: sealed.iter().map(|node| nodes[*node].copy()).collect(),
+            caught_up: Default::default(),
         };
         harness.change(shard, promote).unwrap();
         let cuts = &harness.tables.shard(shard).unwrap().open_cuts;
@@ -281,6 +284,7 @@ fn a_cut_lists_sealed_copies_when_the_promoted_one_may_be_of_another_branch() {
             promoted: nodes[sealed[0]],
             last,
             sealed: copies.clone().collect(),
+            caught_up: Default::default(),
         };
         harness.change(shard, promote).unwrap();
         let row = harness.tables.shard(shard).unwrap().clone();

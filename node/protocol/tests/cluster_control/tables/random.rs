@@ -46,7 +46,8 @@ fn op() -> impl Strategy<Value = RowOp> {
                 epoch,
                 promoted,
                 last: LogPosition::ZERO,
-                sealed
+                sealed,
+                caught_up: Default::default(),
             }),
         (copy(), any::<bool>()).prop_map(|(copy, leaving)| RowOp::AddJoining { copy, leaving }),
         (epoch(), copy()).prop_map(|(epoch, copy)| RowOp::Complete { epoch, copy }),

@@ -91,6 +91,7 @@ fn the_copy_that_a_recovery_only_named_is_no_candidate_after_another_was_chosen(
             promoted,
             last,
             sealed: sealed.collect(),
+            caught_up: Default::default(),
         };
         harness.change(shard, promote).unwrap();
         let row = harness.tables.shard(shard).unwrap();

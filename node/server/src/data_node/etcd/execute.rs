@@ -146,7 +146,7 @@ impl EtcdServer {
         let namespace = self.node.resolve_namespace(NAMESPACE).await?;
         // `is_distribution` tests for the required settings: mode `in_sync` and a single shard.
         match namespace.is_distribution() {
-            true => Ok(()),
+            true => self.node.check_in_sync(&namespace),
             false => {
                 let why = format!(
                     "the namespace '{NAMESPACE}' is not of mode in_sync with one shard, as etcd's clients need it: delete it, and make it with `understudy etcd enable`"

@@ -304,7 +304,10 @@ impl Cluster for ClusterServer {
             .await?;
         Ok(Response::new(view.with(|tables| {
             ListNamespacesResponse {
-                namespaces: tables.namespaces().map(namespace).collect(),
+                namespaces: tables
+                    .namespaces()
+                    .map(|it| namespace(it, tables.shards_changing_mode(it)))
+                    .collect(),
                 restoring: tables
                     .pending_restores()
                     .map(namespace_restore::progress)

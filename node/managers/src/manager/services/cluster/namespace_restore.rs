@@ -157,7 +157,10 @@ fn to_response(pending: &PendingRestore, grants_left_out: u32) -> BeginNamespace
     });
     BeginNamespaceRestoreResponse {
         restore: reservation.attempt().0,
-        namespace: Some(understudy_wire::tables::namespace(&reservation.namespace)),
+        namespace: Some(understudy_wire::tables::namespace(
+            &reservation.namespace,
+            0,
+        )),
         nodes: reservation
             .stores
             .iter()

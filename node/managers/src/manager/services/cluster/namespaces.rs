@@ -38,13 +38,13 @@ impl Namespaces<'_> {
             settings: settings.clone(),
         };
         let refusal = match self.run(req.request_id, command, timeout).await? {
-            Ok(created) => return Ok(created),
+            Ok(created) => return Ok(namespace(&created, 0)),
             Err(refusal) => refusal,
         };
         if req.if_not_exists && matches!(refusal, Refusal::AlreadyExists { .. }) {
             let existing = self.find(&req.name, timeout).await?;
             if existing.settings == settings && existing.shards == shards {
-                return Ok(namespace(&existing));
+                return Ok(self.info(&existing, timeout).await);
             }
         }
         Err(Failure::from(refusal))
@@ -65,10 +65,9 @@ impl Namespaces<'_> {
         }
         let new = namespace_settings(&policy, old.settings.clone());
         if new.mode != old.settings.mode {
-            return Err(Failure::field(
-                "policy.mode",
-                "the mode is fixed at creation",
-            ));
+            let needed = Feature::Operations.level();
+            self.wait_for_level(needed, "changing the mode", timeout)
+                .await?;
         }
         self.check_level(&new, timeout).await?;
         let view = self.0.group.stale()?;
@@ -76,6 +75,10 @@ impl Namespaces<'_> {
         if !view.with(|tables| tables.may_use(Feature::Expiry)) {
             // The field can only be false here, which changes nothing. A caller may have copied it from a response.
             change.expiry_paused = None;
+        }
+        if !view.with(|tables| tables.may_use(Feature::Operations)) {
+            // Likewise, this can only be the current mode.
+            change.mode = None;
         }
         // Older managers only know `AlterNamespace`, which carries all settings. With either command, a retry under the
         // same request id builds the same command, even after the first attempt has taken effect.
@@ -92,13 +95,21 @@ impl Namespaces<'_> {
             },
         };
         let altered = self.run(req.request_id, command, timeout).await?;
-        altered.map_err(Failure::from)
+        Ok(self.info(&altered?, timeout).await)
     }
 
     pub async fn find(&self, name: &str, timeout: Duration) -> Result<Namespace, Failure> {
         let view = self.0.group.read(timeout).await?;
         let row = view.with(|tables| tables.namespace_by_name(name).cloned());
         row.ok_or_else(|| unknown_namespace(name))
+    }
+
+    /// Builds the response to a command that has succeeded, and so must not fail. If the current tables cannot be read,
+    /// no shard counts as being in the namespace's mode.
+    async fn info(&self, row: &Namespace, timeout: Duration) -> NamespaceInfo {
+        let view = self.0.group.read(timeout / 2).await;
+        let changing = view.map(|view| view.with(|tables| tables.shards_changing_mode(row)));
+        namespace(row, changing.unwrap_or(row.shards))
     }
 
     /// Checks that every member can read the settings, so that no command is proposed that an older manager could not
@@ -108,7 +119,20 @@ impl Namespaces<'_> {
         settings: &NamespaceSettings,
         timeout: Duration,
     ) -> Result<(), Failure> {
-        let needed = settings.required_level();
+        let what = match settings.expiry_paused {
+            true => "pausing expiry",
+            false => "the cut-off policy merge",
+        };
+        self.wait_for_level(settings.required_level(), what, timeout)
+            .await
+    }
+
+    async fn wait_for_level(
+        &self,
+        needed: FeatureLevel,
+        what: &str,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
         if needed == FeatureLevel::RELEASED {
             return Ok(());
         }
@@ -123,10 +147,6 @@ impl Namespaces<'_> {
                 .with(Tables::feature_level_max)
                 .is_some_and(|max| max < needed);
             if is_capped || Instant::now() >= until {
-                let what = match settings.expiry_paused {
-                    true => "pausing expiry",
-                    false => "the cut-off policy merge",
-                };
                 let why = format!(
                     "{what} needs feature level {needed}, and the cluster has {current}: `understudy cluster status` says what it waits for"
                 );
@@ -141,9 +161,9 @@ impl Namespaces<'_> {
         id: Option<RequestId>,
         command: Command,
         timeout: Duration,
-    ) -> Result<Result<NamespaceInfo, Refusal>, Failure> {
+    ) -> Result<Result<Namespace, Refusal>, Failure> {
         match self.0.run(id, command, timeout).await? {
-            Ok(Answer::Namespace(row)) => Ok(Ok(namespace(&row))),
+            Ok(Answer::Namespace(row)) => Ok(Ok(*row)),
             Ok(other) => Err(unexpected(&other)),
             Err(refusal) => Ok(Err(refusal)),
         }

@@ -167,6 +167,7 @@ impl World {
             promoted: self.store(best).process()?,
             last,
             sealed,
+            caught_up: Default::default(),
         })
     }
 

@@ -73,6 +73,7 @@ impl Replica {
             complete: !self.staging,
             present: self.is_present(),
             orphans: self.orphans.len() as u64,
+            in_sync: None,
         }
     }
 }

@@ -135,6 +135,7 @@ impl Distribution for DistributionServer {
         let (caller, begin, incoming) = begin::receive(request).await?;
         let namespace = self.node.resolve_namespace(&begin.namespace).await?;
         let shard = shard_of(&namespace)?;
+        self.node.check_in_sync(&namespace)?;
         let cluster_id = self.node.cluster.to_bytes().to_vec();
         let held = match &begin.has {
             Some(has) => {
@@ -191,6 +192,7 @@ impl Distribution for DistributionServer {
         let (node, feeds) = (&self.node, &self.feeds);
         let namespace = node.resolve_namespace(&request.namespace).await?;
         let shard = shard_of(&namespace)?;
+        self.node.check_in_sync(&namespace)?;
         if request.local_only {
             return Ok(Response::new(list::at_this_node(node, feeds, shard).await));
         }
