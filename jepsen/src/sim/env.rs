@@ -52,6 +52,8 @@ pub struct Env {
     pub refused: Vec<(usize, ShardId)>,
     /// The number of promotions that the operator forced.
     pub forced: u64,
+    /// The number of times that a shard changed its mode.
+    pub mode_changes: u64,
     /// The number of requests of which a client learned that they never run.
     pub never_ran: u64,
     /// The number of scrubbed pages in which a replica matched its primary.
@@ -107,6 +109,7 @@ impl Env {
             tick_factor: 1,
             refused: Vec::new(),
             forced: 0,
+            mode_changes: 0,
             never_ran: 0,
             pages_matched: 0,
             policies: BTreeMap::new(),

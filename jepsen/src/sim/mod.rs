@@ -6,7 +6,7 @@
 //! - `node`, `managers` and `client` are the simulated counterparts of the real processes.
 //! - `workload` generates the clients' requests, and `programs` models other programs that use the cluster.
 //! - `network`, `node/disk.rs`, `faults`, `lasting`, `stop` and `recovery` inject faults.
-//! - `expiry` adds times to live and wrong wall clocks.
+//! - `expiry` adds times to live and wrong wall clocks, and `mode_changes` changes the modes of the namespaces.
 //! - `checks` verifies invariants, `rest` verifies that an idle cluster changes nothing, `timeout` limits the wait for
 //!   convergence, and `history` records what clients observed.
 
@@ -23,6 +23,7 @@ mod future;
 mod history;
 mod lasting;
 mod managers;
+mod mode_changes;
 mod network;
 mod node;
 mod programs;

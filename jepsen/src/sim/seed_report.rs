@@ -61,6 +61,8 @@ pub struct Statistics {
     pub expired: u64,
     /// The orphans that were merged into changed objects.
     pub merged: u64,
+    /// The number of times that a shard changed its mode.
+    pub mode_changes: u64,
     pub virtual_us: u64,
 }
 

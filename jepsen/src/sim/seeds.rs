@@ -54,6 +54,7 @@ const SEEDS_PER_NEVER: u64 = 16;
 const SEEDS_PER_CONSENT: u64 = 2;
 const SEEDS_PER_EXPIRED: u64 = 1;
 const SEEDS_PER_MERGE: u64 = 100;
+const SEEDS_PER_MODE_CHANGE: u64 = 4;
 
 /// The seeds to run, and how to run them.
 #[derive(Clone, Copy, Debug)]
@@ -105,6 +106,7 @@ impl Summary {
             ("updates with consent", sum.consented, SEEDS_PER_CONSENT),
             ("expired objects", sum.expired, SEEDS_PER_EXPIRED),
             ("merged orphans", sum.merged, SEEDS_PER_MERGE),
+            ("changes of mode", sum.mode_changes, SEEDS_PER_MODE_CHANGE),
         ];
         let is_rare = |(_, count, seeds_per): &(&str, u64, u64)| *count < seeds / seeds_per;
         let rare = required.into_iter().find(is_rare);
@@ -142,6 +144,7 @@ impl Summary {
         sum.never += one.never;
         sum.expired += one.expired;
         sum.merged += one.merged;
+        sum.mode_changes += one.mode_changes;
         sum.virtual_us += one.virtual_us;
         if report.result != SeedResult::Clean {
             self.failed.push((seed, future, report.result.clone()));

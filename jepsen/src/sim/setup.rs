@@ -15,7 +15,7 @@ pub struct Cluster {
     /// The total number of shards. Each namespace has half of them.
     pub shards: u32,
     pub copies: usize,
-    /// Whether each of the two namespaces has the mode `in_sync`.
+    /// Whether each of the two namespaces begins in the mode `in_sync`.
     pub in_sync: [bool; 2],
     pub min_in_sync: u32,
     pub conflicts: [ConflictPolicy; 2],
@@ -35,6 +35,8 @@ pub struct Cluster {
     pub steps: Steps,
 }
 
+/// The names of the namespaces that the clients use.
+pub const NAMESPACES: [&str; 2] = ["first", "second"];
 /// The name of the namespace that is deleted and recreated.
 pub const RECREATED: &str = "again";
 
@@ -155,8 +157,8 @@ impl Cluster {
         };
         vec![
             Command::SetSettings(change),
-            self.namespace("first", 0),
-            self.namespace("second", 1),
+            self.namespace(0),
+            self.namespace(1),
         ]
     }
 
@@ -170,7 +172,7 @@ impl Cluster {
         small_namespace("later", 2)
     }
 
-    fn namespace(&self, name: &str, half: usize) -> Command {
+    fn namespace(&self, half: usize) -> Command {
         let mode = match self.in_sync[half] {
             true => ReplicationMode::InSync,
             false => ReplicationMode::Lazy,
@@ -181,7 +183,7 @@ impl Cluster {
             policy => policy,
         };
         Command::CreateNamespace {
-            name: name.to_string(),
+            name: NAMESPACES[half].to_string(),
             shards: self.shards / 2,
             settings: NamespaceSettings {
                 copies: self.copies as u32,

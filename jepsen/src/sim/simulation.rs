@@ -149,6 +149,7 @@ impl Simulation {
             }
             plan.faults.sort_by_key(|fault| fault.at_us);
         }
+        plan.faults.extend(env.world.mode_changes.iter().cloned());
         let initial_log = env.world.programs.as_ref().map(Programs::initial_log);
         let election_timeout_max = cluster.election_timeout_max;
         let clients = (0..cluster.clients).map(|number| Client::new(&env.world, number, layout));
@@ -216,6 +217,7 @@ impl Simulation {
             operations: self.env.operations,
             with_objects: self.env.with_objects,
             forced: self.env.forced,
+            mode_changes: self.env.mode_changes,
             never: self.env.never_ran,
             compared: self.env.pages_matched,
             consented: self.env.invariants.consents().0 as u64,

@@ -10,8 +10,9 @@
 //! the other situations stay unchanged, and the code that acts on it.
 
 use super::expiry::Expiry;
-use super::faults::{FaultMix, FollowUps};
+use super::faults::{Fault, FaultMix, FollowUps};
 use super::lasting::{Brokenness, Lasting};
+use super::mode_changes;
 use super::programs::Programs;
 use super::recovery::FormerManagers;
 use super::rest::Rest;
@@ -66,6 +67,8 @@ pub struct World {
     pub rest: Option<Rest>,
     /// Objects expire, counters are merged, and wall clocks may be wrong. Plain worlds can have this situation too.
     pub expiry: Option<Expiry>,
+    /// Changes of mode, with the outages around them. Plain worlds can have this situation too.
+    pub mode_changes: Vec<Fault>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -102,6 +105,7 @@ enum Part {
     FreshReaders,
     NarrowLinks,
     Expiry,
+    ModeChanges,
 }
 
 impl World {
@@ -151,8 +155,14 @@ impl World {
             Expiry::draw_policies(&mut rng, &mut cluster.conflicts);
             Expiry::draw(&mut rng, nodes, cluster.managers, START_US + faults_us)
         });
+        let mut mode_changes = Vec::new();
+        if mode_changes::is_enabled(seed) {
+            cluster.shards = cluster.shards.max(mode_changes::SHARDS_MIN);
+            mode_changes = mode_changes::draw(&mut rng(Part::ModeChanges), &cluster, faults_us);
+        }
         World {
             seed,
+            mode_changes,
             expiry,
             faults_us,
             faults: enabled(Part::Faults).map_or(planned, |mut rng| FaultMix::draw(&mut rng)),
@@ -191,6 +201,7 @@ impl World {
         needs_operator
             || self.uses_keys()
             || self.expiry.is_some()
+            || !self.mode_changes.is_empty()
             || self.dense
             || self.programs.is_some()
             || self.recreations > 0
@@ -284,6 +295,9 @@ impl fmt::Display for World {
         }
         if let Some(expiry) = &self.expiry {
             write!(f, "\n{expiry:?}")?;
+        }
+        for fault in &self.mode_changes {
+            write!(f, "\n{fault:?}")?;
         }
         Ok(())
     }

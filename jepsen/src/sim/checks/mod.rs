@@ -82,6 +82,9 @@ impl Simulation {
             .all_shards()
             .find_map(|shard| match tables.shard(shard) {
                 None => Some(format!("shard {shard} does not exist")),
+                Some(row) if tables.is_changing_mode(row) => {
+                    Some(format!("shard {shard} has not changed its mode"))
+                }
                 Some(row) => self
                     .shard_reports(shard)
                     .and_then(|reports| unconverged(&reports))

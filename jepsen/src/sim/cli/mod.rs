@@ -159,7 +159,7 @@ fn describe(summary: &Summary, threads: usize) -> String {
     let s = summary.statistics;
     let minima = summary.minima.unwrap_or_default();
     format!(
-        "{} seeds, {} failed, {} events (a seed at least {}), {} faults (a seed at least {}), {} acknowledged writes, {} orphans left, {} recorded again, {} conflicts and {} of them decided, {} outcomes expired and {} orphans met that, {} acknowledged without managers, {} refused for want of a lease, {} promotions forced, {} pages of copies compared, {} deltas, {} records sent as operations and {} with objects, {} copies broken, {} requests that nobody had and that never ran, {} updates with consent and {} declined, {} objects expired, {} orphans merged, {:.1} virtual hours; \
+        "{} seeds, {} failed, {} events (a seed at least {}), {} faults (a seed at least {}), {} acknowledged writes, {} orphans left, {} recorded again, {} conflicts and {} of them decided, {} outcomes expired and {} orphans met that, {} acknowledged without managers, {} refused for want of a lease, {} promotions forced, {} pages of copies compared, {} deltas, {} records sent as operations and {} with objects, {} copies broken, {} requests that nobody had and that never ran, {} updates with consent and {} declined, {} objects expired, {} orphans merged, {} changes of mode, {:.1} virtual hours; \
          {:.0} seeds a minute with {threads} threads",
         summary.seeds,
         summary.failed.len(),
@@ -187,6 +187,7 @@ fn describe(summary: &Summary, threads: usize) -> String {
         s.declined,
         s.expired,
         s.merged,
+        s.mode_changes,
         s.virtual_us as f64 / 3.6e9,
         rate
     )

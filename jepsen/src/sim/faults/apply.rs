@@ -186,6 +186,11 @@ impl Simulation {
                 self.faults_done += 1;
                 None
             }
+            FaultKind::ChangeMode => {
+                self.change_modes();
+                self.faults_done += 1;
+                None
+            }
             FaultKind::MadeAgain => {
                 let name = RECREATED.to_string();
                 let delete = Command::DeleteNamespace { name };

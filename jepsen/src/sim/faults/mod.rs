@@ -96,6 +96,8 @@ pub enum FaultKind {
     },
     /// The operator deletes a namespace and recreates it under the same name.
     MadeAgain,
+    /// The operator changes each namespace to its other mode.
+    ChangeMode,
     /// The operator wrongly declares the node's store lost, or names the store of `other` by mistake, and notices
     /// later.
     GivesUp {

@@ -179,6 +179,8 @@ fn on_row(shard: ShardId, entry: &ShardRow, env: &mut Env) {
     {
         row.primary = old.and_then(|old| old.primary);
     }
+    let changes_mode = old.is_some_and(|old| old.in_sync.is_some() != entry.is_in_sync());
+    env.mode_changes += u64::from(changes_mode);
     if let Some(kind) = moment(old, &row) {
         let entered = old.and_then(|old| row.secondaries.difference(&old.secondaries).next());
         let node = entered.and_then(|copy| env.hosts.get(&copy.node).copied());
