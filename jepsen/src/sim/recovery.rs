@@ -7,10 +7,9 @@ use super::faults::FaultKind;
 use super::node::Host;
 use super::simulation::Simulation;
 use crate::dice::SeededRng;
-use std::collections::BTreeSet;
-use understudy_proto::{CopyId, LogPosition, ShardId};
+use understudy_proto::{CopyId, ShardId};
 use understudy_protocol::tables::recovery::{
-    CachedTables, HeldCopy, Inventory, Recovered, RecoveryAction, recover,
+    CachedTables, HeldCopy, Inventory, Recovered, recover,
 };
 use understudy_protocol::tables::{Command, Forced, SessionState, ShardRow, Tables};
 
@@ -38,13 +37,11 @@ pub struct Recovery {
 }
 
 impl FormerManagers {
-    /// Draws the scenario. `spare` means that every shard can do without any one node. Otherwise a silent node would
-    /// make the recovery wait for the operator.
-    pub fn draw(rng: &mut SeededRng, nodes: usize, spare: bool) -> FormerManagers {
+    pub fn draw(rng: &mut SeededRng, nodes: usize) -> FormerManagers {
         let recovery = rng.permille(700).then(|| Recovery {
             after_us: *rng.pick(&[100_000, 3_000_000]),
             restarted: rng.permille(500).then(|| rng.index(nodes)),
-            silent: (spare && rng.permille(400)).then(|| rng.index(nodes)),
+            silent: rng.permille(400).then(|| rng.index(nodes)),
         });
         FormerManagers {
             recovery,
@@ -74,15 +71,7 @@ impl Simulation {
         }
         self.run_until(self.env.now_us() + recovery.after_us);
         let lost = self.managers.tables().clone();
-        let mut recovered = self.run_recovery(&saved, &lost)?;
-        let mut shards = recovered.report.shards.iter();
-        if recovery.silent.is_some() && shards.any(|it| it.action == RecoveryAction::OperatorChoice)
-        {
-            // Another store is missing besides the silent one. The manual says to start its node and to run the
-            // recovery again.
-            self.run_until(self.env.now_us() + 2 * FAILOVER_US);
-            recovered = self.run_recovery(&saved, &lost)?;
-        }
+        let recovered = self.run_recovery(&saved, &lost)?;
         self.env.note(format_args!("THE MANAGERS ARE RECOVERED"));
         self.managers.replace(recovered.tables, &mut self.env);
         self.disturbances
@@ -90,20 +79,22 @@ impl Simulation {
         Ok(lost)
     }
 
-    /// Promotes the proposed replica, as the operator would, in each shard that waits because too many of its stores
-    /// were destroyed.
-    pub(super) fn promote_despite_lost_stores(&mut self) {
-        let is_gone = |copy: &&CopyId| self.hosts.iter().all(|host| host.store != copy.store);
+    /// Promotes the longest complete log in each shard that waits for the operator, as `cluster promote --all` does.
+    pub(super) fn promote_waiting_shards(&mut self) {
         let choice = |(shard, row): (&ShardId, &ShardRow)| {
-            let listed = row.open_cuts.iter().flat_map(|cut| &cut.stores);
-            let gone: BTreeSet<&CopyId> = listed.filter(is_gone).collect();
-            let proposed = row.forcing().filter(|_| row.awaits_operator())?;
-            (gone.len() >= row.min_in_sync? as usize).then_some(Command::ForcePromotion {
+            let log_end = |copy: CopyId| {
+                let host = self.hosts.iter().find(|host| host.store == copy.store)?;
+                let replica = host.process.as_ref()?.replica(*shard)?;
+                Some((replica.report().durable, copy))
+            };
+            let copies = row.complete_copies().filter(|_| row.awaits_operator());
+            let (least, copy) = copies.filter_map(log_end).max()?;
+            Some(Command::ForcePromotion {
                 shard: *shard,
                 revision: row.revision,
                 forced: Forced {
-                    copy: proposed.copy,
-                    least: LogPosition::ZERO,
+                    copy,
+                    least,
                     stopped: None,
                 },
             })
@@ -138,7 +129,6 @@ impl Simulation {
             process,
             copies: shards.filter_map(held).collect(),
             tables: Some(cached_tables(followed)),
-            follows: process.is_some(),
             feature_level,
             ..Inventory::default()
         };

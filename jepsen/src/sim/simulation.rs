@@ -393,7 +393,7 @@ impl Simulation {
             self.undrain_all();
             self.revoke_lost_stores();
             self.declare_lost_primaries_stopped();
-            self.promote_despite_lost_stores();
+            self.promote_waiting_shards();
             self.run_until(self.env.now_us() + POLL_US);
             let previous = std::mem::replace(&mut pending, self.pending_reason());
             if let Some(what) = pending.as_ref().filter(|_| pending != previous) {

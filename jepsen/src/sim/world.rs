@@ -148,7 +148,6 @@ impl World {
         } else {
             FaultMix::Usual
         };
-        let spare = cluster.min_in_sync > 1;
         let nodes = cluster.nodes;
         let expiry = Expiry::is_enabled(seed).then(|| {
             let mut rng = rng(Part::Expiry);
@@ -177,8 +176,7 @@ impl World {
             programs: enabled(Part::Programs).map(|mut rng| Programs::draw(&mut rng)),
             recreations: enabled(Part::MadeAgain).map_or(0, |mut rng| rng.between(1, 4) as u32),
             stop: enabled(Part::Stop).map(|mut rng| StopAll::draw(&mut rng)),
-            former: enabled(Part::Former)
-                .map(|mut rng| FormerManagers::draw(&mut rng, nodes, spare)),
+            former: enabled(Part::Former).map(|mut rng| FormerManagers::draw(&mut rng, nodes)),
             gateway: enabled(Part::Gateway).is_some(),
             fresh_readers: enabled(Part::FreshReaders).is_some(),
             dense,

@@ -83,7 +83,7 @@ impl Tables {
     }
 
     /// Repairs the state that the rules of earlier versions left behind.
-    fn become_strict(&mut self) {
+    pub(super) fn become_strict(&mut self) {
         self.answers.repair_floor(self.clock_ms());
         self.naming.skip_unrecorded_epochs(self.revision);
     }

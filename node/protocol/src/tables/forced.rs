@@ -61,7 +61,7 @@ impl ShardRow {
         });
     }
 
-    /// Whether the failover in progress follows a recovery of the managers in which some store did not respond.
+    /// Whether a recovery of the managers began the failover in progress, so that the in-sync set may be stale.
     pub(super) fn is_uncertain(&self) -> bool {
         self.begun.is_some_and(|begun| begun.uncertain)
     }

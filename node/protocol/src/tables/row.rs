@@ -39,8 +39,8 @@ pub struct PendingFailover {
     /// The operator's choice, in a forced promotion.
     #[serde(default)]
     pub forced: Option<Forced>,
-    /// True after a recovery of the managers in which some store did not respond. That store may have acknowledged
-    /// unknown writes, even in an in_sync shard, so an open cut lists it.
+    /// True if a recovery of the managers began this failover of an in_sync shard. The in-sync set may be stale, so any
+    /// replica may have acknowledged writes that the members lack.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub uncertain: bool,
 }

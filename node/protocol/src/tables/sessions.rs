@@ -42,7 +42,8 @@ pub(super) struct Sessions {
     pub(super) floor_ms: u64,
     pub(super) horizon_ms: u64,
     pub(super) rows: BTreeMap<ClientId, Session>,
-    /// One range of lost revisions for each recovery of the managers in which stores were missing, oldest first.
+    /// One range of lost revisions for each recovery of the managers in which stores were missing, oldest first. Only
+    /// earlier versions add ranges: they left the sessions open in such a recovery.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) unremembered: Vec<LostRevisions>,
 }

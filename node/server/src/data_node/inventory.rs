@@ -69,7 +69,6 @@ impl InventorySource {
             copies,
             newest_client_ms,
             forgot_by: forgot,
-            follows: live_tables.is_some(),
             tables: live_tables.or_else(|| self.saved_tables.clone()),
             feature_level: self.database.feature_level(),
         })

@@ -5,7 +5,7 @@
 //! and namespaces keep their ids, because records and request fingerprints contain them.
 //!
 //! A backup may be restored more than once, and clients hold log positions and revisions from each restore. So epochs
-//! and revisions are derived from the time of the restore, as in a recovery (`recovery/epochs.rs`). The revisions of a
+//! and revisions are derived from the time of the restore, as in a recovery (`recovery/counters.rs`). The revisions of a
 //! cluster that was itself restored or recovered may be ahead of that time. The time then determines the offset above
 //! them.
 

@@ -29,8 +29,6 @@ pub struct Inventory {
     /// The newest revision of the tables based on which a replica here deleted the dedup entries of a closed session.
     pub forgot_by: Revision,
     pub tables: Option<CachedTables>,
-    /// True if the current process received `tables`, false if an earlier process did.
-    pub follows: bool,
     /// The highest level of data that the store may hold, as allowed by the lost managers.
     pub feature_level: FeatureLevel,
 }
@@ -131,13 +129,6 @@ impl CachedTables {
             recovery: self.recovery,
             revision: self.revision,
         }
-    }
-
-    /// Returns the newest revision among the existing shard rows and namespaces.
-    pub(super) fn naming_revision(&self) -> Revision {
-        let rows = self.shards.iter().map(|(_, row)| row.revision);
-        let namespaces = self.namespaces.iter().map(|namespace| namespace.revision);
-        rows.chain(namespaces).max().unwrap_or_default()
     }
 
     pub fn seen(&self) -> SeenTables {

@@ -1,18 +1,27 @@
 //! The findings and the plan of a recovery, for the operator who decides whether to run it.
 
-use understudy_proto::ids::{Epoch, Incarnation, LogPosition, NodeId, Revision, ShardId, StoreId};
+use std::collections::BTreeSet;
+use understudy_proto::ids::{
+    CopyId, Epoch, Incarnation, LogPosition, NodeId, Revision, ShardId, StoreId,
+};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
     /// The revision found in the manager's directory. The recovered tables get `new_revision`.
     pub revision: Revision,
     pub new_revision: Revision,
-    /// The node whose newer cached tables are adopted, and their revision.
+    /// The node whose cached tables are adopted, and their revision.
     pub newer: Option<(NodeId, Revision)>,
+    /// True if acknowledged writes may be missing: a store is missing, or the operator forced the recovery.
+    pub forced: bool,
     pub nodes: Vec<NodeFound>,
+    /// The known stores that did not respond, or that another store of their node has replaced.
+    pub missing: BTreeSet<CopyId>,
     pub shards: Vec<ShardFound>,
     /// Replicas of shards that no tables know. They stay on the nodes, and their ids are not reused.
     pub unknown: Vec<UnknownShard>,
+    /// True if all client sessions are closed.
+    pub sessions_closed: bool,
     /// Unknown client ids with a timestamp up to this time are rejected.
     pub registration_floor_ms: u64,
 }
@@ -44,8 +53,8 @@ pub enum RecoveryAction {
     KeepPrimary,
     /// The most advanced copy becomes primary.
     Failover,
-    /// The operator must choose a primary: no candidate responded, or unresponsive replicas of an in_sync shard may
-    /// have committed writes that the others lack.
+    /// The operator must choose a primary: the shard is in_sync and the recovery is forced, or the failover needs a
+    /// missing store.
     OperatorChoice,
     /// The shard has not been placed yet.
     Placement,

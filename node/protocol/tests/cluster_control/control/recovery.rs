@@ -6,6 +6,7 @@ use super::walk::{disturb, heal};
 use super::world::{Node, World};
 use std::collections::BTreeSet;
 use understudy_proto::ids::{ClusterId, LogPosition, NodeId};
+use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::recovery::{CachedTables, HeldCopy, Inventory, recover};
 use understudy_protocol::tables::{Registration, Tables};
 
@@ -42,6 +43,7 @@ fn inventory(node: &Node) -> Inventory {
         registration: Some(Registration {
             name: node.name.clone(),
             store: node.store,
+            knows: FeatureLevel::KNOWN,
             ..Registration::default()
         }),
         copies: copies.collect(),
@@ -115,7 +117,6 @@ fn collect_inventories(world: &mut World, last_tables: &Tables) -> (Vec<Inventor
             1 | 2 if is_reachable => {
                 report.process = Some(world.nodes[&id].process);
                 report.tables = Some(known(last_tables));
-                report.follows = true;
                 inventories.push(report);
             }
             choice => {

@@ -1,7 +1,7 @@
 //! Tests declaring a store lost: only plausible stores are accepted, and the operator can readmit one
 //! (`TakeStoreBack`).
 
-use super::recovery::{self, MANAGERS, NOW, holds, runs};
+use super::recovery::{self, MANAGERS, NOW, runs};
 use super::{TablesHarness, placed};
 use crate::builders::with_mode;
 use understudy_proto::ids::*;
@@ -254,64 +254,4 @@ fn no_later_cut_vouches_for_a_store_readmitted_by_a_recovery() {
         assert!(row.is_in_open_cut(second.copy()), "{row:?}");
         assert!(cut.is_some_and(|cut| cut <= shared), "{row:?}");
     }
-}
-
-/// The same logs, and n3 was declared lost. A new replica on n1 has all that n2 acknowledged, but is still joining when
-/// n2 is lost with the managers. So the recovery names n3 as primary. Either the recovery readmits n3, or the operator
-/// has done so and n3 is joining and listed by a later cut. The operator may also declare n3 lost after the recovery,
-/// and readmit it.
-#[test]
-fn a_recovery_does_not_vouch_for_the_old_copy_that_it_names_as_primary() {
-    let cuts = [(false, false), (true, false), (false, true)].map(|(joins, again)| {
-        let (mut harness, shard, nodes) = recovery::placed(ReplicationMode::Lazy);
-        let (mut second, third) = (nodes[1], nodes[2]);
-        let lost = |node: ProcessId| Command::DeclareStoreLost { copy: node.copy() };
-        let join = |node: ProcessId| RowOp::AddJoining {
-            copy: node.copy(),
-            leaving: false,
-        };
-        harness.set_down(nodes[0].node);
-        harness.set_down(third.node);
-        promote(&mut harness, shard, second, LogPosition::new(1, 1));
-        harness.run(lost(nodes[0])).unwrap();
-        if joins {
-            harness.run(lost(third)).unwrap();
-            let copy = third.copy();
-            harness.run(Command::TakeStoreBack { copy }).unwrap();
-            let back = harness.register("n3", 3, "again").unwrap();
-            harness.change(shard, join(back)).unwrap();
-            harness.set_down(back.node);
-            second = harness.register("n2", 2, "again").unwrap();
-            promote(&mut harness, shard, second, LogPosition::new(2, 5));
-        }
-        let first = harness.register("n1", 11, "new").unwrap();
-        harness.change(shard, join(first)).unwrap();
-        harness.set_down(second.node);
-        let old = harness.tables.shard(shard).unwrap().epoch;
-        harness.begin_failover(shard, old.next());
-        if !joins {
-            harness.run(lost(third)).unwrap();
-        }
-
-        let found = [
-            runs(first, shard, (old.0, 7), &harness.tables),
-            holds(third, shard, (1, 9)),
-        ];
-        harness.tables = recovery::recovered(&harness, &found).tables;
-        if again {
-            let copy = third.copy();
-            harness.set_down(copy.node);
-            harness.run(lost(third)).unwrap();
-            harness.run(Command::TakeStoreBack { copy }).unwrap();
-        }
-        let back = harness.register("n3", 3, "b").unwrap();
-        promote(&mut harness, shard, back, LogPosition::new(1, 9));
-        harness.run(lost(second)).unwrap();
-
-        let row = harness.tables.shard(shard).unwrap();
-        assert!(row.is_in_open_cut(first.copy()), "{row:?}");
-        row.assignment(back.copy()).oldest_open_cut.unwrap()
-    });
-    let shared = LogPosition::new(1, 1);
-    assert!(cuts.iter().all(|cut| *cut <= shared), "{cuts:?}");
 }

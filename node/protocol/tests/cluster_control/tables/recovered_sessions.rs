@@ -1,8 +1,8 @@
 //! Tests sessions after a recovery. A session whose dedup entries a shard has dropped must not reopen, or its requests
 //! would run twice.
 
-use super::recovery::{MANAGERS, NOW, create, holds, known, placed, recovered, remembers, runs};
-use super::{TablesHarness, registration};
+use super::TablesHarness;
+use super::recovery::{MANAGERS, NOW, holds, known, placed, recovered, remembers, runs};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;
@@ -54,113 +54,6 @@ fn is_accepted(harness: &mut TablesHarness, client: ClientId) -> bool {
     harness.run(Command::RegisterSession { client }).is_ok()
 }
 
-/// Registers a process whose store dropped dedup entries under the tables of revision `forgot_by`.
-fn starts(harness: &mut TablesHarness, n: u128, launch: &str, forgot_by: Revision) {
-    let registration = Registration {
-        forgot_by: Some(forgot_by),
-        ..registration(&format!("n{n}"), n, launch)
-    };
-    harness.register_as(registration).unwrap();
-}
-
-/// n1 and n2 continued under the lost managers for a while. They return after the recovery, and one of them becomes
-/// primary.
-#[test]
-fn all_sessions_end_when_a_missing_store_returns_that_dropped_entries_under_unknown_tables() {
-    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
-    harness.clock(NOW - 10_000).unwrap();
-    let [early, late, new] = [NOW - 9_000, NOW - 8_000, NOW + 1];
-    let [early, late, new] = [early, late, new].map(|ms| ClientId::from_parts(ms, 1));
-    assert!(is_accepted(&mut harness, early));
-    let dir = harness.tables.clone();
-    for client in [early, late] {
-        harness.run(Command::CloseSession { client }).unwrap();
-    }
-    let forgot_by = harness.tables.revision();
-    harness.tables = dir.clone();
-    // A second recovery preserves the first one's uncertainty.
-    for now_ms in [NOW - 5_000, NOW] {
-        let found = [runs(nodes[2], shard, (1, 9), &harness.tables)];
-        let Recovered { tables, .. } = recover(harness.tables, &found, MANAGERS, now_ms).unwrap();
-        harness.tables = Tables::decode(&tables.encode()).unwrap();
-    }
-
-    let now = harness.tables.revision();
-    starts(&mut harness, 3, "b", dir.revision());
-    starts(&mut harness, 3, "c", now);
-    assert!(is_accepted(&mut harness, early), "these tables are known");
-
-    let before = harness.tables.revision();
-    starts(&mut harness, 1, "b", forgot_by);
-    assert!(!is_accepted(&mut harness, early) && !is_accepted(&mut harness, late));
-    let is_announced = |it: &TableChange| matches!(it.what, Changed::Session(id, _) if id == early);
-    assert!(
-        harness
-            .tables
-            .changes_after(before)
-            .unwrap()
-            .any(is_announced)
-    );
-
-    assert!(is_accepted(&mut harness, new));
-    starts(&mut harness, 2, "b", forgot_by);
-    starts(&mut harness, 1, "c", forgot_by);
-    assert!(is_accepted(&mut harness, new), "sessions end once for that");
-}
-
-/// n4 joined under the lost managers, has the only remaining replica, and still runs. The operator finds it and
-/// recovers again with its address. The process keeps its incarnation, so it never registers.
-#[test]
-fn all_sessions_end_when_a_second_recovery_admits_a_process_that_dropped_entries_under_unknown_tables()
- {
-    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
-    harness.clock(NOW - 10_000).unwrap();
-    let client = ClientId::from_parts(NOW - 9_000, 1);
-    assert!(is_accepted(&mut harness, client));
-    let dir = harness.tables.clone();
-    let joined = harness.register("n4", 4, "a").unwrap();
-    harness.run(Command::CloseSession { client }).unwrap();
-    let found_later = Inventory {
-        forgot_by: harness.tables.revision(),
-        ..runs(joined, shard, (1, 20), &harness.tables)
-    };
-    let found = [runs(nodes[2], shard, (1, 9), &dir)];
-    harness.tables = recover(dir, &found, MANAGERS, NOW - 5_000).unwrap().tables;
-    assert!(is_accepted(&mut harness, client));
-
-    let found = [runs(nodes[2], shard, (1, 9), &harness.tables), found_later];
-    let Recovered { tables, report } = recovered(&harness, &found);
-    assert_eq!(tables.process_of(joined.copy()), Some(joined));
-    assert_eq!(report.shards[0].best.unwrap().0, joined.node);
-    harness.tables = tables;
-    assert!(!is_accepted(&mut harness, client), "it would run twice");
-    assert!(is_accepted(&mut harness, ClientId::from_parts(NOW + 1, 1)));
-}
-
-/// n3 was down for long, and n1 and n2 are lost with the managers. n4's machine starts, and its last tables show its
-/// own removal.
-#[test]
-fn the_newest_tables_count_though_only_a_removed_node_has_them() {
-    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
-    harness.clock(NOW - 10_000).unwrap();
-    let removed = harness.register("n4", 4, "a").unwrap();
-    let (client, node) = (ClientId::from_parts(NOW - 9_000, 1), removed.node);
-    assert!(is_accepted(&mut harness, client));
-    let dir = harness.tables.clone();
-    harness.run(Command::CloseSession { client }).unwrap();
-    let forgot_by = harness.tables.revision();
-    let made = create(&mut harness, "later", ReplicationMode::Lazy);
-    harness.run(Command::RemoveNode { node }).unwrap();
-    let found = [(nodes[2], &dir), (removed, &harness.tables)];
-    let found = found.map(|(process, tables)| remembers(process, shard, (1, 9), tables));
-    harness.tables = recover(dir, &found, MANAGERS, NOW).unwrap().tables;
-
-    starts(&mut harness, 1, "b", forgot_by);
-    assert!(!is_accepted(&mut harness, client), "it would run twice");
-    assert!(harness.tables.shard(made).is_some());
-    assert_eq!(harness.tables.node(node).unwrap().state, NodeState::Removed);
-}
-
 /// A session ends while n3 is partitioned. Then the managers are rolled back, and reuse the revisions to mark n1 and n2
 /// as down. Returns their tables, the nodes' inventories, the client, and the revision at which the session ended.
 fn ended_before_a_rollback() -> (TablesHarness, Vec<Inventory>, ClientId, Revision) {
@@ -179,15 +72,6 @@ fn ended_before_a_rollback() -> (TablesHarness, Vec<Inventory>, ClientId, Revisi
     harness.set_down(nodes[0].node);
     harness.set_down(nodes[1].node);
     (harness, found, client, forgot_by)
-}
-
-#[test]
-fn a_revision_that_was_given_again_does_not_hide_what_a_missing_store_forgot() {
-    let (mut harness, found, client, forgot_by) = ended_before_a_rollback();
-    harness.tables = recovered(&harness, &found[2..]).tables;
-    assert!(is_accepted(&mut harness, client));
-    starts(&mut harness, 1, "b", forgot_by);
-    assert!(!is_accepted(&mut harness, client), "it would run twice");
 }
 
 /// n1 and n2 lost power before they had stored the newest tables.
@@ -233,40 +117,4 @@ fn dropped_session_is_not_reopened_by_a_rolled_back_dir() {
 #[test]
 fn dropped_session_is_not_reopened_by_a_rolled_back_floor() {
     assert!(!is_accepted_after_it_was_forgotten(false));
-}
-
-/// n1 and n2 continued under the lost managers, and the first recovery missed them. Only its managers know that. A
-/// second recovery uses an older directory, to restore a namespace.
-#[test]
-fn a_dir_from_before_a_recovery_does_not_hide_what_a_store_that_it_missed_forgot() {
-    for answers in [false, true] {
-        let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
-        harness.clock(NOW - 10_000).unwrap();
-        let client = ClientId::from_parts(NOW - 9_000, 1);
-        assert!(is_accepted(&mut harness, client));
-        let dir = harness.tables.clone();
-        harness.run(Command::CloseSession { client }).unwrap();
-        let forgot_by = harness.tables.revision();
-        let found = [runs(nodes[2], shard, (1, 9), &dir)];
-        let first = recover(dir.clone(), &found, MANAGERS, NOW - 5_000);
-        let first = first.unwrap().tables;
-
-        let since = Inventory {
-            forgot_by: first.revision(),
-            ..runs(nodes[2], shard, (1, 9), &first)
-        };
-        let back = Inventory {
-            forgot_by,
-            ..holds(nodes[0], shard, (1, 20))
-        };
-        let found: Vec<_> = [since].into_iter().chain(answers.then_some(back)).collect();
-        harness.tables = recover(dir, &found, MANAGERS, NOW).unwrap().tables;
-        assert!(is_accepted(&mut harness, client), "n3 remembers its tables");
-        starts(&mut harness, 1, "b", forgot_by);
-        assert!(!is_accepted(&mut harness, client), "it would run twice");
-        let new = ClientId::from_parts(NOW + 1, 1);
-        assert!(is_accepted(&mut harness, new));
-        starts(&mut harness, 2, "b", forgot_by);
-        assert!(is_accepted(&mut harness, new), "sessions end once for that");
-    }
 }

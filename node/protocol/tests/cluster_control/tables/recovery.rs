@@ -80,7 +80,6 @@ pub(super) fn runs(
     Inventory {
         process: Some(node),
         tables: Some(known(tables)),
-        follows: true,
         ..holds(node, shard, last)
     }
 }
@@ -158,12 +157,15 @@ fn exited_processes_count_as_ended_and_their_incarnations_are_not_reused() {
         .iter()
         .map(|node| holds(*node, shard, (1, 9)))
         .collect();
-    inventories[2].copies[0].promise = Epoch(4);
+    inventories[2].copies[0].promise = Epoch(1 << 40);
     inventories[1].tables = Some(known(&harness.tables));
     let Recovered { tables, report } = recovered(&harness, &inventories);
     let row = tables.shard(shard).unwrap();
     assert_eq!(report.shards[0].action, RecoveryAction::Failover);
-    assert_eq!(row.begun.unwrap().epoch, Epoch(5), "above every promise");
+    assert!(
+        row.begun.unwrap().epoch > Epoch(1 << 40),
+        "above every promise"
+    );
     assert!(tables.has_ended(row.primary.unwrap()));
     assert!(row.witnesses.is_empty());
 
@@ -210,31 +212,6 @@ fn a_store_that_answers_is_not_lost() {
         .collect();
     let Recovered { tables, .. } = recover(dir, &inventories, MANAGERS, NOW).unwrap();
     assert!(!tables.is_lost(copy));
-}
-
-/// The same directory. The store became primary after it was readmitted, and does not respond now.
-#[test]
-fn a_store_that_later_rows_name_is_waited_for() {
-    let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
-    let (node, copy) = (nodes[1].node, nodes[1].copy());
-    harness.set_down(node);
-    harness.run(Command::DeclareStoreLost { copy }).unwrap();
-    let dir = harness.tables.clone();
-    harness.run(Command::TakeStoreBack { copy }).unwrap();
-    harness.set_state(node, NodeState::Up);
-    let promote = |harness: &mut TablesHarness, promoted, sealed: &[ProcessId]| {
-        let row = harness.tables.shard(shard).unwrap();
-        let epoch = row.begun.unwrap().epoch;
-        let last = LogPosition::new(row.epoch.0, 9);
-        harness.promote(shard, epoch, promoted, last, sealed);
-    };
-    harness.begin_failover(shard, Epoch(2));
-    promote(&mut harness, nodes[1], &nodes);
-    let others = [nodes[0], nodes[2]];
-    let inventories = others.map(|node| runs(node, shard, (2, 9), &harness.tables));
-    harness.tables = recover(dir, &inventories, MANAGERS, NOW).unwrap().tables;
-    promote(&mut harness, nodes[0], &others);
-    assert!(harness.tables.shard(shard).unwrap().is_in_open_cut(copy));
 }
 
 /// The replaced machine runs again, and the directory still has its address.
@@ -301,7 +278,9 @@ fn tables_that_a_node_followed_are_taken_over_where_they_are_newer() {
     let mut inventories = holds(nodes[0], later, (1, 2));
     inventories.tables = Some(known(&harness.tables));
     inventories.newest_client_ms = 5;
-    let Recovered { tables, report } = recover(old, &[inventories], MANAGERS, NOW).unwrap();
+    let [second, third] = [1, 2].map(|n| holds(nodes[n], later, (1, 2)));
+    let Recovered { tables, report } =
+        recover(old, &[inventories, second, third], MANAGERS, NOW).unwrap();
     assert_eq!(
         report.newer,
         Some((nodes[0].node, harness.tables.revision()))

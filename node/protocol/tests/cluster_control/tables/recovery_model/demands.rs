@@ -1,24 +1,31 @@
 //! The invariants of the model. The checks use the stores' actual contents, not their reports. An open cut lists the
 //! stores that may still have orphans from a failover.
 //!
-//! (a) An acknowledged write is in the primary's log, or on a store that is listed by an open cut before the write, or
-//! its shard is unknown. During a failover, even a forced one, the check waits until the failover ends.
+//! **If every store responds, a recovery loses no acknowledged write.**
 //!
-//! (b) No replica that lacks an acknowledged write of an `in_sync` shard can be promoted without the operator.
+//! - (a) An acknowledged write is in the primary's log, or on a store that is listed by an open cut before the write, or
+//!   its shard is reported as unknown. During a failover, even a forced one, the check waits until the failover ends.
+//! - (b) No replica that lacks an acknowledged write of an `in_sync` shard can be promoted without the operator.
 //!
-//! (c) No shard with an acknowledged write counts as deleted, unless the operator deleted it.
+//! **Otherwise it is a forced promotion of every shard.** (b) holds without exception, and (a) with those in `limits`.
 //!
-//! (d) No epoch has two primaries. No incarnation or node id is reused, nor the ids of a namespace that still has a
-//! replica.
+//! - (e) If a store is missing, no shard keeps its epoch, and `in_sync` shards wait for the operator. If all stores
+//!   respond and none was replaced, no shard waits.
 //!
-//! (e) An ordinary recovery needs no operator decision.
+//! **A recovery deletes nothing and runs no request twice.**
 //!
-//! (f) The recovered tables wait for the lease of a primary that responds and still has one.
+//! - (c) No shard with an acknowledged write counts as deleted, unless the operator deleted it. The clock by which
+//!   objects expire does not pass the real time.
+//! - (h) No client is accepted whose dedup entries a store has deleted (`sessions`).
 //!
-//! (g) A recovery places no replica at a site that the namespace excludes.
+//! **The protocol's own invariants survive.**
+//!
+//! - (d) No epoch has two primaries. No incarnation, node id, namespace id or shard id is reused.
+//! - (f) The recovered tables wait for the lease of a primary that responds and still has one.
+//! - (g) A recovery sends no shard to a site that the namespace excludes.
 
 use super::loss::Loss;
-use super::store::{Life, Store, index};
+use super::store::{Store, index};
 use super::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::*;
@@ -44,8 +51,6 @@ pub struct Truth {
     pub chosen: BTreeSet<ShardId>,
     /// The store that began each epoch.
     pub epochs: BTreeMap<(ShardId, Epoch), usize>,
-    /// For each shard and value of `min_in_sync`, the last version of the tables that had this value.
-    pub minimums: BTreeMap<(ShardId, u32), TablesVersion>,
     namespaces: BTreeMap<ShardId, NamespaceId>,
     pub processes: BTreeSet<ProcessId>,
     write_count: usize,
@@ -57,17 +62,8 @@ impl Truth {
         self.write_count
     }
 
-    pub fn note_minimums(&mut self, tables: &Tables) {
-        let version = tables.version();
-        for (shard, row) in tables.shards() {
-            if let Some(min) = row.min_in_sync {
-                self.minimums.insert((*shard, min), version);
-            }
-        }
-    }
-
     /// Forgets a shard that the operator deleted. A recovery that does not know of the deletion brings back whatever
-    /// remains of the shard (docs/limits.md).
+    /// remains of the shard.
     pub fn forget(&mut self, shard: ShardId) {
         self.writes.retain(|write| write.shard != shard);
         self.epochs.retain(|(id, _), _| *id != shard);
@@ -180,7 +176,7 @@ impl World {
     }
 
     /// Returns the replicas that are primary, or may become primary without the operator.
-    pub fn possible_primaries(&self, shard: ShardId) -> Vec<CopyId> {
+    fn possible_primaries(&self, shard: ShardId) -> Vec<CopyId> {
         let row = self
             .tables()
             .shard(shard)
@@ -188,56 +184,41 @@ impl World {
         row.into_iter().flat_map(ShardRow::promotable).collect()
     }
 
-    pub fn lacks(&self, copy: CopyId, write: &Write) -> bool {
-        !self.store(copy).logs(write)
-    }
-
     pub fn check_recovery(&mut self, loss: &Loss, report: &RecoveryReport) {
         self.check_writes();
+        self.check_sessions();
         for found in &report.shards {
             for copy in self.possible_primaries(found.shard) {
                 self.check_has_in_sync_writes(found.shard, copy);
             }
-            self.check_needs_no_operator(loss, found);
+            self.check_action(loss, found);
             self.check_leases(loss, found.shard);
             self.check_sites(loss, found.shard);
         }
     }
 
-    fn check_needs_no_operator(&mut self, loss: &Loss, found: &ShardFound) {
-        let shard = found.shard;
+    fn check_action(&mut self, loss: &Loss, found: &ShardFound) {
+        let (shard, action) = (found.shard, found.action);
+        let row = &self.tables().shards()[&shard];
         let names: BTreeSet<&str> = self.stores.iter().map(|it| it.name.as_str()).collect();
-        let Some(row) = loss
-            .last
-            .row(shard)
-            .filter(|_| names.len() == self.stores.len())
-        else {
+        let mut stores = self.stores.iter().filter_map(Store::copy);
+        let is_missing = |copy| !loss.answers(copy) && loss.last.names(copy);
+        let (situation, is_right) = if stores.any(is_missing) {
+            let is_forced = row.begun.is_some() && row.awaits_operator() == row.is_in_sync();
+            ("a store is missing", is_forced || row.primary.is_none())
+        } else if [names.len(), loss.answering.len()] == [self.stores.len(); 2] {
+            (
+                "all stores answer",
+                action != RecoveryAction::OperatorChoice,
+            )
+        } else {
             return;
         };
-        let is_current = |s: &usize| {
-            let follows = self.stores[*s].follows.as_ref();
-            follows.is_some_and(|it| it.known.version() == loss.last.known.version())
-        };
-        let has_begun = |copy: CopyId| {
-            let replica = self.store(copy).copies.get(&shard);
-            loss.answering.contains(&index(copy)) && replica.is_some_and(|it| !it.log.is_empty())
-        };
-        let can_spare_one = row.min_in_sync != Some(1)
-            && row.forcing().is_none()
-            && row.candidates().any(has_begun);
-        let ordinary = match (self.stores.len(), loss.answering.len()) {
-            _ if self.stores.iter().any(|it| it.life == Life::Gone) => return,
-            (all, answers) if all == answers => "all stores answer",
-            (3, 2) if can_spare_one && loss.answering.iter().all(is_current) => {
-                "one of three nodes is missing"
-            }
-            _ => return,
-        };
-        self.reached.insert(ordinary);
-        if found.action == RecoveryAction::OperatorChoice {
+        self.reached.insert(situation);
+        if !is_right {
             self.fail(
                 "(e)",
-                format!("{ordinary}, and shard {shard} needs the operator"),
+                format!("{situation}, and shard {shard} gets {action:?}"),
             );
         }
     }
@@ -263,13 +244,14 @@ impl World {
     fn check_sites(&mut self, loss: &Loss, shard: ShardId) {
         let row = &self.tables().shards()[&shard];
         let settings = &self.tables().namespace(row.namespace).unwrap().settings;
-        let old_row = loss.remembered.row(shard).or(loss.dir.row(shard));
+        let old_row = loss.remembered.row(shard);
         let is_new = |copy: &CopyId| {
             !self.store(*copy).copies.contains_key(&shard)
-                && !old_row.is_some_and(|row| row.has_copy(*copy))
+                && !old_row.is_some_and(|row| row.has_copy(*copy) || row.is_in_open_cut(*copy))
         };
         let is_excluded = |copy: &CopyId| !settings.allows_site(self.store(*copy).site);
-        let misplaced = row.copies().filter(is_new).find(is_excluded);
+        let listed = row.open_cuts.iter().flat_map(|cut| &cut.stores).copied();
+        let misplaced = row.copies().chain(listed).filter(is_new).find(is_excluded);
         if let Some(copy) = misplaced {
             self.fail("(g)", format!("{} gets shard {shard}", self.store(copy)));
         }
@@ -294,11 +276,7 @@ impl World {
     pub fn check_new_ids(&mut self, name: &str) {
         let namespace = self.tables().namespace_by_name(name).unwrap();
         let (id, shard) = (namespace.id, namespace.first_shard);
-        let held = self.stores.iter().flat_map(|it| &it.copies);
-        let mut held = held
-            .filter(|(_, it)| it.is_present())
-            .map(|(shard, _)| shard);
-        if held.any(|old| *old == shard || self.truth.namespaces[old] == id) {
+        if (self.truth.namespaces.iter()).any(|old| *old.0 == shard || *old.1 == id) {
             self.fail(
                 "(d)",
                 format!("namespace {id} or shard {shard} is given twice"),

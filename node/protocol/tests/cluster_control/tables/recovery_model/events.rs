@@ -33,6 +33,8 @@ const EVENTS: &[Event] = &[
     World::exclude_site,
     World::hand_over,
     World::rebuild,
+    World::use_session,
+    World::use_session,
     World::force,
     World::force,
 ];

@@ -1,7 +1,8 @@
 //! Models the loss of the managers: picks the surviving manager directory and the stores that respond, and runs the
 //! recovery.
 //!
-//! The operator follows the manual, and stops the process of every store that does not respond.
+//! The operator follows the manual, and stops the process of every store that does not respond. If the
+//! surviving tables do not name such a store, the operator forces the recovery.
 
 use super::super::recovery::MANAGERS;
 use super::store::{Life, Store, View, index};
@@ -76,6 +77,7 @@ impl World {
         self.truth.chosen.clear();
         self.newcomer = None;
         self.note_situations(&loss, &report);
+        self.write_meanwhile(&loss);
         self.allow_for_limits(&loss);
         self.check_recovery(&loss, &report);
         self.snapshot_manager_dir();
@@ -164,7 +166,32 @@ impl World {
             }
             inventories.push(inventory);
         }
-        recover(dir.clone(), &inventories, MANAGERS, self.now_ms)
+        let mut stores = self.stores.iter().filter_map(Store::copy);
+        let is_written_off = |copy| {
+            [&loss.remembered, &loss.last]
+                .iter()
+                .all(|it| it.lost.contains(&copy))
+        };
+        let is_unlisted = |copy| !loss.answers(copy) && !loss.remembered.names(copy);
+        let force = stores.any(|copy| is_unlisted(copy) && !is_written_off(copy));
+        self.reached
+            .extend(force.then_some("the operator forces a recovery"));
+        let overrides = Overrides {
+            force,
+            ..Overrides::default()
+        };
+        recover_with(dir.clone(), &inventories, MANAGERS, self.now_ms, overrides)
+    }
+
+    /// Lets the primaries that still have a lease from their witnesses take writes after the inventories were read.
+    fn write_meanwhile(&mut self, loss: &Loss) {
+        for shard in self.shards() {
+            for s in &loss.answering {
+                if loss.last.row(shard).is_some() && self.rng.percent(50) {
+                    self.write(*s, shard);
+                }
+            }
+        }
     }
 
     /// Lets most of the stores that responded reach the new manager.
@@ -187,8 +214,6 @@ impl World {
         let copies = || answers.iter().flat_map(|it| &it.copies);
         let epoch = |shard| loss.remembered.row(shard).map(|row| row.epoch);
         let is_done = |action| report.shards.iter().any(|it| it.action == action);
-        let is_silent = |it: &NodeFound| it.response == NodeResponse::No;
-        let mut rows = self.tables().shards().values();
         let situations = [
             ("a second recovery", loss.last.known.recovery > 0),
             (
@@ -226,11 +251,6 @@ impl World {
                 is_done(RecoveryAction::OperatorChoice),
             ),
             ("a shard is unknown", !report.unknown.is_empty()),
-            (
-                "an in_sync shard goes on without a store",
-                report.nodes.iter().any(is_silent)
-                    && rows.any(|row| row.is_in_sync() && !row.awaits_operator()),
-            ),
         ];
         let reached = situations.into_iter().filter(|(_, is)| *is);
         self.reached.extend(reached.map(|(situation, _)| situation));

@@ -160,11 +160,8 @@ impl World {
         self.stores[old].end_process(Life::Gone);
         let s = self.add_store(self.stores[old].name.clone(), self.stores[old].site);
         let [retired, new] = self.stores.get_disjoint_mut([old, s]).unwrap();
-        (new.node, new.persisted, new.registered) =
-            (retired.node, retired.persisted.clone(), retired.registered);
+        (new.node, new.persisted) = (retired.node, retired.persisted.clone());
         (new.is_partitioned, new.lacks_managers) = (retired.is_partitioned, retired.lacks_managers);
-        // A recovery that could not know of the old store cannot know of the new one.
-        new.is_unknown = retired.is_unknown;
         self.trace_store(old, format_args!("is set aside for store {}", s + 1));
         Some(s)
     }

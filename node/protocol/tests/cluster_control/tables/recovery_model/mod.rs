@@ -5,7 +5,7 @@
 //! (`machines`) and operator commands (`people`), and `loss` picks which nodes respond to the recovery. `demands` has
 //! the invariants, and `limits` the exceptions that the manual documents.
 //!
-//! Not covered: sessions, restores, corrupt replicas, older feature levels, rolled-back managers, clocks that go back,
+//! Not covered: restores, corrupt replicas, older feature levels, rolled-back managers, clocks that go back,
 //! and two independent recoveries.
 //!
 //! `HISTORIES=200000` runs more seeds, `HISTORIES_FROM` sets the first one, and `HISTORY=seed` runs one. `--nocapture`
@@ -19,6 +19,7 @@ mod limits;
 mod loss;
 mod machines;
 mod people;
+mod sessions;
 mod store;
 mod world;
 
@@ -32,7 +33,9 @@ const HISTORIES: u64 = 5_000;
 const SITUATIONS: &[&str] = &[
     "a second recovery",
     "all stores answer",
-    "one of three nodes is missing",
+    "a store is missing",
+    "the operator forces a recovery",
+    "a session survives a recovery",
     "two stores of a node answer",
     "a folder of a node is read",
     "nobody remembers the last tables",
@@ -40,7 +43,6 @@ const SITUATIONS: &[&str] = &[
     "a copy with orphans answers",
     "a shard stays",
     "a shard is unknown",
-    "an in_sync shard goes on without a store",
     "a shard awaits a person",
     "a person's choice is promoted",
     "only a cut tells of a write after a recovery",
@@ -57,7 +59,7 @@ fn history(seed: u64, verbose: bool) -> World {
 }
 
 #[test]
-fn no_history_loses_a_write_in_a_recovery() {
+fn every_history_keeps_the_three_guarantees_of_a_recovery() {
     let number = |name: &str| std::env::var(name).ok().and_then(|s| s.parse::<u64>().ok());
     let first = number("HISTORIES_FROM").unwrap_or(0);
     let all = first..first + number("HISTORIES").unwrap_or(HISTORIES);

@@ -124,11 +124,10 @@ pub struct Store {
     pub follows: Option<Rc<View>>,
     /// The file `TABLES`.
     pub persisted: Option<Rc<View>>,
-    /// The version of the tables that accepted the store's last registration.
-    pub registered: TablesVersion,
-    /// A recovery could not know that this store exists.
-    pub is_unknown: bool,
     pub copies: BTreeMap<ShardId, Replica>,
+    /// The clients whose dedup entries the store has deleted, and the revision at which it last deleted some.
+    pub forgotten: BTreeSet<ClientId>,
+    pub forgot_by: Revision,
 }
 
 /// Store ids are displayed by their top bits, so the index is shifted there.
@@ -151,9 +150,9 @@ impl Store {
             lacks_managers: false,
             follows: None,
             persisted: None,
-            registered: TablesVersion::default(),
-            is_unknown: false,
             copies: BTreeMap::new(),
+            forgotten: BTreeSet::new(),
+            forgot_by: Revision::ZERO,
         }
     }
 
@@ -214,7 +213,7 @@ impl Store {
             registration: (self.life != Life::Stopped).then(|| self.registration(0)),
             copies: copies.map(|(shard, it)| it.held(*shard)).collect(),
             tables: self.reported_tables().map(|view| view.known.clone()),
-            follows: self.follows.is_some(),
+            forgot_by: self.forgot_by,
             ..Inventory::default()
         }
     }

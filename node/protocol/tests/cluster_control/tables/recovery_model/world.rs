@@ -108,7 +108,6 @@ impl World {
                 self.check_new_process(process, is_new && self.stores[s].node.is_none());
                 let store = &mut self.stores[s];
                 (store.node, store.life) = (Some(process.node), Life::Running(process));
-                (store.registered, store.is_unknown) = (registered, false);
                 if !is_same_store && self.rng.percent(60) {
                     self.newcomer = Some(process.copy());
                 }
@@ -168,6 +167,7 @@ impl World {
         }
         let (store, tables) = (&mut self.stores[s], &self.managers.tables);
         store.follows = self.view.clone();
+        store.forget_closed_sessions(tables);
         if self.rng.percent(self.persist_percent) {
             store.persisted = self.view.clone();
         }
@@ -217,7 +217,6 @@ impl World {
     fn trace_change(&mut self, line: Arguments) {
         let revision = self.tables().revision();
         self.trace(format_args!("  r{revision} {line}"));
-        self.truth.note_minimums(&self.managers.tables);
     }
 
     pub fn fail(&mut self, invariant: &'static str, why: String) {

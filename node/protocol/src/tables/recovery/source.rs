@@ -1,0 +1,105 @@
+//! Chooses the *source* of a recovery: the one set of tables from which the new tables are built.
+//!
+//! The source is the manager's directory or a node's cache, whichever has the highest version. Tables are never merged.
+//! Managers that were rolled back may have given one id to two namespaces. The wrong source would then attribute
+//! replicas to another namespace, so the recovery refuses, and the operator chooses the source.
+
+use super::{CachedTables, Inventory};
+use crate::tables::naming::Namespace;
+use crate::tables::state::Tables;
+use understudy_proto::ids::{NodeId, Revision};
+
+/// The origin of a set of tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TablesSource {
+    Directory,
+    Node(NodeId),
+}
+
+fn cached(inventories: &[Inventory]) -> impl Iterator<Item = (NodeId, &CachedTables)> {
+    (inventories.iter()).filter_map(|it| Some((it.node?, it.tables.as_ref()?)))
+}
+
+/// Returns the newest tables that any node has cached.
+pub(super) fn newest_cached(inventories: &[Inventory]) -> Option<(NodeId, &CachedTables)> {
+    cached(inventories).max_by_key(|(node, tables)| (tables.version(), *node))
+}
+
+impl Tables {
+    /// Replaces the directory's tables by the source. If that is a node's cache, returns the node and the revision.
+    pub(super) fn adopt_source(
+        &mut self,
+        inventories: &[Inventory],
+        chosen: Option<TablesSource>,
+    ) -> Result<Option<(NodeId, Revision)>, String> {
+        let source = match chosen {
+            None => newest_cached(inventories).filter(|(_, it)| it.version() > self.version()),
+            Some(TablesSource::Directory) => None,
+            Some(TablesSource::Node(node)) => {
+                let own = cached(inventories).filter(|(id, _)| *id == node);
+                let own = own.max_by_key(|(_, tables)| tables.version());
+                Some(own.ok_or_else(|| format!("node {node} reported no tables"))?)
+            }
+        };
+        let in_directory: Vec<Namespace> = self.namespaces().cloned().collect();
+        if let Some((_, tables)) = source {
+            self.adopt(tables);
+        }
+        let adopted = source.map(|(node, tables)| (node, tables.revision));
+        if chosen.is_some() {
+            return check_no_process_acts(inventories).map(|()| adopted);
+        }
+        let origin = |node: Option<NodeId>| match node {
+            Some(node) => format!("node {node} (--tables-from {node})"),
+            None => "the manager's directory (--tables-from directory)".to_string(),
+        };
+        let others = cached(inventories).map(|(node, it)| (Some(node), &it.namespaces));
+        for (node, namespaces) in others.chain([(None, &in_directory)]) {
+            if let Some((own, other)) = namespaces.iter().find_map(|it| self.id_conflict(it)) {
+                let (source, node) = (origin(source.map(|(node, _)| node)), origin(node));
+                return Err(format!(
+                    "the same ids belong to namespace '{own}' according to {source}, and to '{other}' according to {node}: \
+                     choose the tables that the nodes last worked with"
+                ));
+            }
+        }
+        Ok(adopted)
+    }
+
+    /// Returns both names if these tables give the id of `other`, or of one of its shards, to a different name.
+    fn id_conflict<'a>(&'a self, other: &'a Namespace) -> Option<(&'a str, &'a str)> {
+        let owners = other.shard_ids().filter_map(|shard| self.shard(shard));
+        let ids = owners.map(|row| row.namespace).chain([other.id]);
+        let mut namespaces = ids.filter_map(|id| self.namespace(id));
+        let own = namespaces.find(|own| own.name != other.name)?;
+        Some((&own.name, &other.name))
+    }
+
+    /// Takes over a node's tables. The parts that nodes do not receive, such as bindings, stay those of the directory.
+    fn adopt(&mut self, cached: &CachedTables) {
+        self.revision = cached.revision;
+        if let Some(settings) = &cached.settings {
+            self.settings = settings.clone();
+        }
+        self.membership.nodes = cached.nodes.iter().map(|it| (it.id, it.clone())).collect();
+        let namespaces = || cached.namespaces.iter();
+        self.naming.namespaces = namespaces().map(|it| (it.id, it.clone())).collect();
+        self.naming.names = namespaces().map(|it| (it.name.clone(), it.id)).collect();
+        self.naming.shards = cached.shards.iter().cloned().collect();
+        if let Some(access) = &cached.access {
+            self.access = access.clone();
+        }
+        self.adopt_sessions(cached);
+    }
+}
+
+/// A process that follows other tables than the chosen ones may hold leases for which no failover would wait.
+fn check_no_process_acts(inventories: &[Inventory]) -> Result<(), String> {
+    match inventories.iter().find_map(|it| it.process) {
+        Some(process) => Err(format!(
+            "node {} may still be a primary under other tables: restart all nodes before you use --tables-from",
+            process.node
+        )),
+        None => Ok(()),
+    }
+}
