@@ -14,7 +14,9 @@ use understudy_managers::raft::{LostManager, ManagerNode};
 use understudy_proto::v1::replica_client::ReplicaClient;
 use understudy_proto::v1::{ControlRequest, ManagersVersion};
 use understudy_proto::{ClusterId, NodeId};
-use understudy_protocol::tables::recovery::{Inventory, Recovered, recover};
+use understudy_protocol::tables::recovery::{
+    Inventory, Overrides, Recovered, TablesSource, recover_with,
+};
 use understudy_protocol::tables::{NodeState, Tables};
 use understudy_runtime::channels::Channels;
 use understudy_runtime::clock;
@@ -50,6 +52,10 @@ pub struct RecoveryOptions {
     pub nodes: Vec<String>,
     /// The data directories of stopped nodes.
     pub node_dirs: Vec<PathBuf>,
+    /// The tables to use instead of the newest ones: `directory`, or a node's name or id.
+    pub tables_from: Option<String>,
+    /// True if the recovery is forced even if all known stores respond.
+    pub force: bool,
     /// The connector for calls to nodes and managers.
     pub connector: Connector,
 }
@@ -93,11 +99,19 @@ impl Recovery {
         for path in &options.node_dirs {
             inventories.push(read_node(path)?);
         }
-        let Recovered { tables, report } = recover(
+        let source = options.tables_from.as_deref();
+        let overrides = Overrides {
+            source: source
+                .map(|it| tables_source(it, &inventories))
+                .transpose()?,
+            force: options.force,
+        };
+        let Recovered { tables, report } = recover_with(
             lost.tables.clone(),
             &inventories,
             MANAGER_BINDINGS,
             clock::unix_ms(),
+            overrides,
         )
         .map_err(RoleError::Failed)?;
         let id = new_id(options.id, &lost, &inventories)?;
@@ -155,6 +169,22 @@ impl Recovery {
         self.dir.write_for(self.id, self.cluster, &staging)?;
         replacement::commit(path)
     }
+}
+
+fn tables_source(text: &str, inventories: &[Inventory]) -> Result<TablesSource, RoleError> {
+    if text == "directory" {
+        return Ok(TablesSource::Directory);
+    }
+    let named = inventories.iter().find_map(|inventory| {
+        let mut nodes = inventory.tables.as_ref()?.nodes.iter();
+        (inventory.node).filter(|id| nodes.any(|node| node.id == *id && node.name == text))
+    });
+    let node = text.parse().ok().map(NodeId).or(named);
+    node.map(TablesSource::Node).ok_or_else(|| {
+        RoleError::Config(format!(
+            "--tables-from takes 'directory' or a node that responds, and {text:?} is neither"
+        ))
+    })
 }
 
 /// Opens an existing data directory.

@@ -3,6 +3,7 @@
 
 use super::client::TlsFlags;
 use super::exit::{CommandError, CommandResult, Exit, one_line};
+use super::member_arg::MemberArg;
 use super::output::{Output, Rows};
 use super::show::or_dash;
 use crate::recovery::{NodeResponse, Recovery, RecoveryAction, RecoveryOptions, RecoveryReport};
@@ -33,9 +34,15 @@ pub struct Args {
     /// The data directory of a node that is stopped
     #[arg(long, value_name = "FOLDER")]
     node_dir: Vec<PathBuf>,
-    /// Ids of nodes that do not answer. You declare that their processes have stopped
+    /// Names or ids of the nodes that do not respond. You declare that their processes have stopped
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
-    without: Vec<u64>,
+    without: Vec<MemberArg>,
+    /// Like --without, for a lost node that the dry run does not list
+    #[arg(long)]
+    without_unlisted: bool,
+    /// Use these tables instead of the newest: `directory`, or a node's name or id. The recovery is then forced
+    #[arg(long, value_name = "SOURCE")]
+    tables_from: Option<String>,
     #[command(flatten)]
     tls: TlsFlags,
     /// Do it. Without this flag nothing changes
@@ -60,10 +67,19 @@ pub async fn run(args: Args) -> CommandResult {
         public: args.public,
         nodes: args.nodes,
         node_dirs: args.node_dir,
+        tables_from: args.tables_from,
+        force: args.without_unlisted,
         connector: connector(args.tls.load()?.as_ref()),
     };
     let plan = Recovery::plan(&options).await.map_err(command_error)?;
-    let without: BTreeSet<u64> = args.without.into_iter().collect();
+    let known = || {
+        plan.report
+            .nodes
+            .iter()
+            .map(|it| (it.node.0, it.name.as_str()))
+    };
+    let without = args.without.iter().map(|it| it.find("node", known()));
+    let without: BTreeSet<u64> = without.collect::<Result<_, _>>()?;
     let refused = refusal(&plan, &without);
     if !args.yes {
         show(output, &plan)?;
@@ -82,6 +98,7 @@ pub async fn run(args: Args) -> CommandResult {
     }
     let mut done = document(&plan);
     let (id, internal) = (plan.id, plan.node.internal_address.clone());
+    let waiting = waiting_shards(&plan.report);
     let old_dir = plan.apply().await.map_err(command_error)?;
     let old_dir = old_dir.display().to_string();
     done["kept"] = json!(old_dir);
@@ -93,11 +110,24 @@ pub async fn run(args: Args) -> CommandResult {
         ])
     })?;
     if !output.is_json() {
-        let next =
-            format!("Start it with id = {id} and without initial_managers, then add others.");
+        let mut next = format!(
+            "Start the manager. If its settings have an id, first set id = {id} and remove initial_managers. Then add other managers."
+        );
+        if waiting > 0 {
+            next += &format!(
+                "\n{waiting} shards wait for you. When the manager runs, `understudy cluster promote --all` shows what they may lose."
+            );
+        }
         output.line(&Value::Null, || next)?;
     }
     Ok(Exit::Done)
+}
+
+fn waiting_shards(report: &RecoveryReport) -> usize {
+    let shards = report.shards.iter();
+    shards
+        .filter(|it| it.action == RecoveryAction::OperatorChoice)
+        .count()
 }
 
 fn command_error(error: RoleError) -> CommandError {
@@ -127,13 +157,21 @@ fn refusal(plan: &Recovery, without: &BTreeSet<u64>) -> Option<(String, String)>
             let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
             ids.join(",")
         };
+        let silent = plan
+            .report
+            .nodes
+            .iter()
+            .filter(|it| missing.contains(&it.node.0));
+        let names: Vec<String> = silent
+            .map(|it| format!("{:?} (node {})", it.name, it.node))
+            .collect();
         let (why, flag) = match missing.is_empty() {
             true => (
                 "every node answers".to_string(),
                 "leave out --without".to_string(),
             ),
             false => (
-                format!("no answer from nodes {}", list(&missing)),
+                format!("no answer from {}", names.join(", ")),
                 format!(
                     "start them, or if their processes certainly run nowhere, add --without {}",
                     list(&missing)
@@ -156,6 +194,15 @@ fn show(output: Output, plan: &Recovery) -> Result<(), CommandError> {
     output.print(&document, || nodes(report))?;
     output.line(&Value::Null, String::new)?;
     output.print(&document, || shards(report))?;
+    let is_replaced = |store| report.nodes.iter().all(|node| node.store != store);
+    for copy in report.missing.iter().filter(|it| is_replaced(it.store)) {
+        output.line(&Value::Null, || {
+            format!(
+                "Node {} had another disk (store {}), which may hold writes and counts as missing. Make sure that no process runs on it.",
+                copy.node, copy.store
+            )
+        })?;
+    }
     for shard in &report.unknown {
         let copies: Vec<String> = shard
             .copies
@@ -173,7 +220,7 @@ fn show(output: Output, plan: &Recovery) -> Result<(), CommandError> {
     if plan.uncommitted() > 0 {
         output.line(&Value::Null, || {
             format!(
-                "Entries at the end of the directory's log that may never have counted: {}. Each is left out unless a node has seen it.",
+                "The last {} entries of the manager's log may be uncommitted. They are dropped unless a node has seen them.",
                 plan.uncommitted()
             )
         })?;
@@ -187,8 +234,16 @@ fn show(output: Output, plan: &Recovery) -> Result<(), CommandError> {
 fn summary(plan: &Recovery) -> Rows {
     let report = &plan.report;
     let from = match report.newer {
-        Some((node, revision)) => format!("node {node}, which followed them up to {revision}"),
+        Some((node, revision)) => format!("node {node}, at revision {revision}"),
         None => "the directory".to_string(),
+    };
+    let kind = match report.forced {
+        false => "complete: if the list below has every node, no acknowledged write is lost",
+        true => "forced: writes that only the missing disks have are lost until these disks return",
+    };
+    let sessions = match report.sessions_closed {
+        false => "stay open",
+        true => "end: clients need new ids, which the client libraries get by themselves",
     };
     Rows::facts([
         ("cluster", plan.cluster.to_string()),
@@ -196,15 +251,13 @@ fn summary(plan: &Recovery) -> Rows {
             "new manager",
             format!("{} at {}", plan.id, plan.node.internal_address),
         ),
-        ("newest tables", from),
+        ("tables from", from),
         (
             "revision",
             format!("{} -> {}", report.revision, report.new_revision),
         ),
-        (
-            "client ids refused up to",
-            report.registration_floor_ms.to_string(),
-        ),
+        ("recovery", kind.to_string()),
+        ("client sessions", sessions.to_string()),
     ])
 }
 
@@ -261,9 +314,7 @@ fn action_text(action: RecoveryAction) -> &'static str {
     match action {
         RecoveryAction::KeepPrimary => "with its primary",
         RecoveryAction::Failover => "by a failover",
-        RecoveryAction::OperatorChoice => {
-            "when the operator chooses a copy: cluster promote --force"
-        }
+        RecoveryAction::OperatorChoice => "when the operator chooses a copy: cluster promote --all",
         RecoveryAction::Placement => "when it is placed",
     }
 }
@@ -286,6 +337,9 @@ fn document(plan: &Recovery) -> Value {
         "uncommitted_entries": plan.uncommitted(),
         "new_revision": report.new_revision.0,
         "newer_tables": report.newer.map(|(node, revision)| json!({ "node": node.0, "revision": revision.0 })),
+        "forced": report.forced,
+        "missing_stores": report.missing.iter().map(|it| json!({ "node": it.node.0, "store_id": it.store.to_string() })).collect::<Vec<_>>(),
+        "sessions_closed": report.sessions_closed,
         "registration_floor_ms": report.registration_floor_ms,
         "nodes": report.nodes.iter().map(|node| json!({
             "id": node.node.0, "name": node.name, "internal_address": node.address, "answered": node.response != NodeResponse::No,

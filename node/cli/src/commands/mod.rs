@@ -53,6 +53,7 @@ mod output;
 mod path_args;
 mod program_file;
 mod promote;
+mod promote_all;
 mod publish;
 mod put;
 mod relay;

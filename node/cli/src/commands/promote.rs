@@ -3,6 +3,7 @@
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
+use super::member_arg::MemberArg;
 use super::output::{Rows, note, report};
 use super::show::{or_dash, position_from_json, position_json, request_id, request_id_json};
 use serde_json::{Value, json};
@@ -14,19 +15,26 @@ use understudy_client::{Cluster, Error, v1};
 #[derive(Debug, clap::Args)]
 pub struct PromoteArgs {
     /// The shard's index inside the namespace
-    shard: u32,
-    /// The id of the node whose copy becomes primary
-    #[arg(long, value_name = "NODE")]
-    to: u64,
+    #[arg(required_unless_present = "all")]
+    shard: Option<u32>,
+    /// The name or id of the node whose copy becomes primary
+    #[arg(long, value_name = "NODE", required_unless_present = "all")]
+    to: Option<MemberArg>,
+    /// Promote the longest log of every shard whose failover cannot finish, in all namespaces unless -n is given
+    #[arg(long, conflicts_with_all = ["shard", "to", "old_primary_stopped", "first", "after"])]
+    all: bool,
+    /// With --all: you declare that the old primaries which do not respond have stopped
+    #[arg(long, conflicts_with_all = ["shard", "to"])]
+    old_primaries_stopped: bool,
     /// Accept that data may be lost. `cluster transfer` moves a primary without loss
-    #[arg(long, required = true)]
+    #[arg(long, required_unless_present = "all")]
     force: bool,
     /// Do it, if everything is still as it was shown
-    #[arg(long, value_name = "STATE")]
+    #[arg(long, value_name = "STATE", requires = "force")]
     lose_from: Option<String>,
     /// Do not wait for the lease of this process of the old primary. You declare that it has stopped
     #[arg(long, value_name = "NODE@INCARNATION", requires = "lose_from", value_parser = process)]
-    old_primary_stopped: Option<(u64, u64)>,
+    old_primary_stopped: Option<(MemberArg, u64)>,
     /// How many lost requests to list
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     first: u32,
@@ -71,9 +79,9 @@ impl DeclareLostArgs {
     }
 }
 
-fn process(text: &str) -> Result<(u64, u64), String> {
+fn process(text: &str) -> Result<(MemberArg, u64), String> {
     let parsed = text
-        .split_once('@')
+        .rsplit_once('@')
         .and_then(|(node, incarnation)| Some((node.parse().ok()?, incarnation.parse().ok()?)));
     parsed.ok_or_else(|| "a process is written NODE@INCARNATION, as 3@2".to_string())
 }
@@ -83,25 +91,30 @@ fn parse_position(text: &str) -> Result<v1::Pair, String> {
 }
 
 pub async fn promote(args: &PromoteArgs) -> CommandResult {
+    let lose_from = args.lose_from.as_deref();
+    let (false, Some(shard), Some(to)) = (args.all, args.shard, &args.to) else {
+        return super::promote_all::run(&args.client, lose_from, args.old_primaries_stopped).await;
+    };
     let context = args.client.connect().await?;
-    match &args.lose_from {
-        None => show(&context, args).await,
-        Some(state) => force(&context, args, state).await,
+    let to = to.node_id(&context).await?;
+    match lose_from {
+        None => show(&context, args, shard, to).await,
+        Some(state) => force(&context, args, shard, to, state).await,
     }
 }
 
-async fn show(context: &Context, args: &PromoteArgs) -> CommandResult {
+async fn show(context: &Context, args: &PromoteArgs, shard: u32, to: u64) -> CommandResult {
     let namespace = context.namespace_name();
     let cluster = context.client.cluster();
-    let preview = cluster.show_promotion(namespace, args.shard, args.to, args.after, args.first);
+    let preview = cluster.show_promotion(namespace, shard, to, args.after, args.first);
     let preview = preview.await;
-    let what = || format!("looking at shard {} of '{namespace}'", args.shard);
+    let what = || format!("looking at shard {shard} of '{namespace}'");
     let preview = preview.map_err(|error| CommandError::of(what(), &error))?;
     let unknown: Vec<&v1::PromotionCopy> = preview.copies.iter().filter(|c| !c.answered).collect();
     let document = json!({
         "namespace": namespace,
-        "shard": args.shard,
-        "to": args.to,
+        "shard": shard,
+        "to": to,
         "state": preview.state,
         "epoch": preview.epoch,
         "revision": preview.revision,
@@ -123,7 +136,7 @@ async fn show(context: &Context, args: &PromoteArgs) -> CommandResult {
     context.output.print(&document, || copies_table(&preview))?;
     context
         .output
-        .line(&Value::Null, || explanation(args, &preview))?;
+        .line(&Value::Null, || explanation(to, &preview))?;
     Ok(Exit::Done)
 }
 
@@ -165,7 +178,7 @@ fn copies_table(preview: &v1::ShowPromotionResponse) -> Rows {
     rows
 }
 
-fn explanation(args: &PromoteArgs, preview: &v1::ShowPromotionResponse) -> String {
+fn explanation(to: u64, preview: &v1::ShowPromotionResponse) -> String {
     let mut lines = Vec::new();
     for lacking in &preview.lacking {
         let id = lacking.request_id.as_ref().and_then(request_id);
@@ -184,7 +197,7 @@ fn explanation(args: &PromoteArgs, preview: &v1::ShowPromotionResponse) -> Strin
     }
     lines.push(format!(
         "node {} lacks {} records of copies that answered.",
-        args.to, preview.records_beyond
+        to, preview.records_beyond
     ));
     if preview.copies.iter().any(|copy| copy.trimmed) {
         lines.push(
@@ -205,9 +218,10 @@ fn explanation(args: &PromoteArgs, preview: &v1::ShowPromotionResponse) -> Strin
             unknown.join(", ")
         ));
     }
-    let is_rival =
-        |copy: &&v1::PromotionCopy| copy.candidate && copy.answered && copy.node != args.to;
-    if let Some(copy) = preview.copies.iter().find(is_rival) {
+    let is_rival = |copy: &&v1::PromotionCopy| copy.candidate && copy.answered && copy.node != to;
+    if let Some(copy) = preview.copies.iter().find(is_rival)
+        && preview.finishes_by_itself
+    {
         lines.push(format!(
             "Node {} answers and may be promoted without being forced: perhaps only a lease is waited for.",
             copy.node
@@ -217,18 +231,22 @@ fn explanation(args: &PromoteArgs, preview: &v1::ShowPromotionResponse) -> Strin
         lines.push(format!("The failover waits until {awaited}."));
     }
     if preview.state.is_empty() {
-        let broken = |copy: &v1::PromotionCopy| copy.node == args.to && copy.answered;
+        let broken = |copy: &v1::PromotionCopy| copy.node == to && copy.answered;
         let why = match preview.copies.iter().any(broken) {
             true => "has a copy that is broken, or rebuilt at the moment",
             false => "does not answer",
         };
-        lines.push(format!("Node {} {why}: it cannot be promoted.", args.to));
+        lines.push(format!("Node {to} {why}: it cannot be promoted."));
     } else {
         lines.push(format!("To do it, add: --lose-from {}", preview.state));
-        lines.push(format!(
-            "If you stopped the old primary's process, and it certainly runs nowhere, also add: --old-primary-stopped {}@{}",
-            preview.primary, preview.primary_incarnation
-        ));
+        // Incarnation zero is the placeholder of a recovery or a restore, and has no lease.
+        let is_silent = |copy: &v1::PromotionCopy| copy.role == "primary" && !copy.answered;
+        if preview.primary_incarnation > 0 && preview.copies.iter().any(is_silent) {
+            lines.push(format!(
+                "The old primary on node {0} does not respond. If its process has certainly stopped, also add: --old-primary-stopped {0}@{1}",
+                preview.primary, preview.primary_incarnation
+            ));
+        }
     }
     lines.join("\n")
 }
@@ -260,23 +278,27 @@ fn lacking_json(lacking: &v1::LackingRequest) -> Value {
     })
 }
 
-async fn force(context: &Context, args: &PromoteArgs, state: &str) -> CommandResult {
+async fn force(
+    context: &Context,
+    args: &PromoteArgs,
+    shard: u32,
+    to: u64,
+    state: &str,
+) -> CommandResult {
     let namespace = context.namespace_name();
-    let stopped = args.old_primary_stopped;
+    let stopped = match &args.old_primary_stopped {
+        Some((node, incarnation)) => Some((node.node_id(context).await?, *incarnation)),
+        None => None,
+    };
     let cluster = context.client.cluster();
     let answer = cluster
-        .force_promotion(namespace, args.shard, args.to, state, stopped)
+        .force_promotion(namespace, shard, to, state, stopped)
         .await;
-    let what = || {
-        format!(
-            "the forced promotion of shard {} of '{namespace}'",
-            args.shard
-        )
-    };
+    let what = || format!("the forced promotion of shard {shard} of '{namespace}'");
     let answer = answer.map_err(|error| CommandError::of(what(), &error))?;
     let document = json!({
         "namespace": namespace,
-        "shard": args.shard,
+        "shard": shard,
         "promoted": answer.promoted,
         "epoch": answer.epoch,
         "primary": answer.primary,
@@ -286,7 +308,7 @@ async fn force(context: &Context, args: &PromoteArgs, state: &str) -> CommandRes
         let mut rows = Rows::new(["NAMESPACE", "SHARD", "PROMOTED", "EPOCH", "PRIMARY"]);
         rows.row([
             namespace.to_string(),
-            args.shard.to_string(),
+            shard.to_string(),
             super::show::yes_no(answer.promoted),
             answer.epoch.to_string(),
             answer.primary.to_string(),

@@ -120,6 +120,13 @@ impl World {
         serde_json::from_str(&ended.stdout).unwrap()
     }
 
+    fn promote_all(&self, more: &[&str]) -> Value {
+        let args = [&["cluster", "promote", "--all", "-o", "json"][..], more].concat();
+        let ended = asked::ask(&self.cluster.endpoints().join(","), &args, b"");
+        assert_eq!(ended.status, 0, "{}", ended.stderr);
+        serde_json::from_str(&ended.stdout).unwrap()
+    }
+
     async fn wait_reconciled(&self) {
         let polling = Polling::every_ms(100, TIMEOUT);
         loop {
@@ -207,11 +214,25 @@ async fn forced_promotion(mode: Mode) {
     let wrong = format!("{}@{}", roles.primary, incarnation + 1);
     let refused = ["--lose-from", state, "--old-primary-stopped", &wrong];
     assert_ne!(world.promote(roles.left, &refused).status, 0);
-    let stopped = format!("{}@{incarnation}", roles.primary);
-    let done = ["--lose-from", state, "--old-primary-stopped", &stopped];
-    let done = world.promote_report(roles.left, &done);
+    let skipped = world.promote_all(&[]);
+    let why = skipped["skipped"][0]["why"].to_string();
+    assert!(
+        skipped["state"].is_null() && why.contains("--old-primaries-stopped"),
+        "{skipped:#}"
+    );
+    // Each mode tests one of the two forms of the command.
+    let (done, new_primary) = if mode == Mode::InSync {
+        let stopped = format!("{}@{incarnation}", roles.primary);
+        let flags = ["--lose-from", state, "--old-primary-stopped", &stopped];
+        (world.promote_report(roles.left, &flags), "primary")
+    } else {
+        let shown = world.promote_all(&["--old-primaries-stopped"]);
+        let state = shown["state"].as_str().unwrap();
+        let flags = ["--old-primaries-stopped", "--force", "--lose-from", state];
+        (world.promote_all(&flags)["shards"][0].take(), "to")
+    };
     assert_eq!(
-        (&done["promoted"], &done["primary"]),
+        (&done["promoted"], &done[new_primary]),
         (&Value::Bool(true), &roles.left.into()),
         "{done:#}"
     );

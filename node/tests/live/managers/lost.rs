@@ -1,12 +1,11 @@
 //! Tests the permanent loss of the managers' majority, on real processes. `cluster managers recover` creates one
 //! manager from the last directory or an old one, and all acknowledged writes are read back. The commands are those of
-//! docs/operating.md.
+//! docs/repair.md.
 
 use crate::polling::{Polling, pause};
 use crate::running::Running;
 use crate::{asked, real, serving};
 use serde_json::Value;
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -115,7 +114,7 @@ async fn nodes_that_run_follow_managers_that_were_recovered_twice_from_one_dir()
 /// with which the operator continues.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn status_names_the_command_for_shards_that_wait_for_the_operator() {
+async fn one_command_promotes_all_shards_that_wait_for_the_operator() {
     let mut lost = Lost::start().await;
     let listed = lost.client.cluster().nodes().await.unwrap().nodes;
     let off = listed.iter().filter(|node| node.name != "node-3");
@@ -127,8 +126,7 @@ async fn status_names_the_command_for_shards_that_wait_for_the_operator() {
         lost.cluster.restart(node).unwrap();
     }
     lost.client = control_client(lost.cluster.endpoints()).await.unwrap();
-    let chosen = lost.choose_copies().await;
-    assert_eq!(chosen.len(), 4, "the shards in sync: {chosen:?}");
+    lost.promote_all().await;
     serving::until_healthy(&lost.client, NODES, START_TIMEOUT).await;
     lost.read_back().await;
     lost.write("strict", "new").await;
@@ -289,25 +287,37 @@ impl Lost {
         start_manager(4, &dir, self.cluster.member("manager-3").unwrap().ports)
     }
 
-    /// Runs the promotions that the status suggests, until it suggests none. Returns the suggested commands.
-    async fn choose_copies(&self) -> BTreeSet<String> {
+    /// Previews the promotions once all replicas respond, and runs the printed command in a shell.
+    async fn promote_all(&self) {
         let endpoints = self.cluster.endpoints().join(",");
-        let (began, mut chosen) = (Instant::now(), BTreeSet::new());
-        loop {
-            assert!(began.elapsed() < START_TIMEOUT, "{chosen:?}");
-            let status = self.client.cluster().status().await.unwrap();
-            let waits = |why: &&String| why.contains("wait for the operator's choice");
-            match status.missing.iter().find(waits) {
-                Some(why) => {
-                    let command = why.split('`').nth(1).expect("a command is named");
-                    choose(&endpoints, command);
-                    chosen.insert(command.to_string());
-                }
-                None if chosen.is_empty() => {}
-                None => return chosen,
+        let all = [
+            "cluster", "promote", "--all", "-o", "json", "-e", &endpoints,
+        ];
+        let with = |more: &[&str]| run_json(&[&all[..], more].concat());
+        let polling = Polling::every_ms(100, START_TIMEOUT);
+        let preview = loop {
+            let preview = with(&[]).unwrap_or_default();
+            let shards = preview["shards"].as_array().cloned().unwrap_or_default();
+            let is_ready = |it: &Value| it["namespace"] == "strict" && it["unknown"][0].is_null();
+            if shards.len() == 4 && shards.iter().all(is_ready) {
+                break preview;
             }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+            pause!(polling, "{preview:#}");
+        };
+        let missing = self.client.cluster().status().await.unwrap().missing;
+        assert!(
+            missing.concat().contains("`understudy cluster promote"),
+            "{missing:?}"
+        );
+        assert_eq!(with(&["-n", "lazy"]).unwrap()["command"], Value::Null);
+        let stale = with(&["--force", "--lose-from", "4-0"]).unwrap_err();
+        assert!(stale.contains("no shard was promoted"), "{stale}");
+
+        let command = preview["command"].as_str().unwrap();
+        let command = command.replacen("understudy", "\"$0\"", 1);
+        let ended = asked::run(Command::new("sh").args(["-c", &command, BINARY]), b"");
+        assert_eq!(ended.status, 0, "{}{}", ended.stdout, ended.stderr);
+        assert_eq!(with(&[]).unwrap()["command"], Value::Null);
     }
 
     async fn until_all_answer(&self, recover: &[&str]) -> Value {
@@ -352,22 +362,6 @@ pub fn start_manager(id: u64, dir: &Path, ports: Ports) -> Running {
         .stdin(Stdio::piped())
         .spawn();
     Running(child.unwrap())
-}
-
-/// Previews the losses of a promotion, and accepts them.
-fn choose(endpoints: &str, command: &str) {
-    let args: Vec<&str> = command.split(' ').skip(1).chain(["-o", "json"]).collect();
-    let shown = asked::ask(endpoints, &args, b"");
-    assert_eq!(shown.status, 0, "{command}: {}", shown.stderr);
-    let shown: Value = serde_json::from_str(&shown.stdout).unwrap();
-    // Without a state, the replica cannot be promoted at the moment.
-    if let Some(state) = shown["state"].as_str().filter(|state| !state.is_empty()) {
-        asked::ask(
-            endpoints,
-            &[&args[..], &["--lose-from", state]].concat(),
-            b"",
-        );
-    }
 }
 
 /// Runs a command and returns its JSON document, or its standard error if it fails.

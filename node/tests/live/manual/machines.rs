@@ -185,6 +185,9 @@ impl Machines {
             let ended = self.type_in(&command);
             let lacks = shows.iter().find(|line| !is_shown(line, &ended.stdout));
             if ended.status == 0 && lacks.is_none() {
+                if let Some((_, state)) = ended.stdout.rsplit_once("--lose-from ") {
+                    self.substitute("STATE", state.trim().to_string());
+                }
                 return;
             }
             assert!(
@@ -323,7 +326,7 @@ impl Machines {
     }
 
     /// Runs a command that must succeed, and returns its output.
-    fn done(&self, args: &[&str], input: &[u8]) -> String {
+    pub fn done(&self, args: &[&str], input: &[u8]) -> String {
         let ended = ask(&self.endpoint(), args, input);
         assert_eq!(
             ended.status, 0,

@@ -100,7 +100,37 @@ async fn one_manager_of_three_is_enough_as_the_manual_says() {
     machines.assert_members(&[1, 2, 3], &["n1", "n4"]).await;
     machines.lose(2);
     machines.lose(3);
-    machines.follow("When the managers are lost").await;
+    machines.follow("Preparing a recovery").await;
+    machines.follow("If all nodes respond").await;
     machines.write("new", "1", 100);
     machines.assert_members(&[4], &["n1", "n4"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn one_machine_of_three_is_enough_as_the_manual_says() {
+    let parts = [
+        "If all nodes respond",
+        "Preparing a recovery",
+        "If nodes are lost too",
+        "After a recovery",
+    ];
+    chapter::consists_of("When the managers are lost", &parts);
+    let (mut machines, nodes) = (Machines::new(), ["n1", "n2", "n3"]);
+    machines.begin(&[1, 2, 3], &[1, 2, 3], 3).await;
+    machines.done(&["namespace", "create", "bank", "--mode", "in_sync"], b"");
+    machines.done(&["put", "account", "7", "-n", "bank"], b"");
+    machines.assert_members(&[1, 2, 3], &nodes).await;
+    machines.lose(2);
+    machines.lose(3);
+    for part in &parts[1..] {
+        machines.follow(part).await;
+    }
+    machines.write("new", "1", 100);
+    machines.assert_members(&[4, 5, 6], &nodes).await;
+    assert_eq!(
+        machines.done(&["get", "account", "-n", "bank"], b"").trim(),
+        "7"
+    );
+    machines.done(&["put", "account", "8", "-n", "bank"], b"");
 }

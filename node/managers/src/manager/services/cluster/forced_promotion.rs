@@ -61,6 +61,30 @@ impl DescribedShard {
         described.filter(|(copy, _)| *copy != self.chosen).collect()
     }
 
+    /// Returns whether a replica responded that the failover may promote without a new choice by the operator.
+    fn has_successor(&self) -> bool {
+        let least = self
+            .entry
+            .forcing()
+            .map_or(LogPosition::ZERO, |it| it.least);
+        let mut responses = self.entry.promotable().map(|copy| &self.responses[&copy]);
+        responses.any(|it| {
+            it.as_ref()
+                .is_ok_and(|it| it.complete && it.log.last >= least)
+        })
+    }
+
+    /// Returns whether the old primary may have a lease from its witnesses that no responding replica can end.
+    fn needs_primary_stopped(&self, tables: &Tables) -> bool {
+        let witnesses = &self.entry.witnesses;
+        let responded = |copy: &CopyId| self.responses.get(copy).is_some_and(Result::is_ok);
+        let may_run =
+            |primary: ProcessId| !tables.has_ended(primary) && !responded(&primary.copy());
+        self.entry.primary.is_some_and(may_run)
+            && !witnesses.is_empty()
+            && !witnesses.iter().any(responded)
+    }
+
     fn copy_info(&self, copy_info: CopyId) -> PromotionCopy {
         let entry = &self.entry;
         let role = if entry.primary.map(ProcessId::copy) == Some(copy_info) {
@@ -127,7 +151,12 @@ impl ForcedPromotion<'_> {
         let entry = &described.entry;
         let forced = entry.forcing().filter(|_| !entry.awaits_operator());
         let forced = forced.map_or(0, |forced| forced.copy.node.0);
+        let view = self.0.group.stale()?;
+        let needs_primary_stopped = view.with(|tables| described.needs_primary_stopped(tables));
+        let leases_end = !needs_primary_stopped || entry.primary_is_stopped();
         Ok(v1::ShowPromotionResponse {
+            finishes_by_itself: leases_end && described.has_successor(),
+            needs_primary_stopped,
             state: described.state().map(|s| s.to_string()).unwrap_or_default(),
             epoch: entry.epoch.0,
             revision: entry.revision.0,
