@@ -152,17 +152,6 @@ impl Naming {
         let mut restores = self.restores.values();
         restores.find(|it| it.reservation.namespace.name == name)
     }
-
-    /// Drops the unfinished restores in a recovery of the managers. They may have finished since these tables were
-    /// written, so their replicas must be neither overwritten nor deleted.
-    pub(super) fn forget_restores(&mut self) {
-        for (id, pending) in std::mem::take(&mut self.restores) {
-            if !self.namespaces.contains_key(&id) {
-                let shards = pending.reservation.namespace.shard_range();
-                self.unknown.push(shards.into_inner());
-            }
-        }
-    }
 }
 
 impl SavedTables {

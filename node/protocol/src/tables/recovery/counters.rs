@@ -74,7 +74,8 @@ impl Tables {
         let shards = shards.chain(held().map(|it| it.shard));
         let last = shards.fold(naming.last_shard, ShardId::max);
         naming.last_shard = ShardId(continue_from(jump.0, last.0));
-        naming.forget_restores();
+        // An unfinished restore may have finished since, so its ids become unknown too.
+        naming.restores.clear();
         naming.unknown = naming.ids_without_row();
 
         let namespaces = naming.namespaces.keys().copied();
