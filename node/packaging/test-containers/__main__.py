@@ -98,6 +98,7 @@ def test(binary: Path, slow: bool) -> None:
         cluster.kill_one_node,
         cluster.restart_all_at_once,
         cluster.scale_down,
+        cluster.recover_the_managers,
     ]:
         for load in loads:
             load.wait_for_progress()

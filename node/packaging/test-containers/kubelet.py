@@ -1,7 +1,7 @@
 """Stands in for the scheduler, the kubelet, the volume provisioner and the cluster's DNS.
 
 It runs the pods that the real controllers create, and reports their readiness. Unlike a real kubelet,
-it fails the test when a container exits by itself or does not stop cleanly.
+it fails the test when a server exits by itself or does not stop cleanly.
 """
 
 import base64
@@ -77,8 +77,9 @@ class Kubelet:
             volumes[volume["name"]] = path
         binding = {"metadata": {"name": name}, "target": {"name": MACHINE}}
         self.api.call("POST", f"{NAMESPACED}/pods/{name}/binding", binding)
-        self.pods[name] = Pod(self, item, volumes)
-        threading.Thread(target=self.pods[name].run, daemon=True).start()
+        pod = self.pods[name] = Pod(self, item, volumes)
+        task = pod.run_once if item["spec"]["restartPolicy"] == "Never" else pod.serve
+        threading.Thread(target=task, daemon=True).start()
 
     def _write_secret(self, source: Any, path: Path, group: int) -> None:
         if path.exists():
@@ -126,7 +127,14 @@ class Pod:
                 env[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda match: env[match[1]], entry["value"])
         return env
 
-    def run(self) -> None:
+    def run_once(self) -> None:
+        name = self._container.name
+        status = spawn(name, *self._kubelet.image.command(self._container)).wait()
+        require(status == 0, f"{name} exited with status {status}")
+        self._kubelet.network.release(self._container.address, name)
+        self._kubelet.api.call("PATCH", f"{self._path}/status", {"status": {"phase": "Succeeded"}})
+
+    def serve(self) -> None:
         name, grace_s = self._container.name, self._item["spec"]["terminationGracePeriodSeconds"]
         sandbox = spawn(name, *self._kubelet.image.command(self._container))
         self._report(ready=False)

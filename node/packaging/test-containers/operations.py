@@ -15,6 +15,15 @@ from process import TIMEOUT_S, require, run, wait_for
 ROLES = ["manager", "node"]
 # Longer than `replace_after_ms`, so that the other nodes begin to rebuild the dead node's copies.
 OUTAGE_S = 45
+# The pause that the manual requires between the loss of the majority and the recovery.
+RECOVERY_PAUSE_S = 60
+
+
+def manual_scripts(heading: str) -> list[str]:
+    """Returns the code blocks of a section of the manual."""
+    manual = (PACKAGING / "../../docs/kubernetes.md").read_text()
+    section = manual.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return re.findall(r"```\n(.*?)```", section, re.DOTALL)
 
 
 class Operations:
@@ -23,8 +32,7 @@ class Operations:
         self._replicas = {"manager": 3, "node": 3}
 
     def install(self) -> None:
-        manual = (PACKAGING / "../../docs/kubernetes.md").read_text()
-        script = re.findall(r"## Installing\n.*?```\n(.*?)```", manual, re.DOTALL)[0]
+        script = manual_scripts("Installing")[0]
         Path("node").symlink_to(PACKAGING.parent)
         run("bash", "-e", "-c", script)
         strict = ["--dry-run=server", "--validate=strict", "--warnings-as-errors"]
@@ -93,6 +101,12 @@ class Operations:
             self._scale("manager", index)
             run("kubectl", "delete", "pvc", f"data-manager-{index}")
             run("understudy", "cluster", "managers", "remove", f"manager-{index}")
+
+    def recover_the_managers(self) -> None:
+        dry_run, recovery = manual_scripts("A lost majority of the managers")
+        run("bash", "-e", "-c", dry_run)
+        time.sleep(RECOVERY_PAUSE_S)
+        run("bash", "-e", "-c", recovery)
 
     def _scale(self, role: str, replicas: int) -> None:
         run("kubectl", "scale", "statefulset", role, f"--replicas={replicas}")
