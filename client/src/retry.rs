@@ -171,6 +171,8 @@ pub struct RetryPolicy {
     redirects: u32,
     /// Whether the last attempt allowed forwarding.
     may_forward: bool,
+    /// Whether the primary has refused the request in this round, other than with a redirect.
+    primary_refused: bool,
 }
 
 impl RetryPolicy {
@@ -190,6 +192,7 @@ impl RetryPolicy {
             tried: SmallVec::new(),
             redirects: 0,
             may_forward: false,
+            primary_refused: false,
         }
     }
 
@@ -198,6 +201,7 @@ impl RetryPolicy {
         self.epoch = shard.epoch;
         self.tried.clear();
         self.redirects = 0;
+        self.primary_refused = false;
         self.next_copy(shard)
     }
 
@@ -216,7 +220,15 @@ impl RetryPolicy {
             return step;
         }
         let is_cut_short = left.is_zero() && self.round > 0;
-        if (!is_cut_short || self.attempts.is_informative(&error))
+        if shard.primary == Some(from) {
+            self.primary_refused = reason.is_some() && redirect.is_none();
+        }
+        // The primary's reason says more than that another copy is unreachable or is not the primary.
+        let says_less = self.primary_refused
+            && error.applied() == Applied::No
+            && matches!(reason, None | Some(Reason::NotPrimary));
+        if !says_less
+            && (!is_cut_short || self.attempts.is_informative(&error))
             && let Some(error) = self.attempts.note(error)
         {
             return Step::Stop(error);

@@ -331,6 +331,24 @@ fn a_failure_that_says_unknown_counts_like_a_lost_answer() {
 }
 
 #[test]
+fn unreachable_secondaries_do_not_hide_the_reason_of_the_primary() {
+    let (mut policy, shard) = (started_write(), shard());
+    let refused = || AttemptError::NotSent("connection refused".to_string());
+    policy.on_error(NodeId(1), no(Reason::InSyncTooFew), &shard, LEFT, JITTER);
+    policy.on_error(NodeId(2), no(Reason::NotPrimary), &shard, LEFT, JITTER);
+    policy.on_error(NodeId(3), refused(), &shard, LEFT, JITTER);
+    assert_eq!(
+        policy.give_up(),
+        Error::Unavailable(no(Reason::InSyncTooFew))
+    );
+
+    // The reason is out of date once the primary itself is unreachable.
+    policy.start(&shard);
+    policy.on_error(NodeId(1), refused(), &shard, LEFT, JITTER);
+    assert_eq!(policy.give_up(), Error::Unavailable(refused()));
+}
+
+#[test]
 fn error_classes_stay_distinct_at_the_deadline() {
     let end = |mut policy: RetryPolicy, error: AttemptError| {
         let shard = shard();

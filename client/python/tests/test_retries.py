@@ -108,6 +108,15 @@ def test_a_frozen_node_is_left_for_the_next_one(node, other_node, connect):
     assert len(set(ids(node) + ids(other_node))) == 1
 
 
+def test_a_frozen_node_does_not_hide_the_reason_of_another(node, other_node, connect):
+    node.script = other_node.script
+    node.script.append(error("IN_SYNC_TOO_FEW"))
+    node.default = other_node.default = hang
+    shop = connect([node.address, other_node.address], timeout=1).namespace("shop")
+    with pytest.raises(understudy.OutcomeUnknown, match="IN_SYNC_TOO_FEW"):
+        shop.add("k", 1)
+
+
 def test_a_keyed_write_has_no_session_and_may_have_run_elsewhere(node, shop):
     node.script.append(DENIED)
     with pytest.raises(understudy.OutcomeUnknown):

@@ -20,6 +20,7 @@ export async function retry<T>(sender: Sender, call: Call, send: (attempt: Attem
   let attemptTimeoutMs = sender.attemptTimeoutMs;
   let mayHaveRun = false;
   let last: Failure | undefined;
+  let lastAddress: string | undefined;
   for (let round = 0; ; round++) {
     let timedOut = false;
     for (const address of addresses) {
@@ -38,7 +39,12 @@ export async function retry<T>(sender: Sender, call: Call, send: (attempt: Attem
           // The endpoint is probably a manager, so the call continues with the other endpoints.
           addresses = addresses.filter((other) => other !== address);
         } else if (failure.isRetryable) {
-          last = failure;
+          // The silence of another node says less about the request than a node's error.
+          const hidesReason = last && last.reason !== "NO_RESPONSE" && failure.reason === "NO_RESPONSE" && address !== lastAddress;
+          if (!hidesReason) {
+            last = failure;
+            lastAddress = address;
+          }
         } else {
           return { failure, mayHaveRun };
         }

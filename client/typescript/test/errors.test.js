@@ -138,6 +138,15 @@ test("an unknown write inside an updater is not the outcome of the update", asyn
   assert.equal(await error.cause.retry(), 1n);
 });
 
+test("a silent endpoint does not hide the reason of another", async (t) => {
+  const responses = [refusal("IN_SYNC_TOO_FEW")];
+  const execute = () => responses.shift() ?? new Promise(() => undefined);
+  const fakes = [await startFake(t, { execute }), await startFake(t, { execute })];
+  const client = new Client(fakes.map((fake) => fake.address), { timeoutMs: 1_500, attemptTimeoutMs: 10_000 });
+  t.after(() => client.close());
+  await failure(client.namespace("shop").add("k", 1), OutcomeUnknown, "IN_SYNC_TOO_FEW");
+});
+
 test("a silent endpoint is left for the next one", async (t) => {
   const ids = [];
   const execute = (request) => (ids.push(idOf(request)) === 1 ? new Promise(() => undefined) : APPLIED);

@@ -88,7 +88,7 @@ def call(
     if request.ByteSize() > MESSAGE_BYTES_MAX:
         raise Refused(f"TOO_LARGE: the request has more than {MESSAGE_BYTES_MAX} bytes", "TOO_LARGE")
     address, attempt_timeout = core.address, core.settings.attempt_timeout
-    last, failures = CLOSED, 0
+    last, last_address, failures = CLOSED, address, 0
     unimplemented = set()
     while not core.closed:
         timeout = min(attempt_timeout, max(deadline - time.monotonic(), RETRY_SECONDS_MIN))
@@ -108,9 +108,11 @@ def call(
             unimplemented.add(address)
             if len(unimplemented) == len(core.settings.addresses):
                 raise error_for(response, write)
-        # A manager's refusal says less about the request than a node's error.
-        if response.code != "UNIMPLEMENTED" or failures == 0:
-            last = response
+        # A manager's refusal, or another node's silence, says less about the request than a node's error.
+        has_reason = bool(last.reason) and last.code != "UNIMPLEMENTED"
+        hides_reason = has_reason and not response.reason and address != last_address
+        if failures == 0 or not (response.code == "UNIMPLEMENTED" or hides_reason):
+            last, last_address = response, address
         if response.code == "DEADLINE_EXCEEDED":
             # A large message on a slow link needs a longer attempt.
             attempt_timeout *= 1.5

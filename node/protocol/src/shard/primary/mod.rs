@@ -192,6 +192,11 @@ impl Primary {
                 Reason::NoLease,
                 "the primary has no lease at the moment; retry",
             ),
+            // The takeover ends when the epoch's first record commits, which needs more replicas.
+            false if local.too_few_in_sync() => (
+                Reason::InSyncTooFew,
+                "too few copies are in sync for this namespace's min_in_sync, so the new primary can neither read nor write",
+            ),
             false => (Reason::Starting, "the primary is taking over; retry"),
         };
         Err(Failure::no(reason, why))
