@@ -8,6 +8,11 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 test:
 	@bash .ci/run
 
+# Breaks clusters in each way that docs/repair.md lists, and runs the commands that the status advises.
+.PHONY: failure_states
+failure_states:
+	@bash .ci/run $@
+
 # Installs only the build requirements.
 build:
 	@bash .ci/setup build

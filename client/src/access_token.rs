@@ -41,7 +41,7 @@ impl AccessToken {
         match digits.is_some_and(is_valid) {
             true => Ok(AccessToken(text.into())),
             false => Err(format!(
-                "is no token: one is {PREFIX} and {} hexadecimal digits, as `understudy token create` shows it",
+                "is no token: one is {PREFIX} and {} hexadecimal digits, as `understudy token create NAME` shows it",
                 2 * RANDOM_BYTES
             )),
         }

@@ -121,6 +121,7 @@ reasons! {
     /// answer only from a manager.
     ///
     /// - Applied: no
+    /// - Metadata: `namespace`: the name, if a manager responds
     /// - What to do: Look at `understudy namespace list`.
     NamespaceUnknown = "NAMESPACE_UNKNOWN", NotFound, Stop;
     /// There is no such binding, node, manager or shard.
@@ -209,10 +210,10 @@ reasons! {
     /// - What to do: Send less, spread the keys over more shards, or add nodes. If the client has reached its own limit, share
     ///   connections or raise the limit. The Rust client waits, and asks the same node again.
     Overloaded = "OVERLOADED", Unavailable, TryElsewhere;
-    /// The shard has fewer in-sync copies than the namespace's `min_in_sync`.
+    /// The shard has fewer in-sync copies than the namespace's `min_in_sync`. Writes are refused. After a failover, so are reads at the primary.
     ///
     /// - Applied: no or unknown
-    /// - What to do: Start the nodes that `understudy cluster nodes` shows as down.
+    /// - What to do: Start the missing nodes, or lower `min_in_sync`. `understudy cluster status` names the nodes and the command.
     InSyncTooFew = "IN_SYNC_TOO_FEW", Unavailable, TryElsewhere;
     /// The managers have no leader. Only they can register a new client, so a node refuses a client's first write with this
     /// error, and the write has not run.

@@ -193,7 +193,7 @@ impl fmt::Display for OutOfTime {
             OutOfTime::Expired(until) => {
                 write!(
                     f,
-                    "expired at {}: create a new one with `understudy cert` and --renew",
+                    "expired at {}: create a new one with --renew, see `understudy cert --help`",
                     date(*until)
                 )
             }

@@ -72,7 +72,7 @@ fn certificate_error(problem: &CertificateError) -> String {
             )
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "it is a server with a client's certificate: make one with `understudy cert create-server`"
+            "it is a server with a client's certificate: make one with `understudy cert create-server NAME HOST`"
                 .to_string()
         }
         other => format!("its certificate is refused: {other:?}"),

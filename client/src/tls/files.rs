@@ -149,7 +149,7 @@ impl Files {
         let path = self.revoked.display();
         match self.revoked.exists() {
             true => format!(
-                "{path} is older than the list in use: copy the newest from the directory where `understudy cert revoke` wrote it"
+                "{path} is older than the list in use: copy the newest from the directory of the CA"
             ),
             false => format!(
                 "{path} is missing: copy it back. Certificates that it had revoked stay revoked here"
@@ -165,7 +165,7 @@ impl Files {
         }
         match trust.revocations.contains(&own.certificate.serial) {
             true => Err(format!(
-                "{path} was revoked: create a new one with `understudy cert` and --renew"
+                "{path} was revoked: create a new one with --renew, see `understudy cert --help`"
             )),
             false => Ok(()),
         }
@@ -248,9 +248,7 @@ fn unreadable(path: &Path, error: &io::Error) -> String {
     let path = path.display();
     match error.kind() {
         io::ErrorKind::NotFound => {
-            format!(
-                "{path} is not there: copy it from the directory where `understudy cert` made it, or name another"
-            )
+            format!("{path} is not there: copy it from the directory of the CA, or name another")
         }
         io::ErrorKind::PermissionDenied => {
             format!("{path} cannot be read by this user: change its owner")

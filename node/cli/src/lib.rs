@@ -8,6 +8,7 @@ mod each_node;
 mod expiry_change;
 mod page;
 mod recovery;
+mod shard_trouble;
 mod version;
 
 pub use commands::{Cli, main};

@@ -33,7 +33,7 @@ impl Transport {
         };
         if tls.own().is_none_or(|own| !own.for_servers) {
             return Err(format!(
-                "{} is a client's certificate: make a server's with `understudy cert create-server`. The variable UNDERSTUDY_TLS_CERT, which \
+                "{} is a client's certificate: make a server's with `understudy cert create-server NAME HOST`. The variable UNDERSTUDY_TLS_CERT, which \
                  may name your own certificate, overrides the file of settings",
                 settings.cert.display()
             ));
@@ -120,7 +120,9 @@ fn expiring(tls: &Tls) -> Vec<String> {
     let certificates = tls.ending_within(RENEW_WITHIN);
     let sentence = |certificate: &Certificate| {
         let (whose, until) = (certificate.whose(), date(certificate.until));
-        format!("that of {whose} ends at {until}: make another with `understudy cert`")
+        format!(
+            "that of {whose} ends at {until}: make another with --renew, see `understudy cert --help`"
+        )
     };
     certificates
         .iter()

@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_macros, clippy::disallowed_methods)] // Tests may print, and inspect the machine.
 
+mod advice;
 #[path = "../live/asked.rs"]
 mod asked;
 mod calls;

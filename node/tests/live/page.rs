@@ -122,7 +122,7 @@ async fn operator_sees_a_failover_and_resolves_its_conflict() {
     serving::restart(&mut cluster, &primary, TIMEOUT).await;
     // The page updates without a reload.
     site.browser
-        .until("document.body.innerText.includes('Nothing is missing')")
+        .until("document.body.innerText.includes('1 conflict waits for a decision')")
         .await;
 
     let polling = Polling::every_ms(100, TIMEOUT);

@@ -1,4 +1,4 @@
-//! `understudy cluster`: shows the status, nodes, shards and managers, changes the members, and transfers a primary.
+//! `understudy cluster`: lists the nodes, shards and managers, changes the members, and transfers a primary.
 
 use super::client::{ClientFlags, Context};
 use super::cluster_compact;
@@ -6,8 +6,10 @@ use super::cluster_drain;
 use super::cluster_failovers;
 use super::cluster_replace;
 use super::cluster_settings;
+use super::cluster_status;
 use super::cluster_verify;
 use super::cluster_wait;
+use super::declare_lost;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::listing::Listing;
 use super::managers_recover;
@@ -15,17 +17,14 @@ use super::member_arg::MemberArg;
 use super::output::Rows;
 use super::promote;
 use super::show::{or_dash, position_json, yes_no};
+use crate::shard_trouble::Trouble;
 use bytes::Bytes;
 use clap::Subcommand;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, HashMap};
-use std::time::Duration;
+use std::collections::BTreeMap;
 use understudy_client::object::pair;
-use understudy_client::proto::{ClusterId, StoreId};
-use understudy_client::{Class, Cluster, Error, v1};
-
-/// Longer than an election, and longer than the time lost by first trying a minority of managers that hangs.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+use understudy_client::proto::StoreId;
+use understudy_client::{Cluster, Error, v1};
 
 /// Show and change the nodes, managers, shards and settings of the cluster.
 #[derive(Debug, clap::Args)]
@@ -81,7 +80,7 @@ enum Verb {
         client: ClientFlags,
     },
     /// Declare that the data directory of a node will never come back. Data that only it had is lost
-    DeclareLost(promote::DeclareLostArgs),
+    DeclareLost(declare_lost::Args),
     /// Compare the objects of all copies with their primaries', while writes go on
     Verify(cluster_verify::Args),
     /// Free the disk space of deleted objects and trimmed logs now, on one node after the other
@@ -110,9 +109,9 @@ enum Managers {
         /// host:port of its internal port
         #[arg(long, value_name = "ADDRESS")]
         internal: String,
-        /// host:port of its public port
+        /// host:port of its public port. By default the one that the manager announces
         #[arg(long, value_name = "ADDRESS")]
-        public: String,
+        public: Option<String>,
         #[command(flatten)]
         client: ClientFlags,
     },
@@ -129,7 +128,10 @@ enum Managers {
 
 pub async fn run(args: Args) -> CommandResult {
     match args.verb {
-        Verb::Status(flags) => status(&flags).await,
+        Verb::Status(flags) => {
+            let (context, cluster) = flags.open().await?;
+            cluster_status::run(&context, &cluster, flags.stale).await
+        }
         Verb::Nodes(flags) => nodes(&flags).await,
         Verb::Shards { all, look: flags } => shards(&flags, all).await,
         Verb::Failovers(args) => cluster_failovers::run(args).await,
@@ -140,7 +142,7 @@ pub async fn run(args: Args) -> CommandResult {
         Verb::Drain(args) => cluster_drain::run(args).await,
         Verb::Replace(args) => cluster_replace::run(args).await,
         Verb::Remove { node, client } => remove(&client.connect().await?, node).await,
-        Verb::DeclareLost(args) => promote::declare_lost(&args).await,
+        Verb::DeclareLost(args) => declare_lost::run(args).await,
         Verb::Compact(args) => cluster_compact::run(args).await,
         Verb::Verify(args) => cluster_verify::run(args).await,
         Verb::Promote(args) => promote::promote(&args).await,
@@ -154,193 +156,6 @@ impl StatusFlags {
         let cluster = if self.stale { cluster.stale() } else { cluster };
         Ok((context, cluster))
     }
-}
-
-async fn status(flags: &StatusFlags) -> CommandResult {
-    let (context, cluster) = flags.open().await?;
-    let (status, unconfirmed) = status_or_stale(&cluster).await?;
-    let id = ClusterId::from_slice(&status.cluster_id).map(|id| id.to_string());
-    let document = json!({
-        "cluster_id": id,
-        "revision": status.revision,
-        "leader": status.leader,
-        "managers": status.managers.iter().map(manager_json).collect::<Vec<_>>(),
-        "nodes_up": status.nodes_up,
-        "nodes_total": status.nodes_total,
-        "namespaces": status.namespaces,
-        "shards_total": status.shards_total,
-        "shards_without_primary": status.shards_without_primary,
-        "shards_short_of_copies": status.shards_short_of_copies,
-        "shards_degraded": status.shards_degraded,
-        "degraded_links": status.degraded_links.iter().map(degraded_link_json).collect::<Vec<_>>(),
-        "open_cuts": status.open_cuts,
-        "orphans": status.orphans,
-        "missing": status.missing,
-        "certificates_ending": status.certificates_ending,
-        "feature_level": status.feature_level.as_ref().map(feature_level_json),
-        "grants": status.grants,
-        "confirmed": unconfirmed.is_none() && !flags.stale,
-    });
-    context.output.print(&document, || {
-        let missing = status.missing.iter().map(|why| ("missing", why.clone()));
-        let ending = status.certificates_ending.iter();
-        let ending = ending.map(|why| ("certificate", why.clone()));
-        let level = status.feature_level.iter();
-        let blockers = level.flat_map(|level| &level.waits_for);
-        let blockers = blockers.map(|why| ("level waits for", why.clone()));
-        let facts = [
-            (
-                "cluster",
-                id.clone().unwrap_or_else(|| "not founded yet".to_string()),
-            ),
-            ("managers", managers_text(&status)),
-            (
-                "nodes",
-                format!("{} of {} up", status.nodes_up, status.nodes_total),
-            ),
-            ("namespaces", status.namespaces.to_string()),
-            ("shards", shards_text(&status)),
-            ("open cuts", status.open_cuts.to_string()),
-            ("orphans", orphans_text(&status)),
-            ("revision", status.revision.to_string()),
-            ("grants", grants_text(status.grants)),
-            (
-                "feature level",
-                or_dash(
-                    status
-                        .feature_level
-                        .as_ref()
-                        .map(feature_level_text)
-                        .unwrap_or_default(),
-                ),
-            ),
-        ];
-        Rows::facts(
-            facts
-                .into_iter()
-                .chain(blockers)
-                .chain(missing)
-                .chain(ending),
-        )
-    })?;
-    match unconfirmed {
-        None => Ok(Exit::Done),
-        Some(error) => Err(error),
-    }
-}
-
-/// Returns the status. If no majority of the managers confirms it, returns one manager's possibly stale view, with the
-/// error to report.
-async fn status_or_stale(
-    cluster: &Cluster,
-) -> Result<(v1::StatusResponse, Option<CommandError>), CommandError> {
-    let failed = |error| CommandError::of("asking for the cluster's status", &error);
-    let why = match cluster.clone().retry_for(STATUS_TIMEOUT).status().await {
-        Ok(status) => return Ok((status, None)),
-        Err(error) if error.class() != Class::Unavailable => return Err(failed(error)),
-        Err(error) => error.to_string(),
-    };
-    let stale = cluster.clone().stale().status().await.map_err(failed)?;
-    let error = CommandError::new(
-        Exit::Unavailable,
-        "no majority of the managers answers",
-        format!("{why}; what is shown is one manager's copy, and may be old"),
-        "start the managers that are away, or repair the network between them",
-    );
-    Ok((stale, Some(error)))
-}
-
-fn managers_text(status: &v1::StatusResponse) -> String {
-    let voters = status
-        .managers
-        .iter()
-        .filter(|manager| manager.voter)
-        .count();
-    let distant = status
-        .managers
-        .iter()
-        .filter(|m| !m.round_trip_advice.is_empty());
-    let distant = match distant
-        .map(|m| m.id.to_string())
-        .collect::<Vec<_>>()
-        .join(", ")
-    {
-        distant if distant.is_empty() => distant,
-        distant => {
-            format!("; too far away for Raft's settings: {distant}, see `cluster managers list`")
-        }
-    };
-    match status.leader {
-        0 => format!("{voters}, none leads"),
-        leader => format!("{voters}, manager {leader} leads{distant}"),
-    }
-}
-
-fn shards_text(status: &v1::StatusResponse) -> String {
-    let degraded = match status.shards_degraded {
-        0 => String::new(),
-        degraded => format!(", {degraded} degraded"),
-    };
-    format!(
-        "{}, {} without a primary, {} short of copies{degraded}",
-        status.shards_total, status.shards_without_primary, status.shards_short_of_copies
-    )
-}
-
-fn degraded_link_json(link: &v1::DegradedLink) -> Value {
-    json!({
-        "from_node": link.from_node,
-        "to_node": link.to_node,
-        "address": link.address,
-        "cause": link.cause,
-        "copies": link.copies,
-    })
-}
-
-fn grants_text(on: Option<bool>) -> String {
-    let text = match on {
-        Some(true) => "on",
-        Some(false) => "off: whoever can connect may do everything, until `understudy grants on`",
-        None => "",
-    };
-    or_dash(text.to_string())
-}
-
-/// Formats the orphan count, which excludes nodes that are down.
-fn orphans_text(status: &v1::StatusResponse) -> String {
-    let known = count_or_dash(status.orphans);
-    match status.open_cuts > 0 && status.nodes_up < status.nodes_total {
-        true => format!("{known}, and maybe more on nodes that are down"),
-        false => known,
-    }
-}
-
-fn feature_level_text(info: &v1::FeatureLevel) -> String {
-    let (level, newest) = (info.level, info.newest);
-    match level {
-        _ if newest > level => format!(
-            "{level}; it rises to {newest} when all members know it, and then there is no way back to an older version"
-        ),
-        1 => level.to_string(),
-        _ => format!("{level}; there is no way back to a version that does not know it"),
-    }
-}
-
-fn feature_level_json(info: &v1::FeatureLevel) -> Value {
-    let by_id = |levels: &HashMap<u64, u32>| {
-        // A member that does not respond has level 0, which is shown as null.
-        let entry =
-            |(id, level): (&u64, &u32)| (id.to_string(), json!((*level > 0).then_some(*level)));
-        levels.iter().map(entry).collect::<BTreeMap<_, _>>()
-    };
-    json!({
-        "level": info.level,
-        "newest": info.newest,
-        "max": (info.max > 0).then_some(info.max),
-        "managers": by_id(&info.managers),
-        "nodes": by_id(&info.nodes),
-        "waits_for": info.waits_for,
-    })
 }
 
 async fn nodes(flags: &StatusFlags) -> CommandResult {
@@ -388,7 +203,7 @@ async fn nodes(flags: &StatusFlags) -> CommandResult {
 }
 
 /// Formats a count that only the leader knows, or a dash.
-fn count_or_dash(count: Option<u64>) -> String {
+pub(super) fn count_or_dash(count: Option<u64>) -> String {
     or_dash(count.map(|count| count.to_string()).unwrap_or_default())
 }
 
@@ -427,6 +242,7 @@ async fn shards(flags: &StatusFlags, all: bool) -> CommandResult {
         "JOINING",
         "OPEN CUTS",
         "WRITERS",
+        "STATE",
     ];
     let mut listing = Listing::new(context.output, "shards", &heading);
     for shard in &listed.shards {
@@ -446,6 +262,7 @@ async fn shards(flags: &StatusFlags, all: bool) -> CommandResult {
                 or_dash(list_text(&shard.joining)),
                 shard.open_cuts.len().to_string(),
                 or_dash(writers_text(&shard.writers)),
+                Trouble::of(shard).map_or("ok", Trouble::text).to_string(),
             ]
         };
         listing.push(|| shard_json(shard), row)?;
@@ -486,6 +303,7 @@ fn shard_json(shard: &v1::ShardInfo) -> Value {
         "open_cuts": cuts.collect::<Vec<_>>(),
         "without_primary": shard.without_primary,
         "short_of_copies": shard.short_of_copies,
+        "below_min_in_sync": shard.below_min_in_sync,
         "degraded": shard.degraded,
         "behind": shard.behind.iter().map(|(node, lag)| (node.to_string(), *lag)).collect::<BTreeMap<_, _>>(),
         "writers": shard.writers.iter().map(|writer| (writer.site.clone(), json!(writer.permille))).collect::<serde_json::Map<_, _>>(),
@@ -505,7 +323,8 @@ async fn managers(verb: Managers) -> CommandResult {
             public,
             client,
         } => {
-            for (flag, address) in [("--internal", &internal), ("--public", &public)] {
+            let given = public.iter().map(|public| ("--public", public));
+            for (flag, address) in [("--internal", &internal)].into_iter().chain(given) {
                 let checked = understudy_runtime::config::check_remote_address(address);
                 checked.map_err(|why| {
                     CommandError::usage(format!("{flag}: {why}"), "nothing was changed")
@@ -515,7 +334,7 @@ async fn managers(verb: Managers) -> CommandResult {
             let managers = context
                 .client
                 .cluster()
-                .add_manager(id, &internal, &public)
+                .add_manager(id, &internal, &public.unwrap_or_default())
                 .await;
             print_managers(&context, &format!("adding manager {id}"), true, managers)
         }
@@ -574,12 +393,13 @@ fn round_trip_text(manager: &v1::ManagerInfo) -> String {
     let time = manager.round_trip_us.map(|us| us as f64 / 1_000.0);
     let time = time.map(|ms| format!("{ms:.1} ms")).unwrap_or_default();
     match manager.round_trip_advice.as_str() {
+        _ if manager.responds == Some(false) => "no answer".to_string(),
         "" => time,
         advice => format!("{time}: {advice}"),
     }
 }
 
-fn manager_json(manager: &v1::ManagerInfo) -> Value {
+pub(super) fn manager_json(manager: &v1::ManagerInfo) -> Value {
     json!({
         "id": manager.id,
         "name": manager.name,
@@ -587,6 +407,7 @@ fn manager_json(manager: &v1::ManagerInfo) -> Value {
         "internal_address": manager.internal_address,
         "voter": manager.voter,
         "leader": manager.leader,
+        "responds": manager.responds,
         "matched_index": manager.matched_index,
         "round_trip_ms": manager.round_trip_us.map(|us| us as f64 / 1_000.0),
         "round_trip_advice": manager.round_trip_advice,

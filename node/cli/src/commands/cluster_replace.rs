@@ -4,9 +4,10 @@
 
 use super::client::{ClientFlags, Context};
 use super::cluster_drain::fetch_node;
+use super::declare_lost::{awaited_stores, declare};
 use super::exit::{CommandError, CommandResult, Exit};
+use super::member_arg::MemberArg;
 use super::output::{Rows, note};
-use super::promote::{DeclareLostArgs, declare_lost};
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -19,12 +20,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Id of the node to replace. Leave it away to replace only a manager
+    /// Name or id of the node to replace. Omit it to replace only a manager
     #[arg(required_unless_present = "manager")]
-    node: Option<u64>,
-    /// Id of the manager to replace
+    node: Option<MemberArg>,
+    /// Name or id of the manager to replace
     #[arg(long, value_name = "ID", requires = "by")]
-    manager: Option<u64>,
+    manager: Option<MemberArg>,
     /// The new manager, which has to run already: id@host:port of its internal port
     #[arg(long, value_name = "MANAGER", requires = "manager", value_parser = new_manager)]
     by: Option<(u64, InitialManager)>,
@@ -49,16 +50,26 @@ fn new_manager(text: &str) -> Result<(u64, InitialManager), String> {
 pub async fn run(args: Args) -> CommandResult {
     let context = args.client.connect().await?;
     let wait = Duration::from_secs(args.wait);
-    if let (Some(old), Some((id, at))) = (args.manager, &args.by) {
+    // A wrong name fails before the manager is replaced.
+    let node = match &args.node {
+        Some(node) => Some(node.node_id(&context).await?),
+        None => None,
+    };
+    if let (Some(old), Some((id, at))) = (&args.manager, &args.by)
+        && let Some(old) = old_manager_id(&context, old, *id).await?
+    {
         replace_manager(&context, old, *id, at, wait).await?;
     }
-    let Some(node) = args.node else {
+    let Some(node) = node else {
         return Ok(Exit::Done);
     };
     let info = fetch_node(&context, node).await?;
+    if info.state != "down" {
+        check_no_former_store(&context, &info).await?;
+    }
     match info.state.as_str() {
         // The node cannot be drained, and its disk may hold data that no other node has.
-        "down" => declare_node_lost(args, &info).await,
+        "down" => declare_node_lost(&context, &info, args.yes).await,
         // An earlier run has already finished.
         "removed" => {
             print_removed(&context, &info);
@@ -78,6 +89,47 @@ pub async fn run(args: Args) -> CommandResult {
             print_removed(&context, &info);
             Ok(Exit::Done)
         }
+    }
+}
+
+/// Fails if open cuts wait for a former store of a running node. The operator then probably means the lost disk, and not
+/// the healthy new one. Draining would not help either, because the open cuts prevent the node's removal.
+async fn check_no_former_store(context: &Context, node: &NodeInfo) -> Result<(), CommandError> {
+    let listed = context.client.cluster().shards(None).await;
+    let listed = listed.map_err(|error| CommandError::of("listing the shards", &error))?;
+    let (id, current) = (node.node, StoreId::from_slice(&node.store_id));
+    let cuts = listed.shards.iter().flat_map(|shard| &shard.open_cuts);
+    let mut awaited = cuts.flat_map(|cut| awaited_stores(cut, id));
+    let Some(store) = awaited.find(|store| Some(*store) != current) else {
+        return Ok(());
+    };
+    Err(CommandError::new(
+        Exit::Failed,
+        format!("node {id} was not replaced"),
+        "it already runs with a new disk, and open cuts wait for its former one",
+        format!(
+            "if the former disk is gone for good, run `understudy cluster declare-lost {id} {store}`; the node can stay"
+        ),
+    ))
+}
+
+/// Resolves the manager to replace, whose name the `new` one may share. Returns `None` if an earlier run has replaced it:
+/// a removed manager has no name.
+async fn old_manager_id(
+    context: &Context,
+    old: &MemberArg,
+    new: u64,
+) -> Result<Option<u64>, CommandError> {
+    let listed = context.client.cluster().managers().await;
+    let listed = listed.map_err(|error| CommandError::of("listing the managers", &error))?;
+    let is_added = listed.managers.iter().any(|it| it.id == new && it.voter);
+    let others = listed.managers.iter().filter(|it| it.id != new);
+    match old.find("manager", others.map(|it| (it.id, it.name.as_str()))) {
+        Err(error) if is_added && error.exit == Exit::NotFound => {
+            note!("manager {new} already votes, and no other manager is named {old}");
+            Ok(None)
+        }
+        found => found.map(Some),
     }
 }
 
@@ -162,23 +214,24 @@ async fn drain(context: &Context, node: u64, wait: Duration) -> Result<(), Comma
         Exit::Failed,
         format!("node {node} is not empty yet"),
         "its copies are on their way, or no other node may take them",
-        "start another node and run this again, or use the node again with `understudy cluster drain --undo`",
+        format!(
+            "start another node and run this again, or use the node again with `understudy cluster drain {node} --undo`"
+        ),
     ))
 }
 
-async fn declare_node_lost(args: Args, node: &NodeInfo) -> CommandResult {
+async fn declare_node_lost(context: &Context, node: &NodeInfo, confirmed: bool) -> CommandResult {
     let (id, name) = (node.node, &node.name);
     if node.store_lost {
         note!("the store of node {id} is declared lost already");
     } else {
-        note!("node {id} ({name}) is down; if its disk is not lost, start it, and run this again");
+        note!("node {id} ({name}) is down; if its disk is not lost, start it instead");
         let store = StoreId::from_slice(&node.store_id).unwrap_or(StoreId(0));
-        let lost = DeclareLostArgs::new(id, store, args.yes, args.client);
-        declare_lost(&lost).await?;
+        declare(context, id, store, confirmed).await?;
     }
-    if args.yes || node.store_lost {
+    if confirmed || node.store_lost {
         note!(
-            "start a node with an empty directory and the name '{name}': it takes its place at once"
+            "start a node with an empty directory and the name '{name}': it takes its place at once. With TLS, its certificate needs that name too"
         );
     }
     Ok(Exit::Done)

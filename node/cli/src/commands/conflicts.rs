@@ -21,6 +21,7 @@ use std::path::PathBuf;
 use understudy_client::object::pair;
 use understudy_client::proto::NodeId;
 use understudy_client::proto::failure::Reason;
+use understudy_client::proto::shell::namespace_flag;
 use understudy_client::v1::get_outcome_response::found::Where;
 use understudy_client::{
     Conflict, ConflictId, ConflictSummary, CurrentObject, FailedOp, Level, LogEvent, LogPosition,
@@ -135,7 +136,7 @@ pub async fn run(args: Args) -> CommandResult {
 
 async fn list(context: &Context, limit: usize, shard: Option<u32>) -> CommandResult {
     let mut listing = Listing::new(context.output, "conflicts", &["ID", "REASON", "KEYS"]);
-    let mut left = limit;
+    let (mut left, mut first) = (limit, None);
     let (mut unserved, mut more) = (Vec::new(), false);
     let page = u32::try_from(limit.clamp(1, 1_000)).unwrap_or(1_000);
     let mut pages = context.namespace().conflicts().page_size(page);
@@ -151,6 +152,7 @@ async fn list(context: &Context, limit: usize, shard: Option<u32>) -> CommandRes
         for conflict in page.conflicts.iter().take(left) {
             listing.push(|| summary_json(conflict), || summary_row(conflict))?;
             left -= 1;
+            first.get_or_insert(conflict.id);
         }
         unserved.extend(page.unserved_shards);
     }
@@ -160,6 +162,10 @@ async fn list(context: &Context, limit: usize, shard: Option<u32>) -> CommandRes
     }
     if more {
         note!("there are more; raise --limit");
+    }
+    if let Some(id) = first.filter(|_| !context.output.is_json()) {
+        let namespace = namespace_flag(context.namespace_name());
+        note!("`understudy conflicts show {id} {namespace}` shows both sides of the first");
     }
     Ok(match unserved.is_empty() {
         true => Exit::Done,
@@ -199,6 +205,13 @@ async fn show(context: &Context, id: ConflictId) -> CommandResult {
     if !context.output.is_json() {
         print_raw(facts(&conflict).into_text().as_bytes())?;
         print_sides(&conflict)?;
+        let (state, namespace) = (conflict.state(), namespace_flag(context.namespace_name()));
+        note!(
+            "`understudy conflicts resolve {id} --keep --shown {state} {namespace}` keeps what is here, and discards the write"
+        );
+        if conflict.cut_off_ops().is_some() {
+            note!("with --take instead of --keep, the write is applied");
+        }
         return Ok(Exit::Done);
     }
     let document = json!({
@@ -274,7 +287,12 @@ fn print_sides(conflict: &Conflict) -> std::io::Result<()> {
     table.finish()
 }
 
-const KEEP_INSTEAD: &str = "save the output of `understudy conflicts show -o json`, decide with --keep, and write the objects with ordinary requests";
+/// Returns the advice for a decision that is too large for one record.
+fn keep_instead(id: ConflictId) -> String {
+    format!(
+        "save the output of `understudy conflicts show {id} -o json`, decide with --keep, and write the objects with ordinary requests"
+    )
+}
 
 async fn decide(context: &Context, id: ConflictId, resolve: Resolve) -> CommandResult {
     // Both "found" and "not found" come from the shard's primary, so they are authoritative.
@@ -298,7 +316,7 @@ async fn decide(context: &Context, id: ConflictId, resolve: Resolve) -> CommandR
     let conflict = conflict?;
     if resolve.shown.is_some_and(|shown| shown != conflict.state()) {
         let what = "something changed since it was shown; nothing was decided";
-        let todo = format!("look again: understudy conflicts show {id}");
+        let todo = format!("look again: `understudy conflicts show {id}`");
         return Err(CommandError::new(Exit::ConditionNotMet, what, "", todo));
     }
     let namespace = context.namespace();
@@ -328,7 +346,12 @@ async fn decide(context: &Context, id: ConflictId, resolve: Resolve) -> CommandR
                 ..
             } = written.outcome
             {
-                note!("the decision does not fit into one record; {KEEP_INSTEAD}");
+                let mut error = CommandError::usage(
+                    "the decision does not fit into one record",
+                    keep_instead(id),
+                );
+                error.add_namespace_to_advice(context.namespace_name());
+                note!("{error}");
             }
             print_results(context.output, &written)
         }
@@ -342,7 +365,7 @@ async fn decide(context: &Context, id: ConflictId, resolve: Resolve) -> CommandR
                 .failure()
                 .is_some_and(|it| it.reason == Reason::TooLarge)
             {
-                failed.todo = KEEP_INSTEAD.to_string();
+                failed.todo = keep_instead(id);
             }
             Err(failed)
         }

@@ -188,8 +188,11 @@ async fn resolve(
         };
         if plan.take && matches!(&*conflict.reason, "outcome-conflict" | "may-have-run") {
             let why = format!("a retry of this write may have run ({})", conflict.reason);
-            let todo = "look at this conflict with `conflicts show`, and resolve it separately";
-            let error = CommandError::new(Exit::Failed, what, why, todo);
+            let todo = format!(
+                "look at this conflict with `understudy conflicts show {id}`, and resolve it separately"
+            );
+            let mut error = CommandError::new(Exit::Failed, what, why, todo);
+            error.add_namespace_to_advice(namespace.name());
             return Ok(Handled::NothingToTake(error));
         }
         let write = namespace.transaction().wire(ops, []).copies(plan.copies);

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::io;
 use understudy_client::proto::failure::{Failure, Reason};
+use understudy_client::proto::shell::{namespace_command, namespace_flag};
 use understudy_client::{Class, Error, RequestId};
 
 /// The exit statuses of all client commands, as documented in docs/cli.md.
@@ -100,6 +101,9 @@ impl CommandError {
                             .to_string()
                     }
                     Some(failure) if failure.reason == Reason::AwaitsConsent => consent_advice(failure),
+                    Some(failure) if failure.reason == Reason::InSyncTooFew => {
+                        "start the missing nodes, or lower min_in_sync: `understudy cluster status` says how".to_string()
+                    }
                     None if why.contains("cluster id mismatch") => {
                         "check --endpoints and --cluster-id, and try again; a restored cluster has a new id"
                             .to_string()
@@ -125,6 +129,29 @@ impl CommandError {
                 unknown_outcome_advice(error),
             ),
         }
+    }
+
+    /// Adds the flag for `namespace` to each advised command that works on one namespace.
+    pub fn add_namespace_to_advice(&mut self, namespace: &str) {
+        let complete = |span: &str| {
+            let verb = span
+                .strip_prefix("understudy ")
+                .and_then(|rest| rest.split(' ').next());
+            let is_scoped = matches!(
+                verb,
+                Some("conflicts" | "orphans" | "request" | "subscribers")
+            );
+            match is_scoped {
+                true => format!("{span} {}", namespace_flag(namespace)),
+                false => span.to_string(),
+            }
+        };
+        self.todo = self
+            .todo
+            .split('`')
+            .map(complete)
+            .collect::<Vec<_>>()
+            .join("`");
     }
 
     /// Converts the failure of a step that prepares a write. With `--request-id`, an earlier command may already have
@@ -176,12 +203,17 @@ fn plain_message(failure: &Failure) -> String {
     message
 }
 
-fn not_found_advice(error: &Error) -> &'static str {
-    match error.failure().map(|failure| failure.reason) {
-        Some(Reason::NamespaceUnknown) => {
-            "create it with `understudy namespace create NAME`, or name another with --namespace"
+fn not_found_advice(error: &Error) -> String {
+    match error.failure() {
+        Some(failure) if failure.reason == Reason::NamespaceUnknown => {
+            let name = failure.metadata.get("namespace");
+            let create = namespace_command("create", name.map_or("NAME", String::as_str), "");
+            format!(
+                "create it with `{}`, or name another with --namespace",
+                printable(&create)
+            )
         }
-        _ => "check the name; nothing was changed",
+        _ => "check the name; nothing was changed".to_string(),
     }
 }
 
@@ -189,8 +221,8 @@ fn not_found_advice(error: &Error) -> &'static str {
 fn consent_advice(failure: &Failure) -> String {
     match failure.metadata.get("update") {
         Some(update) => format!(
-            "try again when that update is decided: `understudy request {update} --look-only` says who has not answered, and with --cancel \
-             ends it"
+            "try again when that update is decided: `understudy request {update} --look-only` says who has not answered, and \
+             `understudy request {update} --cancel` ends it"
         ),
         None => "try again when that update is decided".to_string(),
     }
@@ -281,6 +313,19 @@ mod tests {
         assert_eq!(
             command_error.to_string(),
             "error: the put: the key has 5000 bytes, the limit is 4096 (TOO_LARGE); correct it; nothing was changed"
+        );
+    }
+
+    #[test]
+    fn advised_commands_get_the_namespace_of_the_failed_command() {
+        let mut error = CommandError::usage(
+            "",
+            "see `understudy orphans` or `understudy cluster status`",
+        );
+        error.add_namespace_to_advice("my shop");
+        assert_eq!(
+            error.todo,
+            "see `understudy orphans -n 'my shop'` or `understudy cluster status`"
         );
     }
 

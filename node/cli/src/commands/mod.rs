@@ -17,6 +17,7 @@ mod cluster_drain;
 mod cluster_failovers;
 mod cluster_replace;
 mod cluster_settings;
+mod cluster_status;
 mod cluster_verify;
 mod cluster_wait;
 mod completion;
@@ -25,6 +26,7 @@ mod conflicts;
 mod conflicts_all;
 mod consent;
 mod count;
+mod declare_lost;
 mod delete;
 mod demo;
 mod dev;
@@ -216,8 +218,11 @@ pub fn main() -> ExitCode {
     };
     let status = match runtime.block_on(run(cli.verb)) {
         Ok(exit) => exit as u8,
-        Err(error) => {
+        Err(mut error) => {
             if !error.silent {
+                if let Some(namespace) = namespace_argument(&matches) {
+                    error.add_namespace_to_advice(namespace);
+                }
                 note!("{error}");
             }
             error.exit as u8
@@ -226,6 +231,14 @@ pub fn main() -> ExitCode {
     // Do not wait a second time for a server that missed its shutdown timeout.
     runtime.shutdown_background();
     exit_now(status)
+}
+
+/// Returns the value of `--namespace`. A namespace from the environment needs no flag in the next command either.
+fn namespace_argument(matches: &clap::ArgMatches) -> Option<&String> {
+    match matches.subcommand() {
+        Some((_, inner)) => namespace_argument(inner),
+        None => matches.try_get_one("namespace").ok().flatten(),
+    }
 }
 
 /// Exits the process immediately. Returning from `main` would destroy RocksDB's static objects while detached threads

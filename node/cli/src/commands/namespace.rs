@@ -10,6 +10,7 @@ use super::show::or_dash;
 use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
 use std::time::Duration;
+use understudy_client::proto::shell::namespace_command;
 use understudy_client::v1::namespace_policy::{
     CutOff as WireCutOff, Forward as WireForward, Mode as WireMode,
 };
@@ -268,7 +269,7 @@ fn ignored_flag(requested: &NamespacePolicy, stored: &NamespacePolicy) -> Option
     if requested.cut_off() == WireCutOff::Merge && stored.cut_off() != WireCutOff::Merge {
         return Some("--cut-off merge");
     }
-    (requested.expiry_paused() && !stored.expiry_paused()).then_some("--pause-expiry")
+    (requested.expiry_paused() && !stored.expiry_paused()).then_some("--pause-expiry true")
 }
 
 fn print_namespace(
@@ -281,7 +282,10 @@ fn print_namespace(
             Exit::Failed,
             format!("namespace '{}' has all settings except {flag}", info.name),
             "the manager runs a version that does not know this setting",
-            "install this version on all managers and nodes, then run `understudy namespace alter`",
+            format!(
+                "install this version on all managers and nodes, then run `{}`",
+                namespace_command("alter", &info.name, flag)
+            ),
         ));
     }
     context
@@ -421,7 +425,10 @@ mod tests {
             ..old.clone()
         };
         assert_eq!(ignored_flag(&merge, &old), Some("--cut-off merge"));
-        assert_eq!(ignored_flag(&paused(true), &old), Some("--pause-expiry"));
+        assert_eq!(
+            ignored_flag(&paused(true), &old),
+            Some("--pause-expiry true")
+        );
         assert_eq!(ignored_flag(&paused(false), &old), None);
         assert_eq!(ignored_flag(&merge, &merge), None);
     }

@@ -1,15 +1,15 @@
-//! The operator's decisions that can lose data: `cluster promote --force` and `cluster declare-lost`. Each command
+//! `understudy cluster promote --force`: makes a replica primary although that can lose data. The command
 //! first shows what would be lost, and acts only when it is run again with the flag that it printed.
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::member_arg::MemberArg;
-use super::output::{Rows, note, report};
+use super::output::{Rows, note};
 use super::show::{or_dash, position_from_json, position_json, request_id, request_id_json};
 use serde_json::{Value, json};
 use understudy_client::object::pair;
 use understudy_client::proto::StoreId;
-use understudy_client::{Cluster, Error, v1};
+use understudy_client::v1;
 
 /// `cluster promote`
 #[derive(Debug, clap::Args)]
@@ -43,40 +43,6 @@ pub struct PromoteArgs {
     after: Option<v1::Pair>,
     #[command(flatten)]
     client: ClientFlags,
-}
-
-/// `cluster declare-lost`
-#[derive(Debug, clap::Args)]
-pub struct DeclareLostArgs {
-    /// The node's id
-    node: u64,
-    /// The store's id, as `cluster nodes -o json` and `cluster shards -o json` show it
-    store: StoreId,
-    /// Do it. Without this flag the command only shows what would be lost
-    #[arg(long)]
-    yes: bool,
-    /// The data directory is there after all: take it back
-    #[arg(long, conflicts_with = "yes")]
-    undo: bool,
-    #[command(flatten)]
-    client: ClientFlags,
-}
-
-impl DeclareLostArgs {
-    pub(super) fn new(
-        node: u64,
-        store: StoreId,
-        yes: bool,
-        client: ClientFlags,
-    ) -> DeclareLostArgs {
-        DeclareLostArgs {
-            node,
-            store,
-            yes,
-            undo: false,
-            client,
-        }
-    }
 }
 
 fn process(text: &str) -> Result<(MemberArg, u64), String> {
@@ -325,116 +291,4 @@ async fn force(
         "the promotion has started and continues by itself; `understudy cluster shards` shows when it is done"
     );
     Ok(Exit::Unknown)
-}
-
-pub async fn declare_lost(args: &DeclareLostArgs) -> CommandResult {
-    let context = args.client.connect().await?;
-    let cluster = context.client.cluster();
-    if args.undo {
-        return undo_declaration(&context, args).await;
-    }
-    let cuts = affected_shards(&cluster, args).await;
-    let what = || format!("declaring store {} of node {} lost", args.store, args.node);
-    let (cuts, primary_of) = cuts.map_err(|error| CommandError::of(what(), &error))?;
-    let mut revision = None;
-    if args.yes {
-        let declared = cluster.declare_store_lost(args.node, args.store).await;
-        let declared = declared.map_err(|error| CommandError::of(what(), &error))?;
-        revision = Some(declared.revision);
-    }
-    let document = json!({
-        "node": args.node,
-        "store_id": args.store.to_string(),
-        "declared": args.yes,
-        "revision": revision,
-        "open_cuts": cuts.iter().map(|(shard, cut)| json!({
-            "namespace": shard.namespace,
-            "shard": shard.index,
-            "old_epoch": cut.old_epoch,
-            "cut": position_json(pair(cut.cut)),
-        })).collect::<Vec<_>>(),
-        "primary_of": primary_of.iter().map(|shard| json!({
-            "namespace": shard.namespace,
-            "shard": shard.index,
-            "epoch": shard.epoch,
-        })).collect::<Vec<_>>(),
-    });
-    if context.output.is_json() {
-        let nothing = || Rows::new([]);
-        context.output.print_after(args.yes, &document, nothing)?;
-        return Ok(Exit::Done);
-    }
-    context.output.print_after(args.yes, &document, || {
-        let mut rows = Rows::new(["NAMESPACE", "SHARD", "OPEN CUT OF EPOCH", "AFTER"]);
-        for (shard, cut) in &cuts {
-            rows.row([
-                shard.namespace.clone(),
-                shard.index.to_string(),
-                cut.old_epoch.to_string(),
-                pair(cut.cut).to_string(),
-            ]);
-        }
-        rows
-    })?;
-    for shard in &primary_of {
-        let (namespace, index) = (&shard.namespace, shard.index);
-        note!(
-            "it is the primary of shard {index} of '{namespace}': what it did not replicate is nowhere else"
-        );
-    }
-    let text = match revision {
-        Some(revision) => format!("declared lost {}, revision {revision}", args.store),
-        None => "What only this store has after these log positions is lost. To do it, add: --yes"
-            .to_string(),
-    };
-    match (report!("{text}"), args.yes) {
-        // After a change, a failure to write the output was already reported with the table.
-        (_, true) | (Ok(()), false) => Ok(Exit::Done),
-        (Err(error), false) => Err(error.into()),
-    }
-}
-
-async fn undo_declaration(context: &Context, args: &DeclareLostArgs) -> CommandResult {
-    let (node, store) = (args.node, args.store);
-    let taken = context.client.cluster().take_store_back(node, store).await;
-    let what = || format!("taking store {store} of node {node} back");
-    let taken = taken.map_err(|error| CommandError::of(what(), &error))?;
-    let document = json!({
-        "node": node,
-        "store_id": store.to_string(),
-        "declared": false,
-        "revision": taken.revision,
-    });
-    context.output.print_after(true, &document, || {
-        let mut rows = Rows::new([]);
-        rows.row([format!("taken back {store}, revision {}", taken.revision)]);
-        rows
-    })?;
-    Ok(Exit::Done)
-}
-
-/// Returns the open cuts of all namespaces that list the store (failovers after which it may still hold unreplicated
-/// writes), and the shards of which it is the primary. Those shards get their cuts at the next failover.
-async fn affected_shards(
-    cluster: &Cluster,
-    args: &DeclareLostArgs,
-) -> Result<(Vec<(v1::ShardInfo, v1::OpenCut)>, Vec<v1::ShardInfo>), Error> {
-    let listed = cluster.shards(None).await?;
-    let nodes = cluster.nodes().await?.nodes;
-    let store = args.store.to_bytes();
-    let current = |node: &v1::NodeInfo| node.node == args.node && node.store_id[..] == store[..];
-    let is_current = nodes.iter().any(current);
-    let (mut cuts, mut primary_of) = (Vec::new(), Vec::new());
-    for shard in listed.shards {
-        if is_current && shard.primary == args.node {
-            primary_of.push(shard.clone());
-        }
-        for cut in &shard.open_cuts {
-            let mut stores = cut.nodes.iter().zip(&cut.store_ids);
-            if stores.any(|(node, id)| *node == args.node && id[..] == store[..]) {
-                cuts.push((shard.clone(), cut.clone()));
-            }
-        }
-    }
-    Ok((cuts, primary_of))
 }

@@ -160,9 +160,7 @@ pub async fn run(args: Args) -> CommandResult {
     context.output.print_done(&document, || {
         Rows::facts(counts.map(|(name, count)| (name, count.to_string())))
     });
-    if missing > 0 {
-        note!("{missing} shards have no primary yet; `understudy cluster status` says why");
-    }
+    print_problems(&cluster).await;
     if args.pause_expiry {
         for namespace in &manifest.namespaces {
             note_paused(&namespace.name);
@@ -174,6 +172,14 @@ pub async fn run(args: Args) -> CommandResult {
 fn note_paused(namespace: &str) {
     let resume = namespace_command("alter", namespace, "--pause-expiry false");
     note!("expiry is paused; `{resume}` resumes it");
+}
+
+/// Prints what the restored cluster still lacks, such as the nodes for all its replicas.
+async fn print_problems(cluster: &Cluster) {
+    match cluster.status().await {
+        Ok(status) => status.missing.iter().for_each(|why| note!("{why}")),
+        Err(_) => note!("the state of the shards is unknown; see `understudy cluster status`"),
+    }
 }
 
 async fn check_empty(cluster: &Cluster) -> Result<(), CommandError> {

@@ -4,7 +4,7 @@
 use super::conflicts::reason_text;
 use super::frame::{Tab, render, render_with_status};
 use super::guard::Visitor;
-use super::html::{alert, data, hidden_input, timestamp};
+use super::html::{alert, command_in, data, hidden_input, timestamp};
 use super::{NO_ENDPOINT, Page, login};
 use crate::expiry_change::expiry_change_text;
 use axum::extract::{Query, State};
@@ -123,6 +123,12 @@ fn body(
         }
         false => "It changed nothing, so there is nothing to take.",
     };
+    let resolve = |choice| {
+        command_in(
+            namespace,
+            &format!("understudy conflicts resolve {} {choice}", conflict.id),
+        )
+    };
     html! {
         p { "A failover cut off this write, and " (reason_text(&conflict.reason)) "." }
         p.soft {
@@ -130,7 +136,7 @@ fn body(
         }
         @for (change, current) in record.changes.iter().zip(&conflict.here) { (both_sides(change, current)) }
         @if let Some(reason) = visitor.read_only_reason() {
-            div.note.warn { p { "You cannot decide here: " (reason) " " code { "understudy conflicts resolve" } "." } }
+            div.note.warn { p { "You cannot decide here: " (reason) " " (resolve("--keep")) @if can_take { " or " (resolve("--take")) } "." } }
         } @else {
             form method="post" action="conflict" {
                 (hidden_input("namespace", namespace))
@@ -145,7 +151,7 @@ fn body(
             }
             p.soft {
                 "Either decides for good, and only while everything is as it is shown. For another result: "
-                code { "understudy conflicts resolve --write-lines" }
+                (resolve("--write-lines FILE"))
             }
         }
     }

@@ -5,7 +5,7 @@ use super::Page;
 use super::frame::{Tab, gathered, render};
 use super::gatherer::Gatherer;
 use super::guard::Visitor;
-use super::html::{UrlEncoded, count, counted, data, timestamp};
+use super::html::{UrlEncoded, command_in, count, counted, data, timestamp};
 use axum::extract::{Query, State};
 use axum::response::Response;
 use futures::StreamExt;
@@ -148,7 +148,7 @@ fn section(listing: &Listing, decided: &str) -> Markup {
     html! {
         @if let Ok(Some(found)) = &listing.conflicts { (conflicts(&listing.name, found, decided)) }
         @if let Err(error) = &listing.conflicts { p.warn { "Not known: " (error) } }
-        @if let Some(found) = listing.orphans.as_ref().filter(|found| !found.orphans.is_empty()) { (orphans(found)) }
+        @if let Some(found) = listing.orphans.as_ref().filter(|found| !found.orphans.is_empty()) { (orphans(&listing.name, found)) }
     }
 }
 
@@ -173,7 +173,7 @@ fn conflicts(namespace: &str, found: &ConflictsPage, decided: &str) -> Markup {
                 } } }
             } }
         }
-        @if !found.token.is_empty() { p { "There are more: " code { "understudy conflicts list" } " has all." } }
+        @if !found.token.is_empty() { p { "There are more: " (command_in(namespace, "understudy conflicts list")) } }
         @if !found.unserved_shards.is_empty() {
             p.warn {
                 (counted(found.unserved_shards.len() as u64, "shard has", "shards have"))
@@ -183,7 +183,7 @@ fn conflicts(namespace: &str, found: &ConflictsPage, decided: &str) -> Markup {
     }
 }
 
-fn orphans(found: &ListOrphansResponse) -> Markup {
+fn orphans(namespace: &str, found: &ListOrphansResponse) -> Markup {
     html! {
         h3 { "Orphans: writes that come back when all copies answer" }
         div.scroll { table {
@@ -199,7 +199,7 @@ fn orphans(found: &ListOrphansResponse) -> Markup {
                 td { @if let Some(record) = &orphan.record { (timestamp(record.primary_time_ms)) } }
             } } }
         } }
-        @if found.more { p { "There are more: " code { "understudy orphans" } " has all." } }
+        @if found.more { p { "There are more: " (command_in(namespace, "understudy orphans")) } }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Fetches the cluster's state with this process's client: the same data as `understudy cluster status`, `nodes`, `shards` and
 //! `failovers` print.
 
-use super::gatherer::Gatherer;
+use super::gatherer::{Gatherer, Latest};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,39 +76,12 @@ async fn status(cluster: Cluster) -> Result<(Cluster, v1::StatusResponse, Option
     }
 }
 
-/// A problem of a shard, the most severe first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Trouble {
-    WithoutPrimary,
-    ShortOfCopies,
-    /// After a failover, some store may still hold writes that the new primary lacks (orphans).
-    OpenCut,
-}
-
-impl Trouble {
-    pub fn of(shard: &v1::ShardInfo) -> Option<Trouble> {
-        match shard {
-            _ if shard.without_primary => Some(Trouble::WithoutPrimary),
-            _ if shard.short_of_copies => Some(Trouble::ShortOfCopies),
-            _ if !shard.open_cuts.is_empty() => Some(Trouble::OpenCut),
-            _ => None,
-        }
-    }
-
-    pub fn text(self) -> &'static str {
-        match self {
-            Trouble::WithoutPrimary => "no primary",
-            Trouble::ShortOfCopies => "short of copies",
-            Trouble::OpenCut => "open cut",
-        }
-    }
-
-    /// Returns the CSS class for the severity.
-    pub fn class(self) -> &'static str {
-        match self {
-            Trouble::WithoutPrimary => "bad",
-            Trouble::ShortOfCopies | Trouble::OpenCut => "warn",
-        }
+impl Latest<Facts> {
+    /// Returns whether a majority of the managers confirmed the last refresh. Otherwise the health of members and shards
+    /// is unknown.
+    pub fn is_current(&self) -> bool {
+        let is_confirmed = |facts: &Arc<Facts>| facts.unconfirmed.is_none();
+        self.error.is_none() && self.value.as_ref().is_some_and(is_confirmed)
     }
 }
 

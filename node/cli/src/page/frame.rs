@@ -84,7 +84,7 @@ pub(super) fn render_with_status(
                 main id="main" {
                     h1 { (title) }
                     p.note.bad id="gone" role="alert" hidden {
-                        "This process does not answer any more. You see its last answer."
+                        "This process does not answer any more. You see its last answer; the current state is unknown."
                     }
                     (body)
                 }

@@ -4,6 +4,7 @@
 
 use maud::{Markup, html};
 use std::fmt::{self, Display, Write};
+use understudy_client::proto::shell::namespace_flag;
 use understudy_runtime::clock::utc;
 use understudy_wire::json::to_text;
 
@@ -17,6 +18,11 @@ pub(super) fn prose(message: &str) -> Markup {
             @if index % 2 == 0 { (part) } @else { code { (part) } }
         }
     }
+}
+
+/// Renders a command that works on one namespace.
+pub(super) fn command_in(namespace: &str, command: &str) -> Markup {
+    html! { code { (command) " " (namespace_flag(namespace)) } }
 }
 
 /// Renders user data, truncated if it is long. `<bdi>` keeps right-to-left text from reordering its surroundings.

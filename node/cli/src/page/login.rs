@@ -99,7 +99,7 @@ fn login_page(page: &Page, visitor: &Visitor, failure: &Failure, show_error: boo
         @if show_error { (alert(&failure.message)) }
         @if failure.reason == Reason::Unauthenticated && visitor.is_encrypted() {
             p {
-                "Show a token, as " code { "understudy token create" }
+                "Show a token, as " code { "understudy token create NAME" }
                 " gives it, or let the browser show a certificate of the cluster."
             }
             form.search method="post" action="login" {

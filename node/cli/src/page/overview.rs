@@ -1,12 +1,13 @@
 //! The overview page: the cluster's health, its members, and the status of this process.
 
 use super::Page;
-use super::facts::{Facts, Trouble};
+use super::facts::Facts;
 use super::failovers::table as failover_table;
 use super::frame::{Tab, render, staleness_note};
 use super::guard::Visitor;
 use super::html::{UrlEncoded, count, counted, prose};
 use super::login::logout_form;
+use crate::shard_trouble::Trouble;
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
@@ -20,6 +21,7 @@ const FAILOVERS_MAX: usize = 5;
 pub(super) async fn show(State(page): State<Page>, visitor: Visitor) -> Result<Response, Response> {
     visitor.authorize(&page)?;
     let latest = page.facts().await;
+    let is_current = latest.is_current();
     let body = html! {
         div data-live="standing" aria-live="polite" {
             (staleness_note(&latest))
@@ -27,13 +29,15 @@ pub(super) async fn show(State(page): State<Page>, visitor: Visitor) -> Result<R
             @if let (Some(facts), None) = (&latest.value, &latest.error) { (health(facts)) }
         }
         @if let Some(facts) = &latest.value {
-            div data-live="cards" { (cards(facts)) }
+            div data-live="cards" { (cards(facts, is_current)) }
             h2 { "Shards" }
-            div data-live="map" { (shard_map(facts)) }
+            div data-live="map" {
+                @if is_current { (shard_map(facts)) } @else { p.soft { "The state of the shards is unknown." } }
+            }
             h2 { "Nodes" }
-            div.scroll data-live="nodes" { (nodes(facts)) }
+            div.scroll data-live="nodes" { (nodes(facts, is_current)) }
             h2 { "Managers" }
-            div.scroll data-live="managers" { (managers(facts)) }
+            div.scroll data-live="managers" { (managers(facts, is_current)) }
             @if let Some(history) = facts.failovers.as_ref().filter(|history| !history.failovers.is_empty()) {
                 h2 { "Latest failovers" }
                 div.scroll data-live="failovers" { (failover_table(facts, history.failovers.iter().take(FAILOVERS_MAX))) }
@@ -66,7 +70,7 @@ fn health(facts: &Facts) -> Markup {
     }
 }
 
-fn cards(facts: &Facts) -> Markup {
+fn cards(facts: &Facts, is_current: bool) -> Markup {
     let status = &facts.status;
     let voters = status
         .managers
@@ -77,22 +81,30 @@ fn cards(facts: &Facts) -> Markup {
         0 => "none leads".to_string(),
         leader => format!("manager {leader} leads"),
     };
-    let orphans = orphans(
-        status.orphans,
-        status.open_cuts > 0 && status.nodes_up < status.nodes_total,
-    );
+    let orphans = orphans(status.orphans, status.open_cuts > 0);
+    let blocked = match status.shards_below_min_in_sync {
+        0 => String::new(),
+        shards => format!(", {} below min_in_sync", count(shards)),
+    };
     let all = [
         ("Managers", voters.to_string(), leader_text),
         (
             "Nodes",
-            format!("{} of {}", status.nodes_up, status.nodes_total),
-            "up".to_string(),
+            format!(
+                "{} of {}",
+                status.nodes_up + status.nodes_draining,
+                status.nodes_total
+            ),
+            match status.nodes_draining {
+                0 => "up".to_string(),
+                draining => format!("up, {draining} draining"),
+            },
         ),
         (
             "Shards",
             count(status.shards_total),
             format!(
-                "{} without a primary, {} short of copies",
+                "{} without a primary, {} short of copies{blocked}",
                 count(status.shards_without_primary),
                 count(status.shards_short_of_copies)
             ),
@@ -105,23 +117,26 @@ fn cards(facts: &Facts) -> Markup {
         ),
     ];
     html! {
-        dl.cards { @for (name, value, detail) in all { div { dt { (name) } dd { (value) small { (detail) } } } } }
+        dl.cards { @for (name, value, detail) in all { div {
+            dt { (name) }
+            @if is_current { dd { (value) small { (detail) } } } @else { dd.soft { "unknown" } }
+        } } }
     }
 }
 
 /// Describes the number of orphans: writes that a failover cut off and that wait to be resubmitted.
 ///
-/// `more` means that nodes which are down may hold further ones. The text must say so, because an operator who reads that there are none
-/// may declare such a node lost.
+/// `more` means that the disks which open cuts wait for may hold further ones. The text must say so, because an operator who reads that there are none
+/// may declare such a disk lost.
 fn orphans(known: Option<u64>, more: bool) -> String {
     let waiting = |orphans| counted(orphans, "write waits", "writes wait");
     match (known, more) {
         (None, _) => "orphans are not known".to_string(),
         (Some(0), false) => "no writes wait to come back".to_string(),
-        (Some(0), true) => "writes may wait on nodes that are down".to_string(),
+        (Some(0), true) => "writes may wait on missing disks".to_string(),
         (Some(orphans), false) => format!("{} to come back", waiting(orphans)),
         (Some(orphans), true) => format!(
-            "{} to come back, and maybe more on nodes that are down",
+            "{} to come back, and maybe more on missing disks",
             waiting(orphans)
         ),
     }
@@ -196,7 +211,7 @@ fn summary(shards: usize, troubled: &[(usize, Trouble)]) -> String {
     )
 }
 
-fn nodes(facts: &Facts) -> Markup {
+fn nodes(facts: &Facts, is_current: bool) -> Markup {
     let mut lags: BTreeMap<u64, u64> = BTreeMap::new();
     for (node, lag) in facts.shards.iter().flat_map(|shard| &shard.behind) {
         *lags.entry(*node).or_default() += lag;
@@ -210,40 +225,43 @@ fn nodes(facts: &Facts) -> Markup {
             } }
             tbody {
                 @for node in facts.nodes.iter().filter(|node| node.state != "removed") {
-                    (node_row(node, facts.behind_known.then(|| lags.get(&node.node).copied().unwrap_or(0))))
+                    (node_row(node, facts.behind_known.then(|| lags.get(&node.node).copied().unwrap_or(0)), is_current))
                 }
             }
         }
     }
 }
 
-fn node_row(node: &NodeInfo, lag: Option<u64>) -> Markup {
-    let class = match node.state.as_str() {
-        "up" => "good",
-        "down" => "bad",
-        _ => "warn",
+fn node_row(node: &NodeInfo, lag: Option<u64>, is_current: bool) -> Markup {
+    let (class, state) = match node.state.as_str() {
+        _ if !is_current => ("soft", "unknown"),
+        _ if node.store_lost => ("bad", "declared lost"),
+        "up" => ("good", "up"),
+        "down" => ("bad", "down"),
+        other => ("warn", other),
     };
     html! {
         tr {
             td { a href={ "shards?q=" (UrlEncoded(&node.name)) } { bdi { (node.name) } } " " span.soft { (node.node) } }
-            td class=(class) { (node.state) }
+            td class=(class) { (state) }
             td { bdi { (node.site) } }
             @for number in [node.primaries, node.secondaries, node.joining] { td.number { (count(number.into())) } }
-            @for number in [node.orphans, lag] { td.number { (number.map_or("–".to_string(), count)) } }
+            @for number in [node.orphans, lag] { td.number { (number.filter(|_| is_current).map_or("–".to_string(), count)) } }
             td.wide { (node.inside_address) }
         }
     }
 }
 
-fn managers(facts: &Facts) -> Markup {
+fn managers(facts: &Facts, is_current: bool) -> Markup {
     html! {
         table {
             thead { tr { th { "Id" } th { "Role" } th.number { "Round trip" } th.wide { "Address" } } }
             tbody { @for manager in &facts.status.managers { tr {
                 td { (manager.id) }
-                td { (role(manager)) }
+                @let (class, state) = role(manager, is_current);
+                td class=(class) { (state) }
                 td.number {
-                    @if let Some(us) = manager.round_trip_us { (format!("{:.1} ms", us as f64 / 1_000.0)) }
+                    @if let Some(us) = manager.round_trip_us.filter(|_| is_current) { (format!("{:.1} ms", us as f64 / 1_000.0)) }
                     @if !manager.round_trip_advice.is_empty() { br; span.warn { (manager.round_trip_advice) } }
                 }
                 td.wide { (manager.public_address) }
@@ -252,11 +270,14 @@ fn managers(facts: &Facts) -> Markup {
     }
 }
 
-fn role(manager: &ManagerInfo) -> &'static str {
-    match (manager.leader, manager.voter) {
-        (true, _) => "leads",
-        (false, true) => "follows",
-        (false, false) => "learns the log",
+/// Returns the CSS class and the text for a manager's state.
+fn role(manager: &ManagerInfo, is_current: bool) -> (&'static str, &'static str) {
+    match manager.responds.filter(|_| is_current) {
+        _ if manager.leader && is_current => ("good", "leads"),
+        Some(true) if manager.voter => ("good", "follows"),
+        Some(true) => ("warn", "learns the log"),
+        Some(false) => ("bad", "no answer"),
+        None => ("soft", "unknown"),
     }
 }
 
@@ -284,12 +305,41 @@ fn process(page: &Page) -> Markup {
 
 #[cfg(test)]
 mod tests {
-    use super::{orphans, runs};
+    use super::super::facts::tests::facts;
+    use super::*;
 
     #[test]
-    fn the_orphan_count_mentions_nodes_that_are_down() {
+    fn only_a_manager_that_responds_is_shown_as_following() {
+        let state = |responds, is_current| {
+            let manager = ManagerInfo {
+                voter: true,
+                responds,
+                ..ManagerInfo::default()
+            };
+            role(&manager, is_current).1
+        };
+        assert_eq!(state(Some(true), true), "follows");
+        assert_eq!(state(Some(false), true), "no answer");
+        assert_eq!(state(None, true), "unknown");
+        assert_eq!(state(Some(true), false), "unknown");
+    }
+
+    #[test]
+    fn stale_nodes_are_unknown() {
+        let mut facts = facts(1);
+        facts.nodes[0].state = "up".to_string();
+        assert!(nodes(&facts, true).into_string().contains("good"));
+        let stale = nodes(&facts, false).into_string();
+        assert!(
+            stale.contains("unknown") && !stale.contains("good"),
+            "{stale}"
+        );
+    }
+
+    #[test]
+    fn the_orphan_count_mentions_missing_disks() {
         assert_eq!(orphans(Some(0), false), "no writes wait to come back");
-        assert!(orphans(Some(0), true).contains("may wait on nodes that are down"));
+        assert!(orphans(Some(0), true).contains("may wait on missing disks"));
         assert!(orphans(Some(1), true).starts_with("1 write waits to come back, and maybe more"));
     }
 

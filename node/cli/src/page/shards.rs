@@ -1,10 +1,11 @@
 //! The page of shards, with search and filters. It is paginated, so it stays fast with ten thousand shards.
 
 use super::Page;
-use super::facts::{Facts, Trouble};
+use super::facts::Facts;
 use super::frame::{Tab, render, staleness_note};
 use super::guard::Visitor;
 use super::html::{UrlEncoded, count, counted, search_input};
+use crate::shard_trouble::Trouble;
 use axum::extract::{Query, State};
 use axum::response::Response;
 use maud::{Markup, html};
@@ -46,12 +47,12 @@ pub(super) async fn show(
             } }
             button { "Search" }
         }
-        div data-live="shards" { @if let Some(facts) = &latest.value { (list(facts, &params)) } }
+        div data-live="shards" { @if let Some(facts) = &latest.value { (list(facts, &params, latest.is_current())) } }
     };
     Ok(render(&page.process, Tab::Shards, "Shards", &body))
 }
 
-fn list(facts: &Facts, params: &Params) -> Markup {
+fn list(facts: &Facts, params: &Params, is_current: bool) -> Markup {
     let found = find(facts, params);
     let last = found.len().saturating_sub(1) / PAGE_SIZE;
     let current = params.page.min(last);
@@ -67,7 +68,7 @@ fn list(facts: &Facts, params: &Params) -> Markup {
                 th { "Shard" } th { "State" } th { "Primary" } th { "Secondaries" } th { "Joining" }
                 th.number { "Epoch" } th { "Records behind" }
             } }
-            tbody { @for shard in found.iter().skip(current * PAGE_SIZE).take(PAGE_SIZE) { (row(facts, shard)) } }
+            tbody { @for shard in found.iter().skip(current * PAGE_SIZE).take(PAGE_SIZE) { (row(facts, shard, is_current)) } }
         } }
         @if last > 0 {
             nav.pages aria-label="Pages of shards" {
@@ -119,7 +120,7 @@ fn replica_nodes(shard: &ShardInfo) -> impl Iterator<Item = u64> + '_ {
     std::iter::once(shard.primary).chain(others)
 }
 
-fn row(facts: &Facts, shard: &ShardInfo) -> Markup {
+fn row(facts: &Facts, shard: &ShardInfo, is_current: bool) -> Markup {
     let trouble = Trouble::of(shard);
     let mut lags: Vec<(&u64, &u64)> = shard.behind.iter().collect();
     lags.sort_unstable();
@@ -129,12 +130,16 @@ fn row(facts: &Facts, shard: &ShardInfo) -> Markup {
     html! {
         tr {
             td.data { bdi { (shard.namespace) } "/" (shard.index) }
-            td class=[trouble.map(Trouble::class)] { (trouble.map_or("well", Trouble::text)) }
+            @if is_current {
+                td class=[trouble.map(Trouble::class)] { (trouble.map_or("well", Trouble::text)) }
+            } @else {
+                td.soft { "unknown" }
+            }
             td { @if shard.primary == 0 { "–" } @else { (facts.name(shard.primary)) } }
             td { (facts.names(&shard.secondaries)) }
             td { (facts.names(&shard.joining)) }
             td.number { (shard.epoch) }
-            td { @if facts.behind_known { (lags.collect::<Vec<_>>().join(", ")) } @else { "–" } }
+            td { @if is_current && facts.behind_known { (lags.collect::<Vec<_>>().join(", ")) } @else { "–" } }
         }
     }
 }
@@ -178,7 +183,7 @@ mod tests {
             page: 99,
             ..Params::default()
         };
-        let text = list(&facts, &params).into_string();
+        let text = list(&facts, &params, true).into_string();
         assert!(text.contains("10,000 shards, page 100 of 100"), "{text}");
         assert!(text.contains("shop</bdi>/9999") && text.len() < 50_000);
         // The limit allows for an unoptimized build on a busy machine.

@@ -8,7 +8,7 @@ use super::Page;
 use super::frame::{Tab, gathered, render};
 use super::gatherer::Gatherer;
 use super::guard::Visitor;
-use super::html::{count, counted, data};
+use super::html::{command_in, count, counted, data};
 use super::updates::{Permission, open_update};
 use axum::extract::{Query, State};
 use axum::response::Response;
@@ -248,7 +248,7 @@ fn list(
                     @for open in listing.open.iter().filter(is_pending) {
                         (open_update(&one.name, open, found.fetched.elapsed(), &permission))
                     }
-                    (subscribers(listing))
+                    (subscribers(&one.name, listing))
                 }
                 Err(error) => { p.warn { "Not known: " (error) } }
             }
@@ -290,7 +290,7 @@ impl Distribution {
     }
 }
 
-fn subscribers(listing: &Listing) -> Markup {
+fn subscribers(namespace: &str, listing: &Listing) -> Markup {
     let more = listing.total.saturating_sub(listing.rows.len() as u64);
     html! {
         p role="status" {
@@ -307,14 +307,14 @@ fn subscribers(listing: &Listing) -> Markup {
         @if !listing.rows.is_empty() {
             div.scroll { table {
                 thead { tr { th { "Subscriber" } th { "State" } th { "Why" } th { "Uses" } th { "Connected to" } } }
-                tbody { @for one in &listing.rows { (row(one)) } }
+                tbody { @for one in &listing.rows { (row(namespace, one)) } }
             } }
-            @if more > 0 { p { (count(more)) " more are not shown: " code { "understudy subscribers list" } } }
+            @if more > 0 { p { (count(more)) " more are not shown: " (command_in(namespace, "understudy subscribers list")) } }
         }
     }
 }
 
-fn row(row: &Row) -> Markup {
+fn row(namespace: &str, row: &Row) -> Markup {
     let subscriber = &row.subscriber;
     let (class, reason) = match row.status {
         SubscriberStatus::Refuses => ("bad", data(subscriber.rejected.as_bytes())),
@@ -326,7 +326,7 @@ fn row(row: &Row) -> Markup {
             let id = SubscriberId::from_slice(&subscriber.subscriber_id);
             let advice = html! {
                 "updates still wait for its consent. If it is gone for good: "
-                code { "understudy subscribers remove " (id.map_or(String::new(), |id| id.to_string())) }
+                @if let Some(id) = id { (command_in(namespace, &format!("understudy subscribers remove {id}"))) }
             };
             ("warn", advice)
         }
@@ -388,7 +388,7 @@ mod tests {
         all[10_000].node = 0;
         let began = Instant::now();
         let listing = listing(all);
-        let text = subscribers(&listing).into_string();
+        let text = subscribers("shop", &listing).into_string();
         // The limit allows for an unoptimized build on a busy machine.
         assert!(began.elapsed() < Duration::from_secs(2));
         let first = listing.rows.iter().take(4);
@@ -415,7 +415,7 @@ mod tests {
             relay_id: relay.subscriber_id.clone(),
             ..subscriber(2)
         };
-        let text = subscribers(&listing(vec![relay, behind])).into_string();
+        let text = subscribers("shop", &listing(vec![relay, behind])).into_string();
         let there = "<bdi>n2</bdi>, behind relay <bdi>&lt;b&gt;edge</bdi>";
         assert!(text.contains(there) && !text.contains("<b>"), "{text}");
     }

@@ -5,7 +5,7 @@
 
 use super::frame::{Tab, render_with_status};
 use super::guard::Visitor;
-use super::html::{UrlEncoded, alert, count, data, hidden_input};
+use super::html::{UrlEncoded, alert, command_in, count, data, hidden_input};
 use super::{NO_ENDPOINT, Page, login};
 use axum::extract::{Form, State};
 use axum::http::StatusCode;
@@ -14,6 +14,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use std::time::Duration;
 use understudy_client::object::request_id;
+use understudy_client::proto::shell::namespace_flag;
 use understudy_client::v1::OpenUpdate;
 use understudy_client::{Class, Client, Error, RequestId};
 use understudy_proto::failure::{Failure, Reason};
@@ -98,7 +99,7 @@ pub(super) fn open_update(
                     }
                 }
                 Permission::CancelElsewhere(reason) => {
-                    p { "You cannot cancel it here: " (reason) " " code { "understudy request --cancel" } "." }
+                    p { "You cannot cancel it here: " (reason) " " (command_in(namespace, &format!("understudy request {id} --cancel"))) "." }
                 }
                 Permission::ReadOnly => {}
             }
@@ -143,7 +144,10 @@ pub(super) async fn cancel(
         Err(Error::NotFound(failure)) if failure.reason == Reason::NotFound => {
             // The update no longer waits. Either this form was sent before, or the update ended in another way.
             if !was_declined(&cluster.client, namespace, id).await {
-                let why = "It no longer waits for consent, and was not cancelled. The command understudy request shows its outcome.";
+                let why = &format!(
+                    "It no longer waits for consent, and was not cancelled. `understudy request {id} {namespace}` shows its outcome.",
+                    namespace = namespace_flag(namespace)
+                );
                 return Err(error_page(&page, StatusCode::CONFLICT, why));
             }
         }

@@ -4,6 +4,7 @@
 //! to its node. The leader's controller detects degraded replicas (`understudy_protocol::control`). This file only
 //! presents the result.
 
+use super::missing::node_name;
 use crate::raft::{Group, LeaderRequest, LeaderResponse};
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
@@ -20,7 +21,7 @@ use understudy_protocol::tables::Tables;
 use understudy_runtime::admin::Admin;
 use understudy_runtime::process::Stop;
 
-const CONDITION: &str = "replication";
+pub const CONDITION: &str = "replication";
 const LINK_BROKEN: &str = "link_broken";
 const NO_PROGRESS: &str = "no_progress";
 /// The maximum number of links in a status response, in the metric and in the log.
@@ -90,10 +91,7 @@ pub fn summary(tables: &Tables, links: &[DegradedLink]) -> Vec<String> {
 }
 
 fn sentence(tables: &Tables, link: &DegradedLink) -> String {
-    let name = |id: u64| {
-        let name = tables.node(NodeId(id)).map_or("", |row| row.name.as_str());
-        format!("node {id} ({name})")
-    };
+    let name = |id| node_name(tables, NodeId(id));
     let (from, to, address) = (name(link.from_node), name(link.to_node), &link.address);
     let copies = match link.copies {
         1 => "1 copy is degraded".to_string(),

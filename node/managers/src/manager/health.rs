@@ -4,10 +4,11 @@
 //! partitioned manager still believes in its old leader. Only the leader reports problems of nodes and shards. An
 //! outage that heals within one election is not reported.
 
-use super::missing::{NAMES, find_problems};
-use crate::raft::Group;
+use super::missing::{MAJORITY, Observed, conditions, find_problems};
+use crate::raft::{Group, LeaderRequest, LeaderResponse};
 use std::time::Duration;
 use tokio::time::Instant;
+use understudy_protocol::control::NodeProblems;
 use understudy_runtime::admin::Admin;
 use understudy_runtime::process::Stop;
 
@@ -17,24 +18,29 @@ const READ_TIMEOUT: Duration = Duration::from_millis(750);
 /// The time for which reads must fail before the manager reports it. With the default settings this is one lease.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-const MAJORITY: &str = "majority";
 const SLOW_DISK: &str = "slow_disk";
 
 pub(super) async fn run(group: Group, admin: Admin, stop: Stop) {
     let mut last_ok_at = Instant::now();
+    let mut reported = NodeProblems::default();
+    let mut has_majority = false;
     while !stop.is_stopping() {
         let started_at = Instant::now();
         match group.read(READ_TIMEOUT).await {
             Ok(_) => {
                 last_ok_at = started_at;
+                has_majority = true;
                 admin.clear(MAJORITY);
             }
             Err(_) if last_ok_at.elapsed() < GRACE_PERIOD => {}
             Err(failure) => {
+                has_majority = false;
                 admin.set_blocking(MAJORITY, no_majority_message(&group, &failure.message))
             }
         }
-        report_problems(&group, &admin);
+        // After a timeout the last report stays, so that its conditions do not flap.
+        reported = node_problems(&group).await.unwrap_or(reported);
+        report_problems(&group, &admin, &reported, has_majority);
         match group.slow_disk() {
             Some(why) => admin.set_warning(SLOW_DISK, why),
             None => admin.clear(SLOW_DISK),
@@ -66,19 +72,40 @@ fn list(managers: &[u64]) -> String {
     }
 }
 
-/// Publishes the cluster's problems. Only the leader knows them, and one report is enough.
-fn report_problems(group: &Group, admin: &Admin) {
-    let found = match (group.leader().here, group.stale()) {
+async fn node_problems(group: &Group) -> Option<NodeProblems> {
+    if !group.leader().here {
+        return Some(NodeProblems::default());
+    }
+    match group
+        .ask_leader(LeaderRequest::NodeProblems, CHECK_INTERVAL)
+        .await
+    {
+        Ok(LeaderResponse::NodeProblems(problems)) => Some(problems),
+        _ => None,
+    }
+}
+
+/// Publishes the cluster's problems. Only a leader with a majority knows them, and one report is enough.
+fn report_problems(group: &Group, admin: &Admin, reported: &NodeProblems, has_majority: bool) {
+    let found = match (group.leader().here && has_majority, group.stale()) {
         (true, Ok(view)) => {
             let silent = group.silent_managers();
-            view.with(|tables| find_problems(tables, &silent))
+            view.with(|tables| {
+                find_problems(&Observed {
+                    tables,
+                    silent: &silent,
+                    reported,
+                })
+            })
         }
         _ => Vec::new(),
     };
-    for name in NAMES.iter().copied() {
-        match found.iter().find(|problem| problem.name == name) {
-            Some(problem) => admin.set_warning(name, &problem.why),
-            None => admin.clear(name),
+    for condition in conditions() {
+        let problems = found.iter().filter(|it| it.condition == condition);
+        let texts: Vec<&str> = problems.map(|it| it.text.as_str()).collect();
+        match texts.is_empty() {
+            true => admin.clear(condition),
+            false => admin.set_warning(condition, texts.join("; ")),
         }
     }
 }

@@ -20,6 +20,7 @@ use futures::future::{join, join_all};
 use openraft::errors::{InitializeError, RaftError};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use understudy_proto::shell::quote;
 use understudy_proto::v1::GreetResponse;
 use understudy_proto::v1::greet_response::Standing;
 
@@ -43,9 +44,9 @@ pub(super) async fn bootstrap(prober: Prober) {
         if founding {
             try_found(&prober, initial).await;
         } else if admission.part() == Participation::None && !member.has_discovered_id() {
-            let id = member.id();
+            let (id, internal) = (member.id(), quote(&member.config.internal_address));
             admission.set_waiting(&format!(
-                "this manager has no initial_managers and has not been added yet: run `understudy cluster managers add {id}`"
+                "this manager has no initial_managers and has not been added yet: run `understudy cluster managers add {id} --internal {internal}`"
             ));
         } else if !member.leader().here && admission.no_leader_since() > LEADER_SILENT {
             check_still_member(&prober).await;

@@ -227,6 +227,9 @@ impl Worker {
                 LeaderRequest::Degradations => controller
                     .degradations(clock::now(), tables)
                     .map(LeaderResponse::Degradations),
+                LeaderRequest::NodeProblems => controller
+                    .node_problems(tables)
+                    .map(LeaderResponse::NodeProblems),
                 LeaderRequest::Behind { revision } => controller
                     .behind(tables, revision)
                     .map(LeaderResponse::Behind),

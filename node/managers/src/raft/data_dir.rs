@@ -10,6 +10,7 @@ use super::snapshot::Snapshots;
 use std::io;
 use std::path::Path;
 use tokio::sync::oneshot;
+use understudy_proto::shell::quote;
 
 /// The result of [`open`].
 pub(super) struct Opened {
@@ -66,11 +67,19 @@ impl Opened {
             return Ok(true);
         }
         let log = dir.join("raft");
-        let (dir, log) = (dir.display(), log.display());
+        let (recover, log) = (recover_command(dir), log.display());
         Err(codec::invalid(format!(
             "it has been in use, but the managers' log is gone from {log}: is a disk not mounted? If the log is lost and a majority of \
              the managers runs, remove this one, and add a manager with a new id and an empty directory. Otherwise recover from the rest \
-             of the directory and the nodes' state: `understudy cluster managers recover --data-dir {dir}`"
+             of the directory and the nodes' state: `{recover}`"
         )))
     }
+}
+
+/// Returns the command that recovers the managers from this directory. The path is absolute, because the operator's shell has another
+/// working directory.
+pub(crate) fn recover_command(dir: &Path) -> String {
+    let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_path_buf());
+    let dir = quote(&dir.to_string_lossy());
+    format!("understudy cluster managers recover --data-dir {dir}")
 }

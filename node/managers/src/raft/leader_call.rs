@@ -23,7 +23,7 @@ use understudy_proto::v1::forward_request::Kind;
 use understudy_proto::{CopyId, NodeId, Revision, ShardId};
 use understudy_protocol::control::message::ExitReport;
 use understudy_protocol::control::{
-    Degradation, FailoverProgress, Lags, MemberLevels, SafetyQuery,
+    Degradation, FailoverProgress, Lags, MemberLevels, NodeProblems, SafetyQuery,
 };
 use understudy_runtime::identity::MemberId;
 
@@ -81,6 +81,8 @@ pub enum LeaderRequest {
     Lacking { index: u64 },
     /// Lists the degraded replicas.
     Degradations,
+    /// Sums up the problems that the nodes report.
+    NodeProblems,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,6 +106,7 @@ pub enum LeaderResponse {
     Safety(Vec<String>),
     Behind(Vec<NodeId>),
     Degradations(Vec<Degradation>),
+    NodeProblems(NodeProblems),
 }
 
 /// A forwarded request with its remaining time.

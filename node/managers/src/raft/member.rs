@@ -127,6 +127,11 @@ impl Member {
         view.leader.filter(|_| is_live)
     }
 
+    /// Returns this manager's data directory.
+    pub fn data_dir(&self) -> &std::path::Path {
+        &self.config.dir
+    }
+
     /// Returns the managers that have not responded for several heartbeats. Only a leader knows of any.
     pub fn silent_managers(&self) -> Vec<u64> {
         let timeout = self.config.raft.election_timeout_max * 3;

@@ -62,6 +62,7 @@ mod tests;
 
 pub use admission::Exclusion;
 pub use control::{ClusterControl, ClusterControlSettings};
+pub(crate) use data_dir::recover_command;
 pub use discovery::{Discovery, WithoutId};
 pub use group::{CallCounts, Group, StartError};
 pub use join::AssignedId;

@@ -34,6 +34,7 @@
 //! is always the case. A manager that was rolled back to a time when it was the only voter may have elected itself and written another
 //! history, so it is rejected like a wiped one. `outdated` covers the time before a loss is detected.
 
+use super::data_dir::recover_command;
 use super::generation;
 use super::member::Member;
 use std::time::Duration;
@@ -60,10 +61,11 @@ pub(super) async fn run_elections(member: &Member) {
 async fn wait_for_readmission(member: &Member) {
     let admission = member.admission();
     member.raft.runtime_config().elect(false);
-    admission.set_waiting(
+    let recover = recover_command(member.data_dir());
+    admission.set_waiting(&format!(
         "this manager has lost part or all of its log, and a majority of the other managers has to readmit it: start them. If they \
-         are lost, run `understudy cluster managers recover`",
-    );
+         are lost, stop this manager, and run `{recover}`"
+    ));
     while admission.is_rolled_back() {
         if member.has_stopped() {
             return;

@@ -11,6 +11,7 @@ use super::message::{
     ExitReport, FailoverProgress, HandOverAnswer, HandOverRequest, HeartbeatAnswer,
     HeartbeatOutcome, HeartbeatRefusal, HeartbeatRequest, RestartRequest, SealAnswer, SealRequest,
 };
+use super::node_problems::NodeProblems;
 use super::safety::SafetyQuery;
 use super::step_context::StepContext;
 use crate::features::FeatureLevel;
@@ -202,6 +203,14 @@ impl Controller {
         match &self.role {
             Role::Following { .. } => None,
             Role::Leading(leader) => Some(leader.nodes.orphans()),
+        }
+    }
+
+    /// Returns the problems that the nodes report, or `None` if this manager is not the leader.
+    pub fn node_problems(&self, tables: &Tables) -> Option<NodeProblems> {
+        match &self.role {
+            Role::Following { .. } => None,
+            Role::Leading(leader) => Some(leader.node_problems(tables)),
         }
     }
 

@@ -11,13 +11,16 @@ use crate::writers::WriterShares;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeSet;
 use understudy_proto::ids::{
-    ClientId, CopyId, Epoch, Incarnation, LogPosition, NodeId, ProcessId, Revision, ShardId,
+    ClientId, CopyId, Epoch, Incarnation, LogPosition, NamespaceId, NodeId, ProcessId, Revision,
+    ShardId,
 };
 
 use crate::tables::LaunchId;
 
 /// The maximum number of replica reports per heartbeat. The rest go with later heartbeats.
 pub const REPORTS_PER_HEARTBEAT_MAX: usize = 4_096;
+/// The maximum number of namespaces whose conflicts a heartbeat counts. The rest follow when these are resolved.
+pub const CONFLICT_COUNTS_PER_HEARTBEAT_MAX: usize = 64;
 /// The maximum number of client ids per heartbeat. The rest go with later heartbeats.
 pub const CLIENTS_PER_HEARTBEAT_MAX: usize = 1_024;
 /// The maximum number of assignment requests per heartbeat. The rest go with later heartbeats.
@@ -277,6 +280,9 @@ pub struct HeartbeatRequest {
     /// Sent twice per lease. Earlier versions never send it.
     #[serde(default)]
     pub links: Option<LinkReport>,
+    /// The number of open conflicts at the node's primaries, for each namespace that has any. Only for display.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub conflicts: Vec<(NamespaceId, u64)>,
 }
 
 /// The claims for which a response grants a lease.

@@ -19,7 +19,7 @@
 //! - `agents` requests process restarts, `clock` advances the tables' clock, `features` raises the cluster's feature
 //!   level, and `behind` finds nodes with outdated tables. `safety` decides whether the next node may be taken down.
 //! - `nodes`, `process_status`, `shards` and `shard_index` hold the leader's in-memory state. `lag` reports replication
-//!   lag, and `message` defines the messages.
+//!   lag, `node_problems` the nodes' own problems, and `message` defines the messages.
 //! - `mistakes` lists the mutants: deliberate bugs that the tests must catch.
 
 mod agents;
@@ -48,6 +48,7 @@ mod mistakes;
 mod mode_change;
 mod near_writers;
 mod node;
+mod node_problems;
 mod nodes;
 mod outages;
 mod placement;
@@ -68,4 +69,5 @@ pub use lag::Lags;
 pub use lease::LeaseHolder;
 pub use message::{Awaited, FailoverProgress};
 pub use node::{HeartbeatFollowUp, NodeControl};
+pub use node_problems::NodeProblems;
 pub use safety::{CHECK_GAP_MAX, SafetyQuery, SafetyScope};

@@ -410,6 +410,7 @@ impl NodeControl {
             self.active.remove(c);
         });
         let request = HeartbeatRequest {
+            conflicts: Vec::new(),
             process: self.process,
             sequence,
             wall_ms,

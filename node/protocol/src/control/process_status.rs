@@ -7,7 +7,7 @@ use super::message::{
 use crate::features::FeatureLevel;
 use crate::time::Instant;
 use std::collections::BTreeMap;
-use understudy_proto::ids::{ProcessId, Revision, ShardId};
+use understudy_proto::ids::{NamespaceId, ProcessId, Revision, ShardId};
 
 #[derive(Debug)]
 pub(super) struct ProcessStatus {
@@ -16,6 +16,7 @@ pub(super) struct ProcessStatus {
     at: Instant,
     wall_ms: u64,
     condition: Condition,
+    conflicts: Vec<(NamespaceId, u64)>,
     feature_level: FeatureLevel,
     revision: Revision,
     store_failed: Option<Instant>,
@@ -34,6 +35,7 @@ impl ProcessStatus {
             at: now,
             wall_ms: heartbeat.wall_ms,
             condition: heartbeat.condition,
+            conflicts: heartbeat.conflicts.clone(),
             feature_level: heartbeat.knows,
             revision: heartbeat.follows,
             store_failed: (heartbeat.condition == Condition::StoreFailed).then_some(now),
@@ -71,6 +73,10 @@ impl ProcessStatus {
 
     pub(super) fn condition(&self) -> Condition {
         self.condition
+    }
+
+    pub(super) fn conflicts(&self) -> &[(NamespaceId, u64)] {
+        &self.conflicts
     }
 
     pub(super) fn feature_level(&self) -> FeatureLevel {

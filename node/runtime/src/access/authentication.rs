@@ -138,7 +138,7 @@ impl Access {
     pub(super) fn token_owner(&self, sha256: &[u8; 32]) -> Result<Arc<str>, Failure> {
         let invalid = |why: &str| {
             let why = format!(
-                "the token {why}: an admin can create a new one with `understudy token create`"
+                "the token {why}: an admin can create a new one with `understudy token create NAME`"
             );
             Failure::no(Reason::Unauthenticated, why)
         };

@@ -113,7 +113,7 @@ fn check_role(caller: Option<&Caller>, roles: &[Role], path: &str) -> Result<(),
         format!("the certificate of {}", presented.whose())
     });
     let why = format!(
-        "{} needs a certificate with the role {}, but the caller presented {presented}: create one with `understudy cert`",
+        "{} needs a certificate with the role {}, but the caller presented {presented}: create one, see `understudy cert --help`",
         method(path),
         role_names.join(", ")
     );

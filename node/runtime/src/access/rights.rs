@@ -254,7 +254,10 @@ impl Rights {
                 let why = format!("{why} `{missing}`");
                 Failure::no(Reason::PermissionDenied, why).with(GRANT, missing.to_string())
             }
-            None => Failure::no(Reason::PermissionDenied, why + " `understudy grant`"),
+            None => Failure::no(
+                Reason::PermissionDenied,
+                why + " a command from `understudy grant --help`",
+            ),
         }
     }
 

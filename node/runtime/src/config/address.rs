@@ -107,7 +107,7 @@ impl Checks {
         }
         let advice = match tls.is_on() {
             true => "remove tls.plain_until",
-            false => "name a certificate (tls.cert, see `understudy cert`)",
+            false => "name a certificate (tls.cert, see `understudy cert --help`)",
         };
         let why = format!(
             "{address} is not loopback and would accept plain text without authentication; {advice}, listen on 127.0.0.1, or set \

@@ -10,9 +10,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 use tokio::sync::mpsc;
-use understudy_proto::NodeId;
+use understudy_proto::{NamespaceId, NodeId};
 use understudy_protocol::control::NodeControl;
-use understudy_protocol::control::message::HeartbeatAnswer;
+use understudy_protocol::control::message::{CONFLICT_COUNTS_PER_HEARTBEAT_MAX, HeartbeatAnswer};
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::clock;
 
@@ -87,13 +87,14 @@ fn send_due(
     let Ok(permit) = calls.clone().try_acquire_owned() else {
         return now + POLL_INTERVAL;
     };
-    let Some((to, request)) =
+    let Some((to, mut request)) =
         control.next_heartbeat(now, clock::unix_ms(), is_progressing(node, now))
     else {
         return now + POLL_INTERVAL;
     };
     let next = next_probe.min(control.next_due());
     drop(control);
+    request.conflicts = open_conflicts(node);
     let (node, answers) = (node.clone(), answers.clone());
     tokio::spawn(async move {
         let _permit = permit;
@@ -105,6 +106,13 @@ fn send_due(
         }
     });
     next
+}
+
+fn open_conflicts(node: &Node) -> Vec<(NamespaceId, u64)> {
+    let counts = node.metrics.conflicts.latest();
+    let counts = counts.iter().map(|(id, count)| (*id, count.size.objects));
+    let open = counts.filter(|(_, count)| *count > 0);
+    open.take(CONFLICT_COUNTS_PER_HEARTBEAT_MAX).collect()
 }
 
 /// Locks the control state and updates its list of managers, because a response may name a leader from a new list.

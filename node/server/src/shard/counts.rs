@@ -45,7 +45,7 @@ impl OrphanCounts {
             ReconciliationKind::OutcomeOnly => &self.outcome_only,
             ReconciliationKind::Conflict(reason) => {
                 if should_log(&self.conflicts) {
-                    tracing::warn!(%shard, %pair, %stands, reason = reason.as_str(), "a write that a failover cut off became a conflict; see: understudy conflicts list");
+                    tracing::warn!(%shard, %pair, %stands, reason = reason.as_str(), "a write that a failover cut off became a conflict; `understudy cluster status` names its namespace");
                 }
                 &self.conflicts
             }
@@ -131,7 +131,7 @@ impl MismatchCounts {
     pub fn record(&self, shard: ShardId, pair: LogPosition, difference: &Difference) {
         let counter = match difference {
             Difference::Rejected => {
-                tracing::warn!(%shard, %pair, "replication mismatch: an operation produced a different record at this copy; requesting full records. Compare the copies with understudy cluster verify");
+                tracing::warn!(%shard, %pair, "replication mismatch: an operation produced a different record at this copy; requesting full records. Compare the copies with `understudy cluster verify -n NAME`");
                 &self.mismatches
             }
             Difference::Repaired(key) => {

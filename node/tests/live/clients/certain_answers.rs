@@ -123,13 +123,13 @@ async fn unhealthy_process_reports_its_condition() {
     wait_for_readyz(&cluster, "manager-3", 200, "ready").await;
     let (why, help) = (
         "no answer from manager 2",
-        "`understudy cluster replace --manager 2 ",
+        "`understudy cluster managers remove 2`",
     );
     wait_until_reported(&cluster, "managers", why, help).await;
     cluster.kill("node-1").await.unwrap();
     let (why, help) = (
         "no heartbeat from node 1 (node-1)",
-        "`understudy cluster replace 1`",
+        "`understudy cluster declare-lost 1 ",
     );
     wait_until_reported(&cluster, "nodes", why, help).await;
     assert_eq!(cluster.stop().await, Vec::<String>::new());

@@ -397,6 +397,9 @@ async fn the_cluster_is_shown_and_run() {
             "leader",
             "managers",
             "nodes_up",
+            "nodes_draining",
+            "problems",
+            "shards_below_min_in_sync",
             "nodes_total",
             "namespaces",
             "shards_total",
@@ -457,6 +460,7 @@ async fn the_cluster_is_shown_and_run() {
             "open_cuts",
             "without_primary",
             "short_of_copies",
+            "below_min_in_sync",
             "degraded",
             "behind",
             "writers"

@@ -273,6 +273,26 @@ impl Machines {
         std::fs::remove_dir_all(self.dir_of(machine)).unwrap();
     }
 
+    /// Kills a machine's node after it has become a primary, and deletes its data. Returns the id of the lost store.
+    pub async fn lose_disk(&mut self, machine: usize) -> String {
+        let name = format!("n{machine}");
+        self.done(
+            &["cluster", "transfer", "0", "--to", &name, "-n", "shop"],
+            b"",
+        );
+        self.servers.remove(&format!("{name}.toml"));
+        std::fs::remove_dir_all(self.dir_of(machine).join("node")).unwrap();
+        let began = Instant::now();
+        loop {
+            let mut nodes = self.nodes().into_iter();
+            if let Some(node) = nodes.find(|it| it["name"] == name && it["state"] == "down") {
+                return node["store_id"].as_str().unwrap().to_string();
+            }
+            assert!(began.elapsed() < TIMEOUT, "{name} does not count as down");
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Waits until the cluster consists of exactly these managers and nodes, is healthy, and no other server runs. Then
     /// checks that all replicas are equal and have the written keys.
     pub async fn assert_members(&mut self, managers: &[u64], nodes: &[&str]) {

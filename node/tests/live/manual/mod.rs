@@ -134,3 +134,16 @@ async fn one_machine_of_three_is_enough_as_the_manual_says() {
     );
     machines.done(&["put", "account", "8", "-n", "bank"], b"");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_lost_disk_is_replaced_as_the_manual_says() {
+    let mut machines = Machines::new();
+    // In this order, the id of n2 is not 2.
+    machines.begin(&[1], &[2, 3, 1], 3).await;
+    machines.assert_members(&[1], &["n1", "n2", "n3"]).await;
+    let store = machines.lose_disk(2).await;
+    machines.substitute("5b0c1e52-93d4-4f6a-8a17-c2e07d9b3f41", store);
+    machines.follow("A lost disk").await;
+    machines.assert_members(&[1], &["n1", "n2", "n3"]).await;
+}

@@ -3,6 +3,7 @@
 
 use super::model::Layout;
 use super::observed::Observed;
+use understudy_client::proto::shell::{namespace_command, quote};
 use understudy_client::v1::NamespacePolicy;
 use understudy_client::v1::namespace_policy::{Forward, Mode};
 
@@ -30,8 +31,7 @@ pub fn current_layout(observed: &Observed) -> Layout {
 
 pub fn alternatives(observed: &Observed) -> Vec<Change> {
     let current = current_layout(observed);
-    let name = quoted(&observed.namespace);
-    let alter = |flags: &str| format!("understudy namespace alter {name} {flags}");
+    let alter = |flags: &str| namespace_command("alter", &observed.namespace, flags);
     let mut changes = Vec::new();
     let mut add = |what: String, command: String, note: &'static str, copies: Layout| {
         if copies != current {
@@ -67,7 +67,7 @@ pub fn alternatives(observed: &Observed) -> Vec<Change> {
             continue;
         }
         let what = format!("copies only in {}", names.join(", "));
-        let command = alter(&format!("--sites {}", quoted(&names.join(","))));
+        let command = alter(&format!("--sites {}", quote(&names.join(","))));
         add(
             what,
             command,
@@ -236,15 +236,6 @@ fn with_copies(
     })
 }
 
-/// Quotes `word` for a shell, if necessary.
-fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./,:@".contains(c);
-    match !word.is_empty() && word.chars().all(plain) {
-        true => word.to_string(),
-        false => format!("'{}'", word.replace('\'', "'\\''")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::observed::tests::observed;
@@ -292,12 +283,5 @@ mod tests {
         policy.set_mode(Mode::InSync);
         policy.shards = 1;
         assert_eq!(other_mode(&policy), None);
-    }
-
-    #[test]
-    fn names_are_quoted_for_the_shell() {
-        assert_eq!(quoted("shop"), "shop");
-        assert_eq!(quoted("my shop"), "'my shop'");
-        assert_eq!(quoted("it's"), "'it'\\''s'");
     }
 }

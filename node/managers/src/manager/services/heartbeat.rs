@@ -121,8 +121,9 @@ impl HeartbeatServer {
             )));
         }
         let why = format!(
-            "the new node is called {name}, and its certificate is that of {subject}: give the node that name (setting name), or make a certificate that has \
-             its name among the hosts (understudy cert create-server)"
+            "the new node is called {name}, and its certificate is that of {subject}: give the node that name (setting name), or make a certificate with \
+             its name: `understudy cert create-server {} HOST`, with --renew if it replaces a node",
+            understudy_proto::shell::quote(name)
         );
         Err(Failure::no(Reason::NotAllowed, why))
     }

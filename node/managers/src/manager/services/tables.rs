@@ -117,6 +117,7 @@ pub(super) fn unknown_namespace(name: &str) -> Failure {
         Reason::NamespaceUnknown,
         format!("there is no namespace {name}"),
     )
+    .with("namespace", name)
 }
 
 pub(super) fn unexpected(answer: &Answer) -> Failure {

@@ -195,6 +195,7 @@ impl LeaderHarness {
             epoch: e.epoch,
         });
         HeartbeatRequest {
+            conflicts: Vec::new(),
             process,
             sequence: *sequence,
             wall_ms: 0,

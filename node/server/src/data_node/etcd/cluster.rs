@@ -41,7 +41,9 @@ impl Cluster for EtcdServer {
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
         principal_of(&request)?.mark_checked();
-        Err(not_supported("start another node with `understudy node`"))
+        Err(not_supported(
+            "start another node with `understudy node --config FILE`",
+        ))
     }
 
     async fn member_remove(
@@ -49,7 +51,7 @@ impl Cluster for EtcdServer {
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
         principal_of(&request)?.mark_checked();
-        Err(not_supported("use `understudy cluster remove`"))
+        Err(not_supported("use `understudy cluster replace NODE`"))
     }
 
     async fn member_update(

@@ -141,7 +141,9 @@ impl Maintenance for EtcdServer {
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         etcd_caller(&request)?.identity.mark_checked();
-        Err(Status::unimplemented("use `understudy backup`"))
+        Err(Status::unimplemented(
+            "use `understudy backup create FOLDER`",
+        ))
     }
 
     async fn move_leader(
@@ -149,6 +151,6 @@ impl Maintenance for EtcdServer {
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
         etcd_caller(&request)?.identity.mark_checked();
-        Err(not_supported("use `understudy cluster transfer`"))
+        Err(not_supported("use `understudy cluster transfer 0 -n etcd`"))
     }
 }

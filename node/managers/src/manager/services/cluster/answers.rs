@@ -1,7 +1,9 @@
 //! Converts the contents of the tables to the response messages of the `Cluster` service.
 
 use crate::manager::degraded::{self, Degraded};
-use crate::manager::missing::{find_problems, has_live_primary, is_under_replicated};
+use crate::manager::missing::{
+    Observed, find_problems, has_live_primary, is_below_min_in_sync, is_under_replicated, problem,
+};
 use crate::raft::Manager;
 use std::collections::{BTreeMap, HashMap};
 use understudy_proto::ShardId;
@@ -24,7 +26,8 @@ pub(super) fn manager_info(manager: Manager) -> ManagerInfo {
     }
 }
 
-pub(super) fn status(tables: &Tables, silent: &[u64], degraded: &Degraded) -> StatusResponse {
+pub(super) fn status(observed: &Observed<'_>, degraded: &Degraded) -> StatusResponse {
+    let tables = observed.tables;
     let nodes: Vec<&NodeRow> = tables
         .nodes()
         .filter(|node| node.state != NodeState::Removed)
@@ -35,15 +38,20 @@ pub(super) fn status(tables: &Tables, silent: &[u64], degraded: &Degraded) -> St
         is_under_replicated(tables, entry, degraded.of(**shard))
     };
     let links = degraded.links(tables);
+    let mut problems = find_problems(observed);
+    let texts = degraded::summary(tables, &links).into_iter();
+    problems.extend(texts.map(|text| problem(degraded::CONDITION, text)));
+    let in_state = |state| nodes.iter().filter(|node| node.state == state).count() as u32;
+    let below_minimum = shards
+        .values()
+        .filter(|entry| is_below_min_in_sync(tables, entry));
     StatusResponse {
         cluster_id: tables
             .cluster()
             .map_or_else(Default::default, |id| id.to_bytes().to_vec().into()),
         revision: tables.revision().0,
-        nodes_up: nodes
-            .iter()
-            .filter(|node| node.state == NodeState::Up)
-            .count() as u32,
+        nodes_up: in_state(NodeState::Up),
+        nodes_draining: in_state(NodeState::Draining),
         nodes_total: nodes.len() as u32,
         shards_total: shards.len() as u64,
         shards_without_primary: shards.values().filter(|entry| !has_primary(entry)).count() as u64,
@@ -54,11 +62,8 @@ pub(super) fn status(tables: &Tables, silent: &[u64], degraded: &Degraded) -> St
             .map(|entry| entry.open_cuts.len() as u64)
             .sum(),
         grants: Some(tables.access().is_on()),
-        missing: find_problems(tables, silent)
-            .into_iter()
-            .map(|problem| problem.why)
-            .chain(degraded::summary(tables, &links))
-            .collect(),
+        problems,
+        shards_below_min_in_sync: below_minimum.count() as u64,
         shards_degraded: degraded.shards() as u64,
         degraded_links: links,
         ..StatusResponse::default()
@@ -127,6 +132,7 @@ pub(super) fn shard_infos<'a>(
                 writers: writers.get(&shard).map(writer_sites).unwrap_or_default(),
                 without_primary: !has_live_primary(tables, entry),
                 short_of_copies: is_under_replicated(tables, entry, degraded.of(shard)),
+                below_min_in_sync: is_below_min_in_sync(tables, entry),
                 degraded: degraded.of(shard).iter().map(|node| node.0).collect(),
                 behind: HashMap::new(),
             })

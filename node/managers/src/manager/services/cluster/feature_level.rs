@@ -70,7 +70,9 @@ fn waits_for(tables: &Tables, levels: &MemberLevels, newest: FeatureLevel) -> Ve
     });
     let cap = tables.feature_level_max().filter(|max| *max < newest);
     let cap = cap.map(|max| {
-        format!("it is held at {max}: `cluster settings --feature-level-max 0` lets it rise")
+        format!(
+            "it is held at {max}: `understudy cluster settings --feature-level-max 0` lets it rise"
+        )
     });
     managers.chain(nodes).chain(cap).collect()
 }

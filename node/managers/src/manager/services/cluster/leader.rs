@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use understudy_proto::v1::ManagerInfo;
 use understudy_proto::{NodeId, ShardId};
-use understudy_protocol::control::{Lags, MemberLevels};
+use understudy_protocol::control::{Lags, MemberLevels, NodeProblems};
 
 /// The maximum timeout of one query.
 const QUERY_TIMEOUT_MAX: Duration = Duration::from_secs(1);
@@ -82,15 +82,12 @@ impl LeaderQuery<'_> {
         }
     }
 
-    /// Adds each manager's round-trip time to the leader.
-    pub async fn add_distances(&self, managers: &mut [ManagerInfo]) {
-        if !self.should_query() {
-            return;
-        }
+    /// Adds the round-trip times to the leader. That of a silent manager would be out of date.
+    async fn add_distances(&self, managers: &mut [ManagerInfo]) {
         if let Some(LeaderResponse::Distances(distances)) =
             self.query(LeaderRequest::Distances, 2).await
         {
-            for manager in managers {
+            for manager in managers.iter_mut().filter(|it| it.responds != Some(false)) {
                 if let Some(distance) = distances.get(&manager.id) {
                     manager.round_trip_us = Some(distance.round_trip_us);
                     manager.round_trip_advice = distance.advice.clone();
@@ -111,14 +108,27 @@ impl LeaderQuery<'_> {
         }
     }
 
-    /// Returns the managers that do not respond to the leader.
-    pub async fn silent_managers(&self) -> Vec<u64> {
+    /// Adds whether each manager responds to the leader, and how fast.
+    pub async fn add_liveness(&self, managers: &mut [ManagerInfo]) {
         if !self.should_query() {
-            return Vec::new();
+            return;
         }
-        match self.query(LeaderRequest::Silent, 4).await {
-            Some(LeaderResponse::Silent(managers)) => managers,
-            _ => Vec::new(),
+        if let Some(LeaderResponse::Silent(silent)) = self.query(LeaderRequest::Silent, 4).await {
+            for manager in managers.iter_mut() {
+                manager.responds = Some(!silent.contains(&manager.id));
+            }
+        }
+        self.add_distances(managers).await;
+    }
+
+    /// Returns the problems that the nodes report in their heartbeats.
+    pub async fn node_problems(&self) -> NodeProblems {
+        if !self.should_query() {
+            return NodeProblems::default();
+        }
+        match self.query(LeaderRequest::NodeProblems, 4).await {
+            Some(LeaderResponse::NodeProblems(problems)) => problems,
+            _ => NodeProblems::default(),
         }
     }
 

@@ -413,7 +413,7 @@ impl Cluster for ClusterServer {
         let deadline = Instant::now() + call_timeout(&request);
         Overview(&self.access)
             .leader(deadline, false)
-            .add_distances(&mut managers)
+            .add_liveness(&mut managers)
             .await;
         Ok(Response::new(ManagersResponse { managers }))
     }

@@ -5,6 +5,7 @@ use super::super::tables::{TablesAccess, unknown_namespace};
 use super::answers::{manager_info, node_info, shard_infos, status, with_lags};
 use super::feature_level;
 use super::leader::LeaderQuery;
+use crate::manager::missing::{MAJORITY, Observed, no_majority, problem};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -22,20 +23,33 @@ impl Overview<'_> {
         let view = self.0.view(stale, timeout).await?;
         let leader = self.leader(deadline, stale);
         let orphans = leader.orphans().await;
-        let silent = leader.silent_managers().await;
+        let mut managers = self.managers();
+        leader.add_liveness(&mut managers).await;
+        let silent = managers.iter().filter(|it| it.responds == Some(false));
+        let silent: &[u64] = &silent.map(|it| it.id).collect::<Vec<_>>();
+        let reported = &leader.node_problems().await;
         let degraded = leader.degraded().await;
-        let mut status = view.with(|tables| status(tables, &silent, &degraded));
+        let mut status = view.with(|tables| {
+            status(
+                &Observed {
+                    tables,
+                    silent,
+                    reported,
+                },
+                &degraded,
+            )
+        });
         status.orphans = orphans.map(|orphans| orphans.values().sum());
         let levels = leader.member_levels().await;
         status.feature_level =
             Some(view.with(|tables| feature_level::report(tables, levels.as_ref())));
-        status.managers = self.managers();
-        leader.add_distances(&mut status.managers).await;
+        status.managers = managers;
         status.certificates_ending = leader.expiring_certificates().await;
         match stale {
             true => self.drop_unreachable_leader(&mut status),
             false => status.leader = self.0.group.leader().leader.unwrap_or(0),
         }
+        status.missing = status.problems.iter().map(|it| it.text.clone()).collect();
         Ok(status)
     }
 
@@ -97,21 +111,21 @@ impl Overview<'_> {
     }
 
     /// Corrects a status built from local state alone: the last known leader counts only if this manager still hears
-    /// from it.
+    /// from it, and this manager counts as leader only while a majority responds.
     fn drop_unreachable_leader(&self, status: &mut StatusResponse) {
         let group = &self.0.group;
-        let leader = group.live_leader();
+        let voters = || status.managers.iter().filter(|manager| manager.voter);
+        let silent = voters().filter(|it| it.responds == Some(false)).count();
+        let leader = group
+            .live_leader()
+            .filter(|_| 2 * silent < voters().count());
         status.leader = leader.unwrap_or(0);
         for manager in &mut status.managers {
             manager.leader &= leader == Some(manager.id);
         }
         if leader.is_none() {
-            let voters = status.managers.iter().filter(|manager| manager.voter);
-            let (id, majority) = (group.id(), voters.count() / 2 + 1);
-            let why = format!(
-                "manager {id}, which reports this, hears no leader: start managers until {majority} of them run"
-            );
-            status.missing.insert(0, why);
+            // The other problems may be out of date, and their remedies need a leader.
+            status.problems = vec![problem(MAJORITY, no_majority(group))];
         }
     }
 

@@ -1,0 +1,51 @@
+//! Describes the unreplicated writes that failovers have left: open cuts, and conflicts.
+
+use super::{Observed, declare_lost_advice, is_down, node_name, node_of};
+use std::collections::BTreeMap;
+use understudy_proto::CopyId;
+use understudy_proto::shell::{namespace_flag, quote};
+
+/// Describes each store that open cuts wait for.
+pub(super) fn open_cuts(observed: &Observed<'_>) -> Vec<String> {
+    let tables = observed.tables;
+    let mut awaited: BTreeMap<CopyId, usize> = BTreeMap::new();
+    let cuts = tables.shards().values().flat_map(|row| &row.open_cuts);
+    for copy in cuts.flat_map(|cut| &cut.stores) {
+        *awaited.entry(*copy).or_default() += 1;
+    }
+    let describe = |(copy, count): (CopyId, usize)| {
+        let cuts = match count {
+            1 => "1 open cut waits".to_string(),
+            _ => format!("{count} open cuts wait"),
+        };
+        let name = node_name(tables, copy.node);
+        if !is_down(tables, copy) {
+            return format!(
+                "{cuts} for {name} to resubmit its unreplicated writes, which needs all copies of their shards to be running"
+            );
+        }
+        let (disk, start) = match node_of(tables, copy) {
+            Some(_) => ("the disk", "start the node"),
+            None => ("a former disk", "start the node with that disk"),
+        };
+        let otherwise = declare_lost_advice(copy);
+        format!(
+            "{cuts} for {disk} of {name}, which may hold unreplicated writes, and logs grow meanwhile: {start}; {otherwise}"
+        )
+    };
+    awaited.into_iter().map(describe).collect()
+}
+
+pub(super) fn open_conflicts(observed: &Observed<'_>) -> Vec<String> {
+    let counts = observed.reported.conflicts.iter();
+    let texts = counts.filter_map(|(id, count)| {
+        let name = &observed.tables.namespace(*id)?.name;
+        let (name, namespace) = (quote(name), namespace_flag(name));
+        let conflicts = match count {
+            1 => "1 conflict waits".to_string(),
+            _ => format!("{count} conflicts wait"),
+        };
+        Some(format!("{conflicts} for a decision in namespace {name}: see `understudy conflicts list {namespace}`"))
+    });
+    texts.collect()
+}
