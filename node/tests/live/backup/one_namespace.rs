@@ -146,7 +146,10 @@ async fn a_namespace_is_restored_beside_others_with_more_shards() {
     assert!(pay(&source, 0).await.iter().all(|it| it.duplicate));
     assert_eq!(export(&endpoints, "strict").await, newest);
 
-    // The restored namespace is backed up again, and moves to another cluster.
+    // The restored namespace moves to another cluster, and so does one whose mode changes within the chain.
+    succeed(&endpoints, "namespace alter lazy --mode in_sync").await;
+    pay(&client.namespace("lazy"), 0).await;
+    let changed = export(&endpoints, "lazy").await;
     create(&endpoints, &monday, Some(&tuesday)).await;
     assert_eq!(cluster.stop().await, Vec::<String>::new());
     let (cluster, _dir, client) = serving::cluster(1, 1, "other", 8).await;
@@ -156,6 +159,12 @@ async fn a_namespace_is_restored_beside_others_with_more_shards() {
         &format!("restore {} --only strict", monday.display()),
     )
     .await;
+    succeed(
+        &endpoints,
+        &format!("restore {} --only lazy --copies 1", monday.display()),
+    )
+    .await;
+    assert!(export(&endpoints, "lazy").await == changed);
     let moved = client.namespace("strict");
     check_counted(&client, "strict", counted).await;
     assert!(matches!(

@@ -9,7 +9,8 @@ use super::partial::Partial;
 use super::targets::Placer;
 use super::unfinished::with_advice;
 use super::{
-    Args, POLL_INTERVAL, PRIMARIES_TIMEOUT, failed, note_paused, read_tables, wait_for_level,
+    Args, POLL_INTERVAL, PRIMARIES_TIMEOUT, RETRY_ADVICE, failed, note_paused, read_tables,
+    wait_for_level,
 };
 use crate::backup::{RestorePoint, SavedNamespace, ShardSource, time_text};
 use crate::commands::backup::rate::{RATE_DEFAULT, parse_rate};
@@ -84,8 +85,10 @@ pub async fn run(args: &Args, point: &RestorePoint<'_>, source: &str) -> Command
 
     let rate = args.one.bytes_per_second.unwrap_or(RATE_DEFAULT);
     let transfer = Transfer::new(&context.client, point, &begun, rate);
-    let stored = transfer.send(&sources, &nodes).await;
-    let stored = stored.map_err(|error| with_advice(&name, error))?;
+    let stored = match transfer.send(&sources, &nodes).await {
+        Ok(stored) => stored,
+        Err(error) => return Err(transfer_error(&cluster, &name, error).await),
+    };
     transfer
         .finish()
         .await
@@ -97,8 +100,10 @@ pub async fn run(args: &Args, point: &RestorePoint<'_>, source: &str) -> Command
         behind.filter_map(|it| Some((sources.get(it.index as usize)?.saved, it.reaches_ms)));
     partial.add_behind(&behind.collect::<Vec<_>>());
     let objects = stored.iter().map(|it| it.objects).sum();
-    report(&context, args, point, &begun, objects, &partial).await;
-    note_settings(&begun.namespace.unwrap_or_default(), eligible.len());
+    let namespace = begun.namespace.clone().unwrap_or_default();
+    let missing = wait_until_writable(&cluster, &namespace, eligible.len()).await;
+    report(&context, args, point, &begun, objects, missing, &partial);
+    note_settings(&namespace, eligible.len());
     Ok(Exit::Done)
 }
 
@@ -177,18 +182,18 @@ fn note_start(
     }
 }
 
-/// Waits for the primaries, and prints the result.
-async fn report(
+/// Prints the result. `missing` is the number of shards without a primary.
+fn report(
     context: &Context,
     args: &Args,
     point: &RestorePoint<'_>,
     begun: &v1::BeginNamespaceRestoreResponse,
     objects: u64,
+    missing: usize,
     partial: &Partial,
 ) {
     let namespace = begun.namespace.clone().unwrap_or_default();
     let shards = namespace.policy.map_or(0, |policy| policy.shards);
-    let missing = wait_for_primaries(&context.client.cluster(), &namespace.name, shards).await;
     let nodes = begun.nodes.iter().collect::<BTreeSet<_>>().len();
     let document = json!({
         "folder": args.dir.display().to_string(),
@@ -217,15 +222,34 @@ async fn report(
     }
 }
 
-/// Returns the number of the namespace's shards that still have no primary at the timeout.
-async fn wait_for_primaries(cluster: &Cluster, name: &str, shards: u32) -> usize {
-    let until = Instant::now() + PRIMARIES_TIMEOUT;
+/// Waits until each shard has a primary and the copies that a write needs, as far as `nodes` nodes allow. Returns the
+/// number of shards that still have no primary at the timeout.
+async fn wait_until_writable(
+    cluster: &Cluster,
+    namespace: &v1::NamespaceInfo,
+    nodes: usize,
+) -> usize {
+    let policy = namespace.policy.clone().unwrap_or_default();
+    let copies = match policy.mode() {
+        Mode::InSync => nodes.min(policy.min_in_sync as usize),
+        _ => 1,
+    };
+    let (until, all) = (Instant::now() + PRIMARIES_TIMEOUT, policy.shards as usize);
     loop {
-        let missing = match cluster.shards(Some(name)).await {
-            Ok(listed) => listed.shards.iter().filter(|it| it.without_primary).count(),
-            Err(_) => shards as usize,
-        };
-        if missing == 0 || Instant::now() >= until {
+        let listed = cluster.shards(Some(&namespace.name)).await;
+        let mut shards = listed.map(|it| it.shards).unwrap_or_default();
+        shards.retain(|it| !it.without_primary);
+        let short = shards
+            .iter()
+            .filter(|it| 1 + it.secondaries.len() < copies)
+            .count();
+        let missing = all.saturating_sub(shards.len());
+        if missing + short == 0 || Instant::now() >= until {
+            if short > 0 {
+                note!(
+                    "{short} shards serve requests only when their copies are complete; `understudy cluster status` shows the progress"
+                );
+            }
             return missing;
         }
         sleep(POLL_INTERVAL).await;
@@ -254,16 +278,25 @@ async fn begin_error(cluster: &Cluster, name: &str, error: &Error) -> CommandErr
     {
         failure.todo = "choose another name with --as".to_string();
     }
-    let is_refused = error.class() == Class::Refused;
-    match is_refused
-        && cluster
-            .namespaces()
-            .await
-            .is_ok_and(|it| it.restoring.iter().any(|it| it.name == name))
-    {
+    match error.class() == Class::Refused && is_pending(cluster, name).await {
         true => with_advice(name, failure),
         false => failure,
     }
+}
+
+/// Advises to delete the name only while it belongs to a restore. Another command may have finished the namespace.
+async fn transfer_error(cluster: &Cluster, name: &str, error: CommandError) -> CommandError {
+    if is_pending(cluster, name).await {
+        return with_advice(name, error);
+    }
+    let todo = RETRY_ADVICE.to_string();
+    CommandError { todo, ..error }
+}
+
+/// Returns false also if the managers do not respond.
+async fn is_pending(cluster: &Cluster, name: &str) -> bool {
+    let listed = cluster.namespaces().await;
+    listed.is_ok_and(|listed| listed.restoring.iter().any(|it| it.name == name))
 }
 
 fn finish_error(name: &str, error: &Error) -> CommandError {
