@@ -16,7 +16,9 @@ fn a_size_is_extrapolated_after_the_first_page_and_exact_after_the_last() {
     for (shard, objects) in [(ShardId(1), OBJECTS), (ShardId(2), 50)] {
         let mut history = History::new(shard);
         let mut changes = history.start_epoch();
-        let value = Bytes::from(vec![7; VALUE_BYTES as usize]);
+        // Extrapolation deliberately underestimates data that compresses extremely well, so the value has no repeats.
+        let words = (0..VALUE_BYTES / 8).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let value: Bytes = words.flat_map(u64::to_le_bytes).collect();
         changes.extend((0..objects).flat_map(|n| history.put(format!("k{n}"), value.clone())));
         database.repair(&batch(shard, 1, changes)).unwrap();
     }
