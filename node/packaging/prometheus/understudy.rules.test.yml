@@ -178,6 +178,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'understudy_store_held_back_us_total', values: 0+12000000x40}
+      - {series: 'understudy_memory_throttled_seconds_total', values: 0+45x40}
       - {series: 'understudy_reads_behind_total', values: 0+1x40}
       - {series: 'understudy_log_lines_dropped_total', values: 0x30 5x10}
     promql_expr_test:
@@ -186,6 +187,7 @@ tests:
         expr: *firing
         exp_samples:
           - {labels: '{alertname="UnderstudyWritesHeldBack"}', value: 1}
+          - {labels: '{alertname="UnderstudyMemoryThrottled"}', value: 1}
           - {labels: '{alertname="UnderstudyReadsBehind"}', value: 1}
           - {labels: '{alertname="UnderstudyLogLinesDropped"}', value: 1}
 

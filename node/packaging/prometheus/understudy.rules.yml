@@ -201,6 +201,16 @@ groups:
           description: "More is written than its disk and processors take. Write less, or use a faster disk."
           manual: "metrics.md: Metrics to watch"
 
+      - alert: UnderstudyMemoryThrottled
+        expr: rate(understudy_memory_throttled_seconds_total[10m]) > 0.5
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is near its memory limit, and slows clients down most of the time"
+          description: "Give the node more memory, or add nodes."
+          manual: "sizing.md: Memory"
+
       # A full disk also fails writes without being broken. UnderstudyDiskUnusable covers that case.
       - alert: UnderstudyWritesFail
         expr: increase(understudy_store_failures_total[10m]) > 0 unless max_over_time(understudy_store_full[15m]) > 0
