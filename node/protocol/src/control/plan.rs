@@ -314,7 +314,9 @@ impl Leader {
 
     /// Removes a surplus replica, once enough complete replicas are available.
     fn remove_surplus(&self, ctx: &StepContext, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
-        let required = ctx.tables.namespace(row.namespace)?.settings.copies as usize;
+        let required = ctx.tables.namespace(row.namespace)?.settings.copies;
+        // A shard that is about to become lazy still needs its minimum, which may exceed the new number of replicas.
+        let required = required.max(row.min_in_sync.unwrap_or(0)) as usize;
         // A replica that the primary cannot reach does not replace another, and is the first to be removed.
         let copy_state = |c: CopyId| match self.copy_state(ctx, row, c) {
             CopyState::Available if self.broken_link(row, c).is_some() => CopyState::Unwanted,

@@ -182,3 +182,18 @@ fn the_mode_is_fixed_while_the_cluster_has_older_members() {
     let mut harness = LeaderHarness::served(FeatureLevel::RELEASED);
     assert!(alter(&mut harness, "main", InSync).is_err());
 }
+
+#[test]
+fn a_shard_keeps_its_minimum_of_copies_until_it_is_lazy() {
+    let mut harness = changing_to_lazy();
+    let settings = NamespaceSettings {
+        copies: 1,
+        ..with_mode(Lazy)
+    };
+    harness
+        .apply(alter_namespace("main", settings))
+        .answer
+        .unwrap();
+    harness.run(500, &ALL);
+    assert_eq!(harness.row(S1).in_sync.len(), 2);
+}
