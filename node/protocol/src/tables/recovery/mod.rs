@@ -84,7 +84,7 @@ pub fn recover_with(
     let stores = tables.recover_stores(&directory, inventories, jump)?;
     let forced = !stores.missing.is_empty() || overrides != Overrides::default();
     let sessions_closed = tables.recover_sessions(inventories, forced, now_ms);
-    tables.recover_modes(inventories);
+    tables.recover_modes(inventories, forced);
     let (shards, unknown) = tables.recover_rows(&stores, forced, jump);
     tables.advance_ids(inventories, jump);
     tables.advance_revision(directory.revision, inventories, jump);

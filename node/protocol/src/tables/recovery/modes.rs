@@ -5,34 +5,44 @@
 
 use super::Inventory;
 use crate::tables::{ReplicationMode, Tables};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::{Epoch, ProcessId, ShardId};
 
 impl Tables {
-    /// Must run before the rows are recovered. A row becomes `in_sync` at once, so that no write is acknowledged with
-    /// the weaker guarantee. It becomes `lazy` later, by the usual hand-over, which demotes the stale secondaries.
-    pub(super) fn recover_modes(&mut self, inventories: &[Inventory]) {
-        let mut found: Vec<_> = newest_modes(inventories).into_iter().collect();
-        // If the shards of a namespace disagree, `in_sync` comes last and wins.
-        found.sort_by_key(|(_, (_, in_sync))| *in_sync);
-        for (shard, (epoch, in_sync)) in found {
-            let row = self.naming.shards.get_mut(&shard);
-            let Some(row) = row.filter(|row| row.epoch < epoch && row.is_in_sync() != in_sync)
-            else {
-                continue;
-            };
-            let Some(namespace) = self.naming.namespaces.get_mut(&row.namespace) else {
-                continue;
-            };
-            let settings = &mut namespace.settings;
-            if in_sync {
-                settings.mode = ReplicationMode::InSync;
+    /// Must run before the rows are recovered.
+    ///
+    /// One shard is enough to make its namespace `in_sync`. The rows follow at once, because the change may have been
+    /// complete. A namespace becomes `lazy` only if all its shards have, and no missing store can hide a change back.
+    /// Its rows follow by the usual hand-over, which demotes the stale secondaries.
+    pub(super) fn recover_modes(&mut self, inventories: &[Inventory], is_forced: bool) {
+        let rows = &mut self.naming.shards;
+        let mut newer = newest_modes(inventories);
+        newer.retain(|shard, (epoch, _)| rows.get(shard).is_some_and(|row| row.epoch < *epoch));
+        let found_in_sync = |shard: ShardId| newer.get(&shard).map(|(_, in_sync)| *in_sync);
+        let running: BTreeSet<ProcessId> = inventories.iter().filter_map(|it| it.process).collect();
+        for namespace in self.naming.namespaces.values_mut() {
+            let found: Vec<Option<bool>> = namespace.shard_ids().map(found_in_sync).collect();
+            if found.contains(&Some(true)) {
+                let settings = &mut namespace.settings;
                 // A lazy namespace may have a minimum above its number of replicas.
-                settings.min_in_sync = settings.min_in_sync.min(settings.copies);
-                row.min_in_sync = Some(settings.min_in_sync);
-                row.in_sync.extend(row.primary.map(ProcessId::copy));
-            } else {
-                settings.mode = ReplicationMode::Lazy;
+                let min = settings.min_in_sync.min(settings.copies);
+                (settings.mode, settings.min_in_sync) = (ReplicationMode::InSync, min);
+                for (shard, found) in namespace.shard_ids().zip(found) {
+                    let Some(row) = rows.get_mut(&shard).filter(|row| !row.is_in_sync()) else {
+                        continue;
+                    };
+                    // A primary that still runs in the newest known epoch keeps that epoch's mode until a hand-over.
+                    if found.is_some() || row.primary.is_none_or(|it| !running.contains(&it)) {
+                        row.min_in_sync = Some(min);
+                        row.in_sync.extend(row.primary.map(ProcessId::copy));
+                    }
+                }
+            } else if !is_forced && !found.contains(&None) {
+                // Rows that were still lazy show no change: their namespace is on its way to `in_sync`.
+                let was_in_sync = |shard| rows.get(&shard).is_some_and(|row| row.is_in_sync());
+                if namespace.shard_ids().any(was_in_sync) {
+                    namespace.settings.mode = ReplicationMode::Lazy;
+                }
             }
         }
     }
