@@ -43,9 +43,15 @@ impl DeadRanges {
         cleared.map(|(_, range)| range.clone()).collect()
     }
 
-    /// Forgets the ranges of a family that is about to be compacted as a whole.
-    pub fn forget(&self, family: Family) {
-        self.0.lock().retain(|(of, _), _| *of != family);
+    /// Forgets results of `cleared` that have been compacted, unless they have grown since.
+    pub fn forget(&self, family: Family, compacted: &[KeyRange]) {
+        let mut ranges = self.0.lock();
+        for range in compacted {
+            let key = (family, range.from.clone());
+            if ranges.get(&key) == Some(range) {
+                ranges.remove(&key);
+            }
+        }
     }
 
     pub fn take(&self) -> Vec<(Family, KeyRange)> {

@@ -120,15 +120,21 @@ impl Rocks {
         };
         let old = self.table_files(family)?.into_iter().filter(is_inside);
         let old: FxHashSet<String> = old.map(|file| file.name).collect();
-        let mut options = CompactOptions::default();
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        self.compact_range_cf_opt(self.family(family), from, to, &options);
-        // The library does not report a failed compaction, but a successful one replaces every file.
-        match self
-            .table_files(family)?
-            .iter()
-            .find(|file| old.contains(&file.name))
-        {
+        // Returns the first old file that is left. The library does not report a failed compaction in any other way.
+        let compact = |from: Option<&[u8]>, last_level: BottommostLevelCompaction| {
+            let mut options = CompactOptions::default();
+            options.set_bottommost_level_compaction(last_level);
+            self.compact_range_cf_opt(self.family(family), from, to, &options);
+            self.table_files(family).map(|files| {
+                let left = files.into_iter().filter(|file| old.contains(&file.name));
+                left.min_by(|a, b| a.start_key.cmp(&b.start_key))
+            })
+        };
+        // `ForceOptimized` writes no file of the last level twice, but ends early at a long series of new files.
+        let Some(left) = compact(from, BottommostLevelCompaction::ForceOptimized)? else {
+            return Ok(());
+        };
+        match compact(left.start_key.as_deref(), BottommostLevelCompaction::Force)? {
             None => Ok(()),
             Some(file) => Err(WriteFailure {
                 reason: Reason::StorageFailed,

@@ -5,7 +5,7 @@ use super::log_files::collect_oldest;
 use super::low_space::LOGS_BYTES_MIN;
 use crate::storage::blobs::LogFiles;
 use crate::storage::database::Database;
-use crate::storage::keys::Family;
+use crate::storage::keys::{Family, KeyRange};
 use crate::storage::report::WriteFailure;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -27,6 +27,8 @@ enum Step {
     Compact(Family, Option<Vec<u8>>, Option<Vec<u8>>),
     /// Collects the blob files up to this number. `None` stands for the newest one that has garbage.
     Collect(Option<u64>),
+    /// Forgets the dead ranges that the steps before have compacted.
+    Forget(Family, Vec<KeyRange>),
     ShrinkJournal,
 }
 
@@ -52,6 +54,7 @@ impl Job {
                 }
             }
             steps.push_back(Step::Compact(family, from, None));
+            steps.push_back(Step::Forget(family, database.dead.cleared(family)));
         }
         Ok(Job(steps))
     }
@@ -75,6 +78,7 @@ impl Job {
                     .db
                     .rewrite(family, from.as_deref(), to.as_deref())?;
             }
+            Step::Forget(family, ranges) => database.dead.forget(family, &ranges),
             Step::Collect(upto) => {
                 let files = LogFiles::list(&database.db);
                 let upto = upto.or(files.newest_with_garbage());

@@ -67,7 +67,6 @@ impl QuietPlanner {
         let mut due = Vec::new();
         for family in Family::ALL {
             if self.charge(family, Estimate::of(database, family)?) {
-                database.dead.forget(family);
                 due.push(family);
             }
         }

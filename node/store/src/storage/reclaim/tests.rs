@@ -110,7 +110,11 @@ fn a_quiet_store_frees_a_dropped_replica() {
     let dir = tempfile::tempdir().unwrap();
     let database = filled(dir.path());
     write(&database, SHARD, vec![StoreChange::DropCopy]);
+    // A job that does not run to its end leaves its ranges to the next one.
+    let abandoned = QuietPlanner::default().check(&database, QUIET_INTERVAL);
+    assert!(abandoned.unwrap().is_some());
     pass_seconds(&database, 20);
+    assert_eq!(database.dead.cleared(Family::Objects), []);
     assert_eq!(object_bytes(&database), 0);
 }
 
@@ -167,6 +171,25 @@ fn a_requested_compaction_is_refused_on_a_damaged_store_or_a_full_disk() {
         let result = database.compactions.result(run).unwrap();
         assert_eq!(result.unwrap_err().reason, reason);
     }
+}
+
+#[test]
+fn a_rewrite_reaches_the_files_behind_those_with_deletions() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = filled(dir.path());
+    let small = [
+        ("target_file_size_base", "262144"),
+        ("max_compaction_bytes", "2097152"),
+    ];
+    database
+        .db
+        .set_options_cf(database.family(Family::Objects), &small)
+        .unwrap();
+    database.db.rewrite(Family::Objects, None, None).unwrap();
+    delete(&database, 0..1);
+    delete(&database, 600..601);
+    assert!(database.flush_all().unwrap());
+    assert_eq!(database.db.rewrite(Family::Objects, None, None), Ok(()));
 }
 
 #[test]
