@@ -140,4 +140,7 @@ expected=$(for writer in $(seq "$writers"); do objects "$writer"; done | checksu
 (understudy export | checksum >"$dir/exported") &
 wait_for_job $! "the export failed"
 [[ $(<"$dir/exported") == "$expected" ]] || fail "the exported values differ"
+# A deletion is a small request, but logs the old values.
+understudy delete 001- --prefix --in-batches >"$dir/delete.log" 2>&1 &
+wait_for_job $! "the deletion failed"
 echo "passed after $SECONDS s; peak anonymous memory of the nodes: ${peaks[*]} MiB"

@@ -2,7 +2,7 @@
 //!
 //! The rate is never zero. The memory may be held by something that does not shrink, such as too many shards, and the
 //! node must then still serve. Each kind of work has its own allowance, so that bulk data cannot starve small writes,
-//! and clients cannot starve replication.
+//! and a rebuild cannot starve the records that a writer waits for.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
@@ -15,7 +15,7 @@ pub static THROTTLE: Throttle = Throttle::off();
 const BYTES_PER_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
 /// The most allowance that is saved.
 const BURST_BYTES: i64 = 512 * 1024;
-const KINDS: usize = Work::Replication as usize + 1;
+const KINDS: usize = Work::Chunk as usize + 1;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Work {
@@ -25,7 +25,10 @@ pub enum Work {
     Upload,
     /// A large response to a read.
     Response,
-    Replication,
+    LazyRecords,
+    InSyncRecords,
+    /// A part of a full copy or a delta.
+    Chunk,
 }
 
 #[derive(Debug)]

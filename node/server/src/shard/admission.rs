@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
+use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::COPY_CHUNK_BYTES_MAX;
 use understudy_protocol::shard::message::Message;
@@ -98,12 +99,17 @@ pub fn admit_message(message: &Message, is_writer_full: bool) -> bool {
     if !is_writer_full && !THROTTLE.is_on() {
         return true;
     }
-    let bytes = match message {
-        Message::Records(message) => message.records.iter().map(|it| it.size()).sum(),
-        Message::CopyChunk(_) | Message::Delta(_) => COPY_CHUNK_BYTES_MAX,
-        _ => 0,
+    let (work, bytes) = match message {
+        Message::Records(message) => {
+            let bytes: usize = message.records.iter().map(|it| it.size()).sum();
+            match message.commit == LogPosition::ZERO || message.catches_up {
+                true => (Work::LazyRecords, bytes),
+                false => (Work::InSyncRecords, bytes),
+            }
+        }
+        Message::CopyChunk(_) | Message::Delta(_) => (Work::Chunk, COPY_CHUNK_BYTES_MAX),
+        _ => return true,
     };
     // Commit points and the first record of an epoch are small, and a failover waits for them.
-    bytes < WRITE_OVERHEAD_BYTES
-        || !is_writer_full && THROTTLE.admit(Work::Replication, bytes).is_ok()
+    bytes < WRITE_OVERHEAD_BYTES || !is_writer_full && THROTTLE.admit(work, bytes).is_ok()
 }
