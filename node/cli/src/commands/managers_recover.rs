@@ -4,7 +4,7 @@
 use super::client::TlsFlags;
 use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::member_arg::MemberArg;
-use super::output::{Output, Rows};
+use super::output::{Output, Rows, note};
 use super::show::or_dash;
 use crate::recovery::{NodeResponse, Recovery, RecoveryAction, RecoveryOptions, RecoveryReport};
 use serde_json::{Value, json};
@@ -79,6 +79,7 @@ pub async fn run(args: Args) -> CommandResult {
             .map(|it| (it.node.0, it.name.as_str()))
     };
     let without = args.without.iter().map(|it| it.find("node", known()));
+    warn_of_unknown_shards(&plan.report);
     let without: BTreeSet<u64> = without.collect::<Result<_, _>>()?;
     let refused = refusal(&plan, &without);
     if !args.yes {
@@ -121,6 +122,16 @@ pub async fn run(args: Args) -> CommandResult {
         output.line(&Value::Null, || next)?;
     }
     Ok(Exit::Done)
+}
+
+fn warn_of_unknown_shards(report: &RecoveryReport) {
+    if !report.unknown.is_empty() {
+        note!(
+            "warning: the nodes hold {} shards that no surviving tables know. Their data stays on the disks, but cannot be read. Unless \
+             you deleted their namespaces, look for a newer manager directory",
+            report.unknown.len()
+        );
+    }
 }
 
 fn waiting_shards(report: &RecoveryReport) -> usize {
@@ -238,6 +249,9 @@ fn summary(plan: &Recovery) -> Rows {
         None => "the directory".to_string(),
     };
     let kind = match report.forced {
+        false if !report.unknown.is_empty() => {
+            "all nodes respond, but the shards that no table knows are left out"
+        }
         false => "complete: if the list below has every node, no acknowledged write is lost",
         true => "forced: writes that only the missing disks have are lost until these disks return",
     };

@@ -7,6 +7,7 @@
 use super::manager_client::ManagerClient;
 use crate::directory::Directory;
 use parking_lot::RwLock;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -110,6 +111,31 @@ fn save_tables(dir: &Path, tables: &CachedTables) -> io::Result<()> {
     fs::rename(temporary, dir.join(FILE))
 }
 
+/// Keeps a copy of the saved tables if they predate `new`'s recovery and have a namespace that `new` lacks. If this node
+/// was missing in that recovery, they may be the only record of the namespace.
+fn preserve_tables_before_recovery(dir: &Path, new: &CachedTables) -> io::Result<()> {
+    let Some(old) = load_tables(dir).filter(|old| old.recovery < new.recovery) else {
+        return Ok(());
+    };
+    let kept: BTreeSet<ShardId> = new.shards.iter().map(|(shard, _)| *shard).collect();
+    let left_out = old
+        .namespaces
+        .iter()
+        .filter(|it| !kept.contains(&it.first_shard));
+    let namespaces: Vec<&str> = left_out.map(|it| it.name.as_str()).collect();
+    if namespaces.is_empty() {
+        return Ok(());
+    }
+    let path = dir.join(format!("{FILE}.before-{}", new.recovery));
+    fs::copy(dir.join(FILE), &path)?;
+    tracing::warn!(
+        ?namespaces,
+        ?path,
+        "tables: the recovered managers lack namespaces that this node knew; keeping its old tables"
+    );
+    File::open(path)?.sync_data()
+}
+
 /// Keeps the file up to date with the tables that the node follows.
 pub(super) async fn keep_tables_saved(
     managers: Arc<ManagerClient>,
@@ -119,6 +145,7 @@ pub(super) async fn keep_tables_saved(
     let mut last_saved = (Revision::ZERO, LeaderMark::default());
     let mut pause = SAVE_INTERVAL;
     let mut warned = false;
+    let mut saved_recovery = 0;
     loop {
         tokio::time::sleep(pause).await;
         let led = managers.seen().leader;
@@ -129,13 +156,18 @@ pub(super) async fn keep_tables_saved(
         let began = Instant::now();
         let saving = tokio::task::spawn_blocking(move || {
             let Some(cached) = directory.read().export() else {
-                return Ok((Revision::ZERO, led));
+                return Ok(((Revision::ZERO, led), saved_recovery));
             };
             let tables = CachedTables { led, ..cached };
-            save_tables(&dir, &tables).map(|()| (tables.revision, led))
+            let preserved = match tables.recovery == saved_recovery {
+                true => Ok(()),
+                false => preserve_tables_before_recovery(&dir, &tables),
+            };
+            let saved = preserved.and_then(|()| save_tables(&dir, &tables));
+            saved.map(|()| ((tables.revision, led), tables.recovery))
         });
         match saving.await {
-            Ok(Ok(saved)) => last_saved = saved,
+            Ok(Ok(saved)) => (last_saved, saved_recovery) = saved,
             Ok(Err(error)) if !warned => {
                 warned = true;
                 tracing::warn!(%error, "tables: cannot save the managers' tables in the data directory");

@@ -132,6 +132,32 @@ async fn one_command_promotes_all_shards_that_wait_for_the_operator() {
     lost.write("strict", "new").await;
 }
 
+/// Only the missing nodes know the namespace, so their tables are the last record of it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_returning_node_keeps_tables_with_a_namespace_that_the_recovery_missed() {
+    let mut lost = Lost::start().await;
+    lost.cluster.stop_member("manager-3").await.unwrap();
+    lost.make("later", Mode::Lazy).await;
+    lost.wait_until_remembered("later").await;
+    lost.kill_all().await;
+    let dir = lost.dir("node-1");
+    let before = std::fs::read(dir.join("TABLES")).unwrap();
+    let _manager = lost.recover_without("node-1,node-2,node-3").await;
+    lost.cluster.restart("node-1").unwrap();
+    let is_copy = |entry: std::fs::DirEntry| {
+        entry
+            .file_name()
+            .to_string_lossy()
+            .starts_with("TABLES.before-")
+            && std::fs::read(entry.path()).unwrap() == before
+    };
+    let polling = Polling::every_ms(50, START_TIMEOUT);
+    while !std::fs::read_dir(&dir).unwrap().flatten().any(is_copy) {
+        pause!(polling, "node-1 keeps its old tables");
+    }
+}
+
 /// A cluster whose managers will be lost, and the writes that it acknowledged.
 struct Lost {
     cluster: LocalCluster,

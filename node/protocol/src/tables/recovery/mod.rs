@@ -6,7 +6,8 @@
 //! cases the operator guarantees that the old managers and all unresponsive stores are stopped.
 //!
 //! 1. **A complete recovery loses no acknowledged write.** Each shard continues with its running primary or with the
-//!    longest log, and the other replicas resubmit the records that this log lacks (`rows`).
+//!    longest log, and the other replicas resubmit the records that this log lacks (`rows`). A namespace that no
+//!    surviving tables know stays unused on the disks, and the report lists its shards.
 //! 2. **A forced recovery is a forced promotion of every shard.** Open cuts list the missing stores, and `in_sync`
 //!    shards wait until the operator accepts the loss (`rows`).
 //! 3. **A recovery deletes nothing and runs no request twice.** No id is reused or counts as deleted (`counters`), and
@@ -82,7 +83,9 @@ pub fn recover_with(
     let newer = tables.adopt_source(inventories, overrides.source)?;
     tables.recover_feature_level(directory.feature_level(), inventories)?;
     let stores = tables.recover_stores(&directory, inventories, jump)?;
-    let forced = !stores.missing.is_empty() || overrides != Overrides::default();
+    // A repeated recovery must not accept a loss that an earlier one left to the operator.
+    let is_undecided = tables.shards().values().any(|row| row.awaits_operator());
+    let forced = is_undecided || !stores.missing.is_empty() || overrides != Overrides::default();
     let sessions_closed = tables.recover_sessions(inventories, forced, now_ms);
     tables.recover_modes(inventories, forced);
     let (shards, unknown) = tables.recover_rows(&stores, forced, jump);

@@ -12,7 +12,8 @@ pub struct RecoveryReport {
     pub new_revision: Revision,
     /// The node whose cached tables are adopted, and their revision.
     pub newer: Option<(NodeId, Revision)>,
-    /// True if acknowledged writes may be missing: a store is missing, or the operator forced the recovery.
+    /// True if acknowledged writes may be missing: a store is missing, the operator forced the recovery, or shards
+    /// still wait after an earlier forced recovery.
     pub forced: bool,
     pub nodes: Vec<NodeFound>,
     /// The known stores that did not respond, or that another store of their node has replaced.

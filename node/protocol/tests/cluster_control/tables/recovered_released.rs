@@ -39,7 +39,7 @@ fn released_recoveries_open_and_continue_as_in_their_own_version() {
 #[test]
 fn released_recoveries_can_be_recovered_again() {
     for (version, closes_sessions) in VERSIONS.into_iter().zip([false, true]) {
-        let old = open(version, "recovered");
+        let old = open(version, "applied");
         let inventory = |node: &NodeRow| remembers(node.process(), ShardId(1), (1, 9), &old);
         let found: Vec<_> = old.nodes().map(inventory).collect();
         let Recovered { tables, report } =
@@ -49,7 +49,7 @@ fn released_recoveries_can_be_recovered_again() {
         assert_eq!(report.shards.len(), 3);
         for found in report.shards {
             assert_eq!(found.action, RecoveryAction::Failover);
-            assert!(found.new_epoch > old.shard(found.shard).unwrap().begun.unwrap().epoch);
+            assert!(found.new_epoch > old.shard(found.shard).unwrap().epoch);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Tests the shards' rows after a recovery, in races that the random model lacks or rarely reaches.
 
-use super::recovery::{holds, placed, recovered, runs};
+use super::recovery::{MANAGERS, NOW, holds, placed, recovered, runs};
 use crate::builders::promotion;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
@@ -73,4 +73,19 @@ fn the_lease_of_a_primary_on_a_replaced_machine_is_awaited() {
     let row = tables.shard(shard).unwrap();
     assert_eq!((row.primary, row.witnesses.len()), (Some(nodes[0]), 2));
     assert!(!row.is_in_open_cut(successor.copy()), "it has no writes");
+}
+
+/// The operator knows of a lost node that no tables name, and repeats the recovery without saying so again.
+#[test]
+fn a_repeated_recovery_leaves_the_loss_to_the_operator() {
+    let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
+    let found = [0, 1, 2].map(|n| holds(nodes[n], shard, (1, 9)));
+    let overrides = Overrides {
+        source: None,
+        force: true,
+    };
+    let first = recover_with(harness.tables, &found, MANAGERS, NOW - 60_000, overrides);
+    harness.tables = first.unwrap().tables;
+    let Recovered { tables, report } = recovered(&harness, &found);
+    assert!(report.forced && tables.shard(shard).unwrap().awaits_operator());
 }

@@ -10,7 +10,7 @@
 //! **Otherwise it is a forced promotion of every shard.** (b) holds without exception, and (a) with those in `limits`.
 //!
 //! - (e) If a store is missing, no shard keeps its epoch, and `in_sync` shards wait for the operator. If all stores
-//!   respond and none was replaced, no shard waits.
+//!   respond, none was replaced and no shard waited before, no shard waits.
 //!
 //! **A recovery deletes nothing and runs no request twice.**
 //!
@@ -203,7 +203,9 @@ impl World {
         let names: BTreeSet<&str> = self.stores.iter().map(|it| it.name.as_str()).collect();
         let mut stores = self.stores.iter().filter_map(Store::copy);
         let is_missing = |copy| !loss.answers(copy) && loss.last.names(copy);
-        let (situation, is_right) = if stores.any(is_missing) {
+        let mut old_rows = loss.remembered.known.shards.iter();
+        let is_undecided = old_rows.any(|(_, row)| row.awaits_operator());
+        let (situation, is_right) = if is_undecided || stores.any(is_missing) {
             let is_forced = row.begun.is_some() && row.awaits_operator() == row.is_in_sync();
             ("a store is missing", is_forced || row.primary.is_none())
         } else if [names.len(), loss.answering.len()] == [self.stores.len(); 2] {
