@@ -50,8 +50,9 @@ impl Entry {
         let modified = object.last.pair.version.0 as i64;
         let refused = |why: &str| {
             let key = String::from_utf8_lossy(key);
-            let what =
-                format!("{key} {why}; use another key, or delete it with `understudy delete`");
+            let what = format!(
+                "{key} {why}; use another key, or delete it with `understudy delete KEY -n etcd`"
+            );
             Failure::no(Reason::NotAllowed, what)
         };
         let value = match object.component(b"").map(|plain| &plain.value) {
@@ -126,7 +127,7 @@ pub fn decode_message<M: prost::Message + Default>(
     decoded.ok_or_else(|| {
         let key = key.escape_ascii();
         let why = format!(
-            "{key} holds a value that no etcd client wrote; delete it with `understudy delete`"
+            "{key} holds a value that no etcd client wrote; delete it with `understudy delete KEY -n etcd`"
         );
         Failure::no(Reason::NotAllowed, why)
     })

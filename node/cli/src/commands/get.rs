@@ -167,7 +167,7 @@ impl Args {
             [Some(found)] if self.component.is_none() && found.object.large_file().is_some() => {
                 // Warn, so that this description is not mistaken for the file's contents.
                 let (key, what) = (to_text(&found.object.key), object_text(&found.object));
-                note!("'{key}' is {what}; `understudy subscribe` writes it");
+                note!("'{key}' is {what}; `understudy subscribe --dir DIR -n NAME` writes it");
                 print_raw(self.rows([found]).into_text().as_bytes())
             }
             [Some(found)] => self.print_one(found),

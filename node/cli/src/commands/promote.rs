@@ -288,7 +288,7 @@ async fn force(
         return Ok(Exit::Done);
     }
     note!(
-        "the promotion has started and continues by itself; `understudy cluster shards` shows when it is done"
+        "the promotion has started and continues by itself; `understudy cluster shards --all` shows when it is done"
     );
     Ok(Exit::Unknown)
 }

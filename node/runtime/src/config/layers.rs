@@ -239,7 +239,7 @@ fn find<'a>(key: &str, known: &'a [Described]) -> Result<&'a Described, Problem>
         Some((distance, nearest)) if distance <= nearest.len().max(key.len()) / 2 => {
             format!("there is no such setting; the nearest is '{nearest}'")
         }
-        _ => "there is no such setting; `understudy config default` lists all".to_string(),
+        _ => "there is no such setting; `understudy config default ROLE` lists all".to_string(),
     };
     Err(Problem {
         key: key.to_string(),

@@ -111,7 +111,7 @@ impl EtcdServer {
         }
         let entry = object.as_ref().and_then(side_of).and_then(entry_of);
         if object.is_some() && entry.is_none() {
-            let why = "the key holds a counter, or something else that etcd's clients cannot use; use another key, or delete it with `understudy delete`";
+            let why = "the key holds a counter, or something else that etcd's clients cannot use; use another key, or delete it with `understudy delete KEY -n etcd`";
             return Err(Status::failed_precondition(why));
         }
         let entries = entry.map(|entry| (key, entry)).into_iter().collect();
