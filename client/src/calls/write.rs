@@ -511,6 +511,8 @@ impl Write {
         let explicit = call_shard.or(conflict_shard);
         let computed = match explicit {
             Some(index) if keys.peek().is_none() => index,
+            // An earlier call may have run before a restore separated the keys. Only the server can rule that out.
+            None if self.request_id.is_some() => route.shard_of(keys.take(1))?.index,
             _ => route.shard_of(keys)?.index,
         };
         let index = explicit.unwrap_or(computed);

@@ -130,6 +130,14 @@ async fn a_namespace_is_restored_beside_others_with_more_shards() {
     }
     check_counted(&client, "copy", counted).await;
     assert_eq!(export(&endpoints, "copy").await, good);
+    // Only a restored namespace can have run a transaction over keys that are in several shards now.
+    for (objects, class) in [(&copy, Class::Unknown), (&source, Class::Invalid)] {
+        let write = (0..20).fold(objects.transaction(), |all, it| {
+            all.delete(format!("k{it}"))
+        });
+        let refused = write.idempotency_key("spread").send().await.unwrap_err();
+        assert_eq!(refused.class(), class, "{refused}");
+    }
     let forked = copy.get("k0").token(mistake.pair).await.unwrap_err();
     assert_eq!(forked.class(), Class::Forked);
     copy.delete("k1")

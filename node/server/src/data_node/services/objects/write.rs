@@ -157,7 +157,8 @@ pub(super) fn check(
         &mut request.preconditions,
         request.shard,
         namespace.shards,
-    )?;
+    )
+    .map_err(|failure| qualify_after_restore(&namespace, failure))?;
     let shard = namespace
         .shard(content.shard_index)
         .expect("the index is below the count");
@@ -189,6 +190,18 @@ pub(super) fn check(
         },
         keys,
     })
+}
+
+/// A restore may have changed the number of shards. A request that does not fit the shards now may then have run before.
+fn qualify_after_restore(namespace: &Namespace, failure: Failure) -> Failure {
+    let is_wrong_shard = failure
+        .metadata
+        .get("field")
+        .is_some_and(|it| it == "shard");
+    match namespace.origin.is_some() && (is_wrong_shard || failure.reason == Reason::CrossShard) {
+        true => failure.for_this_attempt(true),
+        false => failure,
+    }
 }
 
 /// Registers an unknown client with the managers, waiting at most until the request's deadline.
