@@ -4,7 +4,10 @@
 //! therefore go to the shards i, i + N, i + 2N and so on: its *targets*. No target has keys of two source shards.
 
 use crate::codec::Malformed;
-use crate::object::Object;
+use crate::object::{Object, Value};
+use crate::outcome::Outcome;
+use crate::policy::ConflictPolicy;
+use crate::record::change::Change;
 use crate::record::conflict::{
     Conflict, ConflictBody, ConflictReason, is_conflict_key, is_reserved,
 };
@@ -24,6 +27,7 @@ pub struct Split {
     targets: Vec<ShardId>,
     source_shards: u32,
     shards: u32,
+    policy: ConflictPolicy,
 }
 
 impl Split {
@@ -34,6 +38,7 @@ impl Split {
             targets: targets.collect(),
             source_shards: sources as u32,
             shards: namespace.shards,
+            policy: namespace.settings.conflicts,
         }
     }
 
@@ -57,13 +62,17 @@ impl Split {
         conflict.map_or(self.targets[0], |it| self.target_of_request(it.request()))
     }
 
+    /// A resolution follows its conflict, and any other request its first key.
     fn target_of_request(&self, request: &RequestBody) -> ShardId {
+        if let Some(conflict) = resolved_conflict(request) {
+            return self.target_of_request(conflict.request());
+        }
         let first = user_keys(request).next();
         first.map_or(self.targets[0], |key| self.target_of_key(key))
     }
 
     /// Rewrites an orphan for its target. An orphan with keys in several targets cannot be applied atomically any more,
-    /// so it becomes a conflict.
+    /// so it becomes a conflict, unless it failed or the policy discards it.
     pub fn relocate_orphan(&self, orphan: Orphan) -> Result<(ShardId, Orphan), Malformed> {
         let (mut record, _) = Record::decode(&orphan.record.bytes)?;
         let target = match &record.body {
@@ -73,16 +82,32 @@ impl Split {
         };
         record.shard = target;
         if let Body::Request(request) = &record.body
+            && matches!(request.outcome, Outcome::Applied(_))
             && user_keys(request).any(|key| self.target_of_key(key) != target)
         {
             // The primary fills in the last writers when it logs the conflict.
             let last_writers = vec![None; request.changes.len()];
             let original = record.with_body((**request).clone()).into_original();
             let conflict = Conflict::new(ConflictReason::Undecidable, original, last_writers);
-            record.body = Body::Conflict(Box::new(ConflictBody::new(conflict, None, None)));
+            record.body = Body::Conflict(Box::new(match self.policy {
+                ConflictPolicy::Discard => ConflictBody::discarded(conflict, None),
+                _ => ConflictBody::new(conflict, None, None),
+            }));
         }
         let record = record.encode();
         Ok((target, Orphan { record, ..orphan }))
+    }
+}
+
+/// Returns the conflict that the request deleted, from the old value in its change.
+fn resolved_conflict(request: &RequestBody) -> Option<Conflict> {
+    let change = request.changes.iter().find(|it| is_conflict_key(&it.key))?;
+    match &change.components.first()?.change {
+        Change::Set {
+            old: Some((Value::Data(bytes), _)),
+            ..
+        } => Conflict::decode(bytes).ok(),
+        _ => None,
     }
 }
 

@@ -52,9 +52,10 @@ impl Tables {
             Some(pending) => self.resumed_restore(pending, plan)?,
             None => self.new_restore(plan, changes.revision)?,
         };
-        pending.grants.clone_from(&plan.grants);
         let namespace = &mut pending.reservation.namespace;
-        (namespace.revision, namespace.settings) = (changes.revision, plan.settings.clone());
+        namespace.revision = changes.revision;
+        // Another admin may resume the restore.
+        pending.grants.clone_from(&plan.grants);
         let id = namespace.id;
         changes.push(Changed::Restore(
             id,
@@ -132,10 +133,20 @@ impl Tables {
         pending: &PendingRestore,
         plan: &RestorePlan,
     ) -> Result<PendingRestore, Refusal> {
-        if pending.source != plan.source || pending.reservation.namespace.shards != plan.shards {
-            return Err(not_allowed(
-                "an unfinished restore under this name has another backup, namespace, time or number of shards",
-            ));
+        let namespace = &pending.reservation.namespace;
+        let (old, new) = (&namespace.settings, &plan.settings);
+        let differences = [
+            ("backup, namespace or time", pending.source != plan.source),
+            ("shards", namespace.shards != plan.shards),
+            ("copies", old.copies != new.copies),
+            ("min_in_sync", old.min_in_sync != new.min_in_sync),
+            ("sites", old.sites != new.sites),
+            ("pause of expiry", old.expiry_paused != new.expiry_paused),
+            ("grants", pending.grants.is_some() != plan.grants.is_some()),
+        ];
+        if let Some((what, _)) = differences.iter().find(|(_, differs)| *differs) {
+            let why = format!("an unfinished restore under this name differs in its {what}");
+            return Err(not_allowed(&why));
         }
         self.restoring_processes(&pending.reservation.stores)?;
         Ok(pending.clone())

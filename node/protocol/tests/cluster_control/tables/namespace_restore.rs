@@ -130,6 +130,9 @@ fn a_new_attempt_keeps_the_stored_shards_and_fences_the_old_attempt() {
     world.harness.set_state(world.process.node, NodeState::Up);
     let second = world.begin().unwrap();
     assert!(world.store(&first).is_err() && world.finish(&first).is_err());
+    world.plan.settings.expiry_paused = true;
+    assert!(world.begin().unwrap_err().to_string().contains("expiry"));
+    world.plan.settings.expiry_paused = false;
     world.plan.source.backup = "tuesday".into();
     assert!(world.begin().is_err());
     world.finish(&second).unwrap();

@@ -1,18 +1,19 @@
 //! Tests restoring a replica under new shard ids, split into several shards.
 
 use super::{chain_of, head};
-use crate::world::{Disk, SHARD, Store, batch, contents};
+use crate::world::{Disk, SHARD, Store, batch, contents, orphan};
 use bytes::Bytes;
 use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::{CopyId, NamespaceId, NodeId, Revision, ShardId, StoreId};
 use understudy_protocol::consent::{OPEN_PREFIX, SUBSCRIBER_PREFIX};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::object::Object;
-use understudy_protocol::record::RequestRecord;
+use understudy_protocol::policy::ConflictPolicy;
 use understudy_protocol::record::conflict::{Conflict, ConflictReason};
 use understudy_protocol::record::expiry::{ShardState, shard_state_id};
-use understudy_protocol::request::Op;
-use understudy_protocol::saved::{LogEnd, Relocation, SavedHead, SavedPart, TargetChanges};
+use understudy_protocol::record::{Body, Record, RequestRecord};
+use understudy_protocol::request::{Op, Precondition};
+use understudy_protocol::saved::{LogEnd, Relocation, SavedHead, SavedPart, Split, TargetChanges};
 use understudy_protocol::startup::{self, Window};
 use understudy_protocol::store::{Contents, Stored};
 use understudy_protocol::tables::{Namespace, NamespaceSettings, Reservation};
@@ -22,9 +23,8 @@ use understudy_protocol::ttl::index_key;
 const FIRST: u64 = 100;
 const ATTEMPT: Revision = Revision(7);
 
-/// Restores the parts of a namespace's only shard into `shards` shards of a new store.
-fn relocate(parts: Vec<SavedPart>, shards: u32, until_ms: Option<u64>) -> Disk {
-    let reservation = Reservation {
+fn reservation(shards: u32) -> Reservation {
+    Reservation {
         namespace: Namespace {
             id: NamespaceId(2),
             revision: ATTEMPT,
@@ -39,7 +39,12 @@ fn relocate(parts: Vec<SavedPart>, shards: u32, until_ms: Option<u64>) -> Disk {
             node: NodeId(1),
             store: StoreId(1),
         }],
-    };
+    }
+}
+
+/// Restores the parts of a namespace's only shard into `shards` shards of a new store.
+fn relocate(parts: Vec<SavedPart>, shards: u32, until_ms: Option<u64>) -> Disk {
+    let reservation = reservation(shards);
     let (mut disk, mut numbers, mut parts) = (Disk::new(), 1.., parts.into_iter());
     disk.database.raise_feature_level(FeatureLevel::KNOWN);
     let mut write = |disk: &mut Disk, changes: TargetChanges| {
@@ -183,4 +188,57 @@ fn internal_objects_follow_their_keys_and_subscribers_are_left_out() {
             ))
         );
     }
+}
+
+#[test]
+fn only_applied_orphans_with_separated_keys_become_conflicts() {
+    let key = |index| {
+        let mut keys = (0..100).map(|number| Bytes::from(format!("k{number}")));
+        keys.find(|key| shard_index(key, 2) == index).unwrap()
+    };
+    let relocate_last = |history: &History, policy| {
+        let mut reservation = reservation(2);
+        reservation.namespace.settings.conflicts = policy;
+        let last = orphan(history.records.last().unwrap());
+        let (shard, moved) = Split::new(&reservation, 0).relocate_orphan(last).unwrap();
+        (shard, Record::decode(&moved.record.bytes).unwrap().0.body)
+    };
+    let mut history = History::new(SHARD);
+    history.start_epoch();
+    let puts = [0, 1].map(|index| Op::Put {
+        key: key(index),
+        value: "v".into(),
+    });
+    history.run(puts.to_vec(), Vec::new());
+    for (policy, is_kept) in [
+        (ConflictPolicy::Merge, true),
+        (ConflictPolicy::Discard, false),
+    ] {
+        let (_, body) = relocate_last(&history, policy);
+        assert!(matches!(body, Body::Conflict(body) if body.change.is_some() == is_kept));
+    }
+    history.run(
+        puts.to_vec(),
+        vec![Precondition::Absent {
+            key: key(0),
+            absent: true,
+        }],
+    );
+    assert!(matches!(
+        relocate_last(&history, ConflictPolicy::Merge).1,
+        Body::Request(_)
+    ));
+
+    // A resolution without other keys follows its conflict.
+    history.put(key(1), "w");
+    let (record, _) = RequestRecord::decode(&history.records.last().unwrap().bytes).unwrap();
+    let conflict = Conflict::new(ConflictReason::ByPolicy, record, vec![None]);
+    history.put(conflict.key(), conflict.encode());
+    history.run(
+        vec![Op::Delete {
+            key: conflict.key(),
+        }],
+        Vec::new(),
+    );
+    assert_eq!(relocate_last(&history, ConflictPolicy::Merge).0, target(1));
 }
