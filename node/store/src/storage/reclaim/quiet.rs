@@ -13,6 +13,7 @@
 //! Tombstones stay in the files until a compaction succeeds, so a failed or interrupted one is repeated.
 
 use super::job::Job;
+use super::low_space::LOGS_BYTES_MIN;
 use crate::storage::database::Database;
 use crate::storage::keys::Family;
 use crate::storage::report::WriteFailure;
@@ -30,16 +31,18 @@ const IDLE_BYTES_PER_SECOND: u64 = 128 * 1024;
 const FAMILY_BYTES_MIN: u64 = 1024 * 1024;
 /// The cost that is added for the flush, so that a trickle of deletions does not cause a flush at every check.
 const FLUSH_COST_BYTES: u64 = 4 * 1024 * 1024;
-/// The journal is shrunk if it is more than the store's size divided by this. It costs slower syncs to grow it again.
+/// The journal is shrunk if it is more than the store's size divided by this, and the write rate is below the next
+/// constant. Syncs are slower while the journal grows again.
 const JOURNAL_DIVISOR: u64 = 4;
+const JOURNAL_BYTES_PER_SECOND: u64 = 16 * 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct QuietPlanner {
     /// The store's count of written bytes at the last check.
     written: u64,
     credits: [u64; Family::ALL.len()],
-    /// Whether a job was planned since the journal's size was last considered.
-    has_compacted: bool,
+    /// Whether the journal was shrunk since the last deletion.
+    is_journal_shrunk: bool,
     /// Whether the store had few writes before the last check.
     pub is_quiet: bool,
 }
@@ -62,6 +65,7 @@ impl QuietPlanner {
         }
         // The estimates see only deletions that have reached RocksDB. The drainer retries a failed drain.
         if database.has_new_deletions.swap(false, Relaxed) {
+            self.is_journal_shrunk = false;
             database.drain()?;
         }
         let mut due = Vec::new();
@@ -71,12 +75,15 @@ impl QuietPlanner {
             }
         }
         let job = Job::of_families(database, &due)?;
-        let had_compacted = std::mem::replace(&mut self.has_compacted, !due.is_empty());
-        if had_compacted && database.disk.logs_bytes() > database.bytes_on_disk() / JOURNAL_DIVISOR
+        if !self.is_journal_shrunk
+            && written <= JOURNAL_BYTES_PER_SECOND * elapsed.as_secs()
+            && database.disk.logs_bytes()
+                > LOGS_BYTES_MIN.max(database.bytes_on_disk() / JOURNAL_DIVISOR)
         {
+            self.is_journal_shrunk = true;
             return Ok(Some(job.with_journal()));
         }
-        Ok(self.has_compacted.then_some(job))
+        Ok((!due.is_empty()).then_some(job))
     }
 
     /// Spends the family's credit if a compaction is due. Returns whether it is.

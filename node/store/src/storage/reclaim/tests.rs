@@ -123,10 +123,11 @@ fn a_few_deletions_cause_a_compaction_only_after_a_long_time() {
     let dir = tempfile::tempdir().unwrap();
     let database = filled(dir.path());
     delete(&database, 0..10);
-    let mut planner = QuietPlanner::default();
-    let mut is_due = |elapsed| planner.check(&database, elapsed).unwrap().is_some();
-    assert!(!is_due(QUIET_INTERVAL));
-    assert!(is_due(Duration::from_secs(3_600)));
+    let before = object_bytes(&database);
+    pass_seconds(&database, 30);
+    assert!(object_bytes(&database) >= before);
+    pass_seconds(&database, 200);
+    assert!(object_bytes(&database) < before);
 }
 
 #[test]
