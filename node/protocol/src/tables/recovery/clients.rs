@@ -17,13 +17,16 @@ use std::collections::BTreeMap;
 use understudy_proto::ids::ClientId;
 
 impl Tables {
-    /// Adds the open sessions of a node's tables.
+    /// Adds the sessions of a node's tables, including the tombstones.
     pub(super) fn adopt_sessions(&mut self, cached: &CachedTables) {
         let clock = self.sessions.clock_ms;
         let mut owners: BTreeMap<ClientId, Box<str>> = cached.owners.iter().cloned().collect();
-        for (client, _) in cached.sessions.iter().filter(|(_, open)| *open) {
+        for (client, open) in &cached.sessions {
             self.sessions.rows.entry(*client).or_insert(Session {
-                state: SessionState::Open,
+                state: match open {
+                    true => SessionState::Open,
+                    false => SessionState::Closed,
+                },
                 revision: cached.revision,
                 registered_ms: clock,
                 active_ms: clock,
