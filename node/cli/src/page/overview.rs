@@ -32,7 +32,7 @@ pub(super) async fn show(State(page): State<Page>, visitor: Visitor) -> Result<R
             div data-live="cards" { (cards(facts, is_current)) }
             h2 { "Shards" }
             div data-live="map" {
-                @if is_current { (shard_map(facts)) } @else { p.soft { "The state of the shards is unknown." } }
+                @if is_current { (shard_map(facts)) } @else { p.soft { "The state of " (counted(facts.status.shards_total, "shard", "shards")) " is unknown." } }
             }
             h2 { "Nodes" }
             div.scroll data-live="nodes" { (nodes(facts, is_current)) }
