@@ -2,14 +2,14 @@
 //!
 //! The check only reads the tables and the nodes' reports, and proposes nothing, so no invariant depends on it.
 //!
-//! A replica is *current* if the tables call it complete, its process serves, it follows the present primary, it has no
-//! orphans, and it has the acknowledged writes. In an `in_sync` shard, membership in the in-sync set proves the last
+//! A replica is *current* if the tables call it complete, its process serves, it follows the present primary,
+//! and it has the acknowledged writes. In an `in_sync` shard, membership in the in-sync set proves the last
 //! point. A replica of a busy `lazy` shard never has the primary's newest record, so it is compared with a *checkpoint*:
 //! the primaries' log positions at an earlier check, but after the caller began to wait. Missing evidence counts against
 //! a replica, so a new leader confirms nothing until the nodes have reported to it.
 //!
 //! Kubernetes uses one probe both to pace disruptions and to route clients. One failing pod blocks evictions, and a
-//! failure of all pods is an outage. So a fault fails only the probe of the node that has it. [`SafetyScope`] has the
+//! failure of all pods is an outage. So once a process has passed, only its own faults fail its probe. [`SafetyScope`] has the
 //! rules.
 
 use super::leader::Leader;
@@ -20,7 +20,7 @@ use crate::tables::{Namespace, NodeRow, NodeState, ShardRow, Tables};
 use crate::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use understudy_proto::ids::{CopyId, LogPosition, ProcessId, ShardId};
+use understudy_proto::ids::{CopyId, LogPosition, NodeId, ProcessId, ShardId};
 
 /// The longest supported time between two checks by one caller. Kubernetes probes every 10 s by default.
 pub const CHECK_GAP_MAX: Duration = Duration::from_millis(15_000);
@@ -41,13 +41,16 @@ pub struct SafetyQuery {
 pub enum SafetyScope {
     /// All nodes serve, and all shards have their configured number of current replicas.
     Cluster,
-    /// For a process that has started or was away: every shard has as many current replicas as the serving nodes can
+    /// For a process that has not passed yet: every shard has as many current replicas as the serving nodes can
     /// hold. Its own replicas would prove nothing, because an empty store has none until the leader assigns them, and
-    /// the lost ones may be rebuilt on other nodes.
+    /// the lost ones may be rebuilt on other nodes. A shard that has lost its primary counts only against the nodes in its row.
     Returning(ProcessId),
     /// For a process that has recently passed: none of its own replicas has failed. Replicas that it receives in place
     /// of another node's do not count against it.
     Established(ProcessId),
+    /// For a process that passed longer ago, because it or the managers were away: as `Established`, and its complete
+    /// replicas are current.
+    Resuming(ProcessId),
 }
 
 /// The primaries' log positions at recent checks, oldest first.
@@ -69,13 +72,16 @@ impl Leader {
         let check = Check::new(self, ctx, query.waited);
         match query.scope {
             SafetyScope::Cluster => check.cluster(),
-            SafetyScope::Returning(process) | SafetyScope::Established(process)
+            SafetyScope::Returning(process)
+            | SafetyScope::Established(process)
+            | SafetyScope::Resuming(process)
                 if !check.is_serving(process) =>
             {
                 vec!["the managers do not count this process as a working node".to_string()]
             }
-            SafetyScope::Returning(_) => check.returning(),
-            SafetyScope::Established(process) => check.established(process.copy()),
+            SafetyScope::Returning(process) => check.returning(process.node),
+            SafetyScope::Resuming(process) => check.own_faults(process.copy(), true),
+            SafetyScope::Established(process) => check.own_faults(process.copy(), false),
         }
     }
 
@@ -116,6 +122,8 @@ struct Check<'a> {
     waited: Duration,
     /// The processes that send heartbeats and can store replicas.
     serving: BTreeSet<ProcessId>,
+    /// The stores that report orphans of any shard.
+    with_orphans: Vec<CopyId>,
 }
 
 impl<'a> Check<'a> {
@@ -134,11 +142,14 @@ impl<'a> Check<'a> {
             .filter(serves)
             .map(NodeRow::process)
             .collect();
+        let statuses = leader.nodes.statuses();
+        let with_orphans = statuses.filter(|it| it.reports().any(|report| report.orphans > 0));
         Check {
             leader,
             ctx,
             waited,
             serving,
+            with_orphans: with_orphans.map(|it| it.process().copy()).collect(),
         }
     }
 
@@ -163,7 +174,7 @@ impl<'a> Check<'a> {
         nodes.chain(shards).take(OBSTACLES_MAX).collect()
     }
 
-    fn returning(&self) -> Vec<String> {
+    fn returning(&self, own: NodeId) -> Vec<String> {
         // A node that this leader has not heard yet is expected to serve, until the tables say that it is down.
         let is_expected = |node: &&NodeRow| {
             let status = self.leader.nodes.status(node.id);
@@ -173,6 +184,13 @@ impl<'a> Check<'a> {
         };
         let expected: Vec<&NodeRow> = self.ctx.tables.nodes().filter(is_expected).collect();
         self.each_shard(|shard, row, namespace| {
+            let is_gone = |primary: ProcessId| {
+                let node = self.ctx.tables.node(primary.node);
+                !node.is_some_and(|node| node.store == primary.store && is_expected(&node))
+            };
+            if row.primary.is_some_and(is_gone) && row.copies().all(|copy| copy.node != own) {
+                return None;
+            }
             let settings = &namespace.settings;
             let hosts = expected
                 .iter()
@@ -181,10 +199,14 @@ impl<'a> Check<'a> {
         })
     }
 
-    fn established(&self, own: CopyId) -> Vec<String> {
+    fn own_faults(&self, own: CopyId, was_away: bool) -> Vec<String> {
         let degraded = self.leader.degradations(self.ctx).into_iter();
         let degraded: BTreeSet<_> = degraded.flat_map(|it| it.copies).collect();
         self.each_shard(|shard, row, namespace| {
+            let head = self.head(shard, row);
+            if was_away && head.is_some() && self.may_hold_orphans(shard, row, own) {
+                return Some("this node has yet to resubmit writes".to_string());
+            }
             if !row.has_copy(own) || row.leaving.contains(&own) {
                 return None;
             }
@@ -201,8 +223,18 @@ impl<'a> Check<'a> {
                 "is damaged"
             } else if degraded.contains(&(shard, own.node)) {
                 "is degraded"
-            } else if is_dropped && !has_extra && self.head(shard, row).is_some() {
+            } else if is_dropped && !has_extra && head.is_some() {
                 "is not in sync"
+            } else if row.joining.contains(&own) && !has_extra && row.candidates().count() < 2 {
+                // The row does not tell a demoted replica from an added one, and all nodes may get added ones at once.
+                // So a joining replica counts only if the loss of another node would lose the shard.
+                "is incomplete, and only one other is complete"
+            } else if was_away
+                && row.is_secondary(own)
+                && head
+                    .is_some_and(|head| !self.is_current(shard, row, own, self.target(shard, head)))
+            {
+                "has not caught up"
             } else {
                 return None;
             };
@@ -230,13 +262,51 @@ impl<'a> Check<'a> {
         let Some(head) = self.head(shard, row) else {
             return (required > 0).then(|| "no primary is working".to_string());
         };
+        // A store outside the row may have the only copy of acknowledged writes.
+        let listed = row.open_cuts.iter().flat_map(|cut| &cut.stores);
+        let stores = listed.chain(&self.with_orphans).copied();
+        let mut stores = stores.filter(|copy| {
+            self.ctx
+                .tables
+                .process_of(*copy)
+                .is_some_and(|it| self.is_serving(it))
+        });
+        if let Some(holder) = stores.find(|copy| self.may_hold_orphans(shard, row, *copy)) {
+            return Some(format!("node {} has yet to resubmit writes", holder.node));
+        }
         let target = self.target(shard, head);
         let copies = row.complete_copies();
         let current = copies
             .filter(|copy| self.is_current(shard, row, *copy, target))
             .count();
-        (current < required)
-            .then(|| format!("{current} of {required} copies are known to be up to date"))
+        (current < required).then(|| {
+            let hint = self.drain_hint(row).unwrap_or_default();
+            format!("{current} of {required} copies are known to be up to date{hint}")
+        })
+    }
+
+    /// Names a draining node that could hold a missing replica. A drain outlasts the replacement of the node's disk.
+    fn drain_hint(&self, row: &ShardRow) -> Option<String> {
+        let mut nodes = self
+            .ctx
+            .tables
+            .nodes()
+            .filter(|node| self.is_serving(node.process()));
+        let id = nodes
+            .find(|node| node.drain && !row.has_copy(node.copy()))?
+            .id;
+        Some(format!(
+            ", and node {id} gets none until `understudy cluster drain {id} --undo`"
+        ))
+    }
+
+    fn may_hold_orphans(&self, shard: ShardId, row: &ShardRow, copy: CopyId) -> bool {
+        row.is_in_open_cut(copy)
+            || self
+                .leader
+                .nodes
+                .report(shard, copy)
+                .is_some_and(|it| it.orphans > 0)
     }
 
     /// Returns the end of the primary's log, if the shard has a working primary.
@@ -278,7 +348,6 @@ impl<'a> Check<'a> {
         };
         process.is_some_and(|process| self.is_serving(process))
             && !report.damaged
-            && report.orphans == 0
             && (process == row.primary || (report.followed == row.epoch && has_writes))
     }
 

@@ -45,14 +45,13 @@ impl SafetyCheck {
         }
     }
 
-    /// Builds the query. A short failure, such as an election, does not make the node a returning one. It affects all
-    /// nodes, and they would then all fail until an unrelated rebuild has finished.
     fn query(&self, now: Instant) -> SafetyQuery {
         let passed_at = *self.passed_at.lock();
         let waited = now.since(passed_at.unwrap_or(self.started_at));
-        let scope = match passed_at.is_some() && waited <= CHECK_GAP_MAX {
-            true => SafetyScope::Established(self.me),
-            false => SafetyScope::Returning(self.me),
+        let scope = match passed_at {
+            None => SafetyScope::Returning(self.me),
+            Some(_) if waited > CHECK_GAP_MAX => SafetyScope::Resuming(self.me),
+            Some(_) => SafetyScope::Established(self.me),
         };
         SafetyQuery { scope, waited }
     }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::builders::{alter_namespace, in_sync_with_minimum};
-use understudy_protocol::control::SafetyScope::{Cluster, Established, Returning};
+use understudy_protocol::control::SafetyScope::{Cluster, Established, Resuming, Returning};
 use understudy_protocol::control::{SafetyQuery, SafetyScope};
 
 const ALL: [u64; 3] = [1, 2, 3];
@@ -86,6 +86,7 @@ fn an_empty_node_waits_for_the_rebuild_wherever_it_happens() {
     let copy = harness.process(4).copy();
     assert!(harness.row(S1).joining.contains(&copy));
     assert_eq!(passing(&mut harness, Established), [1, 2, 4]);
+    assert_eq!(passing(&mut harness, Resuming), [1, 2, 4]);
     harness.register_as(Registration {
         name: "n3".to_string(),
         store: StoreId(33),
@@ -193,4 +194,55 @@ fn a_new_leader_confirms_nothing_until_it_has_heard_all_nodes_that_are_up() {
     assert_eq!(passing(&mut harness, Returning), ALL);
     harness.run(2_000, &[1, 2]);
     assert_eq!(passing(&mut harness, Returning), [1, 2]);
+}
+
+#[test]
+fn orphans_outside_the_complete_replicas_are_an_obstacle() {
+    let mut harness = replicated(4, NamespaceSettings::default());
+    send(
+        &mut harness,
+        4,
+        CopyReport {
+            orphans: 1,
+            ..at(10)
+        },
+    );
+    assert!(!passes(&mut harness, Cluster, LONG_MS));
+    assert!(passing(&mut harness, Returning).is_empty());
+    assert_eq!(passing(&mut harness, Resuming), ALL);
+    send(&mut harness, 4, at(10));
+    assert!(passes(&mut harness, Cluster, LONG_MS));
+}
+
+#[test]
+fn demoted_replicas_fail_their_nodes_when_one_complete_replica_is_left() {
+    let mut harness = replicated(3, NamespaceSettings::default());
+    for n in [2, 3] {
+        let mut request = harness.heartbeat(1);
+        request.asks = vec![AssignmentRequest::MarkJoining {
+            shard: S1,
+            epoch: Epoch(1),
+            revision: harness.row(S1).revision,
+            copy: harness.process(n).copy(),
+        }];
+        harness.send(request);
+    }
+    assert_eq!(passing(&mut harness, Established), [1]);
+}
+
+#[test]
+fn a_node_that_was_away_waits_only_for_its_own_replicas() {
+    let mut harness = replicated(3, NamespaceSettings::default());
+    harness.run(20_000, &ALL);
+    send(&mut harness, 1, at(100));
+    send(&mut harness, 2, at(100));
+    assert_eq!(passing(&mut harness, Resuming), [1, 2]);
+}
+
+#[test]
+fn a_shard_without_a_primary_fails_only_starting_nodes_in_its_row() {
+    let mut harness = replicated(4, NamespaceSettings::default());
+    harness.run(2_000, &[3, 4]);
+    assert_eq!(passing(&mut harness, Returning), [4]);
+    assert_eq!(passing(&mut harness, Resuming), [3, 4]);
 }
