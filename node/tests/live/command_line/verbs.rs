@@ -495,6 +495,7 @@ async fn the_cluster_is_shown_and_run() {
             "mode",
             "copies",
             "shards",
+            "shards_changing_mode",
             "sites",
             "min_in_sync",
             "dedup_entries",
