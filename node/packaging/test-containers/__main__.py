@@ -62,6 +62,8 @@ def isolate(binary: Path, slow: bool) -> int:
         *(["--slow"] if slow else []),
     ]
     env = {"PATH": f"{work}/bin:{os.environ['PATH']}", "HOME": str(work)}
+    if slow:
+        env |= {"UNDERSTUDY_ATTEMPT_TIMEOUT_MS": "5000", "UNDERSTUDY_CONNECT_TIMEOUT_MS": "2000"}
     if subprocess.run(command, cwd=work, env=env).returncode != 0:
         print(f"failed; the logs are in {work}/logs", file=sys.stderr)
         return 1
