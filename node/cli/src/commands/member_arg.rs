@@ -2,8 +2,10 @@
 
 use super::client::Context;
 use super::exit::{CommandError, Exit};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use understudy_client::v1::NodeInfo;
 
 /// The number of names that an error lists.
 const NAMES_SHOWN: usize = 10;
@@ -22,8 +24,18 @@ impl MemberArg {
         }
         let listed = context.client.cluster().nodes().await;
         let listed = listed.map_err(|error| CommandError::of("listing the nodes", &error))?;
-        let nodes = listed.nodes.iter();
-        self.find("node", nodes.map(|node| (node.node, node.name.as_str())))
+        self.find_node(&listed.nodes)
+    }
+
+    /// A removed node's name can be used again. Until then it still identifies that node, so that a removal can be repeated.
+    fn find_node(&self, nodes: &[NodeInfo]) -> Result<u64, CommandError> {
+        let mut nodes: Vec<_> = nodes.iter().collect();
+        nodes.sort_by_key(|node| (node.state != "removed", node.node));
+        let mut latest = BTreeMap::new();
+        for node in nodes {
+            latest.insert(node.name.as_str(), node.node);
+        }
+        self.find("node", latest.into_iter().map(|(name, id)| (id, name)))
     }
 
     pub async fn manager_id(&self, context: &Context) -> Result<u64, CommandError> {
@@ -92,6 +104,19 @@ impl fmt::Display for MemberArg {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_removed_node_keeps_its_name_until_another_node_takes_it() {
+        let nodes = [(1, "removed"), (2, "down"), (3, "removed")].map(|(node, state)| NodeInfo {
+            node,
+            name: "n".to_string(),
+            state: state.to_string(),
+            ..NodeInfo::default()
+        });
+        let name = MemberArg::Name("n".to_string());
+        assert_eq!(name.find_node(&nodes[..1]), Ok(1));
+        assert_eq!(name.find_node(&nodes), Ok(2));
+    }
 
     #[test]
     fn a_number_is_an_id_and_a_name_has_to_match_exactly_one_member() {
