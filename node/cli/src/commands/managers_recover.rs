@@ -112,7 +112,8 @@ pub async fn run(args: Args) -> CommandResult {
     })?;
     if !output.is_json() {
         let mut next = format!(
-            "Start the manager. If its settings have an id, first set id = {id} and remove initial_managers. Then add other managers."
+            "Start the manager. If its settings have an id, first set id = {id} and remove initial_managers. Then add other managers.\n\
+             If its settings have no id, the manager has to run at an address that initial_managers lists."
         );
         if waiting > 0 {
             next += &format!(
