@@ -211,7 +211,10 @@ impl<'a> Check<'a> {
                 return None;
             }
             // A replacement is complete for a moment before it enters the in-sync set.
-            let has_extra = row.copies().count() > namespace.settings.copies as usize;
+            // An extra replica excuses nothing while the shard depends on one node.
+            let copies = namespace.settings.copies as usize;
+            let has_extra =
+                row.copies().count() > copies && row.candidates().count() >= copies.min(2);
             let is_dropped =
                 row.is_in_sync() && row.is_secondary(own) && !row.in_sync.contains(&own);
             let fault = if self

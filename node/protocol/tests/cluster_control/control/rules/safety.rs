@@ -228,6 +228,15 @@ fn demoted_replicas_fail_their_nodes_when_one_complete_replica_is_left() {
         harness.send(request);
     }
     assert_eq!(passing(&mut harness, Established), [1]);
+
+    // The row now has one replica more than it needs, as during a move.
+    let settings = NamespaceSettings {
+        copies: 2,
+        ..NamespaceSettings::default()
+    };
+    harness.apply(alter_namespace("main", settings));
+    assert_eq!(harness.row(S1).copies().count(), 3);
+    assert_ne!(passing(&mut harness, Established), ALL);
 }
 
 #[test]
