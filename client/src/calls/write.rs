@@ -461,7 +461,13 @@ impl Write {
         let bytes = self.check().map_err(Error::Invalid)?;
         let index = {
             let route = namespace.cache().get(start_deadline).await?;
-            self.shard_index(&route).map_err(Error::Invalid)?
+            // An earlier call may have run before a restore moved the keys out of the conflict's shard.
+            let may_have_moved = self.resolves.is_some() && self.request_id.is_some();
+            self.shard_index(&route)
+                .map_err(|failure| match may_have_moved {
+                    true => Error::Invalid(failure.for_this_attempt(false)),
+                    false => Error::Invalid(failure),
+                })?
         };
         if consent_ms > 0 {
             Box::pin(namespace.check_consent(start_deadline)).await?;

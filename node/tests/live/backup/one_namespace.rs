@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-use understudy_client::{Class, Error, Namespace, Written};
+use understudy_client::{Class, ConflictId, Error, Namespace, Written};
 use understudy_devcluster::local_cluster::ready::{START_TIMEOUT, wait_healthy};
 use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::v1::advance_namespace_restore_request::Step;
@@ -138,6 +138,16 @@ async fn a_namespace_is_restored_beside_others_with_more_shards() {
         let refused = write.idempotency_key("spread").send().await.unwrap_err();
         assert_eq!(refused.class(), class, "{refused}");
     }
+    let conflict = ConflictId {
+        shard: 0,
+        request_id: mistake.request_id,
+        cut_off: mistake.pair,
+    };
+    let write = (0..20).fold(copy.transaction(), |all, it| all.delete(format!("k{it}")));
+    let resolution = write
+        .resolve(conflict, mistake.pair)
+        .idempotency_key("moved");
+    assert_eq!(resolution.send().await.unwrap_err().class(), Class::Unknown);
     let forked = copy.get("k0").token(mistake.pair).await.unwrap_err();
     assert_eq!(forked.class(), Class::Forked);
     copy.delete("k1")
