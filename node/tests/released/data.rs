@@ -90,6 +90,14 @@ async fn data_of_format_13_opens_intact_after_a_clean_stop_and_after_a_kill() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; the gate's part `released` runs it"]
+async fn data_of_format_14_opens_intact_after_a_clean_stop_and_after_a_kill() {
+    for name in ["clean", "killed"] {
+        opens_whole(&format!("format-14/{name}.tar.gz")).await;
+    }
+}
+
 /// The recorded ports are in the range of ephemeral ports, so any connection of this machine may hold one for a minute
 /// after it has closed.
 async fn wait_for_ports() {
@@ -115,17 +123,17 @@ async fn opens_whole(archive: &str) {
     wait_for_ports().await;
     let cluster = real::start(&shape).await;
     let endpoints = cluster.endpoints().join(",");
-    for namespace in ["default", "strict", "notes", "rollout"] {
+    for namespace in ["default", "strict", "notes", "rollout", "split"] {
         let expected = fs::read_to_string(dir.path().join(format!("{namespace}.jsonl")));
         let Ok(expected) = expected else {
-            assert_eq!(namespace, "rollout", "{archive}");
+            assert!(["rollout", "split"].contains(&namespace), "{archive}");
             continue;
         };
         let exported = ask(&endpoints, &["export", "-n", namespace], b"");
         assert_eq!(exported.status, 0, "{archive}: {}", exported.stderr);
         assert_eq!(exported.stdout, expected, "{archive}: {namespace}");
     }
-    if ["format-12/", "format-13/"]
+    if ["format-12/", "format-13/", "format-14/"]
         .iter()
         .any(|it| archive.starts_with(it))
     {

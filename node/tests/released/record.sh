@@ -70,6 +70,11 @@ LINES
         understudy put -n strict "strict/$number" "s$number"
         understudy put -n notes "n/$number" "v$number" --copies 2
     done
+    # A namespace that has changed its mode twice, and one that was restored with more shards.
+    understudy namespace alter strict --mode lazy
+    understudy namespace alter strict --mode in_sync
+    understudy backup create backup
+    understudy restore backup --only strict --as split --shards 4
 }
 
 # A distribution with a subscriber that accepts nothing but its first version in time.
@@ -98,7 +103,7 @@ wait_for() { # WORDS COMMAND
 
 pack() { # NAME SIGNAL
     local namespace
-    for namespace in default strict notes rollout; do
+    for namespace in default strict notes rollout split; do
         understudy export -n "$namespace" >"$namespace.jsonl"
     done
     end "$2"
