@@ -84,6 +84,11 @@ pub async fn run(args: Args) -> CommandResult {
     let refused = refusal(&plan, &without);
     if !args.yes {
         show(output, &plan)?;
+        if plan.report.sessions_closed {
+            note!(
+                "recover no sooner than a minute after the old majority stopped, or a client whose clock is ahead may run a request twice"
+            );
+        }
         let next = match refused {
             Some((why, todo)) => format!("It cannot be done yet: {why}; {todo}."),
             None => "To do it, add: --yes".to_string(),

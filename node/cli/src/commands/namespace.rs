@@ -53,7 +53,7 @@ enum Verb {
     /// Change what is given, and leave the rest
     Alter {
         name: String,
-        /// When a write is acknowledged. Clients can keep writing during the change. With one shard, in_sync is final
+        /// When a write is acknowledged. Clients can keep writing during the change. An in_sync namespace with one shard cannot become lazy
         #[arg(long, value_enum)]
         mode: Option<Mode>,
         /// How many seconds to wait until all shards have the new mode. 0: do not wait

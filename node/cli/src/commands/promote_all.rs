@@ -173,10 +173,10 @@ fn show(
     let mut rows = Rows::new([
         "NAMESPACE",
         "SHARD",
-        "TO NODE",
+        "TO NODE ID",
         "LOG ENDS AT",
-        "RECORDS LACKING",
-        "NODES NOT CHECKED",
+        "RECORDS KNOWN TO BE MISSING",
+        "NODE IDS NOT CHECKED",
     ]);
     let mut shards = Vec::new();
     for (shard, choice) in choices(waiting) {
@@ -281,7 +281,7 @@ async fn promote(context: &Context, waiting: &[Waiting]) -> CommandResult {
     let results: Vec<_> = stream::iter(calls).buffered(PARALLEL).collect().await;
     let skipped = report_skipped(waiting);
     let (mut failed, mut pending) = (skipped.len(), 0);
-    let mut rows = Rows::new(["NAMESPACE", "SHARD", "TO NODE", "PROMOTED", "WHY NOT"]);
+    let mut rows = Rows::new(["NAMESPACE", "SHARD", "TO NODE ID", "PROMOTED", "WHY NOT"]);
     let mut shards = Vec::new();
     for ((shard, choice), result) in choices(waiting).zip(results) {
         let why = match result {
