@@ -51,6 +51,8 @@ features! {
     PackedLog,
     /// A namespace may change its mode, or be restored into a running cluster.
     Operations,
+    /// The etcd namespace may hold range tombstones and the remaining times of leases, and compaction trims its log.
+    EtcdAtScale,
 }
 
 /// Nodes send records and acknowledgements to each other in a packed form.
