@@ -14,6 +14,7 @@ mod agent;
 mod client;
 mod common;
 pub mod date;
+mod etcd;
 mod flags;
 mod home;
 mod layers;
@@ -33,6 +34,7 @@ pub use common::{
     AuditSettings, GrantsSettings, Listen, LogSettings, PerClient, TlsSettings, Tracing,
 };
 pub use date::parse_time;
+pub use etcd::EtcdSettings;
 pub use flags::SettingFlags;
 pub use home::expand_home;
 pub use layers::{FlagValue, Layers, Loaded, Source, load};

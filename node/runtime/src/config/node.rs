@@ -3,8 +3,8 @@
 use super::address::Checks;
 use super::section::section;
 use super::{
-    AuditSettings, GrantsSettings, Listen, LogSettings, Network, PerClient, Problem, TlsSettings,
-    Tracing, check_remote_address,
+    AuditSettings, EtcdSettings, GrantsSettings, Listen, LogSettings, Network, PerClient, Problem,
+    TlsSettings, Tracing, check_remote_address,
 };
 use crate::memory::LIMIT_BYTES_MIN;
 use serde::{Deserialize, Serialize};
@@ -120,6 +120,8 @@ section! {
         retention: Retention = Retention::default(),
         /// Comparing the copies.
         scrub: ScrubSettings = ScrubSettings::default(),
+        /// The etcd API.
+        etcd: EtcdSettings = EtcdSettings::default(),
         /// Limits for one client.
         per_client: PerClient = PerClient::default(),
         /// The log of the process.

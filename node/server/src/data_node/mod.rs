@@ -440,7 +440,7 @@ async fn serve(
         .await
         .map_err(RoleError::Failed)?;
     add_public(&mut routes, &node);
-    let etcd_server = EtcdServer::new(node.clone(), process_has_tls);
+    let etcd_server = EtcdServer::new(node.clone(), process_has_tls, config.etcd.clone());
     etcd_server.add_to(&mut routes);
     let etcd_over_http = etcd::gateway::router(etcd_server.clone());
     let lease_expiry = tokio::spawn(etcd::expiry::run(etcd_server));

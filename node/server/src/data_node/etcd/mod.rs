@@ -47,6 +47,7 @@ use tonic::service::RoutesBuilder;
 use understudy_etcd::messages::{etcdserverpb as pb, v3electionpb, v3lockpb};
 use understudy_proto::LogPosition;
 use understudy_proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
+use understudy_runtime::config::EtcdSettings;
 use watch::hub::Hub;
 
 /// The namespace that etcd's clients use.
@@ -70,10 +71,11 @@ pub struct EtcdServer {
     newest_reported: Arc<Mutex<LogPosition>>,
     /// Whether the port uses TLS.
     encrypted: bool,
+    settings: Arc<EtcdSettings>,
 }
 
 impl EtcdServer {
-    pub fn new(node: Arc<Node>, encrypted: bool) -> EtcdServer {
+    pub fn new(node: Arc<Node>, encrypted: bool, settings: EtcdSettings) -> EtcdServer {
         EtcdServer {
             objects: ObjectsServer::new(node.clone()),
             log: RequestLogServer::new(node.clone()),
@@ -83,6 +85,7 @@ impl EtcdServer {
             newest_reported: Arc::new(Mutex::new(LogPosition::ZERO)),
             node,
             encrypted,
+            settings: Arc::new(settings),
         }
     }
 
