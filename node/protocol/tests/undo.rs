@@ -122,6 +122,26 @@ fn record(request: Request, pair: LogPosition, evaluated: Evaluated) -> Record {
 
 proptest! {
     #[test]
+    fn a_put_with_a_component_records_the_entire_old_object(
+        requests in requests(), key in key(), name in name(), value in data()
+    ) {
+        let mut state = State::new();
+        for (number, (ops, preconditions)) in (1..).zip(requests) {
+            let evaluated = run(&request(number, ops, preconditions), LogPosition::new(1, number), &state);
+            for (key, object) in evaluated.written.after {
+                set(&mut state, &key, object);
+            }
+        }
+        let old = state.get(&key).cloned();
+        let put = Op::Put { key: key.clone(), value: value.clone() };
+        let request = request(99, vec![put, Op::SetComponent { key, name, value }], vec![]);
+        let position = LogPosition::new(1, 99);
+        let evaluated = run(&request, position, &state);
+        let record = record(request, position, evaluated);
+        prop_assert_eq!(record.old_object(&record.changes()[0]), Some(old));
+    }
+
+    #[test]
     fn apply_gives_the_evaluated_state_and_undo_the_one_before(requests in requests()) {
         let mut state = State::new();
         let mut history = Vec::new();

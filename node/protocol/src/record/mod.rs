@@ -103,6 +103,9 @@ impl Record {
 
     /// Reconstructs an object's previous state from the record alone, which saves a lookup. That is possible if the
     /// object was absent, or if the record only replaced or deleted objects. Otherwise returns `None`.
+    ///
+    /// A put removes all components first, so its change lists each old one with its value and position. Setting a
+    /// component or an expiry time afterwards only alters the new values.
     pub fn old_object(&self, change: &ObjectChange) -> Option<Option<Object>> {
         let Some(last) = change.before else {
             return Some(None);
@@ -111,9 +114,10 @@ impl Record {
             // A reapplied record may not list all components of the old object.
             Body::Request(body) if body.earlier.is_empty() => match &body.ops[..] {
                 [Op::Put { .. } | Op::Delete { .. }] => Some(Some(change.replaced(last))),
-                [Op::Put { key, .. }, Op::Expire { key: expiring, .. }] if key == expiring => {
-                    Some(Some(change.replaced(last)))
-                }
+                [
+                    Op::Put { key, .. },
+                    Op::Expire { key: next, .. } | Op::SetComponent { key: next, .. },
+                ] if key == next => Some(Some(change.replaced(last))),
                 _ if self.is_expiry_of_objects() => Some(Some(change.replaced(last))),
                 _ => None,
             },
