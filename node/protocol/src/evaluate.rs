@@ -381,7 +381,7 @@ fn run_op(op: &Op, object: &mut WorkingObject, last: LastWrite) -> Result<OpResu
             }
             Ok(OpResult::Existed(exists))
         }
-        Op::Get { .. } => Ok(OpResult::Object(object.view(last).map(Box::new))),
+        Op::Get { .. } => Ok(OpResult::Object(object.view(last).map(Into::into))),
     }
 }
 

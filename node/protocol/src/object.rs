@@ -123,6 +123,11 @@ impl Object {
 
     /// Encodes the object for the store: format, last writer, components.
     pub fn encode(&self) -> Bytes {
+        self.to_vec().into()
+    }
+
+    /// Like `encode`, for bytes that are not shared.
+    pub(crate) fn to_vec(&self) -> Vec<u8> {
         let size: usize = self
             .components
             .iter()
@@ -130,7 +135,7 @@ impl Object {
             .sum();
         let mut out = Vec::with_capacity(size + 48);
         self.encode_to(&mut out);
-        out.into()
+        out
     }
 
     /// Appends the stored form.

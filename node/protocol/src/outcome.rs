@@ -23,6 +23,7 @@ use crate::declined::Declined;
 use crate::object::{Object, Value};
 use bytes::{BufMut, Bytes};
 use std::ops::Deref;
+use std::sync::Arc;
 
 /// The result of one operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,8 +34,8 @@ pub enum OpResult {
     Counter(i64),
     /// append: the length afterwards.
     Length(u64),
-    /// For get: the object, if it exists.
-    Object(Option<Box<Object>>),
+    /// For get: the object, if it exists. The record, the dedup entry and the response share it.
+    Object(Option<Arc<Object>>),
 }
 
 /// The reason why an operation could not run on the current state.
@@ -172,7 +173,7 @@ fn encode_result(result: &OpResult, out: &mut Vec<u8>) {
         OpResult::Object(None) => out.put_u8(5),
         OpResult::Object(Some(object)) => {
             out.put_u8(TAG_OBJECT);
-            out.put_bytes_field(&object.encode());
+            out.put_bytes_field(&object.to_vec());
         }
     }
 }
@@ -184,7 +185,7 @@ fn decode_result(reader: &mut Reader) -> Result<OpResult, Malformed> {
         3 => OpResult::Counter(reader.signed()?),
         4 => OpResult::Length(reader.varint()?),
         5 => OpResult::Object(None),
-        TAG_OBJECT => OpResult::Object(Some(Box::new(Object::decode(reader.bytes_field()?)?))),
+        TAG_OBJECT => OpResult::Object(Some(Arc::new(Object::decode(reader.bytes_field()?)?))),
         _ => return Err(Malformed("unknown kind of result")),
     })
 }

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use std::sync::Arc;
 use understudy_proto::{
     ClientId, LogPosition, NamespaceId, RequestId, Revision, Sequence, ShardId, SubscriberId,
 };
@@ -107,7 +108,7 @@ fn outcome() -> impl Strategy<Value = Outcome> {
         any::<bool>().prop_map(OpResult::Existed),
         any::<i64>().prop_map(OpResult::Counter),
         any::<u64>().prop_map(OpResult::Length),
-        proptest::option::of(object().prop_map(Box::new)).prop_map(OpResult::Object),
+        proptest::option::of(object().prop_map(Arc::new)).prop_map(OpResult::Object),
     ];
     let why = prop_oneof![
         Just(FailedOp::WrongKind),

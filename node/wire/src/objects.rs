@@ -5,6 +5,7 @@
 
 use super::ids::{log_position, subscriber_id, to_conflict_id, to_log_position};
 use bytes::Bytes;
+use std::sync::Arc;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::{
     COMPONENT_NAME_BYTES_MAX, EXPIRES_AT_MS_MAX, KEY_BYTES_MAX, NAME_BYTES_MAX,
@@ -506,7 +507,7 @@ fn op_result(result: OpResult, key: Option<&Bytes>) -> v1::OpResult {
         OpResult::Counter(counter) => Kind::Counter(counter),
         OpResult::Length(length) => Kind::Length(length),
         OpResult::Object(found) => {
-            let found = found.map(|object| *object);
+            let found = found.map(Arc::unwrap_or_clone);
             Kind::Object(object_or_absent(key.unwrap_or(&Bytes::new()), found))
         }
     };

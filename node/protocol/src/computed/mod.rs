@@ -125,7 +125,7 @@ pub fn after_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
 /// Wraps a function's response in an outcome.
 pub(crate) fn outcome_of(answer: Object) -> Outcome {
     let mut results = Results::default();
-    results.push(OpResult::Object(Some(Box::new(answer))));
+    results.push(OpResult::Object(Some(answer.into())));
     Outcome::Applied(results)
 }
 

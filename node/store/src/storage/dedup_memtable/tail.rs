@@ -2,8 +2,10 @@
 //! version up to which entries are flushed to the `dedup` column family.
 
 use crate::storage::by_request::ByRequest;
+use bytes::Bytes;
 use understudy_proto::{RequestId, Sequence, Version};
 use understudy_protocol::dedup::DedupEntry;
+use understudy_protocol::object::{Component, Object, Value};
 use understudy_protocol::outcome::{OpResult, Outcome};
 use understudy_protocol::record::{EncodedRecord, Record};
 use understudy_protocol::store::{Batch, Generation, StoreChange, StoreError};
@@ -194,14 +196,28 @@ impl RecentEntry {
 /// Copies an entry whose outcome shares its bytes with a record or a whole message, so that it does not keep them
 /// alive.
 pub(super) fn detached(entry: DedupEntry) -> DedupEntry {
-    let shares_bytes = match &entry.outcome {
-        Outcome::Applied(results) => results
-            .iter()
-            .any(|result| matches!(result, OpResult::Object(Some(_)))),
-        _ => false,
-    };
-    if !shares_bytes {
-        return entry;
+    let shares_bytes = |result: &OpResult| matches!(result, OpResult::Object(Some(_)));
+    match &entry.outcome {
+        Outcome::Applied(results) if results.iter().any(shares_bytes) => {
+            let outcome = Outcome::Applied(results.iter().map(detached_result).collect());
+            DedupEntry { outcome, ..entry }
+        }
+        _ => entry,
     }
-    DedupEntry::decode(entry.encode()).expect("a freshly encoded entry decodes")
+}
+
+fn detached_result(result: &OpResult) -> OpResult {
+    let OpResult::Object(Some(object)) = result else {
+        return result.clone();
+    };
+    let components = object.components.iter().map(|component| Component {
+        name: Bytes::copy_from_slice(&component.name),
+        value: match &component.value {
+            Value::Data(data) => Value::Data(Bytes::copy_from_slice(data)),
+            Value::Counter(counter) => Value::Counter(*counter),
+        },
+        pair: component.pair,
+    });
+    let (last, components) = (object.last, components.collect());
+    OpResult::Object(Some(Object { last, components }.into()))
 }
