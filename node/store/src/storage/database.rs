@@ -16,7 +16,7 @@ use super::drain::Draining;
 use super::durability::{Durability, Syncing};
 use super::feature_level::StoredLevel;
 use super::flush::Flushing;
-use super::keys::{self, Family, KeyRange};
+use super::keys::{Family, KeyRange};
 use super::pace::Backlog;
 use super::report::WriteFailure;
 use super::rocks::Rocks;
@@ -228,11 +228,10 @@ impl Database {
         family: Family,
         key: &[u8],
     ) -> Result<Option<Value>, rocksdb::Error> {
-        if let Some(value) = self.deferred.get(keys::owner(key), family, key) {
-            return Ok(value);
-        }
-        let value = self.db.get_pinned_cf(self.family(family), key)?;
-        Ok(value.map(|value| Value::Stored(Bytes::copy_from_slice(&value))))
+        self.deferred.get_or(family, key, || {
+            let value = self.db.get_pinned_cf(self.family(family), key)?;
+            Ok(value.map(|value| Value::Stored(Bytes::copy_from_slice(&value))))
+        })
     }
 
     /// Like [`ReadView::page`], for a range within the shard.

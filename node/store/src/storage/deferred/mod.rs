@@ -26,6 +26,7 @@
 //!    on what RocksDB has: the object of a plain put follows from the record alone.
 //! 4. The same holds for logs, although the two layers may cut them into different runs (`bulk`).
 
+mod absent;
 mod bulk;
 mod drain_state;
 mod gaps;
@@ -42,8 +43,9 @@ pub(super) use log::{ALL_VERSIONS, Logs, Versions};
 pub(super) use sorted::{Entries, Sorted, Value};
 
 use super::changes::{Change, Encoded, Entry};
-use super::keys::Family;
+use super::keys::{self, Family};
 use crate::journal::Checkpoint;
+use absent::AbsentKeys;
 use drain_state::DrainState;
 use parking_lot::RwLock;
 use rustc_hash::FxHashMap;
@@ -56,6 +58,7 @@ const GAP_AGE_MAX: usize = 4_096;
 #[derive(Debug)]
 pub(super) struct Deferred {
     layers: RwLock<Layers>,
+    absent: AbsentKeys,
     /// The size at which the young layer is drained. At twice this size, writes wait for the drain.
     pub bytes_max: usize,
     pub drain: DrainState,
@@ -69,7 +72,7 @@ struct Layers {
     is_drained: bool,
     /// The number of times that the young layer became the old one.
     rotations: u64,
-    /// True once all writes pass through here. Before that, gaps could not be kept true.
+    /// True once all writes pass through here. Before that, gaps and absent keys could not be kept true.
     sees_all_writes: bool,
     gaps: FxHashMap<ShardId, Arc<Gaps>>,
 }
@@ -135,6 +138,7 @@ impl Deferred {
     pub fn new(bytes_max: usize) -> Deferred {
         Deferred {
             layers: RwLock::default(),
+            absent: AbsentKeys::new(),
             bytes_max,
             drain: DrainState::default(),
         }
@@ -166,11 +170,24 @@ impl Deferred {
         false
     }
 
-    /// Looks up a key outside the log. `Some(None)` is a deleted key. `None` means that the caller must read RocksDB.
-    pub fn get(&self, shard: ShardId, family: Family, key: &[u8]) -> Option<Option<Value>> {
-        let layers = self.layers.read();
+    /// Looks up a key outside the log. `read` reads it from RocksDB, if that is necessary.
+    pub fn get_or<E>(
+        &self,
+        family: Family,
+        key: &[u8],
+        read: impl FnOnce() -> Result<Option<Value>, E>,
+    ) -> Result<Option<Value>, E> {
+        let (shard, layers) = (keys::owner(key), self.layers.read());
         let young = layers.young.get(shard, family, key);
-        young.or_else(|| layers.old.as_ref()?.get(shard, family, key))
+        if let Some(value) = young.or_else(|| layers.old.as_ref()?.get(shard, family, key)) {
+            return Ok(value);
+        }
+        let (rotations, sees_all_writes) = (layers.rotations, layers.sees_all_writes);
+        drop(layers);
+        match family == Family::Objects && sees_all_writes {
+            true => self.absent.read_through(key, rotations, read),
+            false => read(),
+        }
     }
 
     /// Returns the shard's deferred changes in these families, with a RocksDB snapshot that is consistent with them.

@@ -437,3 +437,34 @@ fn on_a_full_disk_the_journal_accepts_one_more_layer_than_rocksdb() {
     };
     assert_eq!((0..10).take_while(is_accepted).count(), 4);
 }
+
+#[test]
+fn an_absent_object_is_read_once_and_found_after_it_was_written() {
+    let (_dir, database) = open_new();
+    let (family, at) = (Family::Objects, key(SHARD, 1));
+    assert_eq!(database.find(family, &at).unwrap(), None);
+    let cached = database.deferred.get_or(family, &at, || Err("read again"));
+    assert!(matches!(cached, Ok(None)));
+    write_key(&database, family, 1, "new".into());
+    // The object is in the young layer, then in the old one, and then only in RocksDB.
+    for _ in 0..3 {
+        assert_eq!(database.find(family, &at).unwrap(), Some("new".into()));
+        write_key(&database, family, 2, "other".into());
+        database.drain().unwrap();
+    }
+}
+
+#[test]
+fn a_read_that_drains_overtake_does_not_hide_the_object() {
+    let (_dir, database) = open_new();
+    let (family, at) = (Family::Objects, key(SHARD, 1));
+    let overtaken = database.deferred.get_or(family, &at, || {
+        for number in [1, 2] {
+            write_key(&database, family, number, "new".into());
+            database.drain().unwrap();
+        }
+        Ok::<_, ()>(None)
+    });
+    assert!(matches!(overtaken, Ok(None)));
+    assert_eq!(database.find(family, &at).unwrap(), Some("new".into()));
+}
