@@ -6,6 +6,7 @@
 //! explanation. No client gets more than its [share](crate::share), a per-client limit on connections, requests and
 //! bytes.
 
+mod coalesced;
 mod connection;
 mod counted;
 mod identified;

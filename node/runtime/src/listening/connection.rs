@@ -1,5 +1,6 @@
 //! An accepted connection: enforces the timeout for its first bytes (the preface), and detects its protocol from them.
 
+use super::coalesced::Holdable;
 use super::write_timeout::WriteTimeout;
 use crate::share::ConnectionSlot;
 use crate::tls::{Caller, ServerStream};
@@ -153,6 +154,13 @@ impl Connection {
             Some(timeout) => timeout.check(context, written),
             None => written,
         }
+    }
+}
+
+impl Holdable for Connection {
+    /// True for HTTP/2. With HTTP/1, hyper starts the timeout for the next request when a flush ends.
+    fn may_hold_writes(&self) -> bool {
+        self.preface_wait.is_none() && self.write_timeout.is_none()
     }
 }
 

@@ -3,11 +3,13 @@
 //! tonic's server would do the same, but it polls a shutdown signal whenever a connection has work, and wraps each body
 //! in further boxes. A stream of small messages would pay for both with every message.
 
+use super::coalesced::Coalesced;
 use super::connection::Connection;
 use super::counted::ResponseBody;
 use super::identified::IdentityLayer;
 use crate::config::Network;
 use crate::on_wake::OnWake;
+use axum::BoxError;
 use axum::http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -16,6 +18,7 @@ use hyper_util::server::conn::auto::Builder;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::Sleep;
@@ -107,14 +110,20 @@ impl Server {
             request.extensions_mut().insert(caller.clone());
             respond(services.clone(), request)
         });
+        let (connection, sender) = Coalesced::pair(connection);
         let mut serving = pin!(self.0.serve_connection(TokioIo::new(connection), service));
         let mut closing = Some(OnWake::new(Box::pin(closing.changed())));
-        let served = poll_fn(|context| {
+        let served = poll_fn(|context| -> Poll<Result<(), BoxError>> {
             let closed = closing.take_if(|closing| Pin::new(closing).poll(context).is_ready());
             if closed.is_some() {
                 serving.as_mut().graceful_shutdown();
             }
-            serving.as_mut().poll(context)
+            let served = serving.as_mut().poll(context);
+            match sender.poll_send(context) {
+                Poll::Ready(Err(error)) => Poll::Ready(Err(error.into())),
+                // A blocked write wakes this task later. An orderly shutdown has waited for the held bytes.
+                _ => served,
+            }
         });
         if let Err(error) = served.await {
             tracing::debug!(%error, "connection failed");
