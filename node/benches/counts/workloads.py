@@ -49,6 +49,14 @@ WORKLOADS = {
             stages=_READ_STAGES,
         ),
         Workload("etcd", setup=("etcd", "enable"), load=("bench", "etcd")),
+        Workload(
+            "etcd_get",
+            setup=("etcd", "enable"),
+            load=("bench", "etcd", "--gets"),
+            metric="understudy_reads_primary_total",
+            increments=1,
+            stages=_READ_STAGES,
+        ),
         Workload("client", stages=(), profiles_client=True),
     )
 }

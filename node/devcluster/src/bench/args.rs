@@ -78,7 +78,7 @@ pub enum Kind {
     Idempotency(IdempotencyArgs),
     /// How long it takes to delete many objects that expire at the same moment, and how much that delays other writes
     Expiry(ExpiryArgs),
-    /// Throughput and latency of puts through the etcd v3 API of a running cluster
+    /// Throughput and latency of puts or gets through the etcd v3 API of a running cluster
     Etcd(EtcdArgs),
 }
 
@@ -287,7 +287,10 @@ pub struct EtcdArgs {
     /// All nodes of a cluster on which `understudy etcd enable` has run, http://host:port
     #[arg(long, required = true, value_delimiter = ',', value_name = "LIST")]
     pub endpoints: Vec<String>,
-    /// Clients. Each has its own connection and one put in flight
+    /// Write each key once, and then measure linearizable gets instead of puts
+    #[arg(long)]
+    pub gets: bool,
+    /// Clients. Each has its own connection and one request in flight
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=2_000))]
     clients: u32,
     /// Bytes of a value
@@ -309,6 +312,7 @@ impl EtcdArgs {
         Workload {
             clients: self.clients,
             in_flight: 1,
+            puts: if self.gets { 0.0 } else { 1.0 },
             value_size: self.value_size,
             keys: self.keys,
             duration: self.duration,
