@@ -72,9 +72,10 @@ async fn run_and_prefetch(next: Next, request: Request) -> Response {
 
 type NextFrame = Option<Result<Frame<Bytes>, axum::Error>>;
 
-struct PrefetchedBody {
-    first: NextFrame,
-    rest: Body,
+/// A body whose first frame was polled already.
+pub(super) struct PrefetchedBody {
+    pub first: NextFrame,
+    pub rest: Body,
 }
 
 impl HttpBody for PrefetchedBody {

@@ -443,7 +443,7 @@ async fn serve(
     let etcd_server = EtcdServer::new(node.clone(), process_has_tls, config.etcd.clone());
     etcd_server.add_to(&mut routes);
     let etcd_over_http = etcd::gateway::router(etcd_server.clone());
-    let lease_expiry = tokio::spawn(etcd::expiry::run(etcd_server));
+    let lease_expiry = tokio::spawn(etcd::expiry::run(etcd_server.clone()));
     let over_http = http::Services::new(
         ObjectsServer::new(node.clone()),
         RequestLogServer::new(node.clone()),
@@ -455,6 +455,7 @@ async fn serve(
         .merge(over_http.router())
         .merge(etcd_over_http)
         .layer(from_fn_with_state(main_runtime, long_calls::run_elsewhere));
+    let routes = etcd::direct::add_routes(routes, etcd_server);
     let routes = ports.public(
         Routes::from(routes),
         "for the data, also over HTTP as its /openapi.json says; managers answer for the cluster",

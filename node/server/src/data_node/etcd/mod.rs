@@ -14,6 +14,7 @@ mod answer;
 mod auth;
 mod caller;
 mod cluster;
+pub mod direct;
 mod election;
 mod execute;
 pub mod expiry;
