@@ -1,5 +1,5 @@
-//! The server's side of the identity check: refuses a request that is for another cluster or member, and names this process in every
-//! response. `understudy_client::identity` describes the whole mechanism, and has the caller's side.
+//! The server's side of the identity check: refuses a request that is for another cluster or member, and names this process in its
+//! responses. `understudy_client::identity` describes the whole mechanism, and has the caller's side.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use std::cell::RefCell;
@@ -29,6 +29,8 @@ const HEARTBEAT: &str = "/understudy.v1.Heartbeat/";
 /// This call finds out which manager is at an address, so every manager has to respond.
 const GREET: &str = "/understudy.v1.Raft/Greet";
 
+const ETCD_KV: &str = "/etcdserverpb.KV/";
+
 const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_HEADER);
 const MEMBER: HeaderName = HeaderName::from_static(MEMBER_HEADER);
 const MISMATCH: HeaderName = HeaderName::from_static(MISMATCH_HEADER);
@@ -49,6 +51,12 @@ pub(crate) struct Refusal {
     pub failure: Failure,
     /// `None` if a header is malformed.
     pub mismatch: Option<Mismatch>,
+}
+
+/// Whether the request is a key-value call of an etcd client, which names no ids and would not read them. Its response
+/// has etcd's own ids, and two more headers would be a large part of its cost.
+pub(crate) fn ignores_ids(path: &str, request: &HeaderMap) -> bool {
+    path.starts_with(ETCD_KV) && !request.contains_key(CLUSTER) && !request.contains_key(MEMBER)
 }
 
 impl OwnId {
@@ -152,6 +160,19 @@ mod tests {
             (manager(THEIRS, 2), GREET, None),
         ] {
             assert_eq!(check(own, expected, path), mismatch, "{expected:?} {path}");
+        }
+    }
+
+    #[test]
+    fn an_etcd_call_is_checked_if_it_names_an_id() {
+        let (put, mut headers) = ("/etcdserverpb.KV/Put", HeaderMap::new());
+        assert!(ignores_ids(put, &headers) && !ignores_ids(STATUS, &headers));
+        for expected in [
+            ServerId::any_member(OURS),
+            ServerId::new(None, MemberId::Relay),
+        ] {
+            expected.write(&mut headers);
+            assert!(!ignores_ids(put, &headers));
         }
     }
 

@@ -4,7 +4,7 @@
 //! the caller would stop instead of trying another server.
 
 use super::counted::{GuardLayer, ResponseBody, is_grpc, refusal, unguarded};
-use crate::identity::{OwnId, Refusal};
+use crate::identity::{OwnId, Refusal, ignores_ids};
 use axum::body::Body;
 use axum::http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -21,6 +21,9 @@ impl IdentityLayer {
     }
 
     pub async fn call(&mut self, request: Request<Incoming>) -> Response<ResponseBody> {
+        if ignores_ids(request.uri().path(), request.headers()) {
+            return self.inner.call(request).await;
+        }
         let checked = self.own.check(request.uri().path(), request.headers());
         let mismatch = checked.as_ref().err().and_then(|refusal| refusal.mismatch);
         let mut response = match checked {
