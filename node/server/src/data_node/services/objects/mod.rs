@@ -61,7 +61,7 @@ impl ObjectsServer {
 
 /// Entry points for the services of other protocols on the same port.
 impl ObjectsServer {
-    /// Runs a write. The write continues if the caller drops the future.
+    /// Runs a write in the caller's task. If the future is dropped, the write may still take effect.
     pub async fn execute_for(
         &self,
         caller: &Principal,
@@ -70,8 +70,7 @@ impl ObjectsServer {
         caller.check(&request)?;
         let arrived = self.node.stall.arrived(clock::now());
         let trace = Trace::begin(&self.node, &request, None);
-        self.spawn_write(caller.clone(), request, arrived, trace, None)
-            .await
+        write::run(&self.node, caller, request, arrived, trace, || false).await
     }
 
     /// Runs a write in its own task. If the future is dropped, the current attempt continues, even if it was forwarded,
