@@ -19,7 +19,7 @@ use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{
     COMPUTED_ANSWER_BYTES_MAX, COMPUTED_BYTES_MAX, COMPUTED_CONTENT_BYTES_MAX,
-    COMPUTED_OBJECTS_MAX, KEY_BYTES_MAX, OPS_PER_REQUEST_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX,
+    COMPUTED_OBJECTS_MAX, KEY_BYTES_MAX, OPS_PER_REQUEST_MAX, REQUEST_BYTES_MAX,
 };
 
 /// The result of a function call: its return value, and the objects that it read, so that they need not be read again.
@@ -99,7 +99,8 @@ fn panicked(function: &str) -> Failure {
 }
 
 /// Applies the size limits of client requests to the function's result, with a separate limit on the number of
-/// operations.
+/// operations. One value may fill the whole result: records, messages and pages are bounded by the sizes of requests and
+/// objects, and no reader of stored data limits a single value.
 fn check_result(Computed { ops, answer }: &Computed) -> Result<(), Failure> {
     let bytes = ops.iter().map(Op::size).sum();
     for (what, size, limit) in [
@@ -112,7 +113,7 @@ fn check_result(Computed { ops, answer }: &Computed) -> Result<(), Failure> {
         }
     }
     for op in ops {
-        let (key, rest) = (op.key(), op.size() - op.key().len());
+        let key = op.key();
         if key.is_empty() || is_reserved(key) || matches!(op, Op::Get { .. } | Op::Expire { .. }) {
             return Err(Failure::no(
                 Reason::Internal,
@@ -121,9 +122,6 @@ fn check_result(Computed { ops, answer }: &Computed) -> Result<(), Failure> {
         }
         if key.len() > KEY_BYTES_MAX {
             return Err(Failure::too_large("key", key.len(), KEY_BYTES_MAX));
-        }
-        if rest > VALUE_BYTES_MAX {
-            return Err(Failure::too_large("value", rest, VALUE_BYTES_MAX));
         }
     }
     Ok(())
