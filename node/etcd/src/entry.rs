@@ -70,13 +70,14 @@ impl Entry {
         entry.ok_or_else(|| refused("has a component m that no etcd client wrote"))
     }
 
-    /// Appends the operations that store this entry under `key`.
-    pub fn write(&self, key: &Bytes, ops: &mut Vec<Op>) {
+    /// Appends the operations that store this entry under `key`. An entry that replaces an object that a tombstone hides
+    /// always gets metadata, which tells watchers that the old object was no previous value.
+    pub fn write(&self, key: &Bytes, replaces_hidden: bool, ops: &mut Vec<Op>) {
         ops.push(Op::Put {
             key: key.clone(),
             value: self.value.clone(),
         });
-        if self.version == 1 && self.lease == 0 {
+        if self.version == 1 && self.lease == 0 && !replaces_hidden {
             return;
         }
         let mut metadata = Vec::with_capacity(12);

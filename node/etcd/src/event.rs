@@ -42,6 +42,9 @@ pub fn event(
         Some(_) => EventType::Put,
         None => EventType::Delete,
     };
+    // If an etcd client created the key, any old object was hidden by a tombstone.
+    let is_created = kv.version == 1 && after.is_some_and(|after| after.metadata.is_some());
+    let before = before.filter(|_| !is_created);
     Some(Event {
         r#type: kind.into(),
         kv: Some(kv),

@@ -6,12 +6,12 @@
 
 use crate::messages::answer::Kind as Answered;
 use crate::messages::command::Kind;
-use crate::messages::{Answer, Command, Shown};
+use crate::messages::{Answer, Command, Deferred, Shown};
 use crate::refusal::{self, Abort};
 use crate::state::Overlay;
-use crate::transaction::{check as check_transaction, transaction};
+use crate::transaction::{as_transaction, check as check_transaction, transaction};
 use crate::write::{check_lease, check_put, check_put_state, delete_range, put};
-use crate::{alarm, auth, lease, range};
+use crate::{alarm, auth, lease, range, tombstone};
 use bytes::Bytes;
 use prost::Message;
 use understudy_proto::failure::Failure;
@@ -45,13 +45,16 @@ impl Functions for EtcdFunctions {
 fn etcd(input: &Bytes, state: &mut dyn State) -> Result<Computed, Failure> {
     let malformed = |why: &str| Failure::field("call.input", why);
     let command = Command::decode(input.clone()).map_err(|error| malformed(&error.to_string()))?;
+    let state = Overlay::new(state, command.reads());
     let request = command.kind.ok_or_else(|| {
         malformed(
             "this node has an older version, which does not know this request; try another node",
         )
     })?;
     let credentials = command.shown.unwrap_or_default();
-    let (kind, ops) = match execute(Overlay::new(state), &credentials, &request) {
+    let result = validate(&request, command.txn_ops_max)
+        .and_then(|()| execute(state, &credentials, &request));
+    let (kind, ops) = match result {
         Ok(result) => result,
         Err(Abort::Refused(refused)) => (Answered::Refusal(refused.into()), Vec::new()),
         Err(Abort::Failed(failure)) => return Err(failure),
@@ -77,7 +80,6 @@ fn execute(
     credentials: &Shown,
     request: &Kind,
 ) -> Result<(Answered, Vec<Op>), Abort> {
-    validate(request)?;
     let caller = auth::check(&mut state, credentials, request)?;
     let response = run(&mut state, request, credentials.now_s)?;
     let mut ops = state.into_ops();
@@ -86,18 +88,28 @@ fn execute(
 }
 
 /// Rejects requests that are invalid regardless of the state and the caller.
-fn validate(request: &Kind) -> Result<(), Abort> {
+fn validate(request: &Kind, txn_ops_max: u32) -> Result<(), Abort> {
     match request {
         Kind::Range(request) if request.key.is_empty() => Err(refusal::EMPTY_KEY.into()),
         Kind::DeleteRange(request) if request.key.is_empty() => Err(refusal::EMPTY_KEY.into()),
         Kind::Put(request) => check_put(request),
-        Kind::Txn(request) => check_transaction(request),
+        Kind::Txn(request) => check_transaction(request, txn_ops_max),
         _ => Ok(()),
     }
 }
 
 fn run(state: &mut Overlay<'_>, request: &Kind, now_s: u64) -> Result<Answered, Abort> {
+    if state.is_deferred()
+        && let Some(request) = as_transaction(request)
+    {
+        return Ok(Answered::Deferred(Deferred {
+            revision_before: state.revision(),
+            response: Some(transaction(state, &request)?),
+            has_tombstone: state.has_new_tombstone(),
+        }));
+    }
     Ok(match request {
+        Kind::Sweep(request) => Answered::Swept(tombstone::sweep(state, *request)?),
         Kind::Range(request) => Answered::Range(range::range(state, request)?),
         Kind::Put(request) => {
             // Outside a transaction, etcd checks the lease first.

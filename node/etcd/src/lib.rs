@@ -6,8 +6,9 @@
 //!
 //! - `namespace` defines the key layout, and `entry` maps an object to an etcd key-value.
 //! - `event` builds the events for watchers.
-//! - `range` finds and sorts keys, `write` puts and deletes them, and `transaction` combines these with comparisons.
+//! - `range` finds keys, `select` sorts them, `write` changes them, and `transaction` combines these with comparisons.
 //!   `overlap` rejects transactions that write a key twice.
+//! - `tombstone` deletes large ranges, and [`index`] finds the keys of large ranges and of older revisions.
 //! - `lease` has leases and the compacted revision, and `alarm` has alarms.
 //! - `auth` has users, roles and permission checks.
 //! - `refusal` has etcd's exact errors.
@@ -17,13 +18,16 @@ mod auth;
 mod entry;
 mod event;
 mod function;
+pub mod index;
 pub mod json;
 mod lease;
 mod namespace;
 mod overlap;
 mod range;
 pub mod refusal;
+mod select;
 mod state;
+mod tombstone;
 mod transaction;
 mod write;
 
@@ -36,10 +40,12 @@ pub use event::{ObjectState, event};
 pub use function::{ETCD, ETCD_LEASE, EtcdFunctions};
 pub use lease::{TTL_MAX, TTL_MIN, ttl_within_bounds};
 pub use namespace::{
-    AUTH, COMPACTED, Keys, all_leases, attached_keys, lease_of, to_shard_key, to_user_key,
+    AUTH, COMPACTED, Keys, TOMBSTONES, all_leases, attached_keys, lease_of, to_shard_key,
+    to_user_key,
 };
-pub use range::select;
-pub use transaction::check as check_transaction;
+pub use select::{has_filter, select};
+pub use tombstone::{SWEEP_CURSOR, Tombstone};
+pub use transaction::{as_transaction, check as check_transaction};
 
 /// The generated messages, clients and servers.
 #[allow(clippy::all, missing_debug_implementations)]

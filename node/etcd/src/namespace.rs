@@ -6,6 +6,7 @@
 //! | `fe l ID` | a lease: its time to live in seconds, as decimal digits |
 //! | `fe k ID KEY` | nothing: the lease has this key |
 //! | `fe c` | the compacted revision, as decimal digits |
+//! | `fe d` | the range tombstones and the sweep's cursor, as components |
 //! | `fe n` | the alarms, as an `AlarmResponse` |
 //! | `fe a` | whether authentication is on, as an `AuthState` |
 //! | `fe u NAME`, `fe r NAME`, `fe t HASH` | a `User`, a `Role`, a `Token` |
@@ -23,6 +24,8 @@ const INTERNAL: u8 = 0xfe;
 pub const COMPACTED: &[u8] = &[INTERNAL, b'c'];
 /// The key of the authentication state.
 pub const AUTH: &[u8] = &[INTERNAL, b'a'];
+/// The key of the range tombstones.
+pub const TOMBSTONES: &[u8] = &[INTERNAL, b'd'];
 /// The key of the alarms.
 pub const ALARMS: &[u8] = &[INTERNAL, b'n'];
 /// The key prefix of all leases.

@@ -3,9 +3,15 @@
 //! The two are kept apart, because an etcd transaction reads its own writes, but its comparisons see the state at its
 //! start. *Internal* objects are this package's own: leases, users and so on.
 
+mod ranges;
+
+pub use ranges::{SMALL_BYTES, SMALL_KEYS};
+
 use crate::entry::{Entry, decode_message, parse_number};
-use crate::namespace::{Keys, lease_key};
+use crate::messages::Reads;
+use crate::namespace::{Keys, TOMBSTONES, lease_key};
 use crate::refusal::Abort;
+use crate::tombstone::{self, Tombstone};
 use bytes::Bytes;
 use prost::Message;
 use std::collections::BTreeMap;
@@ -21,16 +27,39 @@ pub struct Overlay<'a> {
     order: Vec<Bytes>,
     /// The operations on internal objects.
     internal_ops: Vec<Op>,
+    reads: Reads,
+    /// The number and size of the objects that small reads may still take.
+    small_budget: (usize, usize),
+    /// Read when the command first finds a client's key.
+    tombstones: Option<Vec<Tombstone>>,
+    /// The hidden keys that the command has read, with their leases.
+    hidden: BTreeMap<Bytes, i64>,
+    /// The ranges of the command's own tombstone.
+    new_tombstone: Vec<Keys>,
 }
 
 impl<'a> Overlay<'a> {
-    pub fn new(base: &'a mut dyn State) -> Overlay<'a> {
+    pub fn new(base: &'a mut dyn State, reads: Reads) -> Overlay<'a> {
         Overlay {
             base,
             written: BTreeMap::new(),
             order: Vec::new(),
             internal_ops: Vec::new(),
+            reads,
+            small_budget: (SMALL_KEYS, SMALL_BYTES),
+            tombstones: None,
+            hidden: BTreeMap::new(),
+            new_tombstone: Vec::new(),
         }
+    }
+
+    /// Whether the calling node reads the keys and values of the response.
+    pub fn is_deferred(&self) -> bool {
+        self.reads == Reads::Deferred
+    }
+
+    pub fn has_new_tombstone(&self) -> bool {
+        !self.new_tombstone.is_empty()
     }
 
     /// Returns the revision before the command.
@@ -56,7 +85,7 @@ impl<'a> Overlay<'a> {
     }
 
     pub fn has_written(&self) -> bool {
-        !self.written.is_empty() || !self.internal_ops.is_empty()
+        !self.written.is_empty() || !self.internal_ops.is_empty() || self.has_new_tombstone()
     }
 
     /// Reads an internal object.
@@ -85,6 +114,17 @@ impl<'a> Overlay<'a> {
         Ok(self.base.range(from, Some(to))?)
     }
 
+    /// Returns the first objects of a range, hidden ones included, and whether these are all.
+    pub fn first_objects(
+        &mut self,
+        from: &[u8],
+        to: &[u8],
+        keys: usize,
+        bytes: usize,
+    ) -> Result<(Vec<(Bytes, Object)>, bool), Abort> {
+        Ok(self.base.first(from, Some(to), keys, bytes)?)
+    }
+
     /// Returns the first keys of a range of internal objects, and whether these are all.
     pub fn first_keys(
         &mut self,
@@ -104,7 +144,7 @@ impl<'a> Overlay<'a> {
     }
 
     /// Returns the entry of a key that is attached to the lease, and its object's size. The entry is `None` if a native
-    /// client has written or deleted the key since, which detaches it.
+    /// client has written or deleted the key since, which detaches it, or if a tombstone hides the key.
     pub fn entry_of_lease(
         &mut self,
         key: &Bytes,
@@ -113,8 +153,11 @@ impl<'a> Overlay<'a> {
         let Some(object) = self.base.get(key)? else {
             return Ok((None, 0));
         };
-        let entry = Entry::from_object(key, &object).ok();
-        Ok((entry.filter(|entry| entry.lease == lease), object.size()))
+        let entry = match Entry::from_object(key, &object) {
+            Ok(entry) if entry.lease == lease => self.unless_hidden(key, entry)?,
+            _ => None,
+        };
+        Ok((entry, object.size()))
     }
 
     pub fn write_internal(&mut self, op: Op) {
@@ -126,49 +169,46 @@ impl<'a> Overlay<'a> {
         if let Some(written) = self.written.get(key) {
             return Ok(written.clone());
         }
-        self.entry_before(key)
+        let mut entry = self.entry_before(key)?;
+        let is_deleted = self.new_tombstone.iter().any(|keys| keys.contains(key));
+        if let Some(entry) = entry.take_if(|_| is_deleted) {
+            self.hidden.insert(key.clone(), entry.lease);
+        }
+        Ok(entry)
     }
 
     /// Reads a client's key as it was before the command.
     pub fn entry_before(&mut self, key: &Bytes) -> Result<Option<Entry>, Abort> {
-        let found = self.base.get(key)?;
-        let entry = found.map(|object| Entry::from_object(key, &object));
-        Ok(entry.transpose()?)
+        match self.base.get(key)? {
+            Some(object) => self.unless_hidden(key, Entry::from_object(key, &object)?),
+            None => Ok(None),
+        }
     }
 
-    /// Reads a range in key order, including the command's own writes.
-    pub fn entries(&mut self, keys: &Keys) -> Result<Vec<(Bytes, Entry)>, Abort> {
-        let before = self.entries_before(keys)?;
-        if self.written.is_empty() {
-            return Ok(before);
-        }
-        let mut entries: BTreeMap<Bytes, Entry> = before.into_iter().collect();
-        for (key, written) in self.written.iter().filter(|(key, _)| keys.contains(key)) {
-            match written {
-                Some(entry) => entries.insert(key.clone(), entry.clone()),
-                None => entries.remove(key),
-            };
-        }
-        Ok(entries.into_iter().collect())
+    /// Returns the lease of a hidden key that the command has read, or 0.
+    pub fn lease_of_hidden(&self, key: &Bytes) -> i64 {
+        self.hidden.get(key).copied().unwrap_or(0)
     }
 
-    pub fn entries_before(&mut self, keys: &Keys) -> Result<Vec<(Bytes, Entry)>, Abort> {
-        let found = match keys {
-            Keys::One(key) => {
-                let entry = self.entry_before(key)?;
-                return Ok(entry
-                    .map(|entry| (key.clone(), entry))
-                    .into_iter()
-                    .collect());
-            }
-            Keys::Range(from, to) if from >= to => Vec::new(),
-            Keys::Range(from, to) => self.base.range(from, Some(to))?,
-        };
-        let entries = found.into_iter().map(|(key, object)| {
-            let entry = Entry::from_object(&key, &object)?;
-            Ok((key, entry))
-        });
-        entries.collect()
+    /// Returns the tombstones before the command, oldest first.
+    pub fn tombstones(&mut self) -> Result<&[Tombstone], Abort> {
+        if self.tombstones.is_none() {
+            let object = self.base.get(&Bytes::from_static(TOMBSTONES))?;
+            self.tombstones = Some(object.as_ref().map(Tombstone::all_in).unwrap_or_default());
+        }
+        Ok(self.tombstones.as_deref().unwrap_or_default())
+    }
+
+    fn unless_hidden(&mut self, key: &Bytes, entry: Entry) -> Result<Option<Entry>, Abort> {
+        if self
+            .tombstones()?
+            .iter()
+            .any(|it| it.hides(key, entry.modified))
+        {
+            self.hidden.insert(key.clone(), entry.lease);
+            return Ok(None);
+        }
+        Ok(Some(entry))
     }
 
     pub fn write(&mut self, key: Bytes, entry: Option<Entry>) {
@@ -182,9 +222,12 @@ impl<'a> Overlay<'a> {
         let mut ops = Vec::with_capacity(self.written.len() + self.internal_ops.len());
         for key in &self.order {
             match &self.written[key] {
-                Some(entry) => entry.write(key, &mut ops),
+                Some(entry) => entry.write(key, self.hidden.contains_key(key), &mut ops),
                 None => ops.push(Op::Delete { key: key.clone() }),
             }
+        }
+        if self.has_new_tombstone() {
+            ops.push(tombstone::store(&self.new_tombstone, self.next_revision()));
         }
         ops.extend(self.internal_ops);
         ops

@@ -1,6 +1,7 @@
 //! etcd transactions: evaluates the comparisons against the state before the transaction, then runs the chosen branch.
 
 use crate::entry::Entry;
+use crate::messages::command::Kind;
 use crate::messages::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::messages::etcdserverpb::request_op::Request;
 use crate::messages::etcdserverpb::response_op::Response;
@@ -20,9 +21,28 @@ const OPS_MAX: usize = 128;
 /// The maximum nesting depth of transactions, so that a request cannot overflow the stack.
 const DEPTH_MAX: usize = 32;
 
-/// Runs the checks that do not depend on the state.
-pub fn check(request: &TxnRequest) -> Result<(), Abort> {
-    check_form(request, 0, OPS_MAX)?;
+/// Returns the transaction that does the same as a command, if there is one and the command can write.
+pub fn as_transaction(command: &Kind) -> Option<TxnRequest> {
+    let request = Some(match command {
+        Kind::Txn(request) => return Some(request.clone()),
+        Kind::Put(request) => Request::RequestPut(request.clone()),
+        Kind::DeleteRange(request) => Request::RequestDeleteRange(request.clone()),
+        _ => return None,
+    });
+    Some(TxnRequest {
+        success: vec![RequestOp { request }],
+        ..TxnRequest::default()
+    })
+}
+
+/// Runs the checks that do not depend on the state. If `ops_max` is 0, etcd's default applies.
+pub fn check(request: &TxnRequest, ops_max: u32) -> Result<(), Abort> {
+    let ops_max = if ops_max == 0 {
+        OPS_MAX
+    } else {
+        ops_max as usize
+    };
+    check_form(request, 0, ops_max)?;
     overlap::check(&request.success)?;
     overlap::check(&request.failure)
 }
@@ -99,7 +119,8 @@ fn compare(
 }
 
 fn holds(state: &mut Overlay<'_>, compare: &Compare) -> Result<bool, Abort> {
-    let found = state.entries_before(&Keys::new(&compare.key, &compare.range_end))?;
+    let keys = Keys::new(&compare.key, &compare.range_end);
+    let found = state.entries_to_compare(&keys, |entry| !entry_matches(compare, entry))?;
     if found.is_empty() {
         let absent = Entry {
             value: Bytes::new(),

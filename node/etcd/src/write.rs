@@ -57,13 +57,16 @@ pub fn put(state: &mut Overlay<'_>, request: &PutRequest) -> Result<PutResponse,
             _ => request.lease,
         },
     };
-    let old_lease = old.as_ref().map_or(0, |old| old.lease);
+    let old_lease = match &old {
+        Some(old) => old.lease,
+        None => state.lease_of_hidden(&key),
+    };
     attach(state, &key, old_lease, new.lease);
     state.write(key.clone(), Some(new));
     Ok(PutResponse {
         header: header(revision),
         prev_kv: old
-            .filter(|_| request.prev_kv)
+            .filter(|_| request.prev_kv && !state.is_deferred())
             .map(|old| old.into_key_value(&key)),
     })
 }
@@ -72,12 +75,13 @@ pub fn delete_range(
     state: &mut Overlay<'_>,
     request: &DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, Abort> {
-    let found = state.entries(&Keys::new(&request.key, &request.range_end))?;
+    let found = state.entries_to_delete(Keys::new(&request.key, &request.range_end))?;
     for (key, entry) in &found {
         delete(state, key, entry);
     }
     let deleted = found.len() as i64;
-    let previous = found.into_iter().filter(|_| request.prev_kv);
+    let with_previous = request.prev_kv && !state.is_deferred();
+    let previous = found.into_iter().filter(|_| with_previous);
     Ok(DeleteRangeResponse {
         header: header(state.visible_revision()),
         deleted,

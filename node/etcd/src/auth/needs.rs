@@ -41,6 +41,7 @@ pub fn check(
 fn needs_no_user(request: &Kind) -> bool {
     match request {
         Kind::Expire(_) | Kind::KeepAlive(_) => true,
+        Kind::Sweep(_) => true,
         Kind::Auth(request) => matches!(request.kind, Some(Auth::PasswordOf(_) | Auth::Login(_))),
         _ => false,
     }
@@ -61,6 +62,7 @@ fn is_permitted(
         Kind::TimeToLive(request) => !request.keys || covers_lease(state, &user.reads, request.id)?,
         Kind::Grant(_) | Kind::Expire(_) | Kind::KeepAlive(_) => true,
         Kind::Compact(_) => false,
+        Kind::Sweep(_) => true,
         Kind::Alarm(request) => request.action() == AlarmAction::Get,
         Kind::Auth(request) => match &request.kind {
             Some(Auth::UserGet(request)) => request.name == user.name,

@@ -8,7 +8,7 @@ mod random;
 use crate::messages::answer::Kind as Answered;
 use crate::messages::command::Kind;
 use crate::messages::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
-use crate::messages::{Answer, Command, Refusal, Shown};
+use crate::messages::{Answer, Command, Reads, Refusal, Shown};
 use crate::{ETCD, EtcdFunctions};
 use bytes::Bytes;
 use prost::Message;
@@ -29,6 +29,7 @@ pub struct Shard {
     pub version: u64,
     /// The caller's credentials.
     pub credentials: Option<Shown>,
+    pub reads: Reads,
 }
 
 impl State for Shard {
@@ -77,6 +78,8 @@ impl Shard {
         let input = Command {
             kind,
             shown: credentials,
+            reads: self.reads.into(),
+            ..Command::default()
         }
         .encode_to_vec()
         .into();

@@ -440,7 +440,13 @@ async fn serve(
         .await
         .map_err(RoleError::Failed)?;
     add_public(&mut routes, &node);
-    let etcd_server = EtcdServer::new(node.clone(), process_has_tls, config.etcd.clone());
+    let etcd_server = EtcdServer::new(
+        node.clone(),
+        process_has_tls,
+        config.etcd.clone(),
+        budget.limit,
+    );
+    let etcd_upkeep = tokio::spawn(etcd_server.clone().maintain());
     etcd_server.add_to(&mut routes);
     let etcd_over_http = etcd::gateway::router(etcd_server.clone());
     let lease_expiry = tokio::spawn(etcd::expiry::run(etcd_server.clone()));
@@ -515,6 +521,7 @@ async fn serve(
     table_follower.abort();
     scrubbing.abort();
     lease_expiry.abort();
+    etcd_upkeep.abort();
     health_checks.abort();
     drop(samplers);
     drop(stalls);

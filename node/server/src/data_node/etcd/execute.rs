@@ -13,10 +13,12 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
-use understudy_etcd::messages::{Answer, Command};
+use understudy_etcd::messages::{Answer, Command, Reads};
 use understudy_etcd::{ETCD, ETCD_LEASE, refusal};
 use understudy_proto::failure::{Advice, Applied, Failure, Reason};
 use understudy_proto::{LogPosition, v1};
+use understudy_protocol::features::Feature;
+use understudy_protocol::store::Stored;
 use understudy_wire as wire;
 
 /// The timeout for a request, the same as etcd's.
@@ -66,13 +68,19 @@ impl EtcdServer {
     ) -> Result<(Answered, LogPosition), CommandError> {
         self.check_namespace().await.map_err(CommandError::Failed)?;
         let (function, read_only) = (function_name(&kind), is_read_only(&kind));
-        let (kind, credentials) = (Some(kind), Some(caller.credentials()));
-        let input: Bytes = Command {
-            kind,
-            shown: credentials,
-        }
-        .encode_to_vec()
-        .into();
+        let can_defer = matches!(kind, Kind::Put(_) | Kind::DeleteRange(_) | Kind::Txn(_))
+            && self.node.database.may_use(Feature::EtcdAtScale);
+        let reads = match can_defer || matches!(kind, Kind::Range(_)) {
+            true => Reads::Small,
+            false => Reads::All,
+        };
+        let mut command = Command {
+            kind: Some(kind),
+            shown: Some(caller.credentials()),
+            reads: reads.into(),
+            txn_ops_max: self.settings.max_txn_ops,
+        };
+        let mut input: Bytes = command.encode_to_vec().into();
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut call = self.sessions.open(&caller.identity);
         let mut is_first = true;
@@ -98,8 +106,33 @@ impl EtcdServer {
                 }),
                 ..v1::ExecuteRequest::default()
             };
+            let may_defer = can_defer && command.reads() != Reads::Deferred;
             let failure = match self.objects.execute_for(&caller.identity, req).await {
-                Ok(answer) => return decode_response(answer),
+                // The logged outcome says that the record would be too large. No attempt under this id can run any more.
+                Ok(answer)
+                    if may_defer && answer.outcome.as_ref().and_then(answer_of).is_none() =>
+                {
+                    (call, is_first) = (self.sessions.open(&caller.identity), true);
+                    input = defer(&mut command);
+                    continue;
+                }
+                // The id stays the same, so at most one of the two forms runs, even if an earlier attempt arrives late.
+                Err(failure) if may_defer && failure.reason == Reason::TooLarge => {
+                    // Forwarding may have sent a second attempt.
+                    is_first &= failure.covers_all_attempts();
+                    input = defer(&mut command);
+                    continue;
+                }
+                Ok(answer) => {
+                    drop(call);
+                    return match (decode_response(answer)?, &command.kind) {
+                        ((Answered::Deferred(deferred), at), Some(kind)) => {
+                            let full = self.complete_deferred(kind, deferred, at).await;
+                            Ok((full.map_err(CommandError::Refused)?, at))
+                        }
+                        (response, _) => Ok(response),
+                    };
+                }
                 Err(failure) => failure,
             };
             let may_have_run = !is_first || failure.applied == Applied::Unknown;
@@ -155,6 +188,12 @@ impl EtcdServer {
             }
         }
     }
+}
+
+/// Turns a command that was too large into one whose reads this node does afterwards, and encodes it.
+fn defer(command: &mut Command) -> Bytes {
+    command.set_reads(Reads::Deferred);
+    command.encode_to_vec().into()
 }
 
 fn decode_response(answer: v1::ExecuteResponse) -> Result<(Answered, LogPosition), CommandError> {

@@ -27,7 +27,6 @@ pub async fn run(server: EtcdServer) {
     let mut checked_at = clock::now();
     loop {
         sleep(CHECK_INTERVAL).await;
-        server.past_cache.evict();
         let now = clock::now();
         let delay =
             now.since(checked_at + CoreDuration::from_millis(CHECK_INTERVAL.as_millis() as u64));

@@ -3,7 +3,8 @@
 //! The primary of the namespace's single shard evaluates every write and comparison, with the functions of
 //! `understudy-etcd`. Any node accepts a call and forwards it there (`execute`).
 //!
-//! - `range` serves reads. `pages` reads large ranges, and `past` reads older revisions.
+//! - `range` serves reads. `get` reads one key. `pages` reads large ranges and older revisions, with the `index`.
+//! - `deferred` completes large responses to writes, and `tombstones` completes large deletions.
 //! - `watch` streams changes.
 //! - `leases` tracks lease renewals on the primary's node, and `expiry` revokes expired leases.
 //! - `queue` orders the waiters of a lock or an election.
@@ -14,34 +15,39 @@ mod answer;
 mod auth;
 mod caller;
 mod cluster;
+mod deferred;
 pub mod direct;
 mod election;
 mod execute;
 pub mod expiry;
 pub mod gateway;
+mod get;
 mod head;
+mod index;
 mod kv;
 mod lease;
 pub mod leases;
 mod lock;
+mod log;
 mod maintenance;
 mod object;
 mod pages;
 mod passwords;
-mod past;
 mod permit;
 mod queue;
 mod range;
+mod scan;
 mod sessions;
 mod status;
+mod tombstones;
 mod transaction;
 mod watch;
 
 use super::node::Node;
 use super::services::objects::ObjectsServer;
 use super::services::request_log::RequestLogServer;
+use index::SharedIndex;
 use parking_lot::Mutex;
-use past::PastCache;
 use sessions::Sessions;
 use std::sync::Arc;
 use tonic::service::RoutesBuilder;
@@ -53,9 +59,8 @@ use watch::hub::Hub;
 
 /// The namespace that etcd's clients use.
 pub const NAMESPACE: &str = "etcd";
-/// The maximum response size. A range is returned in one message: 64 MiB of keys and values, plus the metadata of each
-/// key.
-const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// The maximum response size.
+const ANSWER_BYTES_MAX: usize = index::BYTES_MAX;
 
 /// The implementation of all etcd services. Clones share their state.
 #[derive(Clone, Debug)]
@@ -64,7 +69,7 @@ pub struct EtcdServer {
     objects: ObjectsServer,
     log: RequestLogServer,
     sessions: Arc<Sessions>,
-    past_cache: Arc<PastCache>,
+    index: Arc<SharedIndex>,
     /// The state that all watches share.
     hub: Arc<Hub>,
     /// The newest log position that this node has named in a response. The node's replica may learn of a commit later
@@ -76,12 +81,17 @@ pub struct EtcdServer {
 }
 
 impl EtcdServer {
-    pub fn new(node: Arc<Node>, encrypted: bool, settings: EtcdSettings) -> EtcdServer {
+    pub fn new(
+        node: Arc<Node>,
+        encrypted: bool,
+        settings: EtcdSettings,
+        memory_limit: Option<u64>,
+    ) -> EtcdServer {
         EtcdServer {
             objects: ObjectsServer::new(node.clone()),
             log: RequestLogServer::new(node.clone()),
             sessions: Arc::default(),
-            past_cache: Arc::default(),
+            index: Arc::new(SharedIndex::new(memory_limit)),
             hub: Arc::default(),
             newest_reported: Arc::new(Mutex::new(LogPosition::ZERO)),
             node,
@@ -110,6 +120,11 @@ impl EtcdServer {
             v3lockpb::lock_server::LockServer<EtcdServer>,
             v3electionpb::election_server::ElectionServer<EtcdServer>
         );
+    }
+
+    /// Maintains the index and sweeps tombstones, for as long as the node runs.
+    pub async fn maintain(self) {
+        tokio::join!(index::run(&self), tombstones::run(&self));
     }
 
     /// Builds a response header. The term is the newest known epoch, because clients abandon a server whose term

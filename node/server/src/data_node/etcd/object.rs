@@ -8,7 +8,7 @@ use understudy_proto::v1;
 use understudy_wire as wire;
 
 /// Returns a component's bytes, or `None` if it is a counter or absent.
-fn data(value: Option<&v1::Value>) -> Option<Bytes> {
+pub fn data(value: Option<&v1::Value>) -> Option<Bytes> {
     match value?.kind.as_ref()? {
         v1::value::Kind::Data(data) => Some(data.clone()),
         v1::value::Kind::Counter(_) => None,
@@ -24,8 +24,12 @@ pub fn side_of(object: &v1::Object) -> Option<ObjectState> {
     Some(ObjectState {
         value: component(b"")?,
         metadata: component(METADATA),
-        modified: wire::to_log_position(object.pair).version.0 as i64,
+        modified: revision_of(object.pair),
     })
+}
+
+pub fn revision_of(position: Option<v1::Pair>) -> i64 {
+    wire::to_log_position(position).version.0 as i64
 }
 
 pub fn entry_of(side: ObjectState) -> Option<Entry> {
@@ -50,7 +54,7 @@ pub fn before_and_after(
     let before = data(plain.old.as_ref()).map(|value| ObjectState {
         value,
         metadata: metadata.and_then(|metadata| data(metadata.old.as_ref())),
-        modified: wire::to_log_position(change.before).version.0 as i64,
+        modified: revision_of(change.before),
     });
     let after = data(plain.new.as_ref()).map(|value| ObjectState {
         value,
@@ -62,8 +66,15 @@ pub fn before_and_after(
 
 /// Returns a record's changes to objects. The record of an orphan that was not applied again has none.
 pub fn effective_changes(record: &v1::LogRecord) -> impl Iterator<Item = &v1::ObjectChange> {
+    writes_of(record).filter(|change| !change.components.is_empty())
+}
+
+/// Like `effective_changes`, but includes the objects of which only the time to live changed.
+pub fn writes_of(record: &v1::LogRecord) -> impl Iterator<Item = &v1::ObjectChange> {
     use v1::log_record::Kind;
     let did_nothing = matches!(record.kind(), Kind::Conflict | Kind::Discarded);
     let changes = record.changes.iter().filter(move |_| !did_nothing);
-    changes.filter(|change| !change.components.is_empty())
+    changes.filter(|it| {
+        !it.components.is_empty() || it.old_expires_at_ms.or(it.expires_at_ms).is_some()
+    })
 }

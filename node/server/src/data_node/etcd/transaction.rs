@@ -14,9 +14,6 @@ use understudy_etcd::messages::etcdserverpb::{
 };
 use understudy_etcd::{check_transaction, refusal};
 
-/// The maximum total size of the ranges at older revisions in one transaction.
-const OLDER_BYTES_MAX: usize = 16 * 1024 * 1024;
-
 /// The location of an operation. For each enclosing transaction: whether the operation is in the `success` branch, and
 /// its index there.
 type Path = Vec<(bool, usize)>;
@@ -51,7 +48,9 @@ impl EtcdServer {
         req: &mut TxnRequest,
     ) -> Result<Vec<(Path, RangeResponse)>, Status> {
         // Nothing is read for an invalid transaction. The primary reports the error.
-        if older_ranges(req, &[]).is_empty() || check_transaction(req).is_err() {
+        if older_ranges(req, &[]).is_empty()
+            || check_transaction(req, self.settings.max_txn_ops).is_err()
+        {
             return Ok(Vec::new());
         }
         let (mut older, mut bytes) = (Vec::new(), 0);
@@ -80,10 +79,7 @@ impl EtcdServer {
                 }
                 Err(status) => return Err(status),
             }
-            if bytes > OLDER_BYTES_MAX {
-                let why = "the transaction reads more than 16 MiB at older revisions; ask for these ranges one by one";
-                return Err(Status::resource_exhausted(why));
-            }
+            self.index.check_response_size(bytes)?;
         }
         Ok(older)
     }
