@@ -4,6 +4,7 @@
 //! `Kind` is the kind of request, `Answered` the kind of response, and `Shown` holds the credentials that the caller
 //! presented.
 
+use crate::lease_timers::LeaseTimers;
 use crate::messages::answer::Kind as Answered;
 use crate::messages::command::Kind;
 use crate::messages::{Answer, Command, Deferred, Shown};
@@ -21,7 +22,7 @@ use understudy_protocol::request::Op;
 
 /// The name of the function for etcd requests.
 pub const ETCD: &str = "etcd";
-/// The name of the same function for lease requests, which the primary's node also observes.
+/// The name of the same function for lease requests, which the node calls with its timers.
 pub const ETCD_LEASE: &str = "etcd-lease";
 
 /// All functions of a node: etcd's and the built-in ones.
@@ -36,13 +37,32 @@ impl Functions for EtcdFunctions {
         state: &mut dyn State,
     ) -> Result<Computed, Failure> {
         match function {
-            ETCD | ETCD_LEASE => etcd(input, state),
+            ETCD => etcd(input, state, None),
             _ => BuiltIn.call(function, input, state),
         }
     }
 }
 
-fn etcd(input: &Bytes, state: &mut dyn State) -> Result<Computed, Failure> {
+impl EtcdFunctions {
+    /// Calls the function [`ETCD_LEASE`].
+    ///
+    /// # Errors
+    /// The input is malformed, the request exceeds a limit, or the disk failed.
+    pub fn call_with_timers(
+        &self,
+        input: &Bytes,
+        state: &mut dyn State,
+        timers: &mut LeaseTimers<'_>,
+    ) -> Result<Computed, Failure> {
+        etcd(input, state, Some(timers))
+    }
+}
+
+fn etcd(
+    input: &Bytes,
+    state: &mut dyn State,
+    timers: Option<&mut LeaseTimers<'_>>,
+) -> Result<Computed, Failure> {
     let malformed = |why: &str| Failure::field("call.input", why);
     let command = Command::decode(input.clone()).map_err(|error| malformed(&error.to_string()))?;
     let state = Overlay::new(state, command.reads());
@@ -53,7 +73,7 @@ fn etcd(input: &Bytes, state: &mut dyn State) -> Result<Computed, Failure> {
     })?;
     let credentials = command.shown.unwrap_or_default();
     let result = validate(&request, command.txn_ops_max)
-        .and_then(|()| execute(state, &credentials, &request));
+        .and_then(|()| execute(state, &credentials, &request, timers));
     let (kind, ops) = match result {
         Ok(result) => result,
         Err(Abort::Refused(refused)) => (Answered::Refusal(refused.into()), Vec::new()),
@@ -79,9 +99,13 @@ fn execute(
     mut state: Overlay<'_>,
     credentials: &Shown,
     request: &Kind,
+    timers: Option<&mut LeaseTimers<'_>>,
 ) -> Result<(Answered, Vec<Op>), Abort> {
     let caller = auth::check(&mut state, credentials, request)?;
-    let response = run(&mut state, request, credentials.now_s)?;
+    let response = match timers {
+        Some(timers) => run_with_timers(&mut state, request, credentials.now_s, timers)?,
+        None => run(&mut state, request, credentials.now_s)?,
+    };
     let mut ops = state.into_ops();
     ops.extend(caller.renewal);
     Ok((response, ops))
@@ -96,6 +120,23 @@ fn validate(request: &Kind, txn_ops_max: u32) -> Result<(), Abort> {
         Kind::Txn(request) => check_transaction(request, txn_ops_max),
         _ => Ok(()),
     }
+}
+
+fn run_with_timers(
+    state: &mut Overlay<'_>,
+    request: &Kind,
+    now_s: u64,
+    timers: &mut LeaseTimers<'_>,
+) -> Result<Answered, Abort> {
+    let response = match request {
+        Kind::Expire(expiry) => timers.expire(state, expiry.lease)?,
+        Kind::KeepAlive(request) => Answered::KeepAlive(timers.keep_alive(state, request.id)?),
+        Kind::TimeToLive(request) => Answered::TimeToLive(timers.time_to_live(state, request)?),
+        Kind::LeaseTick(request) => Answered::LeaseTicked(timers.tick(state, request)?),
+        _ => run(state, request, now_s)?,
+    };
+    timers.count(&response);
+    Ok(response)
 }
 
 fn run(state: &mut Overlay<'_>, request: &Kind, now_s: u64) -> Result<Answered, Abort> {
@@ -124,8 +165,9 @@ fn run(state: &mut Overlay<'_>, request: &Kind, now_s: u64) -> Result<Answered, 
         Kind::Alarm(request) => Answered::Alarm(alarm::alarm(state, request)?),
         Kind::Grant(request) => Answered::Grant(lease::grant(state, request)?),
         Kind::Revoke(request) => lease::revoke(state, request.id)?,
-        Kind::Expire(expiry) => lease::expire(state, expiry)?,
-        Kind::KeepAlive(request) => Answered::KeepAlive(lease::keep_alive(state, request.id)?),
-        Kind::TimeToLive(request) => Answered::TimeToLive(lease::time_to_live(state, request)?),
+        Kind::Expire(_) | Kind::KeepAlive(_) | Kind::TimeToLive(_) | Kind::LeaseTick(_) => {
+            let why = format!("this command needs the function {ETCD_LEASE}");
+            return Err(Failure::field("call.function", why).into());
+        }
     })
 }

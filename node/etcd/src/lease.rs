@@ -1,12 +1,12 @@
-//! The stored state of etcd leases: which exist, their time to live, and their keys. The primary's node tracks when a
-//! lease expires, and then sends an `Expiry` command.
+//! The stored state of etcd leases: which exist, their time to live, and their keys. `lease_timers` decides when
+//! a lease expires.
 
+use crate::messages::LeaseEnding;
 use crate::messages::answer::Kind as Answered;
 use crate::messages::etcdserverpb::{
     CompactionRequest, CompactionResponse, LeaseGrantRequest, LeaseGrantResponse,
-    LeaseKeepAliveResponse, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    LeaseRevokeResponse,
 };
-use crate::messages::{Expiry, LeaseEnding};
 use crate::namespace::{COMPACTED, attached_keys, lease_key, to_user_key};
 use crate::range::compacted_revision;
 use crate::refusal::{self, Abort};
@@ -31,7 +31,7 @@ const STEP_READ_BYTES: usize = 2 * 1024 * 1024;
 ///
 /// # Errors
 /// The requested time is too long.
-pub fn ttl_within_bounds(ttl: i64) -> Result<i64, Abort> {
+fn ttl_within_bounds(ttl: i64) -> Result<i64, Abort> {
     match ttl > TTL_MAX {
         true => Err(refusal::LEASE_TTL_TOO_LARGE.into()),
         false => Ok(ttl.max(TTL_MIN)),
@@ -106,52 +106,17 @@ fn delete_keys(state: &mut Overlay<'_>, id: i64) -> Result<bool, Abort> {
     Ok(is_complete)
 }
 
-/// Revokes a lease that was not renewed in time. Only the primary that timed the lease may do so, because a new primary
-/// restarts all leases with their full time.
-pub fn expire(state: &mut Overlay<'_>, expiry: &Expiry) -> Result<Answered, Abort> {
-    match state.epoch() == expiry.epoch {
-        true => revoke(state, expiry.lease),
-        false => Err(refusal::LEASE_NOT_FOUND.into()),
-    }
-}
-
-/// Returns the shard keys that are attached to the lease.
-fn keys_of(state: &mut Overlay<'_>, id: i64) -> Result<Vec<Bytes>, Abort> {
+/// Returns the client keys that are attached to the lease.
+pub fn keys_of(state: &mut Overlay<'_>, id: i64) -> Result<Vec<Bytes>, Abort> {
     let (from, to, prefix_len) = attached_keys(id);
     let mut keys = Vec::new();
     for (attached, _) in state.internal_range(&from, &to)? {
         let key = attached.slice(prefix_len..);
         if state.entry_of_lease(&key, id)?.0.is_some() {
-            keys.push(key);
+            keys.extend(to_user_key(&key));
         }
     }
     Ok(keys)
-}
-
-pub fn keep_alive(state: &mut Overlay<'_>, id: i64) -> Result<LeaseKeepAliveResponse, Abort> {
-    Ok(LeaseKeepAliveResponse {
-        header: header(state.revision()),
-        id,
-        ttl: state.ttl(id)?.unwrap_or(0),
-    })
-}
-
-pub fn time_to_live(
-    state: &mut Overlay<'_>,
-    request: &LeaseTimeToLiveRequest,
-) -> Result<LeaseTimeToLiveResponse, Abort> {
-    let granted = state.ttl(request.id)?;
-    let keys = match granted.is_some() && request.keys {
-        true => keys_of(state, request.id)?,
-        false => Vec::new(),
-    };
-    Ok(LeaseTimeToLiveResponse {
-        header: header(state.revision()),
-        id: request.id,
-        ttl: granted.unwrap_or(-1),
-        granted_ttl: granted.unwrap_or(0),
-        keys: keys.iter().filter_map(to_user_key).collect(),
-    })
 }
 
 pub fn compact(

@@ -11,6 +11,7 @@
 //! - `tombstone` deletes large ranges, and [`index`] finds the keys of large ranges and of older revisions.
 //! - `lease` has leases and the compacted revision, and `alarm` has alarms.
 //! - `auth` has users, roles and permission checks.
+//! - `lease_timers` decides when leases expire. The node passes in their timers and the time.
 //! - `refusal` has etcd's exact errors.
 
 mod alarm;
@@ -21,6 +22,7 @@ mod function;
 pub mod index;
 pub mod json;
 mod lease;
+mod lease_timers;
 mod namespace;
 mod overlap;
 mod range;
@@ -38,7 +40,8 @@ pub use auth::is_on as has_users;
 pub use entry::{Entry, METADATA};
 pub use event::{ObjectState, event};
 pub use function::{ETCD, ETCD_LEASE, EtcdFunctions};
-pub use lease::{TTL_MAX, TTL_MIN, ttl_within_bounds};
+pub use lease::{TTL_MAX, TTL_MIN};
+pub use lease_timers::{LEASE_TICK, LeaseCounts, LeaseTable, LeaseTimers};
 pub use namespace::{
     AUTH, COMPACTED, Keys, TOMBSTONES, all_leases, attached_keys, lease_of, to_shard_key,
     to_user_key,

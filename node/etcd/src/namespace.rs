@@ -3,7 +3,8 @@
 //! | key | has |
 //! |---|---|
 //! | the client's key | its value. One that begins with `fd`, `fe` or `ff` gets an `fd` before it, which keeps the order |
-//! | `fe l ID` | a lease: its time to live in seconds, as decimal digits |
+//! | `fe l ID` | a lease: its time to live in seconds, as decimal digits. The component `d` is its checkpoint, if any |
+//! | `fe e` | the clock that the checkpoints of leases refer to |
 //! | `fe k ID KEY` | nothing: the lease has this key |
 //! | `fe c` | the compacted revision, as decimal digits |
 //! | `fe d` | the range tombstones and the sweep's cursor, as components |
@@ -28,6 +29,8 @@ pub const AUTH: &[u8] = &[INTERNAL, b'a'];
 pub const TOMBSTONES: &[u8] = &[INTERNAL, b'd'];
 /// The key of the alarms.
 pub const ALARMS: &[u8] = &[INTERNAL, b'n'];
+/// The key of the lease clock.
+pub const LEASE_CLOCK: &[u8] = &[INTERNAL, b'e'];
 /// The key prefix of all leases.
 const LEASES: &[u8] = &[INTERNAL, b'l'];
 /// The first key after all leases.
@@ -116,6 +119,7 @@ pub fn all_leases() -> Keys {
 }
 
 /// Returns the lease id in a lease's key.
+#[inline]
 pub fn lease_of(key: &[u8]) -> Option<i64> {
     let id = key.strip_prefix(LEASES)?.try_into().ok()?;
     Some(i64::from_be_bytes(id))

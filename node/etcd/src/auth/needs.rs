@@ -40,7 +40,7 @@ pub fn check(
 /// its token.
 fn needs_no_user(request: &Kind) -> bool {
     match request {
-        Kind::Expire(_) | Kind::KeepAlive(_) => true,
+        Kind::Expire(_) | Kind::LeaseTick(_) | Kind::KeepAlive(_) => true,
         Kind::Sweep(_) => true,
         Kind::Auth(request) => matches!(request.kind, Some(Auth::PasswordOf(_) | Auth::Login(_))),
         _ => false,
@@ -60,7 +60,7 @@ fn is_permitted(
         Kind::Txn(request) => may_run(user, request, &mut leases),
         Kind::Revoke(request) => covers_lease(state, &user.writes, request.id)?,
         Kind::TimeToLive(request) => !request.keys || covers_lease(state, &user.reads, request.id)?,
-        Kind::Grant(_) | Kind::Expire(_) | Kind::KeepAlive(_) => true,
+        Kind::Grant(_) | Kind::Expire(_) | Kind::LeaseTick(_) | Kind::KeepAlive(_) => true,
         Kind::Compact(_) => false,
         Kind::Sweep(_) => true,
         Kind::Alarm(request) => request.action() == AlarmAction::Get,

@@ -12,7 +12,6 @@ use crate::messages::etcdserverpb::{
     LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
 use crate::messages::mvccpb::KeyValue;
-use crate::messages::{Expiry, command};
 use bytes::Bytes;
 use understudy_protocol::request::Op;
 
@@ -253,11 +252,8 @@ fn ending_a_lease_deletes_its_keys() {
         (2, vec!["a".into(), "b".into()])
     );
 
-    // Only the primary that timed the lease may expire it.
-    let expire = |epoch| command::Kind::Expire(Expiry { lease: 7, epoch });
-    assert_eq!(shard.refusal(expire(2)), missing);
     let before = shard.version;
-    shard.call_etcd(expire(1));
+    shard.call_etcd(Kind::Revoke(LeaseRevokeRequest { id: 7 }));
     assert_eq!(shard.version, before + 1, "all keys go at one revision");
     assert_eq!(names(&kvs(&mut shard, all())), ["moved", "native"]);
     assert_eq!(

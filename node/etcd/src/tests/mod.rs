@@ -3,24 +3,26 @@
 
 mod answers;
 mod auth;
+mod lease_timers;
 mod random;
 
 use crate::messages::answer::Kind as Answered;
 use crate::messages::command::Kind;
 use crate::messages::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use crate::messages::{Answer, Command, Reads, Refusal, Shown};
-use crate::{ETCD, EtcdFunctions};
+use crate::{EtcdFunctions, LeaseCounts, LeaseTable, LeaseTimers, lease_of};
 use bytes::Bytes;
 use prost::Message;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use understudy_proto::failure::Failure;
 use understudy_proto::{ClientId, LogPosition, NamespaceId, RequestId, Sequence};
-use understudy_protocol::computed::{Functions, State};
+use understudy_protocol::computed::State;
 use understudy_protocol::evaluate::evaluate;
 use understudy_protocol::object::Object;
 use understudy_protocol::outcome::Outcome;
 use understudy_protocol::request::{Op, Request};
+use understudy_protocol::time::Instant;
 
 /// The objects of a shard, and the version of its last record.
 #[derive(Default)]
@@ -30,11 +32,15 @@ pub struct Shard {
     /// The caller's credentials.
     pub credentials: Option<Shown>,
     pub reads: Reads,
+    pub failovers: u64,
+    pub now: Instant,
+    pub lease_table: Option<LeaseTable>,
+    pub lease_counts: LeaseCounts,
 }
 
 impl State for Shard {
     fn next(&self) -> LogPosition {
-        LogPosition::new(1, self.version + 1)
+        LogPosition::new(1 + self.failovers, self.version + 1)
     }
 
     fn get(&mut self, key: &Bytes) -> Result<Option<Object>, Failure> {
@@ -57,7 +63,12 @@ impl State for Shard {
         objects: usize,
         bytes: usize,
     ) -> Result<(Vec<(Bytes, Object)>, bool), Failure> {
-        let mut found = self.range(from, to)?;
+        let found = self.objects.range(Bytes::copy_from_slice(from)..);
+        let inside = found.take_while(|(key, _)| to.is_none_or(|to| key[..] < *to));
+        let mut found: Vec<(Bytes, Object)> = inside
+            .take(objects.saturating_add(1))
+            .map(|(key, object)| (key.clone(), object.clone()))
+            .collect();
         let mut left = bytes;
         let fit = found.iter().take(objects).take_while(|(key, object)| {
             let size = key.len() + object.size();
@@ -83,7 +94,14 @@ impl Shard {
         }
         .encode_to_vec()
         .into();
-        let computed = EtcdFunctions.call(ETCD, &input, self);
+        let (mut table, mut counts) = (self.lease_table.take(), self.lease_counts);
+        let mut timers = LeaseTimers {
+            table: &mut table,
+            counts: &mut counts,
+            now: self.now,
+        };
+        let computed = EtcdFunctions.call_with_timers(&input, self, &mut timers);
+        (self.lease_table, self.lease_counts) = (table, counts);
         let computed = computed.expect("nothing of the shard is in the way");
         if !computed.ops.is_empty() {
             self.apply(computed.ops);
@@ -104,6 +122,9 @@ impl Shard {
         let Ok(evaluated) = evaluate(&request, position, lookup);
         assert!(matches!(evaluated.outcome, Outcome::Applied(_)));
         for (key, object) in evaluated.written.after {
+            if let Some((table, id)) = self.lease_table.as_mut().zip(lease_of(&key)) {
+                table.on_stored(id, object.as_ref(), self.now);
+            }
             match object {
                 Some(object) => self.objects.insert(key, object),
                 None => self.objects.remove(&key),

@@ -36,10 +36,9 @@ use crate::data_threads::{DataThread, data_threads};
 use crate::directory::{Directory, KnownClients};
 use crate::peers::Peers;
 use crate::shard::admission::Admission;
-use crate::shard::{Counts, Environment, NodePace, ShardHost, condition};
+use crate::shard::{Counts, Environment, EtcdLeases, NodePace, ShardHost, condition};
 use axum::middleware::from_fn_with_state;
 use etcd::EtcdServer;
-use etcd::leases::Leases;
 use futures::future::LocalBoxFuture;
 use inventory::InventorySource;
 use leader_revision::LeaderRevision;
@@ -288,6 +287,7 @@ fn start(
         peers.clone(),
     ));
     let delta_scans = DELTA_SCANS_MAX.min(2 * budget.queue_bytes() / DELTA_BYTES_MAX);
+    let etcd_leases = Arc::new(EtcdLeases::default());
     let environment = Environment {
         clients: Arc::new(KnownClients(directory.clone())),
         me,
@@ -305,6 +305,7 @@ fn start(
         wake_heartbeat: urgent.clone(),
         peers: peers.clone(),
         counts: counts.clone(),
+        etcd_leases: etcd_leases.clone(),
         pace: pace.clone(),
         admission: Arc::new(Admission::new(budget.queue_bytes())),
         on_broken: Arc::new(
@@ -353,7 +354,7 @@ fn start(
         ),
         store_reads: StoreReads::new(),
         restore: tokio::sync::RwLock::new(0),
-        etcd_leases: Leases::default(),
+        etcd_leases,
     })
 }
 

@@ -6,7 +6,6 @@
 //! heartbeat response after the call arrived, and waits until its own tables reach that revision. A name that is still
 //! unknown then does not exist.
 
-use super::etcd::leases::Leases;
 use super::inventory::InventorySource;
 use super::leader_revision::LeaderRevision;
 use super::manager_client::ManagerClient;
@@ -19,7 +18,7 @@ use super::stopping_peers::StoppingPeers;
 use super::store_reads::StoreReads;
 use crate::directory::Directory;
 use crate::peers::Peers;
-use crate::shard::{Counts, NodePace, ShardHost};
+use crate::shard::{Counts, EtcdLeases, NodePace, ShardHost};
 use parking_lot::RwLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -107,7 +106,7 @@ pub struct Node {
     /// that no write of an earlier restore lands after the next one was prepared.
     pub restore: tokio::sync::RwLock<u64>,
     /// The leases of etcd clients, while the primary of their namespace is on this node.
-    pub etcd_leases: Leases,
+    pub etcd_leases: Arc<EtcdLeases>,
 }
 
 impl std::fmt::Debug for Node {

@@ -2,6 +2,7 @@
 
 use super::admission::Admission;
 use super::counts::Counts;
+use super::etcd_leases::EtcdLeases;
 use super::pace::NodePace;
 use crate::peers::Peers;
 use std::collections::BTreeMap;
@@ -39,6 +40,7 @@ pub struct Environment {
     /// The replicas that the startup check found damaged.
     pub damaged: Arc<BTreeMap<ShardId, StoreError>>,
     pub counts: Arc<Counts>,
+    pub etcd_leases: Arc<EtcdLeases>,
 }
 
 /// The `Lease` implementation that queries the node's control.

@@ -5,6 +5,7 @@
 //! thread's loop, whose counterpart in the simulator is the simulated host. `environment` holds the node's resources
 //! that a driver uses. `responder` returns responses to callers. `counts` and `usage` hold statistics, and `traced`
 //! adds spans to traced writes. `delivery` sorts the messages from a peer by thread. `admission` bounds the queued bytes.
+//! `etcd_leases` holds the timers of etcd leases.
 
 pub mod admission;
 mod command;
@@ -12,6 +13,7 @@ mod counts;
 mod delivery;
 mod driver;
 mod environment;
+mod etcd_leases;
 mod host;
 mod mailbox;
 mod pace;
@@ -23,6 +25,7 @@ pub use command::{ClientWrite, DedupLookup, PrimaryState, ReadMode, ShardView};
 pub use counts::Counts;
 pub use delivery::Delivery;
 pub use environment::{Environment, condition};
+pub use etcd_leases::EtcdLeases;
 pub use host::ShardHost;
 pub use pace::NodePace;
 pub use responder::{ReadResponder, Responder, StreamReply, StreamSink};

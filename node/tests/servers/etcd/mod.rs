@@ -8,6 +8,7 @@ mod answers;
 mod calls;
 mod failover;
 mod json;
+mod leases;
 mod limits;
 mod lists;
 mod locks;

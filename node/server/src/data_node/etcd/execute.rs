@@ -48,14 +48,16 @@ impl From<CommandError> for Status {
 fn function_name(kind: &Kind) -> &'static str {
     match kind {
         Kind::Grant(_) | Kind::Revoke(_) | Kind::KeepAlive(_) | Kind::TimeToLive(_) => ETCD_LEASE,
+        Kind::Expire(_) | Kind::LeaseTick(_) => ETCD_LEASE,
         _ => ETCD,
     }
 }
 
-fn is_read_only(kind: &Kind) -> bool {
+/// Whether the command may run twice. Its retries get new request ids, and so need no record if they change nothing.
+fn is_repeatable(kind: &Kind) -> bool {
     matches!(
         kind,
-        Kind::Range(_) | Kind::KeepAlive(_) | Kind::TimeToLive(_)
+        Kind::Range(_) | Kind::LeaseTick(_) | Kind::KeepAlive(_) | Kind::TimeToLive(_)
     )
 }
 
@@ -67,7 +69,7 @@ impl EtcdServer {
         kind: Kind,
     ) -> Result<(Answered, LogPosition), CommandError> {
         self.check_namespace().await.map_err(CommandError::Failed)?;
-        let (function, read_only) = (function_name(&kind), is_read_only(&kind));
+        let (function, repeatable) = (function_name(&kind), is_repeatable(&kind));
         let can_defer = matches!(kind, Kind::Put(_) | Kind::DeleteRange(_) | Kind::Txn(_))
             && self.node.database.may_use(Feature::EtcdAtScale);
         let reads = match can_defer || matches!(kind, Kind::Range(_)) {
@@ -142,7 +144,7 @@ impl EtcdServer {
                     call.discard_session();
                     call = self.sessions.open(&caller.identity);
                 }
-                Advice::TryElsewhere | Advice::Follow if read_only => {
+                Advice::TryElsewhere | Advice::Follow if repeatable => {
                     call = self.sessions.open(&caller.identity);
                 }
                 Advice::TryElsewhere | Advice::Follow => is_first = !may_have_run,

@@ -1,97 +1,94 @@
-//! Revokes expired etcd leases. Only the node that holds the primary does so.
+//! Sends the commands that advance the timers of etcd leases and that expire leases, while the primary is on this node.
+//!
+//! The primary decides the effect of each command when it runs. So a failed command needs no handling: the next round
+//! sends it again if it is still needed.
 
 use super::caller::EtcdCaller;
-use super::execute::CommandError;
 use super::{EtcdServer, NAMESPACE};
-use futures::StreamExt;
+use futures::{StreamExt, stream};
 use std::time::Duration;
 use tokio::time::sleep;
-use tonic::Status;
-use understudy_etcd::messages::Expiry;
+use understudy_etcd::LEASE_TICK;
+use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
-use understudy_etcd::{all_leases, lease_of};
-use understudy_proto::Epoch;
-use understudy_protocol::time::{Duration as CoreDuration, Instant};
-use understudy_runtime::access::Principal;
-use understudy_runtime::clock;
+use understudy_etcd::messages::{Expiry, LeaseTick, LeaseTicked};
+use understudy_proto::{Epoch, ShardId};
+use understudy_protocol::features::Feature;
+use understudy_protocol::store::Stored;
 
-/// The interval between checks for expired leases, as in etcd.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A check that is later than this shows that the node has stalled.
-const STALL_THRESHOLD: CoreDuration = CoreDuration::from_millis(250);
-const CONCURRENT_EXPIRIES: usize = 16;
+const INTERVAL: Duration = Duration::from_millis(LEASE_TICK.as_millis());
+/// Ticks overlap, so that slow commits do not stop the lease clock.
+const CONCURRENT_TICKS: usize = 4;
+/// The maximum number of leases per round. Each gets one step, so that a large lease does not delay the others.
+const EXPIRIES_PER_ROUND: usize = 4_096;
+/// Concurrent expiries share their commits. This allows etcd's 1,000 expiries per second if a commit takes 60 ms.
+const CONCURRENT_EXPIRIES: usize = 64;
 
-/// Revokes expired leases for as long as the node runs.
+/// Runs for as long as the node does.
 pub async fn run(server: EtcdServer) {
-    let leases = &server.node.etcd_leases;
-    let mut checked_at = clock::now();
+    tokio::join!(send_ticks(&server), send_expiries(&server));
+}
+
+async fn send_ticks(server: &EtcdServer) {
+    let ticks = stream::repeat(INTERVAL).then(sleep);
+    ticks
+        .for_each_concurrent(CONCURRENT_TICKS, |()| server.tick_leases())
+        .await;
+}
+
+async fn send_expiries(server: &EtcdServer) {
     loop {
-        sleep(CHECK_INTERVAL).await;
-        let now = clock::now();
-        let delay =
-            now.since(checked_at + CoreDuration::from_millis(CHECK_INTERVAL.as_millis() as u64));
-        if delay > STALL_THRESHOLD {
-            leases.extend_after_stall(delay);
+        if !server.expire_leases().await {
+            sleep(INTERVAL).await;
         }
-        match server.primary_epoch() {
-            None => leases.clear(),
-            Some(epoch) if leases.is_loaded_for(epoch) => server.expire_leases(epoch, now).await,
-            // The table is not cleared before loading, because it may hold a lease whose grant has not reached the
-            // shard yet.
-            Some(epoch) => server.load_leases(epoch).await,
-        }
-        // Revoking may take long, but clients can renew meanwhile, so that time does not count as a stall.
-        checked_at = clock::now();
     }
 }
 
 impl EtcdServer {
-    /// Returns the epoch in which this process is the namespace's primary, if it is.
-    fn primary_epoch(&self) -> Option<Epoch> {
+    async fn tick_leases(&self) {
+        let (leases, primary) = (&self.node.etcd_leases, self.timed_shard());
+        leases.retain(primary.map(|(shard, _)| shard));
+        if primary.is_none_or(|(shard, epoch)| leases.is_idle(shard, epoch)) {
+            return;
+        }
+        // An older primary would renew a lease without removing its checkpoint.
+        let may_checkpoint = self.node.database.may_use(Feature::EtcdAtScale);
+        let tick = LeaseTick { may_checkpoint };
+        let unfinished = Some(Answered::LeaseTicked(LeaseTicked { call_again: true }));
+        while self.send_timer_command(Kind::LeaseTick(tick)).await == unfinished {}
+    }
+
+    /// Runs one round of expiries. Returns whether any of them had an effect.
+    async fn expire_leases(&self) -> bool {
+        let Some((shard, Epoch(epoch))) = self.timed_shard() else {
+            return false;
+        };
+        let leases = &self.node.etcd_leases;
+        let mut responses = stream::iter(leases.due_expiries(shard, EXPIRIES_PER_ROUND))
+            .map(|lease| self.send_timer_command(Kind::Expire(Expiry { lease, epoch })))
+            .buffer_unordered(CONCURRENT_EXPIRIES);
+        let mut has_progressed = false;
+        while let Some(response) = responses.next().await {
+            has_progressed |= response.is_some();
+        }
+        has_progressed
+    }
+
+    /// Returns `None` if the command failed or was refused, or if the primary has moved.
+    async fn send_timer_command(&self, command: Kind) -> Option<Answered> {
+        self.timed_shard()?;
+        let caller = EtcdCaller::without_user(self.node.access.own_principal());
+        let (response, _) = self.execute(&caller, command).await.ok()?;
+        Some(response)
+    }
+
+    /// Returns the namespace's shard and its epoch, if this process is its primary.
+    fn timed_shard(&self) -> Option<(ShardId, Epoch)> {
         let directory = self.node.directory.read();
         let namespace = directory.namespace(NAMESPACE)?;
-        let row = directory.shard(namespace.shard(0)?)?;
-        (namespace.is_distribution() && row.primary == Some(self.node.me)).then_some(row.epoch)
-    }
-
-    /// Returns the id and the full time to live, in seconds, of each lease in the shard.
-    pub(super) async fn leases(&self, identity: &Principal) -> Result<Vec<(i64, i64)>, Status> {
-        let stored = self.scan(identity, &all_leases()).await?;
-        let leases = stored.into_iter().filter_map(|(key, lease)| {
-            let ttl = std::str::from_utf8(&lease.value).ok()?.parse().ok()?;
-            Some((lease_of(&key)?, ttl))
-        });
-        Ok(leases.collect())
-    }
-
-    /// Loads the leases from the shard. A lease that is granted meanwhile enters the table through its grant request.
-    async fn load_leases(&self, epoch: Epoch) {
-        if let Ok(stored) = self.leases(&self.node.access.own_principal()).await {
-            let stored = stored.into_iter();
-            self.node.etcd_leases.load(epoch, stored, clock::now());
-        }
-    }
-
-    async fn expire_leases(&self, epoch: Epoch, now: Instant) {
-        let expired = self.node.etcd_leases.take_expired(now);
-        let caller = EtcdCaller::without_user(self.node.access.own_principal());
-        let revocations = expired.into_iter().map(|id| {
-            let expiry = Expiry {
-                lease: id,
-                epoch: epoch.0,
-            };
-            let caller = caller.clone();
-            async move {
-                // After a failure without a response, the next check retries.
-                match self.end_lease(&caller, Kind::Expire(expiry)).await {
-                    Ok(_) | Err(CommandError::Refused(_)) => self.node.etcd_leases.remove(id),
-                    Err(CommandError::Failed(_)) => {}
-                }
-            }
-        });
-        futures::stream::iter(revocations)
-            .buffer_unordered(CONCURRENT_EXPIRIES)
-            .collect::<()>()
-            .await;
+        let shard = namespace.shard(0)?;
+        let row = directory.shard(shard)?;
+        let is_primary = namespace.is_distribution() && row.primary == Some(self.node.me);
+        is_primary.then_some((shard, row.epoch))
     }
 }

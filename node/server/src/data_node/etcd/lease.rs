@@ -8,15 +8,17 @@ use super::{EtcdServer, NAMESPACE};
 use crate::request_stats::Operation;
 use futures::{Stream, StreamExt};
 use std::pin::Pin;
-use tonic::{Request, Response, Status, Streaming};
-use understudy_etcd::messages::Check;
+use tonic::{Code, Request, Response, Status, Streaming};
 use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::lease_server::Lease;
-use understudy_etcd::{Keys, attached_keys, to_user_key};
+use understudy_etcd::messages::{Check, Expiry};
+use understudy_etcd::{Keys, all_leases, attached_keys, lease_of, to_user_key};
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
+use understudy_protocol::features::Feature;
+use understudy_protocol::store::Stored;
 
 /// The maximum number of concurrent renewals per stream.
 const CONCURRENT_RENEWALS: usize = 64;
@@ -67,6 +69,8 @@ impl EtcdServer {
         caller: &EtcdCaller,
         id: i64,
     ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+        // The index still has the keys of a large range deletion until they are swept.
+        self.finish_sweeps().await?;
         let (from, to, prefix_len) = attached_keys(id);
         let attached = self.scan(&caller.identity, &Keys::Range(from, to)).await?;
         let req = pb::LeaseTimeToLiveRequest { id, keys: false };
@@ -78,20 +82,42 @@ impl EtcdServer {
         Ok(response)
     }
 
-    /// Revokes or expires a lease, in as many steps as its keys need.
-    pub(super) async fn end_lease(
+    /// Returns the leases, without those whose revocation has begun.
+    async fn list_leases(&self, caller: &EtcdCaller) -> Result<Vec<pb::LeaseStatus>, Status> {
+        let stored = self.scan(&caller.identity, &all_leases()).await?;
+        let leases = stored.into_iter().filter_map(|(key, lease)| {
+            let ttl: i64 = std::str::from_utf8(&lease.value).ok()?.parse().ok()?;
+            lease_of(&key).filter(|_| ttl > 0)
+        });
+        Ok(leases.map(|id| pb::LeaseStatus { id }).collect())
+    }
+
+    /// Revokes a lease, in as many steps as its keys need. If the caller disconnects, the primary completes the rest.
+    async fn revoke(
         &self,
         caller: &EtcdCaller,
-        req: Kind,
+        id: i64,
     ) -> Result<(pb::LeaseRevokeResponse, LogPosition), CommandError> {
-        let mut last_step = None;
+        let mut has_begun = false;
         loop {
-            match (self.execute(caller, req.clone()).await, last_step) {
+            // The primary may complete the revocation between two steps, and a client may grant the id again. An expiry
+            // spares that new lease, unless the primary has an older version.
+            let command = match has_begun && self.node.database.may_use(Feature::EtcdAtScale) {
+                true => Kind::Expire(Expiry {
+                    lease: id,
+                    epoch: 0,
+                }),
+                false => Kind::Revoke(pb::LeaseRevokeRequest { id }),
+            };
+            match (self.execute(caller, command).await, has_begun) {
                 (Ok((Answered::Revoke(answer), at)), _) => return Ok((answer, at)),
-                // The lease has more keys to delete, so the command is sent again.
-                (Ok((Answered::Ending(_), at)), _) => last_step = Some(at),
+                // The lease has more keys to delete.
+                (Ok((Answered::Ending(_), _)), _) => has_begun = true,
                 // Another caller completed the revocation.
-                (Err(CommandError::Refused(_)), Some(at)) => {
+                (Err(CommandError::Refused(status)), true) if status.code() == Code::NotFound => {
+                    // The response's revision has to cover the last deletion.
+                    let query = Kind::TimeToLive(pb::LeaseTimeToLiveRequest { id, keys: false });
+                    let (_, at) = self.execute(caller, query).await?;
                     return Ok((pb::LeaseRevokeResponse::default(), at));
                 }
                 (Err(error), _) => return Err(error),
@@ -131,8 +157,7 @@ impl Lease for EtcdServer {
         let timer = self.node.time_request(NAMESPACE, Operation::EtcdLease);
         let serve = async {
             let caller = etcd_caller(&request)?;
-            let req = Kind::Revoke(request.into_inner());
-            let (mut answer, at) = self.end_lease(&caller, req).await?;
+            let (mut answer, at) = self.revoke(&caller, request.get_ref().id).await?;
             answer.header = self.header(at);
             Ok(Response::new(answer))
         };
@@ -188,10 +213,10 @@ impl Lease for EtcdServer {
         let serve = async {
             let caller = etcd_caller(&request)?;
             let at = self.head_for(&caller, Check::default()).await?.position;
-            let leases = self.leases(&caller.identity).await?.into_iter();
+            let leases = self.list_leases(&caller).await?;
             Ok(Response::new(pb::LeaseLeasesResponse {
                 header: self.header(at),
-                leases: leases.map(|(id, _)| pb::LeaseStatus { id }).collect(),
+                leases,
             }))
         };
         finish(timer, serve.await)

@@ -6,7 +6,7 @@
 //! - `range` serves reads. `get` reads one key. `pages` reads large ranges and older revisions, with the `index`.
 //! - `deferred` completes large responses to writes, and `tombstones` completes large deletions.
 //! - `watch` streams changes.
-//! - `leases` tracks lease renewals on the primary's node, and `expiry` revokes expired leases.
+//! - `expiry` sends the commands that time and expire leases.
 //! - `queue` orders the waiters of a lock or an election.
 //! - `caller` identifies the caller, `permit` checks the permissions of an etcd user, and `passwords` hashes passwords.
 //! - The other files implement the gRPC services, and `gateway` offers them as JSON over HTTP.
@@ -26,7 +26,6 @@ mod head;
 mod index;
 mod kv;
 mod lease;
-pub mod leases;
 mod lock;
 mod log;
 mod maintenance;

@@ -3,8 +3,9 @@
 
 use super::{Driver, PendingReply};
 use crate::shard::environment::{ControlLease, context, lock};
+use crate::shard::etcd_leases::StepFunctions;
 use understudy_proto::ShardId;
-use understudy_protocol::shard::effect::{Effect, Input};
+use understudy_protocol::shard::effect::{Context, Effect, Input};
 use understudy_protocol::shard::message::Message;
 use understudy_store::storage::State;
 
@@ -26,7 +27,15 @@ impl Driver {
             _ => true,
         };
         let lease = ControlLease(&self.environment.control);
-        let context = context(&self.environment, &lease, self.now, self.wall_ms);
+        let functions = StepFunctions {
+            leases: &self.environment.etcd_leases,
+            shard,
+            now: self.now,
+        };
+        let context = Context {
+            functions: &functions,
+            ..context(&self.environment, &lease, self.now, self.wall_ms)
+        };
         let has_replica = self.replicas.step(&context, shard, input, &mut self.out);
         if !self.out.notices.is_empty() {
             self.flush_notices();
@@ -60,6 +69,7 @@ impl Driver {
         match effect {
             Effect::Persist(batch) => {
                 self.traced.on_persist(&batch);
+                self.environment.etcd_leases.on_persist(&batch, self.now);
                 self.batches.push(batch);
             }
             Effect::Send { to, message } => {

@@ -231,25 +231,16 @@ async fn run_locally(
         None => Box::pin(admit(node, caller, client, write.deadline)).await?,
     }
     node.sessions.mark_active(client);
-    // If the write operates on an etcd lease, this node's table of etcd leases is updated before and after it.
-    let lease_op = node
-        .etcd_leases
-        .before_request(&write.request, clock::now());
     let (reply, answer) = oneshot::channel();
     let responder = Responder::Unary(reply).traced(span);
     node.host.write(shard, write, responder);
     let answer = answer.await.map_err(|_| stopping())??;
     let directory = node.directory.read();
     let address = directory.public_address(node.me.node, directory.site());
-    let mut answer = v1::ExecuteResponse {
+    Ok(v1::ExecuteResponse {
         primary_address: address.unwrap_or_default(),
         ..response(node, shard, answer, &keys)
-    };
-    if let Some(lease_op) = lease_op {
-        node.etcd_leases
-            .on_response(&lease_op, clock::now(), &mut answer);
-    }
-    Ok(answer)
+    })
 }
 
 /// Converts a replica's result to the client's response.
