@@ -2,7 +2,9 @@
 
 use super::sites::Sites;
 use crate::dice::{Purpose, SeededRng};
-use understudy_protocol::policy::{ConflictPolicy, DedupRetention, ReplicationFormat};
+use understudy_protocol::policy::{
+    CompactionRule, ConflictPolicy, DedupRetention, ReplicationFormat,
+};
 use understudy_protocol::shard::Steps;
 use understudy_protocol::tables::{Command, NamespaceSettings, ReplicationMode, SettingsChange};
 use understudy_protocol::time::Duration;
@@ -43,6 +45,17 @@ pub const RECREATED: &str = "again";
 /// Small, so that logs are trimmed and full copies happen.
 const LOG_BYTES: u64 = 4_000;
 const LOG_AGE: Duration = Duration::from_millis(1_000);
+
+/// Returns a rule that keeps compacting all logs up to their ends, for one seed in eleven. The choice uses no random
+/// draw, so that all other seeds replay unchanged.
+pub fn compaction_rule(seed: u64) -> Option<CompactionRule> {
+    (seed % 11 == 8).then_some(CompactionRule {
+        key: b"compacted",
+        first_kept: |_, end| Some(end),
+        delay: Duration::from_millis(seed % 3 * 200),
+        expires_outcomes_of: |client| client.0.is_multiple_of(2),
+    })
+}
 
 impl Cluster {
     /// Draws an ordinary cluster, and the length of the fault phase in microseconds.

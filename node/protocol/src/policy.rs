@@ -1,9 +1,11 @@
 //! A namespace's replication, conflict and retention policies. The operator sets them, the managers' tables store them,
 //! and the replicas follow them.
 
+use crate::object::Object;
 use crate::time::Duration;
 use serde::{Deserialize, Serialize};
 use understudy_proto::limits;
+use understudy_proto::{ClientId, Version};
 
 /// The form in which writes are sent to replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,4 +56,17 @@ impl Default for DedupRetention {
             age: Duration::from_millis(limits::DEDUP_AGE_MS),
         }
     }
+}
+
+/// The way in which an application releases a shard's log before its retention ends (`shard/primary/compaction.rs`).
+#[derive(Clone, Copy, Debug)]
+pub struct CompactionRule {
+    /// The key of the object in which the application records its compactions.
+    pub key: &'static [u8],
+    /// Returns the first version to keep, given that object and the newest visible version.
+    pub first_kept: fn(Option<&Object>, Version) -> Option<Version>,
+    /// The time that readers of the log get to pass the compacted records.
+    pub delay: Duration,
+    /// Whether the client's dedup entries expire up to and including the first kept version.
+    pub expires_outcomes_of: fn(ClientId) -> bool,
 }

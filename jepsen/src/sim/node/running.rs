@@ -13,7 +13,7 @@ use crate::sim::env::Env;
 use crate::sim::event::Packet;
 use crate::sim::faults::Moment;
 use crate::sim::network::Endpoint;
-use crate::sim::setup::Cluster;
+use crate::sim::setup::{Cluster, compaction_rule};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ClientId, Epoch, LogPosition, ProcessId, Revision, ShardId};
 use understudy_protocol::control::message::{AssignmentRequest, HeartbeatAnswer};
@@ -71,6 +71,7 @@ impl Running {
                 conflict_policies: env.policies.clone(),
                 replication_formats: env.replication_formats.clone(),
                 distributions: env.distribution.into_iter().collect(),
+                compaction_rule: compaction_rule(env.seed),
                 ..KnownClients::default()
             },
             links: Links::new(copy_pace(env.seed, platform.now())),

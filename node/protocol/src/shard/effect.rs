@@ -14,7 +14,9 @@ use crate::computed::Functions;
 use crate::consent::Consent;
 use crate::object::Object;
 use crate::outcome::Outcome;
-use crate::policy::{ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat};
+use crate::policy::{
+    CompactionRule, ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat,
+};
 use crate::request::Request;
 use crate::store::{Batch, StoreError, Stored};
 use crate::time::{ClusterTime, Duration, Instant};
@@ -160,6 +162,11 @@ pub trait Clients {
     fn log_retention(&self, shard: ShardId) -> LogRetention {
         let _ = shard;
         LogRetention::default()
+    }
+    /// The rule by which the shard's log is compacted, if it has one.
+    fn compaction_rule(&self, shard: ShardId) -> Option<CompactionRule> {
+        let _ = shard;
+        None
     }
     /// Whether the namespace keeps objects whose time to live is over.
     fn is_expiry_paused(&self, shard: ShardId) -> bool {

@@ -1,6 +1,8 @@
 //! A test double for a node's view of client sessions and namespace settings.
 
-use crate::policy::{ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat};
+use crate::policy::{
+    CompactionRule, ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat,
+};
 use crate::shard::effect::{ClientSession, Clients};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ClientId, Revision, ShardId};
@@ -19,6 +21,8 @@ pub struct KnownClients {
     pub replication_formats: BTreeMap<ShardId, ReplicationFormat>,
     /// Applies to all shards.
     pub log_retention: LogRetention,
+    /// Applies to all shards.
+    pub compaction_rule: Option<CompactionRule>,
     /// The shards that may have subscribers and updates with consent.
     pub distributions: BTreeSet<ShardId>,
     /// Applies to all shards.
@@ -53,6 +57,10 @@ impl Clients for KnownClients {
 
     fn log_retention(&self, _: ShardId) -> LogRetention {
         self.log_retention
+    }
+
+    fn compaction_rule(&self, _: ShardId) -> Option<CompactionRule> {
+        self.compaction_rule
     }
 
     fn is_expiry_paused(&self, _: ShardId) -> bool {

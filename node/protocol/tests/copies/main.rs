@@ -2,6 +2,7 @@
 
 mod bounds;
 mod catching_up;
+mod compaction;
 mod memory;
 mod process;
 mod rows;

@@ -129,7 +129,8 @@ impl Primary {
         self.send_chunks(local, context, out)?;
         if self.serving {
             let (log, tracker) = (&mut self.log, &self.tracker);
-            self.trimming.trim(local, context, log, tracker, out)?;
+            self.trimming
+                .trim(local, context, log, tracker, &mut self.expiry, out)?;
         }
         Ok(())
     }

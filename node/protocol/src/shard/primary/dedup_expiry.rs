@@ -5,6 +5,7 @@
 //! than the namespace keeps (lowest numbers first), if it is older than the namespace's age limit, or if the client's
 //! session has ended. The client's *floor* rises to the last expired number: at or below it, a request without an entry
 //! is rejected as expired and never runs. Idempotency keys have no floor, and `key_expiry.rs` handles their entries.
+//! A compaction also expires the entries of certain clients (`compaction.rs`).
 //!
 //! An entry does not expire while it is not yet visible to readers, or if it was logged after the oldest *open cut*
 //! (the divergence point of a failover whose orphans may still return). Orphans are reconciled against these entries.
@@ -16,7 +17,7 @@
 use super::client_sequences::ClientSequences;
 use super::key_expiry::KeyExpiry;
 use crate::dedup::DedupEntry;
-use crate::policy::DedupRetention;
+use crate::policy::{CompactionRule, DedupRetention};
 use crate::record::expiry::{
     ClientExpiry, ClientState, ExpiryBody, SESSIONS_END, ShardState, client_state_id,
     shard_state_id,
@@ -27,7 +28,7 @@ use crate::store::StoreError;
 use crate::time::{Duration, Instant};
 use std::collections::{BTreeMap, VecDeque};
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::{ClientId, LogPosition, RequestId, Revision, Sequence};
+use understudy_proto::{ClientId, LogPosition, RequestId, Revision, Sequence, Version};
 
 /// The bytes of entries scanned per heartbeat interval. The resulting record is not much larger.
 const SCAN_BYTES: usize = 512 * 1024;
@@ -72,6 +73,8 @@ pub struct DedupExpiry {
     /// The cached expiry state of the whole shard.
     shard: Option<ShardState>,
     retention: DedupRetention,
+    /// The newest compaction: its first kept version, and its rule.
+    compacted: Option<(Version, CompactionRule)>,
     /// The earliest time of the next scan.
     next: Instant,
 }
@@ -118,6 +121,7 @@ impl DedupExpiry {
             keys: KeyExpiry::default(),
             shard: None,
             retention,
+            compacted: None,
             next: now,
         }
     }
@@ -212,6 +216,16 @@ impl DedupExpiry {
     }
 
     // ---- expiry
+
+    /// Starts a sweep that expires the entries up to `version` of the clients that the rule names.
+    pub fn on_compacted(&mut self, version: Version, rule: CompactionRule) {
+        self.compacted = Some((version, rule));
+        self.sweep = Some(None);
+    }
+
+    pub fn is_sweeping(&self) -> bool {
+        self.sweep.is_some()
+    }
 
     /// Returns the earliest time of the next scan.
     pub fn next_scan_at(&self) -> Instant {
@@ -376,6 +390,9 @@ impl DedupExpiry {
         let mut removed: Vec<(Sequence, DedupEntry)> = Vec::new();
         let upto = expirable_upto(local);
         let (retention, old) = (self.retention, self.old_upto(context.now));
+        let compacted = self
+            .compacted
+            .filter(|(_, rule)| (rule.expires_outcomes_of)(scan.client));
         let (mut bytes, mut none_held) = (FIRST_PAGE_BYTES, true);
         let finished = loop {
             let after = RequestId {
@@ -395,7 +412,9 @@ impl DedupExpiry {
                     // later entries then stay too.
                     let held = entry.position > upto || local.is_dedup_in_flight(id);
                     none_held &= !held;
-                    if held || !scan.expires(expired, id.sequence, &entry, &retention, old) {
+                    let expires = scan.expires(expired, id.sequence, &entry, &retention, old)
+                        || compacted.is_some_and(|(version, _)| entry.position.version <= version);
+                    if held || !expires {
                         more = false;
                         break;
                     }

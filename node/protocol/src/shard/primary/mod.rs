@@ -19,7 +19,7 @@
 //! - `scrub` compares the replicas' objects. `hand_over` performs a planned change of primary.
 //! - `distribution` collects the subscribers' consent to updates.
 //! - `dedup_expiry` expires dedup entries, `key_expiry` those of idempotency keys, and `client_sequences` caches each
-//!   client's sequence numbers. `trim` trims the log to positions from `trim_points`.
+//!   client's sequence numbers. `trim` trims the log to positions from `trim_points` and `compaction`.
 //! - `object_expiry` deletes the objects whose time to live is over, and `upcoming` caches the next expiry times.
 //! - `mistakes` contains the mutants: deliberate bugs that test the simulator's checks.
 
@@ -31,6 +31,7 @@ mod cached_record;
 mod catch_up;
 mod client_sequences;
 mod commit;
+mod compaction;
 mod compute;
 mod dedup_expiry;
 mod deletions;

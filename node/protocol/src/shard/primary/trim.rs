@@ -1,9 +1,11 @@
-//! Trims the primary's log by size and age. Trimming never removes records that a follower still needs, and never
-//! passes an *open cut* (the divergence point of a failover whose orphans may still return). While disk space is low,
-//! the log is retained only for followers, and less of it for those that lag.
+//! Trims the primary's log by size and age, and after a compaction. Trimming never removes records that a follower still
+//! needs, and never passes an *open cut* (the divergence point of a failover whose orphans may still return). While disk
+//! space is low, the log is retained only for followers, and less of it for those that lag.
 //!
 //! The primary decides. Followers trim to the primary's base, which they learn from its heartbeats (pulses).
 
+use super::compaction::Compactions;
+use super::dedup_expiry::DedupExpiry;
 use super::joining::Demotions;
 use super::log::Log;
 use super::tracker::{LogNeeded, Tracker};
@@ -25,11 +27,13 @@ pub struct Trimming {
     next_trim: Instant,
     /// The secondaries that lag by more log than is retained for them.
     demotions: Demotions,
+    compactions: Compactions,
 }
 
 impl Trimming {
     pub fn next_trim_at(&self) -> Instant {
-        self.next_trim
+        let poll = self.compactions.next_poll_at();
+        poll.map_or(self.next_trim, |at| at.min(self.next_trim))
     }
 
     pub fn on_assignment(&mut self) {
@@ -43,15 +47,21 @@ impl Trimming {
         context: &Context<'_>,
         log: &mut Log,
         tracker: &Tracker,
+        expiry: &mut DedupExpiry,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        if context.now < self.next_trim {
+        if context.now < self.next_trim_at() {
+            return Ok(());
+        }
+        let has_released = self.compactions.poll(local, context, expiry);
+        if !has_released && context.now < self.next_trim {
             return Ok(());
         }
         self.next_trim = context.now.next_beat(TRIM_EVERY);
         log.sample_inherited(local, context)?;
         let mut lagging = BTreeSet::new();
-        let upto = trim_target(local, context, log, tracker, &mut lagging);
+        let compacted = self.compactions.released();
+        let upto = trim_target(local, context, log, tracker, compacted, &mut lagging);
         self.demotions.update(local, lagging, out);
         match upto {
             Some(upto) => log.trim_to(local, context, upto, out),
@@ -73,6 +83,7 @@ fn trim_target(
     context: &Context<'_>,
     log: &Log,
     tracker: &Tracker,
+    compacted: Option<LogPosition>,
     lagging: &mut BTreeSet<CopyId>,
 ) -> Option<LogPosition> {
     let retention = context.clients.log_retention(local.shard());
@@ -93,7 +104,7 @@ fn trim_target(
         ),
     };
     let assignment = local.assignment();
-    let target = target?.min(local.visible());
+    let target = target.max(compacted)?.min(local.visible());
     let mut upto = assignment
         .oldest_open_cut
         .map_or(target, |cut| target.min(cut));
