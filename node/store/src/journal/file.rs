@@ -92,6 +92,12 @@ impl JournalFile {
         Ok(())
     }
 
+    /// Empties the file, and the buffer, whose old bytes would return to the file as padding.
+    pub fn erase(&mut self) -> io::Result<()> {
+        aligned(&mut self.buffer)[..std::mem::take(&mut self.used)].fill(0);
+        self.truncate(0)
+    }
+
     /// Truncates the file if it is longer than `length`.
     pub fn truncate(&mut self, length: u64) -> io::Result<()> {
         let length = length.next_multiple_of(BLOCK_BYTES as u64);

@@ -68,6 +68,8 @@ pub struct Journal {
     file_bytes: u64,
     /// True if the current file should be rotated early, to free its disk space.
     rotate_early: bool,
+    /// For each file, true if it has not been emptied since [`Journal::begin_erase`].
+    awaits_erase: [bool; 2],
 }
 
 /// Whether the path names one of the two journal files.
@@ -97,6 +99,7 @@ impl Journal {
             is_dirty: false,
             file_bytes: settings.file_bytes,
             rotate_early: false,
+            awaits_erase: [false; 2],
         })
     }
 
@@ -149,10 +152,23 @@ impl Journal {
     /// file.
     pub fn shrink(&mut self, flushed: Checkpoint) -> io::Result<()> {
         if flushed.file == self.next.file {
-            self.files[self.next.in_other_file().file].truncate(0)?;
-            self.rotate_early = self.files[self.next.file].length() > SMALL_BYTES;
+            let (current, other) = (self.next.file, self.next.in_other_file().file);
+            self.files[other].erase()?;
+            self.awaits_erase[other] = false;
+            self.rotate_early =
+                self.awaits_erase[current] || self.files[current].length() > SMALL_BYTES;
         }
         Ok(())
+    }
+
+    /// Makes the following calls of [`Journal::shrink`] empty both files however small they are, which removes all bytes
+    /// written so far. This only changes when the files rotate, so rule 2 holds as before.
+    pub fn begin_erase(&mut self) {
+        self.awaits_erase = [true; 2];
+    }
+
+    pub fn is_erasing(&self) -> bool {
+        self.awaits_erase.contains(&true)
     }
 }
 

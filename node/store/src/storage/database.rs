@@ -170,6 +170,15 @@ impl Database {
         self.disk.bytes_of(|_| true)
     }
 
+    /// Estimates the disk space that the store would need after a compaction. Deleted data counts until RocksDB has
+    /// compacted its keys.
+    pub fn bytes_in_use(&self) -> u64 {
+        let sum = |name| self.db.int_properties(name).into_iter().sum::<u64>();
+        let in_files = sum("rocksdb.live-sst-files-size") + sum("rocksdb.live-blob-file-size");
+        let in_memory = sum("rocksdb.cur-size-all-mem-tables") + self.deferred.young_bytes() as u64;
+        in_files.saturating_sub(sum("rocksdb.live-blob-file-garbage-size")) + in_memory
+    }
+
     /// Returns the bytes of all changes since the store was opened.
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Relaxed)

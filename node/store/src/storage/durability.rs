@@ -203,6 +203,17 @@ impl Syncing<'_> {
         matches!(*self.durability.lock(), Durability::Journal(..))
     }
 
+    /// See [`Journal::begin_erase`].
+    pub(super) fn begin_journal_erase(&self) {
+        if let Durability::Journal(state) = &mut *self.durability.lock() {
+            state.journal.begin_erase();
+        }
+    }
+
+    pub(super) fn is_erasing_journal(&self) -> bool {
+        matches!(&*self.durability.lock(), Durability::Journal(state) if state.journal.is_erasing())
+    }
+
     /// Frees the journal's space for flushed frames: one file now, and the other at a later call.
     pub(super) fn shrink_journal(&self) -> Result<(), WriteFailure> {
         // Read the checkpoint under the lock. One from two rotations ago would be mistaken for a current one.

@@ -126,6 +126,12 @@ impl Database {
         shards::open_shard(self, shard)
     }
 
+    /// Returns the position up to which the stored log is trimmed, or `None` if the store has no log of the shard.
+    pub fn log_base(&self, shard: ShardId) -> Result<Option<LogPosition>, StoreError> {
+        let live = self.view(shard, &[Family::Meta]).meta()?.live;
+        Ok((!live.epoch_starts.is_empty()).then_some(live.base))
+    }
+
     /// Returns the error that kept some of the replica's dedup entries from being rebuilt from its log.
     pub fn log_damage(&self, shard: ShardId) -> Option<StoreError> {
         self.dedup_memtable.damage(shard)

@@ -17,6 +17,9 @@ const STEP_COMPACTIONS: u64 = 4;
 /// the files grow again at once, so the attempts are limited.
 const JOURNAL_ATTEMPTS: usize = 6;
 const JOURNAL_PAUSE: Duration = Duration::from_millis(500);
+/// Erasing needs only one switch of files. A caller waits for it, so the attempts follow each other more quickly.
+const ERASE_ATTEMPTS: usize = 30;
+const ERASE_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct Job(VecDeque<Step>);
@@ -30,6 +33,8 @@ enum Step {
     /// Forgets the dead ranges that the steps before have compacted.
     Forget(Family, Vec<KeyRange>),
     ShrinkJournal,
+    /// Removes the frames from before the job, which may hold deleted values. Its success ends the job.
+    EraseJournal,
 }
 
 impl Job {
@@ -37,7 +42,10 @@ impl Job {
     pub fn everything(database: &Database) -> Result<Job, WriteFailure> {
         let mut job = Job::of_families(database, &Family::ALL)?;
         job.0.push_back(Step::Collect(None));
-        Ok(job.with_journal())
+        database.syncing().begin_journal_erase();
+        job.0
+            .extend((0..ERASE_ATTEMPTS).map(|_| Step::EraseJournal));
+        Ok(job)
     }
 
     pub fn of_families(database: &Database, families: &[Family]) -> Result<Job, WriteFailure> {
@@ -88,6 +96,14 @@ impl Job {
                         self.0.push_front(Step::Collect(upto));
                     }
                 }
+            }
+            Step::EraseJournal => {
+                database.flush_all()?;
+                database.syncing().shrink_journal()?;
+                return Ok(database
+                    .syncing()
+                    .is_erasing_journal()
+                    .then_some(ERASE_PAUSE));
             }
             Step::ShrinkJournal if database.disk.logs_bytes() < LOGS_BYTES_MIN => {}
             Step::ShrinkJournal => {
