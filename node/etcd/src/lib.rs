@@ -10,12 +10,14 @@
 //!   `overlap` rejects transactions that write a key twice.
 //! - `tombstone` deletes large ranges, and [`index`] finds the keys of large ranges and of older revisions.
 //! - `lease` has leases and the compacted revision, and `alarm` has alarms.
+//! - `compaction` lets the primary trim the log before the compacted revision.
 //! - `auth` has users, roles and permission checks.
 //! - `lease_timers` decides when leases expire. The node passes in their timers and the time.
 //! - `refusal` has etcd's exact errors.
 
 mod alarm;
 mod auth;
+mod compaction;
 mod entry;
 mod event;
 mod function;
@@ -37,6 +39,7 @@ mod write;
 mod tests;
 
 pub use auth::is_on as has_users;
+pub use compaction::{compaction_rule, node_client_id};
 pub use entry::{Entry, METADATA};
 pub use event::{ObjectState, event};
 pub use function::{ETCD, ETCD_LEASE, EtcdFunctions};

@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use understudy_proto::{ClientId, CopyId, NamespaceId, NodeId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
+use understudy_protocol::features::Feature;
 use understudy_protocol::policy::{
-    ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat,
+    CompactionRule, ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat,
 };
 use understudy_protocol::record::expiry::SESSIONS_END;
 use understudy_protocol::shard::effect::{ClientSession, Clients};
@@ -19,7 +20,7 @@ use understudy_protocol::tables::recovery::{
 };
 use understudy_protocol::tables::{
     AccessTable, Binding, Changed, ClusterSettings, Namespace, NodeRow, NodeState, Reservation,
-    Session, SessionState, ShardRow, TableChange, Tables,
+    SavedTables, Session, SessionState, ShardRow, TableChange, Tables,
 };
 use understudy_wire::manager_calls::MANAGER_BINDINGS;
 
@@ -68,23 +69,27 @@ impl From<Session> for KnownSession {
 }
 
 /// The directory behind the `Clients` trait, through which the shards' threads query it.
-pub struct KnownClients(pub Arc<RwLock<Directory>>);
+pub struct KnownClients {
+    pub directory: Arc<RwLock<Directory>>,
+    /// The name of the namespace that etcd clients compact, and its rule.
+    pub compaction: (&'static str, CompactionRule),
+}
 
 impl Clients for KnownClients {
     fn session(&self, client: ClientId) -> ClientSession {
-        self.0.read().client_session(client)
+        self.directory.read().client_session(client)
     }
 
     fn revision(&self) -> Revision {
-        self.0.read().revision
+        self.directory.read().revision
     }
 
     fn dedup_retention(&self, shard: ShardId) -> DedupRetention {
-        self.0.read().dedup_retention(shard)
+        self.directory.read().dedup_retention(shard)
     }
 
     fn conflict_policy(&self, shard: ShardId) -> ConflictPolicy {
-        let directory = self.0.read();
+        let directory = self.directory.read();
         let namespace = directory.namespace_of(shard);
         namespace.map_or(ConflictPolicy::default(), |namespace| {
             namespace.settings.conflicts
@@ -92,7 +97,7 @@ impl Clients for KnownClients {
     }
 
     fn replication_format(&self, shard: ShardId) -> ReplicationFormat {
-        let directory = self.0.read();
+        let directory = self.directory.read();
         let namespace = directory.namespace_of(shard);
         namespace.map_or(ReplicationFormat::default(), |namespace| {
             namespace.settings.replication_format
@@ -100,22 +105,29 @@ impl Clients for KnownClients {
     }
 
     fn log_retention(&self, shard: ShardId) -> LogRetention {
-        let directory = self.0.read();
+        let directory = self.directory.read();
         let namespace = directory.namespace_of(shard);
         namespace.map_or(LogRetention::default(), |namespace| {
             namespace.settings.log_retention()
         })
     }
 
+    fn compaction_rule(&self, shard: ShardId) -> Option<CompactionRule> {
+        let (directory, (name, rule)) = (self.directory.read(), self.compaction);
+        let namespace = directory.namespace_of(shard)?;
+        let is_enabled = directory.settings.feature_level.has(Feature::EtcdAtScale);
+        (is_enabled && namespace.name == name && namespace.is_distribution()).then_some(rule)
+    }
+
     /// A shard whose namespace is unknown counts as paused, because a deletion cannot be taken back.
     fn is_expiry_paused(&self, shard: ShardId) -> bool {
-        let directory = self.0.read();
+        let directory = self.directory.read();
         let namespace = directory.namespace_of(shard);
         namespace.is_none_or(|namespace| namespace.settings.expiry_paused)
     }
 
     fn is_distribution(&self, shard: ShardId) -> bool {
-        let directory = self.0.read();
+        let directory = self.directory.read();
         let namespace = directory.namespace_of(shard);
         namespace.is_some_and(|namespace| namespace.is_distribution())
     }
@@ -306,6 +318,21 @@ impl Directory {
             registration_floor_ms: self.registration_floor_ms,
             managers: self.managers.keys().filter_map(manager).collect(),
             access: Some(self.access.clone()),
+        })
+    }
+
+    /// Returns the tables that are needed to restore a namespace with this one shard. Any reader of the namespace may
+    /// see them, so they have no grants and no open sessions. The ended sessions keep old requests from running again.
+    pub fn saved_tables(&self, shard: ShardId) -> Option<SavedTables> {
+        let ended = self.sessions.iter().filter(|(_, session)| !session.open);
+        Some(SavedTables {
+            revision: self.revision,
+            feature_level: self.settings.feature_level,
+            namespaces: vec![Namespace::clone(self.namespace_of(shard)?)],
+            shards: vec![(shard, self.shard(shard)?.clone())],
+            sessions: ended.map(|(client, _)| (*client, false)).collect(),
+            registration_floor_ms: self.registration_floor_ms,
+            ..SavedTables::default()
         })
     }
 

@@ -13,6 +13,9 @@ mod request_ids;
 pub mod request_stats;
 pub mod shard;
 
+// The framing of backups, which the command line shares.
+pub mod backup_format;
+
 // The distribution of data from nodes and relays to subscribers.
 pub mod distribution;
 

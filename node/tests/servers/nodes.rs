@@ -44,15 +44,20 @@ pub async fn process() -> (Process, Stopper) {
 /// process's stopper.
 pub async fn run(test: impl AsyncFnOnce(&[String; 4], &[Stopper; 4])) {
     let dir = tempfile::tempdir().unwrap();
+    Box::pin(run_in(dir.path(), test)).await;
+}
+
+/// Like `run`, with the data directories below `dir`.
+pub async fn run_in(dir: &Path, test: impl AsyncFnOnce(&[String; 4], &[Stopper; 4])) {
     let (managing, stop_manager) = process().await;
     let (first, stop_first) = process().await;
     let (second, stop_second) = process().await;
     let (third, stop_third) = process().await;
     let managers = managing.bound;
-    let manager = manager_config(dir.path(), managing.bound);
+    let manager = manager_config(dir, managing.bound);
     let node = |name: &str| NodeConfig {
         name: name.to_string(),
-        data_dir: dir.path().join(name),
+        data_dir: dir.join(name),
         managers: vec![managers.internal.to_string()],
         ..NodeConfig::default()
     };

@@ -17,9 +17,12 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// Finds the backup at `path` and all its predecessors. Reads only the manifests.
+    /// Finds the backup at `path` and all its predecessors. Reads only the manifests, but all of an etcd snapshot.
     pub fn open(path: &Path) -> Result<Chain, BadBackup> {
-        Chain::ending_with(BackupDir::open(path)?)
+        Chain::ending_with(match path.is_file() {
+            true => BackupDir::from_snapshot(path)?,
+            false => BackupDir::open(path)?,
+        })
     }
 
     pub(super) fn ending_with(mut newer: BackupDir) -> Result<Chain, BadBackup> {

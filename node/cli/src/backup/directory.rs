@@ -2,7 +2,7 @@
 //! interrupted backup can be reused.
 
 use super::BadBackup;
-use super::manifest::{Manifest, SavedFile};
+use super::manifest::{Manifest, SavedFile, SavedShard};
 use super::parts::{PartReader, PartWriter};
 use rustix::fs::FlockOperation;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -205,6 +205,20 @@ impl BackupDir {
         })
     }
 
+    /// Opens an etcd snapshot, and checks all of it.
+    pub(super) fn from_snapshot(file: &Path) -> Result<BackupDir, BadBackup> {
+        Ok(BackupDir {
+            path: file.to_path_buf(),
+            manifest: super::snapshot::read_manifest(file)?,
+        })
+    }
+
+    /// Returns the only shard of an etcd snapshot, or `None` for a directory.
+    pub fn snapshot_shard(&self) -> Option<&SavedShard> {
+        let is_snapshot = self.manifest.files.iter().any(|file| file.offset.is_some());
+        self.manifest.shards.first().filter(|_| is_snapshot)
+    }
+
     /// Reads a manifest that may have been copied out of its directory.
     pub(super) fn from_manifest(file: &Path) -> Result<BackupDir, BadBackup> {
         let mut bytes = Vec::new();
@@ -292,7 +306,7 @@ impl FileRef {
     }
 
     pub fn path(&self) -> PathBuf {
-        self.dir.join(&self.file.name)
+        self.file.path_in(&self.dir)
     }
 
     /// Checks the file's size and checksums.
@@ -310,7 +324,6 @@ impl FileRef {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::SavedShard;
 
     fn add(backup: &mut NewBackup, name: &str) {
         let mut file = backup.write(name).unwrap();

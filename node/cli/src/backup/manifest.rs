@@ -4,9 +4,11 @@ use super::{BadBackup, hex};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
+use understudy_proto::v1;
+use understudy_protocol::ttl::is_index_key;
 
 /// The format of a full backup.
 const FORMAT: u32 = 1;
@@ -97,6 +99,9 @@ pub struct SavedFile {
     pub name: String,
     pub bytes: u64,
     pub sha256: String,
+    /// The position of the file inside a snapshot. `None` for a file in a directory.
+    #[serde(skip)]
+    pub offset: Option<u64>,
 }
 
 impl Manifest {
@@ -187,7 +192,25 @@ fn unix_ms(time: &str) -> u64 {
     seconds.unwrap_or_default() * 1_000
 }
 
+impl SavedFile {
+    /// Returns the file that holds the bytes. `backup` is a directory or a snapshot.
+    pub(super) fn path_in(&self, backup: &Path) -> PathBuf {
+        match self.offset {
+            Some(_) => backup.to_path_buf(),
+            None => backup.join(&self.name),
+        }
+    }
+}
+
 impl SavedShard {
+    /// Adds the items of a part to the counts.
+    pub fn count(&mut self, part: &v1::ShardPart) {
+        let objects = part.objects.iter().filter(|it| !is_index_key(&it.key));
+        self.objects += objects.count() as u64;
+        self.requests += part.requests.len() as u64;
+        self.records += part.records.len() as u64;
+    }
+
     /// Returns the name of the shard's file.
     pub fn file(&self) -> String {
         let kind = if self.continues { "records" } else { "shard" };
@@ -212,6 +235,7 @@ mod tests {
                 name: "shard-17".to_string(),
                 bytes: 1 << 40,
                 sha256: "00ff".to_string(),
+                offset: None,
             }],
             lacks: vec!["node 3 is down".to_string()],
             ..Manifest::default()

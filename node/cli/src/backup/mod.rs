@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Each file is a sequence of *parts*: chunks from the servers that are opaque to this module. This module sends no
-//! requests.
+//! requests. An etcd snapshot (`snapshot.rs`) is opened like such a directory.
 
 mod chain;
 mod directory;
@@ -18,6 +18,7 @@ mod manifest;
 mod moment;
 mod parts;
 mod previous;
+mod snapshot;
 
 pub use chain::Chain;
 pub use directory::{BackupDir, FileRef, NewBackup};

@@ -1,26 +1,16 @@
-//! The format of a backup file: a sequence of *parts* (opaque chunks), each with its length and checksum, then the
-//! number of parts. The manifest has the SHA-256 of the entire file.
-//!
-//! ```text
-//! "understudy backup\n"            18 bytes
-//! length (4), crc32c (4), part     as often as there are parts
-//! 0 (4), number of parts (4)
-//! ```
-//!
-//! Numbers are big-endian. No part is empty.
+//! Writes and reads a backup file: a sequence of opaque *parts* (`backup_format.rs` in the server). The manifest has the
+//! SHA-256 of the entire file.
 
 use super::directory::FILE_MODE;
 use super::manifest::SavedFile;
 use super::{BadBackup, hex};
 use ring::digest::{Context, SHA256};
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Take, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use understudy_server::backup_format::{FILE_MAGIC, PART_BYTES_MAX, file_trailer, part_header};
 
-const MAGIC: &[u8] = b"understudy backup\n";
-/// Larger than any message from a server.
-const PART_BYTES_MAX: u32 = 64 * 1024 * 1024;
 const BUFFER_BYTES: usize = 256 * 1024;
 
 /// Writes a new backup file.
@@ -48,7 +38,7 @@ impl PartWriter {
             bytes: 0,
             parts: 0,
         };
-        writer.put(MAGIC)?;
+        writer.put(FILE_MAGIC)?;
         Ok(writer)
     }
 
@@ -59,20 +49,16 @@ impl PartWriter {
     }
 
     pub fn add(&mut self, part: &[u8]) -> io::Result<()> {
-        let length = u32::try_from(part.len()).ok();
-        let length = length.filter(|length| (1..=PART_BYTES_MAX).contains(length));
-        let length = length.ok_or_else(|| io::Error::other("a part is empty or too large"))?;
-        self.put(&length.to_be_bytes())?;
-        self.put(&crc32c::crc32c(part).to_be_bytes())?;
+        let header =
+            part_header(part).ok_or_else(|| io::Error::other("a part is empty or too large"))?;
+        self.put(&header)?;
         self.parts += 1;
         self.put(part)
     }
 
     /// Writes the trailer and syncs the file.
     pub fn finish(mut self) -> io::Result<SavedFile> {
-        let parts = self.parts;
-        self.put(&0_u32.to_be_bytes())?;
-        self.put(&parts.to_be_bytes())?;
+        self.put(&file_trailer(self.parts))?;
         let file = self
             .file
             .into_inner()
@@ -82,6 +68,7 @@ impl PartWriter {
             name: self.name,
             bytes: self.bytes,
             sha256: hex(self.digest.finish().as_ref()),
+            offset: None,
         })
     }
 }
@@ -89,7 +76,7 @@ impl PartWriter {
 /// Reads a backup file, and checks it against the manifest on reaching the end.
 pub struct PartReader {
     path: PathBuf,
-    file: BufReader<File>,
+    file: BufReader<Take<File>>,
     digest: Context,
     expected: SavedFile,
     parts: u32,
@@ -97,13 +84,16 @@ pub struct PartReader {
 
 impl PartReader {
     pub(super) fn open(dir: &Path, expected: &SavedFile) -> Result<PartReader, BadBackup> {
-        let path = dir.join(&expected.name);
-        let file = File::open(&path).map_err(|error| match error.kind() {
+        let path = expected.path_in(dir);
+        let mut file = File::open(&path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => BadBackup::damaged(&path, "is missing"),
             _ => BadBackup::io(&path, "opened", &error),
         })?;
         let size = file.metadata().map_or(0, |meta| meta.len());
-        if size != expected.bytes {
+        if let Some(offset) = expected.offset {
+            file.seek(SeekFrom::Start(offset))
+                .map_err(|error| BadBackup::io(&path, "read", &error))?;
+        } else if size != expected.bytes {
             let how = if size < expected.bytes {
                 "is truncated"
             } else {
@@ -114,12 +104,12 @@ impl PartReader {
         }
         let mut reader = PartReader {
             path,
-            file: BufReader::with_capacity(BUFFER_BYTES, file),
+            file: BufReader::with_capacity(BUFFER_BYTES, file.take(expected.bytes)),
             digest: Context::new(&SHA256),
             expected: expected.clone(),
             parts: 0,
         };
-        if reader.read_bytes(MAGIC.len())? != MAGIC {
+        if reader.read_bytes(FILE_MAGIC.len())? != FILE_MAGIC {
             return Err(reader.damaged());
         }
         Ok(reader)

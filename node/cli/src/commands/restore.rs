@@ -1,4 +1,5 @@
-//! `understudy restore`: restores a backup into a cluster without namespaces. `namespace.rs` handles `--only`.
+//! `understudy restore`: restores a backup into a cluster without namespaces. `namespace.rs` handles `--only` and
+//! etcd snapshots.
 //!
 //! The backup is verified before the cluster is contacted. Each shard is sent to one node, with its records from later
 //! backups. The managers then register all shards in one command, and create their other replicas. Until then only the
@@ -36,7 +37,7 @@ use understudy_runtime::config::date;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The directory of the backup. Earlier backups that it builds on have to be beside it, or where they were
+    /// The directory of the backup, or a file from `etcdctl snapshot save`. Earlier backups that it builds on have to be beside it, or where they were
     dir: PathBuf,
     /// Leave out what was written after this time, such as 2027-02-01T14:30:00Z. For a backup that was made with --since
     #[arg(long, value_name = "TIME", value_parser = unix_ms)]
@@ -69,12 +70,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_ADVICE: &str = "run the same command again";
 
 pub async fn run(args: Args) -> CommandResult {
+    if !args.dir.is_file() {
+        args.one.check_has_source()?;
+    }
     let chain = Chain::open(&args.dir)?;
     let point = match args.until {
         None => RestorePoint::newest(&chain),
         Some(until_ms) => RestorePoint::at(&chain, until_ms)?,
     };
-    if let Some(source) = &args.one.only {
+    let in_snapshot = chain
+        .newest()
+        .snapshot_shard()
+        .map(|shard| &shard.namespace);
+    if let Some(source) = args.one.only.as_ref().or(in_snapshot) {
         return namespace::run(&args, &point, source).await;
     }
     let mut progress = Progress::new();

@@ -5,6 +5,8 @@
 //! - Records contain their shard's id, and may have keys of several targets. So they are applied and not stored. Each
 //!   target ends like a replica whose log is fully trimmed: its base is the source's last position, with the source's
 //!   checksum and epoch starts. Log positions in objects, conditions and tokens therefore keep their meaning.
+//! - The base may skip versions. The target then looks as if its last epoch had more records, which changed nothing and
+//!   were trimmed. No other replica exists that could disagree.
 //! - The uncommitted records of an `in_sync` shard are applied too, as a promotion of this replica would commit them.
 //! - A dedup entry does not name its keys, so every target gets all entries and floors. A retry finds its entry in
 //!   whichever target it reaches (I8).
@@ -55,6 +57,9 @@ impl TargetChanges {
 }
 
 impl Relocation {
+    /// Keeps versions exact in clients that hold them as floating-point numbers.
+    pub const SKIPPED_VERSIONS_MAX: u64 = 1 << 52;
+
     /// Starts with the head of the source shard `shard`. The changes discard the data of an earlier attempt.
     pub fn begin(
         reservation: &Reservation,
@@ -106,9 +111,13 @@ impl Relocation {
         Ok(self.distribute(changes))
     }
 
-    /// Returns the changes that make the targets' contents live.
-    pub fn finish(&self) -> Result<TargetChanges, Malformed> {
-        let (mut meta, last) = (self.source.final_meta()?, self.source.last);
+    /// Returns the changes that make the targets' contents live. Their logs skip `skipped_versions`.
+    pub fn finish(&self, skipped_versions: u64) -> Result<TargetChanges, Malformed> {
+        if skipped_versions > Self::SKIPPED_VERSIONS_MAX {
+            return Err(Malformed("too many skipped versions"));
+        }
+        let (mut meta, mut last) = (self.source.final_meta()?, self.source.last);
+        last.position.version.0 += skipped_versions;
         (meta.live.base, meta.live.base_checksum) = (last.position, last.checksum);
         meta.live.applied = (self.mode == ReplicationMode::InSync).then_some(last.position);
         Ok(self.distribute(vec![StoreChange::PutMeta(Box::new(meta))]))

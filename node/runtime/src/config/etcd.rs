@@ -16,6 +16,8 @@ section! {
         max_txn_ops: u32 = 128 => 1..=10_000,
         /// Time between two progress notifications to an idle watch that requested them.
         watch_progress_notify_interval_ms: u64 = 60_000 => 100..=86_400_000,
+        /// Time for which the log keeps compacted revisions, for incremental backups and readers of the log.
+        keep_compacted_ms: u64 = 2_000 => 1_000..=31_536_000_000,
         /// With TLS, refuse clients that have only the password of an etcd user, and neither a certificate nor a token.
         client_cert_auth: bool = false,
     }

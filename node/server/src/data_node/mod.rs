@@ -70,8 +70,9 @@ use tokio::task::JoinSet;
 use tonic::service::{Routes, RoutesBuilder};
 use understudy_proto::Revision;
 use understudy_proto::limits::{
-    DELTA_BYTES_MAX, DELTA_RECORDS_MIN, DELTA_SCANS_MAX, INTERNAL_MESSAGE_BYTES_MAX,
-    PUBLIC_MESSAGE_BYTES_MAX, REQUEST_LOG_RESPONSE_BYTES_MAX, SCAN_PAGE_BYTES_MAX,
+    BACKUP_STREAMS_MAX, DELTA_BYTES_MAX, DELTA_RECORDS_MIN, DELTA_SCANS_MAX,
+    INTERNAL_MESSAGE_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX, REQUEST_LOG_RESPONSE_BYTES_MAX,
+    SCAN_PAGE_BYTES_MAX,
 };
 use understudy_proto::v1::backup_server::BackupServer as BackupService;
 use understudy_proto::v1::distribution_server::DistributionServer as DistributionService;
@@ -288,8 +289,12 @@ fn start(
     ));
     let delta_scans = DELTA_SCANS_MAX.min(2 * budget.queue_bytes() / DELTA_BYTES_MAX);
     let etcd_leases = Arc::new(EtcdLeases::default());
+    let compaction_rule = understudy_etcd::compaction_rule(config.etcd.keep_compacted_ms);
     let environment = Environment {
-        clients: Arc::new(KnownClients(directory.clone())),
+        clients: Arc::new(KnownClients {
+            directory: directory.clone(),
+            compaction: (etcd::NAMESPACE, compaction_rule),
+        }),
         me,
         settings: Settings {
             interval,
@@ -349,6 +354,7 @@ fn start(
         scouts: Scouts::default(),
         stop: process.stop.clone(),
         stopping_peers: StoppingPeers::default(),
+        backup_permits: Arc::new(Semaphore::new(BACKUP_STREAMS_MAX)),
         scan_parts: Semaphore::new(
             SCAN_PARTS_MAX.min(2 * budget.queue_bytes() / SCAN_PAGE_BYTES_MAX),
         ),

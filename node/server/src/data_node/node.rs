@@ -97,6 +97,8 @@ pub struct Node {
     pub stopping_peers: StoppingPeers,
     /// Limits concurrent reads for scans over several shards. A *part* is one shard's share of a page of results.
     pub scan_parts: Semaphore,
+    /// Limits concurrent backup streams, because each one occupies a thread and makes the store keep overwritten data.
+    pub backup_permits: Arc<Semaphore>,
     /// Runs store reads off the threads that serve requests.
     pub store_reads: StoreReads,
     /// Provides the node's *inventory*: its replicas and the newest tables that it knows. If all managers are lost, new

@@ -2,11 +2,11 @@
 
 use super::rate::{RATE_DEFAULT, parse_rate};
 use super::reading::{BackupJob, cannot_write, is_too_old, too_old_error};
-use super::{check_admin, document, to_rows};
+use super::{check_admin, document, facts};
 use crate::backup::{Manifest, NewBackup, Previous, SavedNamespace, time_text};
 use crate::commands::client::ClientFlags;
 use crate::commands::exit::{CommandError, CommandResult, Exit};
-use crate::commands::output::note;
+use crate::commands::output::{Rows, note};
 use crate::version;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -47,7 +47,7 @@ pub async fn run(args: Args) -> CommandResult {
     context
         .output
         .print_done(&document(&args.dir, &manifest, from), || {
-            to_rows(&args.dir, &manifest, from)
+            Rows::facts(facts(&args.dir, &manifest, from))
         });
     for lacking in &manifest.lacks {
         note!("{lacking}");

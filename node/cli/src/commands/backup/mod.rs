@@ -6,7 +6,6 @@ mod reading;
 mod verify;
 
 use super::exit::{CommandError, CommandResult, Exit};
-use super::output::Rows;
 use crate::backup::{BadBackup, Manifest};
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -74,7 +73,7 @@ fn document(dir: &Path, manifest: &Manifest, from: Option<&str>) -> Value {
 }
 
 /// Describes a backup as a table.
-fn to_rows(dir: &Path, manifest: &Manifest, from: Option<&str>) -> Rows {
+fn facts(dir: &Path, manifest: &Manifest, from: Option<&str>) -> Vec<(&'static str, String)> {
     let mut facts = vec![
         ("backup", dir.display().to_string()),
         ("of cluster", manifest.cluster_id.clone()),
@@ -94,7 +93,7 @@ fn to_rows(dir: &Path, manifest: &Manifest, from: Option<&str>) -> Rows {
         facts.push(("objects", manifest.objects().to_string()));
     }
     facts.push(("bytes", manifest.bytes().to_string()));
-    Rows::facts(facts)
+    facts
 }
 
 fn full_shards(manifest: &Manifest) -> usize {

@@ -18,7 +18,6 @@ use std::time::Duration;
 use tokio::time::sleep;
 use understudy_client::proto::failure::Reason;
 use understudy_client::{Class, Client, Error, Parts, v1};
-use understudy_protocol::ttl::is_index_key;
 
 /// The maximum number of attempts to read a shard. A change of primary restarts the read.
 const ATTEMPTS: u32 = 10;
@@ -195,8 +194,10 @@ impl<'a> BackupJob<'a> {
     async fn try_orphans(&mut self, address: &str, name: &str) -> Result<(), ReadError> {
         let parts = self.client.cluster().read_orphans(address).await?;
         let mut file = self.dir.write(name)?;
-        let counts = self.write(None, parts, &mut file).await?;
-        match counts.orphans {
+        let mut orphans = 0;
+        self.write(None, parts, &mut file, |part| orphans += part.orphans.len())
+            .await?;
+        match orphans {
             0 => self.dir.drop_file(name)?,
             _ => self.dir.add_file(file.finish()?),
         }
@@ -276,9 +277,8 @@ impl<'a> BackupJob<'a> {
             ..SavedShard::default()
         };
         let mut file = self.dir.write(&saved.file())?;
-        let counts = self.write(Some(first), parts, &mut file).await?;
-        (saved.objects, saved.requests) = (counts.objects, counts.requests);
-        saved.records = counts.records;
+        self.write(Some(first), parts, &mut file, |part| saved.count(part))
+            .await?;
         self.dir.add_file(file.finish()?);
         self.manifest.shards.push(saved);
         Ok(())
@@ -290,18 +290,18 @@ impl<'a> BackupJob<'a> {
         mut first: Option<v1::ShardPart>,
         mut parts: Parts<v1::ShardPart>,
         file: &mut PartWriter,
-    ) -> Result<PartCounts, ReadError> {
-        let mut counts = PartCounts::default();
+        mut on_part: impl FnMut(&v1::ShardPart),
+    ) -> Result<(), ReadError> {
         loop {
             let part = match first.take() {
                 Some(first) => first,
                 None => parts.next().await?.ok_or(ReadError::Truncated)?,
             };
-            counts.count(&part);
+            on_part(&part);
             let bytes = part.encode_to_vec();
             file.add(&bytes)?;
             if part.end {
-                return Ok(counts);
+                return Ok(());
             }
             self.limiter.wait(bytes.len()).await;
         }
@@ -362,25 +362,6 @@ impl<'a> BackupJob<'a> {
             self.dir.drop_file(&shard.file())?;
         }
         Ok(())
-    }
-}
-
-/// The number of items in the parts of a file.
-#[derive(Default)]
-struct PartCounts {
-    objects: u64,
-    requests: u64,
-    records: u64,
-    orphans: usize,
-}
-
-impl PartCounts {
-    fn count(&mut self, part: &v1::ShardPart) {
-        let objects = part.objects.iter().filter(|it| !is_index_key(&it.key));
-        self.objects += objects.count() as u64;
-        self.requests += part.requests.len() as u64;
-        self.records += part.records.len() as u64;
-        self.orphans += part.orphans.len();
     }
 }
 

@@ -1,15 +1,15 @@
 //! `understudy backup verify`: checks every file of a backup, and of the backups that it builds on, against the
 //! manifests.
 
-use super::{document, to_rows};
+use super::{document, facts};
 use crate::backup::Chain;
 use crate::commands::exit::{CommandResult, Exit};
-use crate::commands::output::{Output, Progress, note};
+use crate::commands::output::{Output, Progress, Rows, note};
 use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The directory of the backup
+    /// The directory of the backup, or a file from `etcdctl snapshot save`
     dir: PathBuf,
     /// How to print
     #[arg(long, short = 'o', value_name = "HOW")]
@@ -26,9 +26,15 @@ pub fn run(args: &Args) -> CommandResult {
     let manifest = &chain.newest().manifest;
     let from = chain.time_range().map(|(from, _)| from);
     let output = args.output.unwrap_or(Output::Table);
-    output.print(&document(&args.dir, manifest, from), || {
-        to_rows(&args.dir, manifest, from)
-    })?;
+    let (mut document, mut facts) = (
+        document(&args.dir, manifest, from),
+        facts(&args.dir, manifest, from),
+    );
+    if let Some(shard) = chain.newest().snapshot_shard() {
+        document["revision"] = shard.version.into();
+        facts.push(("revision", shard.version.to_string()));
+    }
+    output.print(&document, || Rows::facts(facts))?;
     for lacking in &manifest.lacks {
         note!("{lacking}");
     }

@@ -25,31 +25,49 @@ use understudy_client::proto::failure::Reason;
 use understudy_client::v1::namespace_policy::Mode;
 use understudy_client::{Class, Cluster, Error, v1};
 use understudy_protocol::features::Feature;
+use understudy_protocol::saved::Relocation;
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, PartialEq, clap::Args)]
 #[command(next_help_heading = "One namespace")]
 pub struct NamespaceFlags {
     /// Restore only this namespace of the backup. The cluster may have other namespaces, and keeps serving them
     #[arg(long, value_name = "NAME")]
     pub only: Option<String>,
     /// The name of the restored namespace, which must not exist yet [default: as in the backup]
-    #[arg(long = "as", value_name = "NAME", requires = "only")]
+    #[arg(long = "as", value_name = "NAME")]
     new_name: Option<String>,
     /// The number of shards: a multiple of the number in the backup [default: as in the backup]
-    #[arg(long, value_name = "NUMBER", requires = "only")]
+    #[arg(long, value_name = "NUMBER")]
     shards: Option<u32>,
     /// Copies of each shard: 1 to 7 [default: as in the backup]
-    #[arg(long, value_name = "NUMBER", requires = "only")]
+    #[arg(long, value_name = "NUMBER")]
     copies: Option<u32>,
     /// With mode in_sync: writes are refused while fewer copies are in sync [default: as in the backup, at most --copies]
-    #[arg(long, value_name = "NUMBER", requires = "only")]
+    #[arg(long, value_name = "NUMBER")]
     min_in_sync: Option<u32>,
     /// Sites that may have copies. An empty list allows all [default: as in the backup]
-    #[arg(long, value_name = "LIST", value_delimiter = ',', requires = "only")]
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
     sites: Option<Vec<String>>,
     /// How many bytes are sent in a second, so that clients are not slowed down. 0: no limit [default: 33554432]
-    #[arg(long, value_name = "NUMBER", value_parser = parse_rate, requires = "only")]
+    #[arg(long, value_name = "NUMBER", value_parser = parse_rate)]
     bytes_per_second: Option<u64>,
+    /// Raise etcd's revision by this number, so that it is above every revision that clients have seen
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(..=Relocation::SKIPPED_VERSIONS_MAX))]
+    bump_revision: Option<u64>,
+}
+
+impl NamespaceFlags {
+    /// Fails if there are flags for one namespace, but none that names it.
+    pub fn check_has_source(&self) -> Result<(), CommandError> {
+        if self.only.is_some() || *self == NamespaceFlags::default() {
+            return Ok(());
+        }
+        let what = "the flags for one namespace need --only, or an existing snapshot file";
+        Err(CommandError::usage(
+            what,
+            "add --only NAME, or check the path",
+        ))
+    }
 }
 
 pub async fn run(args: &Args, point: &RestorePoint<'_>, source: &str) -> CommandResult {
@@ -61,11 +79,12 @@ pub async fn run(args: &Args, point: &RestorePoint<'_>, source: &str) -> Command
 
     let context = args.client.connect().await?;
     let cluster = context.client.cluster();
-    wait_for_level(
-        &cluster,
-        point.feature_level().max(Feature::Operations.level().0),
-    )
-    .await?;
+    let bump = args.one.bump_revision.unwrap_or_default();
+    let feature = match bump {
+        0 => Feature::Operations,
+        _ => Feature::EtcdAtScale,
+    };
+    wait_for_level(&cluster, point.feature_level().max(feature.level().0)).await?;
     let nodes = cluster.nodes().await;
     let nodes = nodes.map_err(|error| failed("the restore", &error))?.nodes;
     let mut options = options(args, point, saved);
@@ -84,7 +103,7 @@ pub async fn run(args: &Args, point: &RestorePoint<'_>, source: &str) -> Command
     note_start(point, saved, &begun);
 
     let rate = args.one.bytes_per_second.unwrap_or(RATE_DEFAULT);
-    let transfer = Transfer::new(&context.client, point, &begun, rate);
+    let transfer = Transfer::new(&context.client, point, &begun, rate, bump);
     let stored = match transfer.send(&sources, &nodes).await {
         Ok(stored) => stored,
         Err(error) => return Err(transfer_error(&cluster, &name, error).await),
@@ -126,7 +145,10 @@ fn options(args: &Args, point: &RestorePoint<'_>, saved: &SavedNamespace) -> v1:
     v1::NamespaceRestore {
         source: saved.name.clone(),
         name: flags.new_name.as_ref().unwrap_or(&saved.name).clone(),
-        backup: point.identity(),
+        backup: match flags.bump_revision {
+            Some(bump) => format!("{}+{bump}", point.identity()),
+            None => point.identity(),
+        },
         nodes: Vec::new(),
         shards: flags.shards,
         copies: flags.copies,
@@ -276,7 +298,7 @@ async fn begin_error(cluster: &Cluster, name: &str, error: &Error) -> CommandErr
         .failure()
         .is_some_and(|it| it.reason == Reason::AlreadyExists)
     {
-        failure.todo = "choose another name with --as".to_string();
+        failure.todo = "choose another name with --as, or delete the namespace first".to_string();
     }
     match error.class() == Class::Refused && is_pending(cluster, name).await {
         true => with_advice(name, failure),

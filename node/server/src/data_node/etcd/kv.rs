@@ -78,6 +78,11 @@ impl Kv for EtcdServer {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        answered!(self, request, Compact)
+        let (revision, is_physical) = (request.get_ref().revision, request.get_ref().physical);
+        let response = answered!(self, request, Compact);
+        if is_physical && response.is_ok() {
+            self.wait_for_trim(revision).await;
+        }
+        response
     }
 }

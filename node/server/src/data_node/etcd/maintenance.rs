@@ -1,14 +1,12 @@
-//! etcd's `Maintenance` service: the namespace's status, alarms and hashes. Snapshots and leader transfers are left to
-//! Understudy's own commands.
+//! etcd's `Maintenance` service. The status, alarms and hashes are here, the rest in `snapshot.rs` and `reclaim.rs`.
 
 use super::caller::{EtcdCaller, etcd_caller};
 use super::kv::answered;
+use super::snapshot::SnapshotStream;
 use super::status::{failed, not_supported};
 use super::{EtcdServer, NAMESPACE};
 use bytes::Bytes;
-use futures::Stream;
 use prost::Message;
-use std::pin::Pin;
 use tonic::{Request, Response, Status};
 use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
@@ -92,13 +90,11 @@ impl Maintenance for EtcdServer {
             .map_err(|failure| failed(&failure))?;
         let header = self.header(at);
         let term = header.as_ref().map_or(0, |header| header.raft_term);
-        let database = self.node.database.clone();
-        let bytes = tokio::task::spawn_blocking(move || database.bytes_on_disk()).await;
-        let bytes = bytes.unwrap_or_default().cast_signed();
+        let (total, in_use) = self.db_sizes().await;
         Ok(Response::new(pb::StatusResponse {
             header,
-            db_size: bytes,
-            db_size_in_use: bytes,
+            db_size: total.cast_signed(),
+            db_size_in_use: in_use.cast_signed(),
             version: VERSION.to_string(),
             leader: self.primary(),
             raft_index: at.version.0,
@@ -112,8 +108,8 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        self.check_root(&etcd_caller(&request)?).await?;
-        // The store reclaims space by itself. etcd's response has no header.
+        self.defragment_store(&etcd_caller(&request)?).await?;
+        // etcd's response has no header.
         Ok(Response::new(pb::DefragmentResponse::default()))
     }
 
@@ -134,16 +130,13 @@ impl Maintenance for EtcdServer {
         Ok(Response::new(self.hash_keys(&caller, revision).await?))
     }
 
-    type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
+    type SnapshotStream = SnapshotStream;
 
     async fn snapshot(
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        etcd_caller(&request)?.identity.mark_checked();
-        Err(Status::unimplemented(
-            "use `understudy backup create FOLDER`",
-        ))
+        Ok(Response::new(self.stream_snapshot(request).await?))
     }
 
     async fn move_leader(

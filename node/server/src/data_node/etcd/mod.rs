@@ -9,6 +9,7 @@
 //! - `expiry` sends the commands that time and expire leases.
 //! - `queue` orders the waiters of a lock or an election.
 //! - `caller` identifies the caller, `permit` checks the permissions of an etcd user, and `passwords` hashes passwords.
+//! - `snapshot` streams a backup, and `reclaim` returns the disk space of compacted revisions.
 //! - The other files implement the gRPC services, and `gateway` offers them as JSON over HTTP.
 
 mod answer;
@@ -35,8 +36,10 @@ mod passwords;
 mod permit;
 mod queue;
 mod range;
+mod reclaim;
 mod scan;
 mod sessions;
+mod snapshot;
 mod status;
 mod tombstones;
 mod transaction;

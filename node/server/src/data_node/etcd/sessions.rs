@@ -45,7 +45,7 @@ impl Sessions {
         let session = sessions
             .entry(owner.to_string())
             .or_insert_with(|| Session {
-                client: ClientId::from_parts(clock::unix_ms(), rand::random()),
+                client: understudy_etcd::node_client_id(clock::unix_ms(), rand::random()),
                 last_sequence: 0,
                 in_flight: BTreeSet::new(),
             });

@@ -6,10 +6,9 @@ use crate::data_node::node::Node;
 use futures::{Stream, StreamExt};
 use std::pin::Pin;
 use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{BACKUP_STREAMS_MAX, COPY_CHUNK_BYTES_MAX};
 use understudy_proto::v1::backup_server::Backup;
@@ -17,7 +16,8 @@ use understudy_proto::v1::{
     PrepareRestoreRequest, ReadOrphansRequest, ReadShardRequest, RestoreResponse,
     RestoreShardRequest, ShardPart,
 };
-use understudy_protocol::saved::{SavedPart, SavedShardPart};
+use understudy_proto::{LogPosition, ShardId};
+use understudy_protocol::saved::{LogEnd, SavedPart, SavedShardPart};
 use understudy_protocol::shard::ReadLevel;
 use understudy_wire::saved::{log_end, shard_part};
 
@@ -25,26 +25,16 @@ use understudy_wire::saved::{log_end, shard_part};
 #[derive(Clone, Debug)]
 pub struct BackupServer {
     node: Arc<Node>,
-    /// Limits concurrent streams, because each one occupies a thread and makes the store keep overwritten data.
-    permits: Arc<Semaphore>,
 }
 
 impl BackupServer {
     pub fn new(node: Arc<Node>) -> BackupServer {
-        BackupServer {
-            node,
-            permits: Arc::new(Semaphore::new(BACKUP_STREAMS_MAX)),
-        }
-    }
-
-    /// Returns a permit, which is held for as long as the stream is read.
-    fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        self.permits.clone().try_acquire_owned().map_err(|_| {
-            let why = format!("{BACKUP_STREAMS_MAX} backups read from this node; retry later");
-            Failure::no(Reason::Overloaded, why)
-        })
+        BackupServer { node }
     }
 }
+
+/// The parts of a replica. They end without the end marker if the read was interrupted.
+pub type SavedParts = mpsc::Receiver<Result<SavedShardPart, Failure>>;
 
 type Parts = Pin<Box<dyn Stream<Item = Result<ShardPart, Status>> + Send>>;
 
@@ -65,17 +55,7 @@ impl Backup for BackupServer {
             Failure::field("shard", why)
         })?;
         let since = req.since.map(|since| log_end(since, req.since_checksum));
-        let permit = self.acquire_permit()?;
-        let view = self.node.host.view(shard, ReadLevel::Primary).await;
-        let view = view.map_err(|failure| self.node.with_primary(shard, failure))?;
-        let min_end = view.report.durable;
-        let receiver = self.node.stream_store(move |database, emit| {
-            let _permit = permit;
-            // The replica may have been deleted since, or truncated under another primary. The stream then ends early,
-            // and the client retries.
-            let mut emit = |(shard, part)| has_at_least(&part, min_end) && emit((shard, part));
-            database.save_copy(shard, since, COPY_CHUNK_BYTES_MAX, &mut emit)
-        });
+        let receiver = read_from_primary(&self.node, shard, since).await?;
         Ok(parts(receiver))
     }
 
@@ -83,7 +63,7 @@ impl Backup for BackupServer {
         &self,
         _: Request<ReadOrphansRequest>,
     ) -> Result<Response<Parts>, Status> {
-        let permit = self.acquire_permit()?;
+        let permit = acquire_permit(&self.node)?;
         let receiver = self.node.stream_store(move |database, emit| {
             let _permit = permit;
             database.save_orphans(COPY_CHUNK_BYTES_MAX, emit)
@@ -114,6 +94,37 @@ impl Backup for BackupServer {
     }
 }
 
+/// Reads a shard whose primary is on this node: all of it, or the records after `since` if the log has them.
+pub async fn read_from_primary(
+    node: &Node,
+    shard: ShardId,
+    since: Option<LogEnd>,
+) -> Result<SavedParts, Failure> {
+    let permit = acquire_permit(node)?;
+    let view = node.host.view(shard, ReadLevel::Primary).await;
+    let view = view.map_err(|failure| node.with_primary(shard, failure))?;
+    let min_end = view.report.durable;
+    let receiver = node.stream_store(move |database, emit| {
+        let _permit = permit;
+        // The replica may have been deleted since, or truncated under another primary. The stream then ends early,
+        // and the client retries.
+        let mut emit = |(shard, part)| has_at_least(&part, min_end) && emit((shard, part));
+        database.save_copy(shard, since, COPY_CHUNK_BYTES_MAX, &mut emit)
+    });
+    Ok(receiver)
+}
+
+/// Returns a permit, which is held for as long as the stream is read.
+fn acquire_permit(node: &Node) -> Result<OwnedSemaphorePermit, Failure> {
+    node.backup_permits
+        .clone()
+        .try_acquire_owned()
+        .map_err(|_| {
+            let why = format!("{BACKUP_STREAMS_MAX} backups read from this node; retry later");
+            Failure::no(Reason::Overloaded, why)
+        })
+}
+
 fn has_at_least(part: &SavedPart, min_end: LogPosition) -> bool {
     match part {
         SavedPart::Head(head) => head.end.position >= min_end,
@@ -121,9 +132,7 @@ fn has_at_least(part: &SavedPart, min_end: LogPosition) -> bool {
     }
 }
 
-fn parts(
-    receiver: tokio::sync::mpsc::Receiver<Result<SavedShardPart, Failure>>,
-) -> Response<Parts> {
+fn parts(receiver: SavedParts) -> Response<Parts> {
     let parts = ReceiverStream::new(receiver);
     let parts = parts.map(|part| part.map(shard_part).map_err(Status::from));
     Response::new(Box::pin(parts))

@@ -35,12 +35,13 @@ pub(super) async fn receive(
     let mut receiver = Receiver::new(node, &first).await?;
     let mut message = first;
     loop {
+        let skipped_versions = message.part.as_ref().map_or(0, |it| it.skipped_versions);
         let (shard, part) = decode_part(node, message.part)?;
         let is_end = part == SavedPart::End;
         receiver.add_part((shard, part)).await?;
         receiver.apply_records().await?;
         if is_end {
-            return Ok(receiver.finish().await?);
+            return Ok(receiver.finish(skipped_versions).await?);
         }
         message = rest.message().await?.ok_or_else(truncated)?;
     }
@@ -121,9 +122,9 @@ impl<'a> Receiver<'a> {
         Ok(())
     }
 
-    async fn finish(&self) -> Result<RestoreResponse, Failure> {
+    async fn finish(&self, skipped_versions: u64) -> Result<RestoreResponse, Failure> {
         if let Some(relocation) = &self.relocation {
-            let changes = relocation.finish().map_err(malformed)?;
+            let changes = relocation.finish(skipped_versions).map_err(malformed)?;
             self.write(changes.into_batches()).await?;
         }
         let source = self.relocation.as_ref().map(Relocation::source);

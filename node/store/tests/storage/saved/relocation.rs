@@ -64,7 +64,7 @@ fn relocate(parts: Vec<SavedPart>, shards: u32, until_ms: Option<u64>) -> Disk {
             write(&mut disk, changes);
         }
     }
-    write(&mut disk, relocation.finish().unwrap());
+    write(&mut disk, relocation.finish(0).unwrap());
     disk.reopen();
     disk
 }

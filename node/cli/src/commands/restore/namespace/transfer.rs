@@ -23,6 +23,7 @@ pub struct Transfer<'a> {
     point: &'a RestorePoint<'a>,
     begun: &'a v1::BeginNamespaceRestoreResponse,
     limiter: Arc<RateLimiter>,
+    skipped_versions: u64,
 }
 
 impl<'a> Transfer<'a> {
@@ -31,6 +32,7 @@ impl<'a> Transfer<'a> {
         point: &'a RestorePoint<'a>,
         begun: &'a v1::BeginNamespaceRestoreResponse,
         bytes_per_second: u64,
+        skipped_versions: u64,
     ) -> Transfer<'a> {
         Transfer {
             cluster: client.cluster(),
@@ -38,6 +40,7 @@ impl<'a> Transfer<'a> {
             point,
             begun,
             limiter: Arc::new(RateLimiter::new(bytes_per_second)),
+            skipped_versions,
         }
     }
 
@@ -96,7 +99,11 @@ impl<'a> Transfer<'a> {
     ) -> Result<v1::StoredShard, CommandError> {
         let parts = FileParts::new(source.files.clone());
         let (findings, limiter) = (parts.findings(), self.limiter.clone());
-        let parts = stream::iter(parts).then(move |part| {
+        let skipped_versions = self.skipped_versions;
+        let parts = stream::iter(parts).then(move |mut part| {
+            if part.end {
+                part.skipped_versions = skipped_versions;
+            }
             let limiter = limiter.clone();
             async move {
                 limiter.wait(part.encoded_len()).await;
