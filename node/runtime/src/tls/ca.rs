@@ -8,7 +8,7 @@ use super::{Certificate, Files, Role, date, read_certificates, read_revoked};
 use crate::clock;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
-    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
     PublicKeyData, RevokedCertParams, SanType, SerialNumber,
 };
 use rustix::fs::{FlockOperation, flock};
@@ -109,15 +109,13 @@ impl Authority {
         let mut cas = read_certificates(&dir.join("ca.crt"))?.into_iter();
         let ca = cas.find(|ca| ca.is_ca && ca.is_for_key(key.der_bytes()));
         let ca = ca.ok_or_else(mismatch)?;
-        let params = ca_params(&ca.name);
-        let sample = params.self_signed(&key).map_err(rcgen_error)?;
-        if !Certificate::parse(sample.der())?.names_issuer(&ca) {
+        let Some(params) = issuer_params(&ca, &key)? else {
             return Err(format!(
-                "the CA in {} was made by another tool, and its subject is not just a common name in UTF-8: sign certificates with that tool, \
+                "the CA in {} was made by another tool, and its subject is not just a common name: sign certificates with that tool, \
                  or make a CA with `understudy cert create-ca`",
                 dir.display()
             ));
-        }
+        };
         let has_our_key_id = ca.is_for_key(&params.key_identifier(&key));
         let issuer = Issuer::new(params, key);
         Ok(Authority {
@@ -311,6 +309,29 @@ fn ca_params(name: &str) -> CertificateParams {
         KeyUsagePurpose::DigitalSignature,
     ];
     params
+}
+
+/// Returns parameters whose subject has exactly the bytes of the CA's, if there are any. OpenSSL encodes a name in UTF-8,
+/// and Go programs such as kubeadm encode it as a printable string.
+fn issuer_params(ca: &Certificate, key: &KeyPair) -> Result<Option<CertificateParams>, String> {
+    let printable = ca
+        .name
+        .as_str()
+        .try_into()
+        .ok()
+        .map(DnValue::PrintableString);
+    for name in [DnValue::Utf8String(ca.name.clone())]
+        .into_iter()
+        .chain(printable)
+    {
+        let mut params = ca_params(&ca.name);
+        params.distinguished_name.push(DnType::CommonName, name);
+        let sample = params.self_signed(key).map_err(rcgen_error)?;
+        if Certificate::parse(sample.der())?.names_issuer(ca) {
+            return Ok(Some(params));
+        }
+    }
+    Ok(None)
 }
 
 fn params(name: &str, roles: &[Role], now: OffsetDateTime, days: u32) -> CertificateParams {
