@@ -3,7 +3,7 @@
 
 use super::Access;
 use super::audit::{Entry, Event};
-use super::calls::{Needs, needs};
+use super::calls::{Needs, is_etcd, is_etcd_probe, needs};
 use super::principal::{CallerKind, Member, Principal};
 use crate::clock;
 use crate::tls::{Caller, Certificate, Role};
@@ -14,6 +14,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::digest::{SHA256, digest};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_protocol::tables::access::token_id;
 
@@ -24,13 +25,15 @@ const BEARER: &str = "Bearer ";
 const ADMIN: &str = "admin ";
 const CLIENT: &str = "client ";
 const ANONYMOUS: &str = "nobody";
+/// The name whose grants apply to all callers that have only the password of an etcd user.
+const ETCD_USERS: &str = "etcd-users";
 
 /// Returns the header with which a node names the caller on whose behalf it forwards a call.
 pub fn caller_header(principal: &Principal) -> (&'static str, String) {
     let name = principal.name();
     let header_value = match principal.kind() {
         CallerKind::Admin => format!("{ADMIN}{name}"),
-        CallerKind::Client { .. } => format!("{CLIENT}{name}"),
+        CallerKind::Client { .. } | CallerKind::EtcdUser => format!("{CLIENT}{name}"),
         CallerKind::Anonymous => ANONYMOUS.to_string(),
         // An empty value means that the member calls on its own behalf.
         CallerKind::Member(_) => String::new(),
@@ -62,6 +65,27 @@ impl Access {
         let (kind, name) = identity
             .inspect_err(|refused| self.audit_unauthenticated(headers, address, path, refused))?;
         Ok(self.new_principal(name, kind, address, path))
+    }
+
+    /// Returns an unconfirmed etcd user, if the caller has no other credentials and may try a password at this path.
+    pub(super) fn etcd_user(
+        &self,
+        caller: Option<&Caller>,
+        headers: &HeaderMap,
+        path: &str,
+    ) -> Option<Principal> {
+        let caller = caller.filter(|it| it.is_encrypted() && it.certificate().is_none())?;
+        let is_admitted = self.inner.admits_etcd_users.load(Relaxed)
+            && bearer_token(headers).is_none()
+            && (is_etcd(path) || is_etcd_probe(path));
+        is_admitted.then(|| {
+            self.new_principal(
+                ETCD_USERS.into(),
+                CallerKind::EtcdUser,
+                caller.address,
+                path,
+            )
+        })
     }
 
     fn audit_unauthenticated(

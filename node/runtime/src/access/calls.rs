@@ -116,12 +116,40 @@ const PACKAGE: &str = "/understudy.v1.";
 /// The path prefix of the HTTP API.
 const HTTP: &str = "/v1/";
 /// etcd's services, and the same over HTTP.
-const ETCD: [&str; 4] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb.", "/v3/"];
+const ETCD: [&str; 10] = [
+    "/etcdserverpb.KV/",
+    "/etcdserverpb.Watch/",
+    "/etcdserverpb.Lease/",
+    "/etcdserverpb.Cluster/",
+    "/etcdserverpb.Maintenance/",
+    "/etcdserverpb.Auth/",
+    "/v3lockpb.Lock/",
+    "/v3electionpb.Election/",
+    "/v3/",
+    "/v3beta/",
+];
+
+/// Whether a node routes the path to the etcd API.
+pub fn is_etcd(path: &str) -> bool {
+    is_below(path, &ETCD)
+}
+
+/// Whether the path is one of those that etcd's clients and probes read without credentials.
+pub(super) fn is_etcd_probe(path: &str) -> bool {
+    ["/livez", "/readyz", "/health", "/version"].contains(&path)
+        || is_below(path, &["/livez/", "/readyz/"])
+}
+
+fn is_below(path: &str, prefixes: &[&str]) -> bool {
+    prefixes
+        .iter()
+        .any(|prefix| path.len() > prefix.len() && path.starts_with(prefix))
+}
 
 /// Returns the requirement of a request path. Health checks, reflection, the API description and unknown paths require
 /// nothing.
 pub fn needs(path: &str) -> Needs {
-    if path.starts_with(HTTP) || ETCD.iter().any(|prefix| path.starts_with(prefix)) {
+    if path.starts_with(HTTP) || is_etcd(path) {
         return Content;
     }
     let call = path

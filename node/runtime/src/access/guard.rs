@@ -38,7 +38,10 @@ impl Guard {
         headers: &HeaderMap,
         path: &str,
     ) -> Result<Principal, Failure> {
-        let principal = self.access.authenticate(caller, headers, path)?;
+        let principal = match self.access.etcd_user(caller, headers, path) {
+            Some(principal) => principal,
+            None => self.access.authenticate(caller, headers, path)?,
+        };
         // `Content` means that the required rights depend on the request's body, so the service checks them.
         // `mark_checked` records that the call needs no further check of rights.
         match needs(path) {

@@ -31,7 +31,7 @@ use crate::tls::{Certificate, Role};
 use audit::Audit;
 use parking_lot::{Mutex, RwLock};
 use rights::Table;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -68,6 +68,7 @@ struct Inner {
     /// The time of the last warning about a missing role.
     warned_at: Mutex<Option<std::time::Instant>>,
     audit: OnceLock<Audit>,
+    admits_etcd_users: AtomicBool,
 }
 
 impl Default for Inner {
@@ -81,6 +82,7 @@ impl Default for Inner {
             requires_roles: Mutex::default(),
             warned_at: Mutex::default(),
             audit: OnceLock::new(),
+            admits_etcd_users: AtomicBool::new(false),
         }
     }
 }
@@ -92,6 +94,12 @@ impl Access {
         self.inner.loaded.send_replace(false);
         let age_max = u64::try_from(age_max.as_micros()).unwrap_or(u64::MAX);
         self.inner.age_max.store(age_max, Relaxed);
+    }
+
+    /// Lets TLS callers without a certificate or a token reach the etcd API, which has to authenticate them
+    /// ([`Principal::confirm_etcd_user`]).
+    pub fn admit_etcd_users(&self) {
+        self.inner.admits_etcd_users.store(true, Relaxed);
     }
 
     /// Installs the current access table.

@@ -33,6 +33,8 @@ struct Inner {
     call: String,
     /// Whether the service has checked the caller's rights.
     checked: AtomicBool,
+    /// Whether the etcd API has authenticated a caller of the kind `EtcdUser`.
+    confirmed: AtomicBool,
     /// The request whose rights have to hold for as long as the response is streamed.
     stream_request: Mutex<Option<Arc<dyn NeedsRights>>>,
     /// The admin command in progress, kept until its outcome is known.
@@ -47,6 +49,8 @@ pub(super) enum CallerKind {
     Admin,
     /// A client. `token` is the hash of the token that it presented, if any.
     Client { token: Option<[u8; 32]> },
+    /// A TLS caller of the etcd API without a certificate or a token. It has no rights until that API has confirmed it.
+    EtcdUser,
     /// A plaintext caller, whose identity is unknown.
     Anonymous,
 }
@@ -85,6 +89,7 @@ impl Access {
                 address,
                 call: call.to_string(),
                 checked: AtomicBool::new(false),
+                confirmed: AtomicBool::new(false),
                 stream_request: Mutex::default(),
                 command: Mutex::default(),
             }),
@@ -145,6 +150,16 @@ impl Principal {
 
     pub fn is_authenticated(&self) -> bool {
         self.inner.kind != CallerKind::Anonymous
+    }
+
+    /// Whether the caller can be authenticated only by the password of an etcd user.
+    pub fn is_etcd_user(&self) -> bool {
+        matches!(self.inner.kind, CallerKind::EtcdUser)
+    }
+
+    /// Gives such a caller its rights for this call.
+    pub fn confirm_etcd_user(&self) {
+        self.inner.confirmed.store(true, Relaxed);
     }
 
     /// Whether the caller's certificate has the admin role.
@@ -222,10 +237,16 @@ impl Principal {
         }
         let granted = || table.grants_of(self.name()).unwrap_or_default();
         let privileges = match &self.inner.kind {
+            CallerKind::EtcdUser if !self.inner.confirmed.load(Relaxed) => {
+                return Err(Failure::no(
+                    Reason::Unauthenticated,
+                    "the caller has not logged in as an etcd user",
+                ));
+            }
             _ if !table.is_on() => Privileges::Everything,
             CallerKind::Admin => Privileges::Everything,
             CallerKind::Member(member) => Privileges::of_member(*member, granted()),
-            CallerKind::Client { .. } => Privileges::Granted(granted()),
+            CallerKind::Client { .. } | CallerKind::EtcdUser => Privileges::Granted(granted()),
             CallerKind::Anonymous => {
                 let why = "this cluster enforces grants, and a plain text caller cannot be identified: use TLS, with a certificate (--tls-cert) \
                            or a token";
@@ -371,6 +392,7 @@ impl fmt::Display for Inner {
             CallerKind::Client {
                 token: Some(sha256),
             } => write!(f, "client {name}, by token {}", token_id(sha256)),
+            CallerKind::EtcdUser => f.write_str("etcd client without a certificate"),
             CallerKind::Anonymous => f.write_str("somebody in plain text"),
         }
     }

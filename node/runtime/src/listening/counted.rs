@@ -3,6 +3,7 @@
 
 use super::pieces::PacedBody;
 use crate::access::audit::Outcome;
+use crate::access::calls::is_etcd;
 use crate::access::{Guard, Principal, StreamGuard, status_of, with_challenge};
 use crate::share::{Call, MEMBER, PeerKind};
 use crate::tls::{Caller, Role};
@@ -53,6 +54,9 @@ impl GuardLayer {
             && has_request_id(request.uri().query())
         {
             true => unguarded(refusal(is_grpc, failure.for_callers_id())),
+            false if !is_grpc && is_etcd(request.uri().path()) => {
+                unguarded(etcd_json_error(&failure))
+            }
             false => unguarded(refusal(is_grpc, failure)),
         };
         let caller = request.extensions().get::<Caller>();
@@ -152,6 +156,14 @@ fn json_error(status: StatusCode, failure: &Failure) -> Response<Body> {
     refusal.into_response()
 }
 
+/// Like `json_error`, with the fields that clients of etcd's gateway read.
+fn etcd_json_error(failure: &Failure) -> Response<Body> {
+    let mut error = failure_json(failure);
+    error["code"] = (failure.reason.code() as i32).into();
+    error["error"] = failure.message.as_str().into();
+    (status_of(failure), Json(error)).into_response()
+}
+
 /// Converts a refusal, which needs no further checks.
 pub(super) fn unguarded(refusal: Response<Body>) -> Response<ResponseBody> {
     with_challenge(refusal).map(|body| ResponseBody {
@@ -178,6 +190,8 @@ fn peer_kind(caller: &Caller, principal: &Principal, headers: &HeaderMap) -> Pee
     match caller.certificate() {
         Some(certificate) if certificate.roles.iter().any(is_member) => PeerKind::Member,
         Some(certificate) => PeerKind::Client(Some(certificate.name.clone())),
+        // All etcd users have the same name, so their shares go by address.
+        None if principal.is_etcd_user() => PeerKind::Client(None),
         // The client authenticated by token.
         None if caller.is_encrypted() => PeerKind::Client(Some(principal.name().to_string())),
         None => {

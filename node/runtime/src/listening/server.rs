@@ -5,8 +5,9 @@
 
 use super::coalesced::Coalesced;
 use super::connection::Connection;
-use super::counted::ResponseBody;
+use super::counted::{ResponseBody, is_grpc};
 use super::identified::IdentityLayer;
+use crate::access::calls::is_etcd;
 use crate::config::Network;
 use crate::on_wake::OnWake;
 use axum::BoxError;
@@ -136,11 +137,17 @@ async fn respond(
     mut services: IdentityLayer,
     request: Request<Incoming>,
 ) -> Result<Response<ResponseBody>, Infallible> {
-    let Some(timeout) = grpc_timeout(request.headers()) else {
+    // A plain HTTP client would take the gRPC status for a success.
+    let Some(timeout) = grpc_timeout(request.headers()).filter(|_| is_grpc(request.headers()))
+    else {
         return Ok(services.call(request).await);
     };
+    let is_etcd = is_etcd(request.uri().path());
     let response = tokio::time::timeout(timeout, services.call(request)).await;
-    Ok(response.unwrap_or_else(|_| Status::cancelled(TimeoutExpired(()).to_string()).into_http()))
+    Ok(response.unwrap_or_else(|_| match is_etcd {
+        true => Status::deadline_exceeded("context deadline exceeded").into_http(),
+        false => Status::cancelled(TimeoutExpired(()).to_string()).into_http(),
+    }))
 }
 
 /// The timer for HTTP/2 pings, which hyper polls whenever the connection has work.
