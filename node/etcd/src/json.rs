@@ -1,9 +1,10 @@
 //! Converts messages to and from JSON as etcd's gateway does: 64-bit numbers are strings, bytes are base64, and zero or
 //! empty fields are omitted. Field names are those of the `.proto` files, and unknown fields are ignored.
 
-use prost::{Message, Name};
+use bytes::Bytes;
+use prost::Message;
 use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions,
+    DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor, SerializeOptions,
 };
 use std::sync::LazyLock;
 
@@ -12,38 +13,45 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(descriptors).expect("the build wrote it")
 });
 
-fn descriptor<M: Name>() -> MessageDescriptor {
-    let name = M::full_name();
-    POOL.get_message_by_name(&name)
-        .expect("the message is in the compiled descriptors")
-}
+/// Converts the requests and responses of one method.
+#[derive(Clone, Debug)]
+pub struct JsonCodec(MethodDescriptor);
 
-/// Reads a message.
-///
-/// # Errors
-/// The text is not JSON, or a field has a value of the wrong type.
-pub fn from_json<M: Message + Name + Default>(text: &[u8]) -> Result<M, String> {
-    let mut reader = serde_json::Deserializer::from_slice(text);
-    let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let read = DynamicMessage::deserialize_with_options(descriptor::<M>(), &mut reader, &options);
-    let message = read.map_err(|error| error.to_string())?;
-    reader.end().map_err(|error| error.to_string())?;
-    message.transcode_to().map_err(|error| error.to_string())
-}
+impl JsonCodec {
+    /// `service` includes its package. Returns `None` if there is no such method.
+    pub fn of_method(service: &str, name: &str) -> Option<JsonCodec> {
+        let service = POOL.get_service_by_name(service)?;
+        let mut methods = service.methods();
+        methods.find(|method| method.name() == name).map(JsonCodec)
+    }
 
-/// Writes a message.
-pub fn to_json<M: Message + Name>(message: &M) -> Vec<u8> {
-    let mut dynamic = DynamicMessage::new(descriptor::<M>());
-    dynamic
-        .transcode_from(message)
-        .expect("both come from the same descriptors");
-    let options = SerializeOptions::new().use_proto_field_name(true);
-    let mut text = Vec::new();
-    let mut writer = serde_json::Serializer::new(&mut text);
-    dynamic
-        .serialize_with_options(&mut writer, &options)
-        .expect("writing to a vector cannot fail");
-    text
+    /// Converts a request from JSON to protobuf.
+    ///
+    /// # Errors
+    /// The text is not JSON, or a field has a value of the wrong type.
+    pub fn encode_request(&self, text: &[u8]) -> Result<Vec<u8>, String> {
+        let mut reader = serde_json::Deserializer::from_slice(text);
+        let options = DeserializeOptions::new().deny_unknown_fields(false);
+        let read = DynamicMessage::deserialize_with_options(self.0.input(), &mut reader, &options);
+        let message = read.map_err(|error| error.to_string())?;
+        reader.end().map_err(|error| error.to_string())?;
+        Ok(message.encode_to_vec())
+    }
+
+    /// Converts a response from protobuf to JSON.
+    ///
+    /// # Errors
+    /// The bytes are not a response of this method.
+    pub fn decode_response(&self, encoded: Bytes) -> Result<Vec<u8>, String> {
+        let message =
+            DynamicMessage::decode(self.0.output(), encoded).map_err(|error| error.to_string())?;
+        let options = SerializeOptions::new().use_proto_field_name(true);
+        let mut writer = serde_json::Serializer::new(Vec::new());
+        message
+            .serialize_with_options(&mut writer, &options)
+            .map_err(|error| error.to_string())?;
+        Ok(writer.into_inner())
+    }
 }
 
 #[cfg(test)]
@@ -51,6 +59,16 @@ mod tests {
     use super::*;
     use crate::messages::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, TxnResponse};
     use crate::messages::mvccpb::KeyValue;
+
+    fn codec(method: &str) -> JsonCodec {
+        JsonCodec::of_method("etcdserverpb.KV", method).unwrap()
+    }
+
+    fn to_json(method: &str, response: &impl Message) -> Vec<u8> {
+        codec(method)
+            .decode_response(response.encode_to_vec().into())
+            .unwrap()
+    }
 
     #[test]
     fn messages_are_written_as_by_etcd() {
@@ -69,13 +87,16 @@ mod tests {
             ..RangeResponse::default()
         };
         let expected = r#"{"header":{"cluster_id":"18446744073709551615","revision":"3"},"kvs":[{"key":"YQ==","lease":"5"}]}"#;
-        assert_eq!(String::from_utf8(to_json(&answer)).unwrap(), expected);
+        assert_eq!(
+            String::from_utf8(to_json("Range", &answer)).unwrap(),
+            expected
+        );
         let failed = TxnResponse {
             header,
             ..TxnResponse::default()
         };
         assert!(
-            !String::from_utf8(to_json(&failed))
+            !String::from_utf8(to_json("Txn", &failed))
                 .unwrap()
                 .contains("succeeded")
         );
@@ -83,11 +104,11 @@ mod tests {
 
     #[test]
     fn requests_are_read_as_programs_write_them() {
-        let read = |text: &str| from_json::<RangeRequest>(text.as_bytes());
+        let read = |text: &str| codec("Range").encode_request(text.as_bytes());
         let request = read(
             r#"{"key":"YQ","rangeEnd":"Yg==","limit":"2","revision":7,"sort_order":"DESCEND","new":1}"#,
         );
-        let request = request.unwrap();
+        let request = RangeRequest::decode(&request.unwrap()[..]).unwrap();
         assert_eq!(
             (&request.key[..], &request.range_end[..]),
             (&b"a"[..], &b"b"[..])

@@ -46,12 +46,16 @@ pub use function::{ETCD, ETCD_LEASE, EtcdFunctions};
 pub use lease::{TTL_MAX, TTL_MIN};
 pub use lease_timers::{LEASE_TICK, LeaseCounts, LeaseTable, LeaseTimers};
 pub use namespace::{
-    AUTH, COMPACTED, Keys, TOMBSTONES, all_leases, attached_keys, lease_of, to_shard_key,
+    ALARMS, AUTH, COMPACTED, Keys, TOMBSTONES, all_leases, attached_keys, lease_of, to_shard_key,
     to_user_key,
 };
 pub use select::{has_filter, select};
 pub use tombstone::{SWEEP_CURSOR, Tombstone};
 pub use transaction::{as_transaction, check as check_transaction};
+
+/// The header with which `understudy etcd copy` marks its transactions. A node lets them exceed the size limit by the
+/// copy's own bookkeeping, so that the largest value of an etcd with the same limit can be copied.
+pub const COPY_HEADER: &str = "understudy-etcd-copy";
 
 /// The generated messages, clients and servers.
 #[allow(clippy::all, missing_debug_implementations)]

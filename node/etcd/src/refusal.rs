@@ -60,6 +60,9 @@ refusals! {
     LEASE_NOT_FOUND = 5, "etcdserver: requested lease not found";
     LEASE_EXISTS = 9, "etcdserver: lease already exists";
     LEASE_TTL_TOO_LARGE = 11, "etcdserver: too large lease TTL";
+    MEMBER_NOT_FOUND = 5, "etcdserver: member not found";
+    MEMBER_BAD_URLS = 3, "etcdserver: given member URLs are invalid";
+    MEMBER_NOT_LEARNER = 9, "etcdserver: can only promote a learner member";
     NO_SPACE = 8, "etcdserver: mvcc: database space exceeded";
     TIMEOUT = 14, "etcdserver: request timed out";
     NO_LEADER = 14, "etcdserver: no leader";

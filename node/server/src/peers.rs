@@ -66,6 +66,8 @@ pub struct Peers {
     threads: Vec<Handle>,
     outboxes: RwLock<FxHashMap<NodeId, Arc<Outbox>>>,
     sent: SentBytes,
+    /// For each node, the number of streams that broke or could not be opened.
+    failures: RwLock<FxHashMap<NodeId, u64>>,
     /// This node's shutdown stage, which every batch carries.
     stage: AtomicU32,
     /// Whether the cluster's feature level allows packed messages. Updated when a batch is encoded.
@@ -124,9 +126,14 @@ impl Peers {
             threads,
             outboxes: RwLock::default(),
             sent: SentBytes::default(),
+            failures: RwLock::default(),
             stage: AtomicU32::new(Stage::Serving as u32),
             packs: AtomicBool::new(false),
         }
+    }
+
+    pub fn stream_failures(&self) -> FxHashMap<NodeId, u64> {
+        self.failures.read().clone()
     }
 
     pub fn sent(&self) -> &SentBytes {
@@ -207,6 +214,7 @@ impl Peers {
             outbox.wait_until_sendable().await;
             let end = self.stream(to, &outbox).await;
             outbox.end_stream();
+            *self.failures.write().entry(to).or_default() += 1;
             match end {
                 StreamEnd::NotOpened(why) => {
                     tracing::debug!(%to, %why, "cannot open the replication stream to a node")

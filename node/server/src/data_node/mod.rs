@@ -455,7 +455,10 @@ async fn serve(
     );
     let etcd_upkeep = tokio::spawn(etcd_server.clone().maintain());
     etcd_server.add_to(&mut routes);
-    let etcd_over_http = etcd::gateway::router(etcd_server.clone());
+    let etcd_over_http = etcd_server.http_routes();
+    if !config.etcd.client_cert_auth {
+        node.access.admit_etcd_users();
+    }
     let lease_expiry = tokio::spawn(etcd::expiry::run(etcd_server.clone()));
     let over_http = http::Services::new(
         ObjectsServer::new(node.clone()),

@@ -54,7 +54,7 @@ async fn counters_and_oversized_requests_are_refused() {
         let client = client(&addresses[..]).await;
         client.namespace("etcd").add("a", "", 1).await.unwrap();
         assert_refused(&mut caller, &["get a", "get a b", "put a 1"], "a counter").await;
-        let (key, value) = ("k".repeat(5_000), "v".repeat(1_100_000));
+        let (key, value) = ("k".repeat(5_000), "v".repeat(1_600_000));
         let large = [
             format!("get {key}"),
             format!("put {key} 1"),

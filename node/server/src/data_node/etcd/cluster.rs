@@ -2,15 +2,23 @@
 //! commands.
 
 use super::EtcdServer;
-use super::status::not_supported;
+use super::status::{not_supported, status};
 use tonic::{Request, Response, Status};
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::cluster_server::Cluster;
+use understudy_etcd::refusal;
 use understudy_proto::LogPosition;
 use understudy_protocol::tables::NodeState;
 use understudy_runtime::access::principal_of;
 
 impl EtcdServer {
+    fn check_member(&self, id: u64) -> Result<(), Status> {
+        match self.members().iter().any(|member| member.id == id) {
+            true => Ok(()),
+            false => Err(status(refusal::MEMBER_NOT_FOUND)),
+        }
+    }
+
     /// Lists the nodes with their addresses as seen from this node's site. Clients use only these addresses from then
     /// on.
     fn members(&self) -> Vec<pb::Member> {
@@ -41,6 +49,9 @@ impl Cluster for EtcdServer {
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
         principal_of(&request)?.mark_checked();
+        if request.get_ref().peer_ur_ls.is_empty() {
+            return Err(status(refusal::MEMBER_BAD_URLS));
+        }
         Err(not_supported(
             "start another node with `understudy node --config FILE`",
         ))
@@ -51,6 +62,7 @@ impl Cluster for EtcdServer {
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
         principal_of(&request)?.mark_checked();
+        self.check_member(request.get_ref().id)?;
         Err(not_supported("use `understudy cluster replace NODE`"))
     }
 
@@ -59,6 +71,7 @@ impl Cluster for EtcdServer {
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         principal_of(&request)?.mark_checked();
+        self.check_member(request.get_ref().id)?;
         Err(not_supported(
             "a node advertises its own addresses; change its settings",
         ))
@@ -81,6 +94,7 @@ impl Cluster for EtcdServer {
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
         principal_of(&request)?.mark_checked();
-        Err(not_supported("no node is a learner"))
+        self.check_member(request.get_ref().id)?;
+        Err(status(refusal::MEMBER_NOT_LEARNER))
     }
 }

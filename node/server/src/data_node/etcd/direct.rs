@@ -6,6 +6,7 @@
 //! produces all errors about sizes and encodings.
 
 use super::EtcdServer;
+use super::methods::index_of;
 use crate::data_node::long_calls::PrefetchedBody;
 use crate::framing::HEADER_LEN;
 use axum::Router;
@@ -24,13 +25,14 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tonic::Status;
 use tonic::codegen::Service;
 use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::{Code, Status};
 use understudy_etcd::messages::etcdserverpb::kv_server::Kv;
 use understudy_etcd::messages::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
+use understudy_runtime::access::Principal;
 
 const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -117,7 +119,9 @@ async fn serve<M: Method>(
     mut request: Request,
 ) -> Result<Response, Infallible> {
     let Targets { server, general } = &*targets;
-    if request.headers().contains_key(GRPC_ENCODING) {
+    let identity = request.extensions().get::<Principal>();
+    let needs_admission = identity.is_none_or(|it| server.needs_admission(it, request.headers()));
+    if needs_admission || request.headers().contains_key(GRPC_ENCODING) {
         return pass_on(general, request).await;
     }
     let first = next_frame(request.body_mut()).await;
@@ -136,8 +140,13 @@ async fn serve<M: Method>(
             return Ok(Status::from_error(error.into_inner()).into_http());
         }
     }
+    let call = server
+        .calls
+        .begin(index_of(M::PATH).expect("the method is listed"));
     let running = M::run(server, tonic::Request::from_http(request.map(|_| message)));
-    Ok(match running.await {
+    let result = running.await;
+    call.finish(result.as_ref().map_or_else(Status::code, |_| Code::Ok));
+    Ok(match result {
         Ok(response) => encode(response.get_ref()),
         Err(status) => status.into_http(),
     })

@@ -3,7 +3,7 @@
 
 use super::EtcdServer;
 use super::caller::{EtcdCaller, etcd_caller};
-use super::queue::{QueueEntry, end_of_queue, revision, to_queue_status};
+use super::queue::{QueueEntry, end_of_queue, revision};
 use futures::{Stream, StreamExt};
 use std::pin::Pin;
 use tokio::sync::mpsc;
@@ -53,10 +53,8 @@ impl Election for EtcdServer {
         let caller = etcd_caller(&request)?;
         let req = request.into_inner();
         let req = to_queue_entry(req.leader)?.put(req.value);
-        let answer = self
-            .transaction(&caller, req)
-            .await
-            .map_err(to_queue_status)?;
+        self.check_txn_size(&req, 0)?;
+        let answer = self.transaction(&caller, req).await?;
         let header = answer.header;
         match answer.succeeded {
             true => Ok(Response::new(pb::ProclaimResponse { header })),
@@ -73,7 +71,7 @@ impl Election for EtcdServer {
         let result = self.read_range(&caller, first_query).await;
         let RangeResponse {
             header, mut kvs, ..
-        } = result.map_err(to_queue_status)?;
+        } = result?;
         match kvs.pop() {
             None => Err(Status::unknown("election: no leader")),
             kv => Ok(Response::new(pb::LeaderResponse { header, kv })),

@@ -1,10 +1,13 @@
 //! etcd's `KV` service.
 
 use super::caller::etcd_caller;
+use super::request_size::COPY_OVERHEAD_BYTES;
 use super::status::finish;
 use super::{EtcdServer, NAMESPACE};
 use crate::request_stats::Operation;
+use prost::Message;
 use tonic::{Request, Response, Status};
+use understudy_etcd::COPY_HEADER;
 use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::etcdserverpb as pb;
@@ -37,6 +40,7 @@ impl Kv for EtcdServer {
         let timer = self.node.time_request(NAMESPACE, Operation::EtcdRange);
         let serve = async {
             let caller = etcd_caller(&request)?;
+            self.check_message_size(request.get_ref().encoded_len())?;
             let answer = self.read_range(&caller, request.into_inner()).await?;
             Ok(Response::new(answer))
         };
@@ -48,7 +52,10 @@ impl Kv for EtcdServer {
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
         let timer = self.node.time_request(NAMESPACE, Operation::EtcdPut);
-        let serve = async { answered!(self, request, Put) };
+        let serve = async {
+            self.check_put_size(request.get_ref())?;
+            answered!(self, request, Put)
+        };
         finish(timer, serve.await)
     }
 
@@ -57,7 +64,10 @@ impl Kv for EtcdServer {
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
         let timer = self.node.time_request(NAMESPACE, Operation::EtcdDelete);
-        let serve = async { answered!(self, request, DeleteRange) };
+        let serve = async {
+            self.check_delete_size(request.get_ref())?;
+            answered!(self, request, DeleteRange)
+        };
         finish(timer, serve.await)
     }
 
@@ -68,6 +78,11 @@ impl Kv for EtcdServer {
         let timer = self.node.time_request(NAMESPACE, Operation::EtcdTxn);
         let serve = async {
             let caller = etcd_caller(&request)?;
+            let free_bytes = match request.metadata().contains_key(COPY_HEADER) {
+                true => COPY_OVERHEAD_BYTES,
+                false => 0,
+            };
+            self.check_txn_size(request.get_ref(), free_bytes)?;
             let answer = self.transaction(&caller, request.into_inner()).await?;
             Ok(Response::new(answer))
         };

@@ -10,10 +10,13 @@
 //! - `queue` orders the waiters of a lock or an election.
 //! - `caller` identifies the caller, `permit` checks the permissions of an etcd user, and `passwords` hashes passwords.
 //! - `snapshot` streams a backup, and `reclaim` returns the disk space of compacted revisions.
+//! - `intercept` wraps every call. It admits `password_callers`, and asks the `monitor` whether there is a primary.
+//! - `probes` and `metrics` serve etcd's other HTTP paths.
 //! - The other files implement the gRPC services, and `gateway` offers them as JSON over HTTP.
 
 mod answer;
 mod auth;
+mod call_stats;
 mod caller;
 mod cluster;
 mod deferred;
@@ -21,22 +24,29 @@ pub mod direct;
 mod election;
 mod execute;
 pub mod expiry;
-pub mod gateway;
+mod gateway;
 mod get;
 mod head;
 mod index;
+mod intercept;
 mod kv;
 mod lease;
 mod lock;
 mod log;
 mod maintenance;
+mod methods;
+mod metrics;
+mod monitor;
 mod object;
 mod pages;
+mod password_callers;
 mod passwords;
 mod permit;
+mod probes;
 mod queue;
 mod range;
 mod reclaim;
+mod request_size;
 mod scan;
 mod sessions;
 mod snapshot;
@@ -48,8 +58,13 @@ mod watch;
 use super::node::Node;
 use super::services::objects::ObjectsServer;
 use super::services::request_log::RequestLogServer;
+use axum::Router;
+use call_stats::CallStats;
 use index::SharedIndex;
+use intercept::Intercepted;
+use monitor::PrimaryState;
 use parking_lot::Mutex;
+use password_callers::VerifiedTokens;
 use sessions::Sessions;
 use std::sync::Arc;
 use tonic::service::RoutesBuilder;
@@ -80,6 +95,9 @@ pub struct EtcdServer {
     /// Whether the port uses TLS.
     encrypted: bool,
     settings: Arc<EtcdSettings>,
+    calls: Arc<CallStats>,
+    primary_state: Arc<tokio::sync::watch::Sender<PrimaryState>>,
+    verified_tokens: Arc<VerifiedTokens>,
 }
 
 impl EtcdServer {
@@ -99,21 +117,29 @@ impl EtcdServer {
             node,
             encrypted,
             settings: Arc::new(settings),
+            calls: Arc::default(),
+            primary_state: Arc::default(),
+            verified_tokens: Arc::default(),
         }
     }
 
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
+        let server = Arc::new(self.clone());
         macro_rules! add {
-            ($($service:path),+) => {$(
-                routes.add_service(
-                    <$service>::new(self.clone())
-                        .max_decoding_message_size(PUBLIC_MESSAGE_BYTES_MAX)
-                        .max_encoding_message_size(ANSWER_BYTES_MAX),
-                );
+            ($bytes_max:expr, $($service:path),+) => {$(
+                let service = <$service>::from_arc(server.clone())
+                    .max_decoding_message_size($bytes_max)
+                    .max_encoding_message_size(ANSWER_BYTES_MAX);
+                routes.add_service(Intercepted { server: server.clone(), service });
             )+};
         }
+        // The limit of a transaction depends on its content, so this service checks sizes itself.
         add!(
-            pb::kv_server::KvServer<EtcdServer>,
+            PUBLIC_MESSAGE_BYTES_MAX,
+            pb::kv_server::KvServer<EtcdServer>
+        );
+        add!(
+            self.message_bytes_max(),
             pb::lease_server::LeaseServer<EtcdServer>,
             pb::watch_server::WatchServer<EtcdServer>,
             pb::cluster_server::ClusterServer<EtcdServer>,
@@ -124,9 +150,19 @@ impl EtcdServer {
         );
     }
 
-    /// Maintains the index and sweeps tombstones, for as long as the node runs.
+    /// Returns the routes of the JSON gateway, the probes and the metrics.
+    pub fn http_routes(&self) -> Router {
+        let routes = probes::router().route("/metrics", axum::routing::get(metrics::serve));
+        routes.with_state(self.clone()).merge(gateway::router(self))
+    }
+
+    /// Monitors the primary, maintains the index and sweeps tombstones, for as long as the node runs.
     pub async fn maintain(self) {
-        tokio::join!(index::run(&self), tombstones::run(&self));
+        tokio::join!(
+            monitor::run(&self),
+            index::run(&self),
+            tombstones::run(&self)
+        );
     }
 
     /// Builds a response header. The term is the newest known epoch, because clients abandon a server whose term

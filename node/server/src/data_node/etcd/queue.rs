@@ -96,19 +96,6 @@ impl QueueEntry {
     }
 }
 
-/// Drops the status code of two errors, as etcd's lock and election services do.
-pub fn to_queue_status(status: Status) -> Status {
-    match [
-        refusal::LEASE_NOT_FOUND.text,
-        refusal::PERMISSION_DENIED.text,
-    ]
-    .contains(&status.message())
-    {
-        true => Status::unknown(status.message()),
-        false => status,
-    }
-}
-
 fn expired() -> Status {
     Status::unknown("mutex: session is expired")
 }
@@ -150,8 +137,7 @@ impl EtcdServer {
             }
         });
         let acquired = receiver.await;
-        let acquired = acquired.map_err(|_| Status::unavailable(refusal::STOPPED.text))?;
-        acquired.map_err(to_queue_status)
+        acquired.map_err(|_| Status::unavailable(refusal::STOPPED.text))?
     }
 
     /// Adds the lease to the queue. A lease that is already queued keeps its position. The flag in the result says
@@ -181,6 +167,7 @@ impl EtcdServer {
         let mut req = entry.put(value.clone());
         let request = Some(Op::RequestRange(entry.get()));
         req.failure.push(pb::RequestOp { request });
+        self.check_txn_size(&req, 0)?;
         let answer = self.transaction(caller, req).await?;
         entry.created = revision(&answer.header);
         let first = answer.responses.into_iter().next();

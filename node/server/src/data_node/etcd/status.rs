@@ -2,6 +2,7 @@
 //! on `Unavailable`.
 
 use super::NAMESPACE;
+use super::methods::Method;
 use crate::request_stats::Timer;
 use tonic::{Code, Status};
 use understudy_etcd::messages::Refusal;
@@ -38,17 +39,63 @@ pub fn failed(failure: &Failure) -> Status {
         Reason::NamespaceUnknown => Status::failed_precondition(format!(
             "there is no namespace '{NAMESPACE}' for etcd's clients yet: make it with `understudy etcd enable`"
         )),
-        Reason::TooLarge => Status::invalid_argument(format!(
-            "{}: {}",
-            refusal::REQUEST_TOO_LARGE.text,
-            failure.message
-        )),
+        Reason::TooLarge => with_cause(status(refusal::REQUEST_TOO_LARGE), failure),
         Reason::Unauthenticated => Status::unauthenticated(failure.message.clone()),
         Reason::FieldInvalid => Status::invalid_argument(failure.message.clone()),
         Reason::NotAllowed => Status::failed_precondition(failure.message.clone()),
         Reason::Unimplemented => Status::unimplemented(failure.message.clone()),
         _ => status(refusal::TIMEOUT),
     }
+}
+
+/// Names the cause in the metadata, because clients would not recognise a text with an addition.
+fn with_cause(mut status: Status, failure: &Failure) -> Status {
+    if let Ok(cause) = failure.message.parse() {
+        status.metadata_mut().insert("understudy-cause", cause);
+    }
+    status
+}
+
+/// Returns the error of Go's gRPC server for an oversized message.
+pub fn message_too_large(bytes: usize, bytes_max: usize) -> Status {
+    Status::resource_exhausted(format!(
+        "grpc: received message larger than max ({bytes} vs. {bytes_max})"
+    ))
+}
+
+/// Returns a call's final status in the form that etcd has for this method.
+pub fn as_from_etcd(status: Status, method: &Method, message_bytes_max: usize) -> Status {
+    if let Some(bytes) = size_refused_by_tonic(&status) {
+        return message_too_large(bytes, message_bytes_max);
+    }
+    let Some(text) = status.message().strip_prefix("etcdserver: ") else {
+        return status;
+    };
+    let auth_errors = [
+        refusal::USER_EMPTY,
+        refusal::PERMISSION_DENIED,
+        refusal::INVALID_TOKEN,
+    ];
+    let is_auth_error = auth_errors.iter().any(|it| it.text == status.message());
+    match method.names() {
+        // These services of etcd lose the codes of errors. `Unavailable` is kept, so that clients try another node.
+        ("v3lockpb.Lock" | "v3electionpb.Election", _) if status.code() != Code::Unavailable => {
+            Status::unknown(status.message())
+        }
+        // These methods return the errors of etcd's user store unconverted.
+        (_, "Defragment" | "Hash" | "HashKV" | "Snapshot") if is_auth_error => {
+            Status::unknown(format!("auth: {text}"))
+        }
+        _ => status,
+    }
+}
+
+/// Returns the size of a message that tonic's decoder refused. tonic reports it only in the text.
+fn size_refused_by_tonic(status: &Status) -> Option<usize> {
+    let rest = status
+        .message()
+        .strip_prefix("Error, decoded message length too large: found ")?;
+    rest.split(' ').next()?.parse().ok()
 }
 
 /// Records the result of a call in the request metrics, and passes it on.
