@@ -12,6 +12,10 @@ use understudy_etcd::refusal;
 pub const MARKER: &str = "understudy-etcd-copy/";
 /// Pages are large because etcd counts the entire rest of the range for each page.
 const PAGE_KEYS: i64 = 1_000;
+/// The first page fits into a response even if all its values have 1.5 MiB.
+const FIRST_PAGE_KEYS: i64 = 32;
+/// The intended size of later pages. etcd builds a whole response in memory, also one that is then refused.
+const PAGE_BYTES: usize = 16 * 1024 * 1024;
 
 /// A half-open key range, as in etcd's requests. An `end` of one zero byte means no upper bound.
 #[derive(Clone, Debug)]
@@ -65,7 +69,7 @@ impl Pages<'_> {
         let request = RangeRequest {
             key: span.from.clone(),
             range_end: span.end.clone(),
-            limit: PAGE_KEYS,
+            limit: FIRST_PAGE_KEYS,
             revision,
             ..RangeRequest::default()
         };
@@ -86,10 +90,18 @@ impl Pages<'_> {
         };
         let mut answer = loop {
             match self.servers.range(request.clone()).await {
-                Err(status) if is_too_large(&status) && request.limit > 1 => request.limit /= 2,
+                Err(status) if is_too_large(&status) && request.limit > 1 => {
+                    request.limit = (request.limit / 4).max(1)
+                }
                 answer => break answer?,
             }
         };
+        if answer.more && answer.kvs.is_empty() {
+            // Taking this page for the last one would delete the rest of the range from the target.
+            return Err(Status::internal(
+                "a page has no keys, although more keys follow",
+            ));
+        }
         let mut span = Span {
             from: request.key.clone(),
             end: request.range_end.clone(),
@@ -98,8 +110,7 @@ impl Pages<'_> {
             span.end = [&last.key[..], &[0]].concat().into();
             self.request = Some(RangeRequest {
                 key: span.end.clone(),
-                // Raise the limit slowly, because large values tend to be adjacent.
-                limit: PAGE_KEYS.min(request.limit + request.limit / 4 + 1),
+                limit: next_limit(&answer.kvs),
                 ..request
             });
         }
@@ -111,6 +122,12 @@ impl Pages<'_> {
             remaining: left,
         }))
     }
+}
+
+/// Chooses the limit of the next page from the sizes in the last one, because large values tend to be adjacent.
+fn next_limit(page: &[KeyValue]) -> i64 {
+    let bytes: usize = page.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+    ((PAGE_BYTES * page.len() / bytes.max(1)) as i64).clamp(1, PAGE_KEYS)
 }
 
 /// Returns whether the server or tonic rejected a response as too large.

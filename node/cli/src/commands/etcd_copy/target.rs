@@ -14,6 +14,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use understudy_etcd::messages::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
@@ -23,7 +24,7 @@ use understudy_etcd::messages::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
 use understudy_etcd::messages::mvccpb::KeyValue;
-use understudy_etcd::refusal;
+use understudy_etcd::{COPY_HEADER, refusal};
 
 /// A transaction has up to 128 operations, and one is for the mark.
 const TXN_CHANGES_MAX: usize = 127;
@@ -131,7 +132,11 @@ impl<'a> Target<'a> {
             if status.message() == refusal::LEASE_NOT_FOUND.text {
                 self.leases.renew(&leases).await?;
                 sleep(RETRY_DELAY).await;
-            } else if status.code() == Code::InvalidArgument && changes.len() > 1 {
+            } else if matches!(
+                status.code(),
+                Code::InvalidArgument | Code::ResourceExhausted
+            ) && changes.len() > 1
+            {
                 changes = &changes[..changes.len() / 2];
             } else if let [(key, _)] = changes {
                 let what = format!("the key {}", quote_key(key));
@@ -181,7 +186,11 @@ impl<'a> Target<'a> {
             failure: vec![op(Request::RequestRange(self.read_mark()))],
         };
         let answer = self.servers.call_with_retry(|connection| async move {
-            KvClient::new(connection).txn(request.clone()).await
+            let mut request = tonic::Request::new(request.clone());
+            request
+                .metadata_mut()
+                .insert(COPY_HEADER, MetadataValue::from_static("true"));
+            KvClient::new(connection).txn(request).await
         });
         let marked = marked_at(answer.await?, &value);
         self.mark_revision = marked.or(self.mark_revision);
