@@ -49,6 +49,11 @@ impl Admission {
         }
     }
 
+    /// Returns the share of one kind of queue in the node's memory.
+    pub fn queue_bytes(&self) -> usize {
+        self.queue_bytes
+    }
+
     /// Waits for a limited time until the queues have room for a message of writes.
     pub async fn wait_for_room(&self, writer: &Writer) {
         let Ok(_permit) = self.delayed.try_acquire() else {

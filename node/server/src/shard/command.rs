@@ -1,7 +1,9 @@
 //! The commands that a shard's thread accepts, and the types of their results.
 
 use super::responder::{ReadResponder, Responder};
+use super::tail::Tail;
 use bytes::Bytes;
+use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 use understudy_proto::failure::Failure;
 use understudy_proto::{LogPosition, NodeId, RequestId, Revision, ShardId};
@@ -140,6 +142,11 @@ pub(super) enum Command {
     Follow {
         shard: ShardId,
         reply: oneshot::Sender<Result<watch::Receiver<LogView>, Failure>>,
+    },
+    /// Opens a tail of an `in_sync` replica's log.
+    Tail {
+        shard: ShardId,
+        reply: oneshot::Sender<Option<Arc<Tail>>>,
     },
     /// Returns the status report of every replica on the thread.
     Reports {

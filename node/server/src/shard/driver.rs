@@ -16,6 +16,7 @@ use super::counts::ReadKind;
 use super::environment::{ControlLease, Environment, context, lock};
 use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
+use super::tail::Tails;
 use super::traced::TracedWrites;
 use rustc_hash::{FxHashMap, FxHashSet};
 use std::collections::BTreeMap;
@@ -69,6 +70,7 @@ pub(super) struct Driver {
     replicas: Copies,
     /// The channels that notify local readers when a shard's log has grown.
     log_watchers: BTreeMap<ShardId, watch::Sender<LogView>>,
+    tails: Tails,
     /// The callers that wait for a response, by `Caller` number.
     pending: FxHashMap<u64, PendingReply>,
     last_caller: u64,
@@ -128,6 +130,7 @@ impl Driver {
             mailbox,
             progress,
             log_watchers: BTreeMap::new(),
+            tails: Tails::default(),
             pending: FxHashMap::default(),
             last_caller: 0,
             store_state: State::Writing,
@@ -169,6 +172,7 @@ impl Driver {
                 self.tick().await;
             }
             if self.sync_awaited && !stop {
+                self.publish_commits();
                 // This thread may block on the sync. Yielding first lets responses and records go out, and lets newly
                 // arrived writes share the sync.
                 yield_now().await;

@@ -11,6 +11,7 @@ use super::driver::Driver;
 use super::environment::Environment;
 use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
+use super::tail::Tail;
 use crate::data_threads::DataThread;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -199,6 +200,12 @@ impl ShardHost {
     pub async fn follow(&self, shard: ShardId) -> Result<watch::Receiver<LogView>, Failure> {
         self.call(shard, |reply| Command::Follow { shard, reply })
             .await?
+    }
+
+    /// Opens a tail of the replica's log. Returns `None` if the shard is not `in_sync`, or there are too many tails.
+    pub async fn tail(&self, shard: ShardId) -> Result<Option<Arc<Tail>>, Failure> {
+        self.call(shard, |reply| Command::Tail { shard, reply })
+            .await
     }
 
     /// Passes a subscriber's message to the local primary of a distribution.

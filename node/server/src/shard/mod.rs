@@ -6,6 +6,7 @@
 //! that a driver uses. `responder` returns responses to callers. `counts` and `usage` hold statistics, and `traced`
 //! adds spans to traced writes. `delivery` sorts the messages from a peer by thread. `admission` bounds the queued bytes.
 //! `etcd_leases` holds the timers of etcd leases.
+//! `tail` passes new records to readers of a log.
 
 pub mod admission;
 mod command;
@@ -18,6 +19,7 @@ mod host;
 mod mailbox;
 mod pace;
 pub mod responder;
+mod tail;
 mod traced;
 mod usage;
 
@@ -29,3 +31,4 @@ pub use etcd_leases::EtcdLeases;
 pub use host::ShardHost;
 pub use pace::NodePace;
 pub use responder::{ReadResponder, Responder, StreamReply, StreamSink};
+pub use tail::Tail;

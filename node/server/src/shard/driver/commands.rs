@@ -62,6 +62,13 @@ impl Driver {
                 reply,
             } => drop(reply.send(self.view(shard, level))),
             Command::Dedup { shard, id, reply } => drop(reply.send(self.dedup(shard, id))),
+            Command::Tail { shard, reply } => {
+                let committed = self
+                    .replicas
+                    .get(shard)
+                    .and_then(|replica| replica.committed());
+                drop(reply.send(committed.and_then(|at| self.tails.open(shard, at))));
+            }
             Command::Follow { shard, reply } => drop(reply.send(self.follow(shard))),
             Command::Reports { reply } => {
                 let reports = self.replicas.iter();

@@ -70,6 +70,7 @@ impl Driver {
             Effect::Persist(batch) => {
                 self.traced.on_persist(&batch);
                 self.environment.etcd_leases.on_persist(&batch, self.now);
+                self.tails.on_persist(&batch);
                 self.batches.push(batch);
             }
             Effect::Send { to, message } => {
@@ -132,9 +133,16 @@ impl Driver {
         }
     }
 
+    /// Wakes the readers of tails. Called before a sync, which committed records need not wait for.
+    pub(super) fn publish_commits(&mut self) {
+        self.tails
+            .publish(|shard| self.replicas.get(shard)?.committed());
+    }
+
     /// Writes the batches of this iteration, or passes them to the store's writer thread. Then notifies the watchers of
     /// logs that have advanced.
     pub(super) fn flush(&mut self) {
+        self.publish_commits();
         if !self.batches.is_empty() {
             let empty = Vec::with_capacity(self.batches.len().min(BATCHES_EXPECTED_MAX));
             let batches = std::mem::replace(&mut self.batches, empty);

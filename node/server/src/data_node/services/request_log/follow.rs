@@ -5,6 +5,7 @@
 
 use super::records::RecordReader;
 use super::scout::{touched_keys, until_touched};
+use crate::data_node::etcd;
 use crate::data_node::node::store_failure;
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -83,6 +84,10 @@ pub(super) async fn follow(
     request: v1::FollowRequest,
     out: mpsc::Sender<Result<v1::FollowResponse, Status>>,
 ) -> Result<(), Failure> {
+    // Other namespaces may have thousands of followed shards, whose tails would take too much memory.
+    if request.follow && filter.prefix.is_empty() && request.namespace == etcd::NAMESPACE {
+        reader.open_tail().await?;
+    }
     let mut left = match request.limit {
         0 => u64::MAX,
         limit => limit,

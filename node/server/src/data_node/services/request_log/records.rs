@@ -5,10 +5,10 @@
 //! point.
 
 use crate::data_node::node::{Node, stopping, store_failure};
-use crate::shard::ShardView;
+use crate::shard::{ShardView, Tail};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{LogPosition, ShardId, Version};
 use understudy_protocol::record::EncodedRecord;
@@ -33,6 +33,9 @@ pub(crate) struct RecordReader {
     /// lag.
     end: LogPosition,
     views: tokio::sync::watch::Receiver<LogView>,
+    tail: Option<Arc<Tail>>,
+    /// The time at which this node was last known to be the primary.
+    checked_at: Instant,
 }
 
 impl RecordReader {
@@ -62,7 +65,15 @@ impl RecordReader {
             last: after,
             end: view.durable,
             views,
+            tail: None,
+            checked_at: Instant::now(),
         })
+    }
+
+    /// Makes the reader take new records from the data thread's memory, for as long as it keeps up.
+    pub(super) async fn open_tail(&mut self) -> Result<(), Failure> {
+        self.tail = self.node.host.tail(self.shard).await?;
+        Ok(())
     }
 
     pub(super) fn node(&self) -> &Arc<Node> {
@@ -88,6 +99,9 @@ impl RecordReader {
 
     /// Returns the next durable records, or none if the reader is at the end.
     pub async fn next(&mut self) -> Result<Vec<EncodedRecord>, Failure> {
+        if let Some(records) = self.next_from_tail() {
+            return Ok(records);
+        }
         let mut view = self.checked_view().await?;
         while self.version < view.durable.version {
             if let Some(records) = self.read(&view).await? {
@@ -104,6 +118,21 @@ impl RecordReader {
         Ok(Vec::new())
     }
 
+    /// Returns `None` if the tail lacks the next record, or if the check of an idle primary is due.
+    fn next_from_tail(&mut self) -> Option<Vec<EncodedRecord>> {
+        let last = self.last?;
+        let (records, committed) = self.tail.as_ref()?.take_after(last, MESSAGE_BYTES);
+        match records.last() {
+            Some(record) => {
+                self.skip_to(record.position);
+                (self.end, self.checked_at) = (self.end.max(committed), Instant::now());
+            }
+            None if committed != last || self.checked_at.elapsed() >= IDLE_POLL => return None,
+            None => {}
+        }
+        Some(records)
+    }
+
     /// Returns the current view of the log. Fails if the last returned record was cut off, or if the next one is no
     /// longer kept.
     async fn checked_view(&mut self) -> Result<LogView, Failure> {
@@ -114,7 +143,7 @@ impl RecordReader {
             }
             _ => check_kept(&view, self.version)?,
         }
-        self.end = view.durable;
+        (self.end, self.checked_at) = (view.durable, Instant::now());
         Ok(view)
     }
 
@@ -145,6 +174,10 @@ impl RecordReader {
 
     /// Waits until the log changes, for at most `IDLE_POLL`.
     pub async fn wait_for_change(&mut self) -> Result<(), Failure> {
+        if let Some(tail) = &self.tail {
+            let _ = timeout(IDLE_POLL, tail.wait_for_commit()).await;
+            return Ok(());
+        }
         match timeout(IDLE_POLL, self.views.changed()).await {
             Ok(Err(_)) => Err(stopping()),
             _ => Ok(()),
