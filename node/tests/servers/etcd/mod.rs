@@ -21,6 +21,7 @@ mod requests;
 mod sequences;
 mod snapshots;
 mod users;
+mod watch_scale;
 mod watcher;
 mod watches;
 

@@ -30,6 +30,7 @@ impl Watcher {
             .await
             .unwrap();
         let responses = WatchClient::new(server)
+            .max_decoding_message_size(usize::MAX)
             .watch(ReceiverStream::new(outgoing))
             .await;
         let mut watcher = Watcher {

@@ -112,7 +112,7 @@ impl EtcdServer {
             log: RequestLogServer::new(node.clone()),
             sessions: Arc::default(),
             index: Arc::new(SharedIndex::new(memory_limit)),
-            hub: Arc::default(),
+            hub: Arc::new(Hub::new(node.host.admission.queue_bytes())),
             newest_reported: Arc::new(Mutex::new(LogPosition::ZERO)),
             node,
             encrypted,

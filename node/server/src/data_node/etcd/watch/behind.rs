@@ -1,128 +1,177 @@
-//! Catch-up: a watch stream reads the log itself, instead of getting records from the hub, which distributes new
-//! records to the streams' inboxes. That is needed for a watch that starts at an older revision, and after an inbox
-//! overflowed.
+//! Catch-up for the watches of a stream that are behind: those that start at an older revision, and those whose events
+//! did not fit into the inbox.
 //!
-//! The stream reads up to the hub's position at that time, and no faster than its client. Later records wait in the
-//! inbox. As with etcd, one response then has the events of many revisions: those of one message of the log.
+//! Each step serves one page of the history to all watches that are within it, no faster than the client reads. Between
+//! steps the stream serves its requests and its other watches. As with etcd, one response has the events of many
+//! revisions. The stream's position does not move during a step, so a watch that reaches it continues with the inbox.
 
-use super::changes::Changes;
 use super::follower::RETRY_DELAY;
-use super::hub::{Delivery, Serial};
-use super::index::Index;
+use super::history::Span;
+use super::hub::{Hub, Serial};
 use super::stream::{Step, WatchStream};
 use crate::data_node::etcd::status::status;
-use futures::StreamExt;
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
-use tonic::Status;
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep_until};
 use understudy_etcd::refusal;
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::{LogPosition, v1};
 
 /// The timeout for catch-up without progress. After it the stream ends, and the client creates its watches again.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(7);
 
-impl WatchStream {
-    /// Sends a new watch its events up to `upto`.
-    pub async fn send_history(&mut self, serial: Serial, upto: LogPosition) -> Step {
-        let from = self.watches[&serial].from as u64;
-        self.send_from_log(vec![serial], from, upto).await?;
-        if let Some(watch) = self.watches.get_mut(&serial) {
-            // The stream may be behind and read these records again. The watch must not get them twice.
-            watch.from = watch.from.max(upto.version.0 as i64 + 1);
+/// The watches of one stream that are behind.
+pub struct Behind {
+    hub: Arc<Hub>,
+    /// Each watch with its `next` revision.
+    watches: BTreeSet<(i64, Serial)>,
+    serves_oldest: bool,
+    /// The times of the first and the latest of the consecutive failed reads.
+    failures: Option<(Instant, Instant)>,
+}
+
+impl Behind {
+    pub fn new(hub: Arc<Hub>) -> Behind {
+        Behind {
+            hub,
+            watches: BTreeSet::new(),
+            serves_oldest: false,
+            failures: None,
         }
-        Ok(())
     }
 
-    pub async fn send_missed(&mut self, after: LogPosition, upto: LogPosition) -> Step {
-        let all = self.watches.keys().copied().collect();
-        self.send_from_log(all, after.version.0 + 1, upto).await
+    pub fn insert(&mut self, next: i64, serial: Serial) {
+        if self.watches.insert((next, serial)) {
+            self.hub.counters.slow_watches.fetch_add(1, Relaxed);
+        }
     }
 
-    async fn send_from_log(
-        &mut self,
-        serials: Vec<Serial>,
-        mut next: u64,
-        upto: LogPosition,
-    ) -> Step {
-        let mut index = Index::default();
-        for serial in &serials {
-            index.insert(self.watches[serial].keys.clone(), *serial);
+    pub fn remove(&mut self, next: i64, serial: Serial) {
+        if self.watches.remove(&(next, serial)) {
+            self.hub.counters.slow_watches.fetch_sub(1, Relaxed);
+            self.failures = None;
         }
-        let mut progressed_at = Instant::now();
-        while next <= upto.version.0 {
-            let start = next;
-            let error = self.read_log(&index, &mut next, upto).await?;
-            let failure = error.and_then(|status| Failure::from_status(&status));
-            if let Some(trimmed) = failure.filter(|failure| failure.reason == Reason::Compacted) {
-                let first = trimmed
-                    .metadata
-                    .get("first")
-                    .and_then(|first| first.parse().ok());
-                for serial in serials {
-                    self.cancel(serial, first.unwrap_or(upto.version.0 as i64))
-                        .await?;
-                }
-                return Ok(());
-            }
-            if next > start {
-                progressed_at = Instant::now();
-            } else if progressed_at.elapsed() > CATCH_UP_TIMEOUT {
-                return Err(status(refusal::NO_LEADER));
-            } else {
-                sleep(RETRY_DELAY).await;
-            }
-        }
-        Ok(())
     }
 
-    /// Sends events for as long as one primary delivers records. Returns `Some` with that primary's error, if there is
-    /// one.
-    async fn read_log(
-        &self,
-        index: &Index<Serial>,
-        next: &mut u64,
-        upto: LogPosition,
-    ) -> Result<Option<Status>, Status> {
-        let req = v1::FollowRequest {
-            from_version: *next,
-            limit: upto.version.0 + 1 - *next,
-            ..v1::FollowRequest::default()
+    pub fn contains(&self, next: i64, serial: Serial) -> bool {
+        self.watches.contains(&(next, serial))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.watches.is_empty()
+    }
+
+    /// Waits until the next step is due.
+    pub async fn wait_for_step(&self) {
+        match self.failures {
+            _ if self.is_empty() => std::future::pending().await,
+            Some((_, latest)) => sleep_until(latest + RETRY_DELAY).await,
+            None => {}
+        }
+    }
+
+    /// Returns the revision for the next step. Steps alternate between the oldest watch, which collects the others on
+    /// its way, and the newest, which should not wait for a long scan.
+    fn choose(&mut self) -> Option<i64> {
+        self.serves_oldest = !self.serves_oldest;
+        let chosen = match self.serves_oldest {
+            true => self.watches.first(),
+            false => self.watches.last(),
         };
-        let mut log = match self.server.follow(&self.caller.identity, req).await {
-            Ok(log) => log,
-            Err(error) => return Ok(Some(error)),
-        };
-        while let Some(message) = log.next().await {
-            let records = match message {
-                Ok(message) => message.records,
-                Err(error) => return Ok(Some(error)),
-            };
-            let deliveries: Vec<Delivery> = records
-                .iter()
-                .map(|record| delivery(index, record))
-                .collect();
-            let Some(last) = deliveries.last().map(|last| last.changes.position) else {
-                continue;
-            };
-            if last.epoch > upto.epoch {
-                // These records are from another history, after a forced promotion.
-                return Ok(Some(
-                    Failure::no(Reason::Compacted, "a forced promotion truncated the log").into(),
-                ));
-            }
-            self.send_events(&deliveries).await?;
-            *next = last.version.0 + 1;
-        }
-        Ok(None)
+        chosen.map(|(next, _)| *next)
+    }
+
+    fn within(&self, from: i64, last: i64) -> Vec<(i64, Serial)> {
+        self.watches
+            .range((from, 0)..(last + 1, 0))
+            .copied()
+            .collect()
     }
 }
 
-fn delivery(index: &Index<Serial>, record: &v1::LogRecord) -> Delivery {
-    let (changes, mut matches) = (Arc::new(Changes::from_record(record)), Vec::new());
-    for (event, (key, _)) in changes.events.iter().enumerate() {
-        index.find(key, |serial| matches.push((serial, event)));
+impl Drop for Behind {
+    fn drop(&mut self) {
+        self.hub
+            .counters
+            .slow_watches
+            .fetch_sub(self.watches.len() as u64, Relaxed);
     }
-    Delivery { changes, matches }
+}
+
+impl WatchStream {
+    /// Advances some of the watches that are behind by one page.
+    pub async fn catch_up(&mut self) -> Step {
+        // Steps through cached pages never wait, and must not monopolise the thread.
+        yield_now().await;
+        self.send_pending().await?;
+        let Some(from) = self.behind.choose() else {
+            return Ok(());
+        };
+        let span = match self.span_at(from).await {
+            Ok(Some(span)) => span,
+            Ok(None) => return Ok(()),
+            Err(failure) => return self.on_read_failure(from, &failure).await,
+        };
+        let last = span.last.min(self.revision());
+        for (next, serial) in self.behind.within(from, last) {
+            if let Some(page) = &span.page {
+                self.send_events(serial, page, last).await?;
+            }
+            self.behind.remove(next, serial);
+            if let Some(watch) = self.watches.get_mut(&serial) {
+                watch.next = last + 1;
+                if last < self.revision() {
+                    self.behind.insert(last + 1, serial);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the span that contains `from`. It lacks its page only if that has no events for the watches within it.
+    async fn span_at(&self, from: i64) -> Result<Option<Span>, Failure> {
+        let Some(history) = self.history.upgrade() else {
+            // The follower has ended, as the inbox is about to report.
+            return Ok(None);
+        };
+        let cached = history
+            .find(from)
+            .filter(|span| span.page.is_some() || !self.is_affected(from, span));
+        match cached {
+            Some(span) => Ok(Some(span)),
+            None => history.load(&self.server, from, self.at).await,
+        }
+    }
+
+    fn is_affected(&self, from: i64, span: &Span) -> bool {
+        let watches = self.behind.within(from, span.last);
+        watches
+            .iter()
+            .any(|(_, serial)| span.summary.touches(&self.watches[serial].keys))
+    }
+
+    async fn on_read_failure(&mut self, from: i64, failure: &Failure) -> Step {
+        if matches!(failure.reason, Reason::Compacted | Reason::Forked) {
+            let first = failure
+                .metadata
+                .get("first")
+                .and_then(|first| first.parse().ok());
+            let first = first
+                .unwrap_or(self.revision())
+                .max(self.head().await?.compacted);
+            for (_, serial) in self.behind.within(0, from) {
+                self.cancel(serial, first).await?;
+            }
+            return Ok(());
+        }
+        let now = Instant::now();
+        let since = self.behind.failures.map_or(now, |(first, _)| first);
+        self.behind.failures = Some((since, now));
+        match now - since > CATCH_UP_TIMEOUT {
+            true => Err(status(refusal::NO_LEADER)),
+            false => Ok(()),
+        }
+    }
 }

@@ -1,6 +1,6 @@
 //! Follows the log for all watches of the node, across failovers, for as long as there are watches.
 
-use super::changes::Changes;
+use super::page::Page;
 use crate::data_node::etcd::{EtcdServer, NAMESPACE};
 use futures::StreamExt;
 use std::time::Duration;
@@ -42,6 +42,7 @@ pub fn start(server: EtcdServer, after: LogPosition) {
         let unused = async {
             loop {
                 sleep(IDLE_CHECK_INTERVAL).await;
+                server.hub.evict_idle();
                 if server.hub.end_if_unused() {
                     return;
                 }
@@ -104,9 +105,10 @@ impl Follower {
     }
 
     fn dispatch(&mut self, records: &[v1::LogRecord]) {
-        for changes in records.iter().map(Changes::from_record) {
-            self.position = changes.position;
-            self.server.hub.dispatch(changes);
+        for record in records {
+            self.position = wire::to_log_position(record.pair);
+            let page = Page::decode(std::slice::from_ref(record));
+            self.server.hub.dispatch(self.position, page);
         }
     }
 }

@@ -52,9 +52,14 @@ impl<T: Ord + Copy> Index<T> {
         remove(&mut self.0, from, id);
     }
 
-    /// Calls `on_match` for each range that contains the key.
-    pub fn find(&self, key: &[u8], mut on_match: impl FnMut(T)) {
-        find(&self.0, key, &mut on_match);
+    /// Calls `on_match` once for each range that contains any of the sorted keys.
+    pub fn find(&self, keys: &[&[u8]], mut on_match: impl FnMut(T)) {
+        find(&self.0, keys, &mut on_match);
+    }
+
+    /// Calls `on_match` for each range that overlaps the half-open range.
+    pub fn find_overlapping(&self, range: &(Bytes, Bytes), mut on_match: impl FnMut(T)) {
+        find_overlapping(&self.0, range, &mut on_match);
     }
 }
 
@@ -121,18 +126,34 @@ fn remove<T: Ord + Copy>(tree: &mut Tree<T>, from: &[u8], id: T) {
 }
 
 /// Returns the number of nodes visited.
-fn find<T: Copy>(tree: &Tree<T>, key: &[u8], on_match: &mut impl FnMut(T)) -> usize {
-    let Some(node) = tree.as_ref().filter(|node| *key < node.max_to[..]) else {
+fn find<T: Copy>(tree: &Tree<T>, keys: &[&[u8]], on_match: &mut impl FnMut(T)) -> usize {
+    let starts_before =
+        |keys: &[&[u8]], end: &Bytes| keys.first().is_some_and(|key| **key < end[..]);
+    let Some(node) = tree
+        .as_ref()
+        .filter(|node| starts_before(keys, &node.max_to))
+    else {
         return 0;
     };
-    let visited = 1 + find(&node.left, key, on_match);
-    if *key < node.from[..] {
-        return visited;
-    }
-    if *key < node.to[..] {
+    let visited = 1 + find(&node.left, keys, on_match);
+    let keys = &keys[keys.partition_point(|key| **key < node.from[..])..];
+    if starts_before(keys, &node.to) {
         on_match(node.id);
     }
-    visited + find(&node.right, key, on_match)
+    visited + find(&node.right, keys, on_match)
+}
+
+fn find_overlapping<T: Copy>(tree: &Tree<T>, range: &(Bytes, Bytes), on_match: &mut impl FnMut(T)) {
+    let Some(node) = tree.as_ref().filter(|node| range.0 < node.max_to) else {
+        return;
+    };
+    find_overlapping(&node.left, range, on_match);
+    if node.from < range.1 {
+        if range.0 < node.to {
+            on_match(node.id);
+        }
+        find_overlapping(&node.right, range, on_match);
+    }
 }
 
 #[cfg(test)]
@@ -157,11 +178,17 @@ mod tests {
             }
             all.sort_unstable();
             let probe = id * 11 % 131;
+            let have = all.iter().filter(|(from, _, to)| {
+                (*from..*to).contains(&probe) || (*from..*to).contains(&(probe + 9))
+            });
+            let mut found = Vec::new();
+            index.find(&[&key(probe)[..], &key(probe + 9)[..]], |id| found.push(id));
+            assert_eq!(found, have.map(|(_, id, _)| *id).collect::<Vec<_>>());
             let have = all
                 .iter()
-                .filter(|(from, _, to)| (*from..*to).contains(&probe));
-            let mut found = Vec::new();
-            index.find(&key(probe), |id| found.push(id));
+                .filter(|(from, _, to)| *from < probe + 9 && probe < *to);
+            found.clear();
+            index.find_overlapping(&(key(probe), key(probe + 9)), |id| found.push(id));
             assert_eq!(found, have.map(|(_, id, _)| *id).collect::<Vec<_>>());
         }
     }
@@ -175,7 +202,7 @@ mod tests {
         }
         for id in 1..=10_000 {
             let mut found = Vec::new();
-            let visited = find(&index.0, &key(id * 10 + 1), &mut |id| found.push(id));
+            let visited = find(&index.0, &[&key(id * 10 + 1)[..]], &mut |id| found.push(id));
             assert_eq!(found, [0, id]);
             assert!(visited < 200, "{visited}");
         }

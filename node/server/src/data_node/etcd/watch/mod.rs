@@ -1,19 +1,27 @@
 //! etcd's `Watch` service. On each node, one follower of the log feeds all watches.
 //!
 //! ```text
-//! log -> follower -> hub: the index finds the watches of a key -> inbox of a stream -> stream -> client
-//!  `------------------------------ behind: what a stream missed ------------------------^
+//! log -> follower -> hub: the index finds the affected watches -> inbox -> stream -> outbox -> client
+//!  `---> history: one cache of older pages for all streams -----> behind ----^
 //! ```
 //!
-//! A record is decoded once (`changes`), and costs nothing for the watches and streams that it does not affect. The
-//! follower never waits for a client. A stream whose inbox overflows loses its contents, and reads them from the log
-//! when its client reads again. A watch that starts at an older revision also reads from the log.
+//! Records are decoded once, into a `page` of events that all watches share. A page costs nothing for the watches and
+//! streams that it does not affect. A watch selects its events only when its response is due, so the memory for a
+//! revision is the sum of its keys and its watches, and not their product. The record of a large range deletion lists
+//! no keys, so `deletions` loads them for the watched ranges.
+//!
+//! The follower never waits for a client. A watch that starts at an older revision, or whose events did not fit into
+//! the inbox, is `behind`, and catches up from the history.
 
 mod behind;
-mod changes;
+mod deletions;
 mod follower;
+mod history;
 pub mod hub;
 mod index;
+mod outbox;
+mod page;
+mod progress;
 mod requests;
 mod service;
 mod stream;

@@ -1,34 +1,25 @@
 //! Handles a client's requests on its watch stream: create, cancel and progress.
 
 use super::follower;
-use super::stream::{Step, WatchStream};
+use super::stream::{NO_WATCH, Step, WatchStream};
 use super::watching::WatchState;
 use crate::data_node::etcd::execute::CommandError;
 use crate::data_node::etcd::head::Head;
 use crate::data_node::etcd::permit::read_check;
-use crate::data_node::etcd::status::failed;
 use bytes::Bytes;
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
-use tonic::Status;
 use understudy_etcd::messages::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd::messages::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use understudy_proto::limits::KEY_BYTES_MAX;
 
 /// The maximum number of watches per stream.
 const WATCHES_MAX: usize = 10_000;
-/// The watch id in responses that are for no watch, or for all.
-const NO_WATCH: i64 = -1;
-/// The maximum wait for the follower to reach the newest revision. After it, the progress so far is reported.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
-const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl WatchStream {
     pub async fn on_request(&mut self, req: WatchRequest) -> Step {
         match req.request_union {
             Some(RequestUnion::CreateRequest(req)) => self.on_create(req).await,
             Some(RequestUnion::CancelRequest(req)) => self.on_cancel(req.watch_id).await,
-            Some(RequestUnion::ProgressRequest(_)) => self.on_progress().await,
+            Some(RequestUnion::ProgressRequest(_)) => self.on_progress_request().await,
             None => Ok(()),
         }
     }
@@ -63,7 +54,7 @@ impl WatchStream {
             0 => self.free_id(),
             id => id,
         };
-        let mut watch = WatchState::new(id, &req);
+        let mut watch = WatchState::new(id, &req, self.server.message_bytes_max());
         let Some(added) = self.subscription.add(watch.keys.clone(), head.position) else {
             return self
                 .refuse(
@@ -79,12 +70,16 @@ impl WatchStream {
         // a reconnect.
         let newest = head.position.max(added.after);
         let next = newest.version.0 as i64 + 1;
-        if watch.from <= 0 {
-            watch.from = next;
+        if watch.next <= 0 {
+            watch.next = next;
         }
         // After a rollback, a start revision in the future is one that the client saw before it was lost.
-        let is_rolled_back = watch.from > next && self.server.may_have_rolled_back();
-        let is_compacted = watch.from < head.compacted;
+        let is_rolled_back = watch.next > next && self.server.may_have_rolled_back();
+        let is_compacted = watch.next < head.compacted;
+        if watch.next <= added.after.version.0 as i64 {
+            self.behind.insert(watch.next, added.serial);
+        }
+        (self.history, self.newest_created) = (added.history, newest);
         self.serials.insert(id, added.serial);
         self.watches.insert(added.serial, watch);
         let created = WatchResponse {
@@ -92,11 +87,11 @@ impl WatchStream {
             created: true,
             ..self.empty_response(id)
         };
-        self.send(created).await?;
+        self.outbox.send(created).await?;
         match () {
             () if is_rolled_back => self.cancel(added.serial, next - 1).await,
             () if is_compacted => self.cancel(added.serial, head.compacted).await,
-            () => self.send_history(added.serial, added.after).await,
+            () => Ok(()),
         }
     }
 
@@ -124,7 +119,7 @@ impl WatchStream {
             cancel_reason: why.to_string(),
             ..self.empty_response(NO_WATCH)
         };
-        self.send(answer).await
+        self.outbox.send(answer).await
     }
 
     fn free_id(&mut self) -> i64 {
@@ -145,32 +140,6 @@ impl WatchStream {
             canceled: true,
             ..self.empty_response(id)
         };
-        self.send(answer).await
-    }
-
-    /// Reports progress for all watches. Clients with a cache repeat this request until they get the newest revision,
-    /// so the stream waits for that revision.
-    async fn on_progress(&mut self) -> Step {
-        let newest = self.head().await?.position;
-        let deadline = Instant::now() + PROGRESS_TIMEOUT;
-        loop {
-            self.send_pending().await?;
-            if self.watches.is_empty() {
-                return Ok(());
-            }
-            if self.at >= newest || Instant::now() >= deadline {
-                break;
-            }
-            sleep(PROGRESS_POLL_INTERVAL).await;
-        }
-        match self.watches.values().all(|watch| watch.has_begun(self.at)) {
-            true => self.send(self.empty_response(NO_WATCH)).await,
-            false => Ok(()),
-        }
-    }
-
-    async fn head(&self) -> Result<Head, Status> {
-        let head = self.server.head(&self.caller.identity).await;
-        head.map_err(|failure| failed(&failure))
+        self.outbox.send(answer).await
     }
 }

@@ -1,25 +1,18 @@
 //! Starts watch streams, for clients and for the node's other services, and ends them when the reader disconnects or
 //! the node stops.
 
+use super::outbox::{Outbox, WatchOut};
 use super::stream::{Incoming, WatchStream};
 use crate::data_node::etcd::caller::{EtcdCaller, etcd_caller};
 use crate::data_node::etcd::status::{failed, status};
 use crate::data_node::etcd::{EtcdServer, NAMESPACE};
 use futures::StreamExt;
-use futures::stream::BoxStream;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use understudy_etcd::messages::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd::messages::etcdserverpb::watch_server::Watch;
-use understudy_etcd::messages::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use understudy_etcd::messages::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use understudy_etcd::refusal;
 use understudy_proto::v1;
-
-/// The number of responses that a stream buffers for its reader.
-const RESPONSE_BUFFER: usize = 16;
-
-type WatchOut = BoxStream<'static, Result<WatchResponse, Status>>;
 
 #[tonic::async_trait]
 impl Watch for EtcdServer {
@@ -79,7 +72,7 @@ impl EtcdServer {
         self.check_namespace()
             .await
             .map_err(|failure| failed(&failure))?;
-        let (out, answers) = mpsc::channel(RESPONSE_BUFFER);
+        let (out, answers) = Outbox::open();
         let stream = WatchStream::new(self.clone(), caller, out.clone(), needs_leader);
         let stop = self.node.stop.clone();
         tokio::spawn(async move {
@@ -89,9 +82,9 @@ impl EtcdServer {
                 () = out.closed() => Ok(()),
             };
             if let Err(why) = result {
-                let _ = out.send(Err(why)).await;
+                out.fail(why).await;
             }
         });
-        Ok(Box::pin(ReceiverStream::new(answers)))
+        Ok(answers)
     }
 }

@@ -4,24 +4,30 @@
 //! A single task does all of a stream's work, one step at a time. So any response that names a revision, such as
 //! progress, comes after all events up to that revision.
 
-use super::hub::{Delivery, Fault, Serial, Subscription};
+use super::behind::Behind;
+use super::history::History;
+use super::hub::{Fault, Serial, Subscription};
+use super::outbox::{Outbox, Selection, count};
+use super::page::{KeyRange, Page, intersection};
 use super::watching::WatchState;
 use crate::data_node::etcd::EtcdServer;
 use crate::data_node::etcd::caller::EtcdCaller;
+use crate::data_node::etcd::head::Head;
 use crate::data_node::etcd::status::{failed, status};
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tonic::Status;
-use understudy_etcd::messages::etcdserverpb::{WatchRequest, WatchResponse};
-use understudy_etcd::messages::mvccpb::Event;
+use understudy_etcd::messages::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
 use understudy_etcd::refusal;
 use understudy_proto::LogPosition;
 
-/// The interval between progress notifications, for watches that requested them.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
+/// The watch id in responses that are for no watch, or for all.
+pub const NO_WATCH: i64 = -1;
 
 pub type Incoming = BoxStream<'static, Result<WatchRequest, Status>>;
 /// The result of one step. An error ends the stream and is sent to the client.
@@ -34,10 +40,17 @@ pub struct WatchStream {
     pub watches: BTreeMap<Serial, WatchState>,
     /// The watches' serials by the ids that the client knows.
     pub serials: HashMap<i64, Serial>,
-    /// The position up to which all events were sent.
+    pub behind: Behind,
+    /// The history of the follower that feeds the watches.
+    pub history: Weak<History>,
+    /// The position that each pending progress request waits for, oldest first.
+    pub progress_requests: VecDeque<LogPosition>,
+    /// The position at which the latest watch was created. The follower may not have reached it yet.
+    pub newest_created: LogPosition,
+    /// The position up to which all events were sent, except to the watches that are behind.
     pub at: LogPosition,
     pub next_id: i64,
-    out: mpsc::Sender<Result<WatchResponse, Status>>,
+    pub outbox: Outbox,
     /// Whether the client requested that the stream end when there is no primary (etcd's `hasleader`).
     needs_leader: bool,
 }
@@ -46,18 +59,22 @@ impl WatchStream {
     pub fn new(
         server: EtcdServer,
         caller: EtcdCaller,
-        out: mpsc::Sender<Result<WatchResponse, Status>>,
+        outbox: Outbox,
         needs_leader: bool,
     ) -> WatchStream {
         WatchStream {
             subscription: server.hub.subscribe(),
+            behind: Behind::new(server.hub.clone()),
+            history: Weak::new(),
+            progress_requests: VecDeque::new(),
+            newest_created: LogPosition::ZERO,
             server,
             caller,
             watches: BTreeMap::new(),
             serials: HashMap::new(),
             at: LogPosition::ZERO,
             next_id: 0,
-            out,
+            outbox,
             needs_leader,
         }
     }
@@ -65,19 +82,24 @@ impl WatchStream {
     /// Runs the stream, which continues after the client has stopped sending requests.
     pub async fn run(mut self, incoming: Incoming) -> Step {
         let mut incoming = incoming.chain(futures::stream::pending());
-        let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
+        let period = Duration::from_millis(self.server.settings.watch_progress_notify_interval_ms);
+        let mut progress = interval_at(Instant::now() + period, period);
+        progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                Some(req) = incoming.next() => self.on_request(req?).await?,
+                // Boxed, because an idle stream would otherwise pay for the size of this future.
+                Some(req) = incoming.next() => Box::pin(self.on_request(req?)).await?,
                 () = self.subscription.wake.notified() => self.send_pending().await?,
-                _ = progress.tick() => self.send_progress().await?,
+                () = self.behind.wait_for_step() => self.catch_up().await?,
+                _ = progress.tick() => self.send_periodic_progress().await?,
             }
+            self.send_requested_progress().await?;
         }
     }
 
     /// Sends all events that the hub has dispatched so far.
     pub async fn send_pending(&mut self) -> Step {
-        let batch = self.subscription.take();
+        let batch = self.subscription.take(!self.progress_requests.is_empty());
         match batch.fault {
             Some(Fault::Broken) => return self.cancel_all().await,
             Some(Fault::NoPrimary) if self.needs_leader => {
@@ -85,66 +107,129 @@ impl WatchStream {
             }
             _ => {}
         }
-        for delivery in batch.deliveries {
-            self.send_events(&[delivery]).await?;
-        }
-        if let (Some(after), Some(through)) = (batch.missed_after, batch.through) {
-            self.send_missed(after, through).await?;
-        }
         self.at = batch.through.unwrap_or(self.at);
-        Ok(())
-    }
-
-    /// Sends the records' events, in one response per affected watch. Watches that have ended meanwhile are skipped.
-    pub async fn send_events(&self, deliveries: &[Delivery]) -> Step {
-        let mut affected: BTreeMap<Serial, Vec<&Event>> = BTreeMap::new();
-        for Delivery { changes, matches } in deliveries {
-            for (serial, event) in matches {
-                let watch = self.watches.get(serial);
-                if watch.is_some_and(|watch| watch.from <= changes.position.version.0 as i64) {
-                    affected
-                        .entry(*serial)
-                        .or_default()
-                        .push(&changes.events[*event].1);
+        for delivery in batch.deliveries {
+            for serial in delivery.watches {
+                if self.is_current(serial) {
+                    self.send_events(serial, &delivery.page, delivery.revision)
+                        .await?;
                 }
             }
         }
-        let header = deliveries
-            .last()
-            .and_then(|last| self.server.header(last.changes.position));
-        for (serial, events) in affected {
-            let watch = &self.watches[&serial];
-            let parts = watch.fragments(events.into_iter());
-            let mut parts = parts.into_iter().peekable();
-            while let Some(events) = parts.next() {
-                let answer = WatchResponse {
-                    header,
-                    watch_id: watch.id,
-                    fragment: parts.peek().is_some(),
-                    events,
-                    ..WatchResponse::default()
-                };
-                self.send(answer).await?;
+        for (serial, revision) in batch.missed {
+            if self.is_current(serial)
+                && let Some(watch) = self.watches.get_mut(&serial)
+                && watch.next <= self.at.version.0 as i64
+            {
+                watch.next = watch.next.max(revision);
+                self.behind.insert(watch.next, serial);
             }
         }
         Ok(())
     }
 
-    async fn send_progress(&mut self) -> Step {
-        self.send_pending().await?;
-        for watch in self.watches.values() {
-            if watch.wants_progress && watch.has_begun(self.at) {
-                self.send(self.empty_response(watch.id)).await?;
+    /// Whether the watch exists, and gets its events from the inbox.
+    fn is_current(&self, serial: Serial) -> bool {
+        let watch = self.watches.get(&serial);
+        watch.is_some_and(|watch| !self.behind.contains(watch.next, serial))
+    }
+
+    /// Sends a watch the page's events up to the revision `last`. A large deletion gets a response of its own.
+    pub async fn send_events(&mut self, serial: Serial, page: &Arc<Page>, last: i64) -> Step {
+        let mut from = self.watches[&serial].next;
+        for ranges in page.deletions.chunk_by(is_same_revision) {
+            let revision = ranges[0].0;
+            if !(from..=last).contains(&revision) {
+                continue;
+            }
+            self.respond(serial, Vec::new(), page, from, revision - 1)
+                .await?;
+            match self.load_deletions(&self.watches[&serial], ranges).await {
+                Ok(deleted) => {
+                    self.respond(serial, deleted, page, revision, revision)
+                        .await?
+                }
+                Err(error) if error.message() == refusal::COMPACTED.text => {
+                    let first = self.head().await?.compacted.max(revision + 1);
+                    return self.cancel(serial, first).await;
+                }
+                Err(error) => return Err(error),
+            }
+            from = revision + 1;
+        }
+        self.respond(serial, Vec::new(), page, from, last).await
+    }
+
+    async fn load_deletions(
+        &self,
+        watch: &WatchState,
+        ranges: &[(i64, KeyRange)],
+    ) -> Result<Selection, Status> {
+        let mut selection = Vec::new();
+        for (revision, deleted) in ranges {
+            if watch.wants_deletions
+                && let Some(keys) = intersection(deleted, &watch.keys)
+            {
+                let history = self
+                    .history
+                    .upgrade()
+                    .ok_or_else(|| status(refusal::COMPACTED))?;
+                let page = history
+                    .deletions
+                    .load(&self.server, *revision, &keys, watch.format.with_previous)
+                    .await?;
+                let indexes = page.select(&keys, *revision..=*revision);
+                selection.push((page, indexes));
             }
         }
-        Ok(())
+        Ok(selection)
+    }
+
+    /// Sends one response, with `selection` and then the page's events from revision `from` to `last`, unless it would
+    /// be empty.
+    async fn respond(
+        &mut self,
+        serial: Serial,
+        mut selection: Selection,
+        page: &Arc<Page>,
+        from: i64,
+        last: i64,
+    ) -> Step {
+        let watch = self
+            .watches
+            .get_mut(&serial)
+            .expect("only existing watches get events");
+        let indexes = watch.select(page, from..=last);
+        let events = count(&selection) + indexes.len();
+        if events == 0 {
+            return Ok(());
+        }
+        selection.push((page.clone(), indexes));
+        watch.had_events = true;
+        self.server
+            .hub
+            .counters
+            .events_sent
+            .fetch_add(events as u64, Relaxed);
+        let header = self.server.header(self.at);
+        let empty = WatchResponse {
+            // Some clients resume after the header's revision, so it must not be ahead of the events.
+            header: header.map(|header| ResponseHeader {
+                revision: last,
+                ..header
+            }),
+            watch_id: watch.id,
+            ..WatchResponse::default()
+        };
+        self.outbox
+            .send_events(empty, selection, watch.format)
+            .await
     }
 
     /// Cancels all watches, because the log no longer continues from the events that were sent: it was rolled back, or
     /// the following records were trimmed.
     pub async fn cancel_all(&mut self) -> Step {
-        let newest = self.server.newest(&self.caller.identity).await;
-        let newest = newest.map_err(|failure| failed(&failure))?;
+        let newest = self.head().await?.position;
         while let Some(serial) = self.watches.keys().next().copied() {
             self.cancel(serial, newest.version.0 as i64).await?;
         }
@@ -165,12 +250,13 @@ impl WatchStream {
             cancel_reason: refusal::COMPACTED.text.to_string(),
             ..WatchResponse::default()
         };
-        self.send(answer).await
+        self.outbox.send(answer).await
     }
 
     /// Removes a watch, and returns its client-visible id.
     pub fn remove_watch(&mut self, serial: Serial) -> Option<i64> {
-        let id = self.watches.remove(&serial)?.id;
+        let WatchState { id, next, .. } = self.watches.remove(&serial)?;
+        self.behind.remove(next, serial);
         self.serials.remove(&id);
         self.subscription.remove(serial);
         Some(id)
@@ -184,9 +270,16 @@ impl WatchStream {
         }
     }
 
-    /// Sends a response, and waits while the client does not read.
-    pub async fn send(&self, answer: WatchResponse) -> Step {
-        let sent = self.out.send(Ok(answer)).await;
-        sent.map_err(|_| Status::cancelled("the client disconnected"))
+    pub fn revision(&self) -> i64 {
+        self.at.version.0 as i64
     }
+
+    pub async fn head(&self) -> Result<Head, Status> {
+        let head = Box::pin(self.server.head(&self.caller.identity)).await;
+        head.map_err(|failure| failed(&failure))
+    }
+}
+
+fn is_same_revision(one: &(i64, KeyRange), other: &(i64, KeyRange)) -> bool {
+    one.0 == other.0
 }
