@@ -104,3 +104,10 @@ fn every_source_file_has_a_header_comment() {
         check(&package.manifest_path.with_file_name("src"));
     }
 }
+
+/// `cargo update` ignores a patch, with only a warning, if a dependency asks for a newer version.
+#[test]
+fn every_patch_is_in_use() {
+    let lock = std::fs::read_to_string("../Cargo.lock").unwrap();
+    assert!(!lock.contains("[[patch.unused]]"));
+}
