@@ -129,7 +129,7 @@ impl EtcdServer {
                     drop(call);
                     return match (decode_response(answer)?, &command.kind) {
                         ((Answered::Deferred(deferred), at), Some(kind)) => {
-                            let full = self.complete_deferred(kind, deferred, at).await;
+                            let full = Box::pin(self.complete_deferred(kind, deferred, at)).await;
                             Ok((full.map_err(CommandError::Refused)?, at))
                         }
                         (response, _) => Ok(response),

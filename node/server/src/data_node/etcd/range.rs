@@ -40,14 +40,14 @@ impl EtcdServer {
         {
             return Ok(answer);
         }
+        // The boxes in this file keep the future of a read of one key small.
         loop {
-            let head = self
-                .head_for(caller, read_check(&req.key, &req.range_end))
-                .await?;
-            match self.read_pages(&caller.identity, &req, head).await {
+            let check = read_check(&req.key, &req.range_end);
+            let head = Box::pin(self.head_for(caller, check)).await?;
+            match Box::pin(self.read_pages(&caller.identity, &req, head)).await {
                 // The log was trimmed during the read, and the client has named no revision.
                 Err(status) if req.revision <= 0 && status.message() == refusal::COMPACTED.text => {
-                    if self.newest(&caller.identity).await.ok() <= Some(head.position) {
+                    if Box::pin(self.newest(&caller.identity)).await.ok() <= Some(head.position) {
                         return Err(status);
                     }
                 }
@@ -66,7 +66,7 @@ impl EtcdServer {
         let direct = match () {
             () if caller.has_token() => None,
             () if req.range_end.is_empty() => self.read_key(&caller.identity, req).await?,
-            () if req.serializable => self.read_copy(&caller.identity, req).await,
+            () if req.serializable => Box::pin(self.read_copy(&caller.identity, req)).await,
             () => None,
         };
         if direct.is_some() {
@@ -87,7 +87,7 @@ impl EtcdServer {
         {
             return Ok(None);
         }
-        match self.execute(caller, Kind::Range(req.clone())).await {
+        match Box::pin(self.execute(caller, Kind::Range(req.clone()))).await {
             Ok((Answered::Range(mut answer), at)) => {
                 answer.header = self.header(at);
                 Ok(Some(answer))

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::limits::{KEYS_PER_READ_MAX, NAME_BYTES_MAX, SESSION_TOKENS_MAX};
-use understudy_proto::{LogPosition, ShardId, v1};
+use understudy_proto::{LogPosition, NodeId, ShardId, v1};
 use understudy_protocol::shard::{Freshness, ReadAnswer, ReadLevel};
 use understudy_protocol::tables::Namespace;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
@@ -121,25 +121,33 @@ pub(super) async fn run(
         .forward_target(shard, &local_failure)
         .filter(|_| forward)
     {
-        Some(primary) => {
-            let limit = Duration::from_millis(deadline_ms(request.deadline_ms));
-            let client = node.objects_client_for(primary, prost::Message::encoded_len(&request))?;
-            let onward = v1::ReadRequest {
-                refuse_forwarding: true,
-                ..request
-            };
-            let read = || {
-                let (mut client, call) = (client.clone(), caller.forwarded(onward.clone()));
-                async move { client.read(call).await }
-            };
-            let answer = forwarded_with_retry(limit, read).await;
-            answer.map_err(|failure| Failure {
-                applied: Applied::No,
-                ..node.with_address(primary, failure)
-            })
-        }
+        // The box keeps the future of a local read small.
+        Some(primary) => Box::pin(forward_to(node, caller, primary, request)).await,
         None => Err(node.with_primary(shard, local_failure)),
     }
+}
+
+async fn forward_to(
+    node: &Node,
+    caller: &Principal,
+    primary: NodeId,
+    request: v1::ReadRequest,
+) -> Result<v1::ReadResponse, Failure> {
+    let limit = Duration::from_millis(deadline_ms(request.deadline_ms));
+    let client = node.objects_client_for(primary, prost::Message::encoded_len(&request))?;
+    let onward = v1::ReadRequest {
+        refuse_forwarding: true,
+        ..request
+    };
+    let read = || {
+        let (mut client, call) = (client.clone(), caller.forwarded(onward.clone()));
+        async move { client.read(call).await }
+    };
+    let answer = forwarded_with_retry(limit, read).await;
+    answer.map_err(|failure| Failure {
+        applied: Applied::No,
+        ..node.with_address(primary, failure)
+    })
 }
 
 fn mode(request: &v1::ReadRequest, now: Instant) -> Result<ReadMode, Failure> {
