@@ -7,6 +7,7 @@
 mod answers;
 mod calls;
 mod failover;
+mod framing;
 mod json;
 mod leases;
 mod limits;
