@@ -3,8 +3,10 @@
 
 mod answers;
 mod auth;
+mod index;
 mod lease_timers;
 mod random;
+mod tombstones;
 
 use crate::messages::answer::Kind as Answered;
 use crate::messages::command::Kind;

@@ -15,16 +15,16 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
-struct Model {
-    keys: BTreeMap<Bytes, KeyValue>,
-    leases: BTreeSet<i64>,
+pub struct Model {
+    pub keys: BTreeMap<Bytes, KeyValue>,
+    pub leases: BTreeSet<i64>,
 }
 
 /// A linear congruential generator with Knuth's multiplier. A seed always gives the same numbers.
-struct Rng(u64);
+pub struct Rng(pub u64);
 
 impl Rng {
-    fn below(&mut self, bound: u64) -> u64 {
+    pub fn below(&mut self, bound: u64) -> u64 {
         let next = self.0.wrapping_mul(6_364_136_223_846_793_005);
         self.0 = next.wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % bound
@@ -71,7 +71,7 @@ impl Rng {
 }
 
 impl Model {
-    fn put(&mut self, request: &PutRequest, revision: i64) -> bool {
+    pub fn put(&mut self, request: &PutRequest, revision: i64) -> bool {
         if request.lease != 0 && !self.leases.contains(&request.lease) {
             return false;
         }
@@ -88,7 +88,7 @@ impl Model {
         true
     }
 
-    fn delete(&mut self, request: &DeleteRangeRequest) -> Vec<KeyValue> {
+    pub fn delete(&mut self, request: &DeleteRangeRequest) -> Vec<KeyValue> {
         let inside = |key: &Bytes| match request.range_end.is_empty() {
             true => *key == request.key,
             false => *key >= request.key && *key < request.range_end,
@@ -101,7 +101,7 @@ impl Model {
         gone
     }
 
-    fn revoke(&mut self, id: i64) -> bool {
+    pub fn revoke(&mut self, id: i64) -> bool {
         self.keys.retain(|_, kv| kv.lease != id);
         self.leases.remove(&id)
     }

@@ -19,7 +19,7 @@ fn count(key: &'static str, range_end: &'static str) -> pb::RangeRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_that_a_transaction_only_reads_count_towards_its_size() {
+async fn a_transaction_may_read_and_delete_more_keys_than_a_record_holds() {
     run_enabled(async |addresses| {
         let mut client = KvClient::new(Caller::new(&addresses[1..]).next());
         let long = |prefix: &str, number: usize| Bytes::from(format!("{prefix}{number:03999}"));
@@ -43,14 +43,8 @@ async fn keys_that_a_transaction_only_reads_count_towards_its_size() {
             let reads = (part * 50..(part + 1) * 50).map(read);
             op(Request::RequestTxn(transaction(reads.collect())))
         });
-        let both = transaction(reads.chain([delete.clone()]).collect());
-        let refused = client.txn(both).await.unwrap_err();
-        assert!(refused.message().contains("too large"), "{refused}");
-        assert_eq!(
-            client.range(count("a", "b")).await.unwrap().get_ref().count,
-            1_000
-        );
-        client.txn(transaction(vec![delete])).await.unwrap();
+        let both = transaction(reads.chain([delete]).collect());
+        client.txn(both).await.unwrap();
         assert_eq!(
             client.range(count("a", "b")).await.unwrap().get_ref().count,
             0

@@ -171,10 +171,10 @@ async fn a_range_may_be_larger_than_any_message_between_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_small_limit_is_enough_for_the_largest_values() {
+async fn only_the_response_counts_towards_the_size_of_a_page() {
     run_enabled(async |addresses| {
         let mut caller = Caller::new(&addresses[1..]);
-        // Together these values exceed the size limit of a range.
+        // Together these values exceed the size limit of a page.
         let value = "v".repeat(1_000_000);
         for key in 10..80 {
             caller.call(&format!("put a{key} {value}")).await;
@@ -184,6 +184,34 @@ async fn a_small_limit_is_enough_for_the_largest_values() {
             response.contains("a11=") && response.contains(" of 70"),
             "{response}"
         );
+        let mut client = KvClient::new(caller.next()).max_decoding_message_size(usize::MAX);
+        let list = |limit, keys_only| pb::RangeRequest {
+            key: "a".into(),
+            range_end: "b".into(),
+            limit,
+            keys_only,
+            ..pb::RangeRequest::default()
+        };
+        // Without a limit, clients do not look at `more`.
+        for (limit, keys_only, expected) in
+            [(10_000, false, 67), (10_000, true, 70), (0, false, 70)]
+        {
+            let page = client
+                .range(list(limit, keys_only))
+                .await
+                .unwrap()
+                .into_inner();
+            assert_eq!(
+                (page.kvs.len(), page.more, page.count),
+                (expected, expected < 70, 70)
+            );
+        }
+        // The old values of other keys do not count either.
+        for call in ["put mine old", "delete a b", "put mine new"] {
+            caller.call(call).await;
+        }
+        let response = caller.call("get mine at=r71").await;
+        assert!(response.contains("mine=old"), "{response}");
     })
     .await;
 }

@@ -9,6 +9,8 @@ mod calls;
 mod failover;
 mod framing;
 mod json;
+mod large_deletions;
+mod large_ranges;
 mod leases;
 mod limits;
 mod lists;
