@@ -96,7 +96,7 @@ impl Kv for EtcdServer {
         let (revision, is_physical) = (request.get_ref().revision, request.get_ref().physical);
         let response = answered!(self, request, Compact);
         if is_physical && response.is_ok() {
-            self.wait_for_trim(revision).await;
+            self.finish_compaction(revision).await?;
         }
         response
     }

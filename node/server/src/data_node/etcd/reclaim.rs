@@ -19,8 +19,16 @@ const TRIM_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 impl EtcdServer {
+    /// Completes a physical compaction. Sweeps log the values of deleted ranges, so they end first, and the caller's next
+    /// compaction covers their records.
+    pub(super) async fn finish_compaction(&self, revision: i64) -> Result<(), Status> {
+        self.finish_sweeps().await?;
+        self.wait_for_trim(revision).await;
+        Ok(())
+    }
+
     /// Waits until this node's store has no record before the compacted revision, if that can happen soon.
-    pub(super) async fn wait_for_trim(&self, compacted: i64) {
+    async fn wait_for_trim(&self, compacted: i64) {
         let delay = Duration::from_millis(self.settings.keep_compacted_ms);
         if delay >= TRIM_TIMEOUT || !self.node.database.may_use(Feature::EtcdAtScale) {
             return;
