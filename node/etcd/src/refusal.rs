@@ -65,6 +65,8 @@ refusals! {
     MEMBER_NOT_LEARNER = 9, "etcdserver: can only promote a learner member";
     NO_SPACE = 8, "etcdserver: mvcc: database space exceeded";
     TIMEOUT = 14, "etcdserver: request timed out";
+    NOT_LEADER = 9, "etcdserver: not leader";
+    BAD_LEADER_TRANSFEREE = 9, "etcdserver: bad leader transferee";
     NO_LEADER = 14, "etcdserver: no leader";
     STOPPED = 14, "etcdserver: server stopped";
     NOT_CAPABLE = 14, "etcdserver: not capable";

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use understudy_proto::failure::Failure;
 use understudy_proto::v1;
-use understudy_proto::{ClientId, ClusterId, ProcessId, RequestId, Revision};
+use understudy_proto::{ClientId, ClusterId, NodeId, ProcessId, RequestId, Revision};
 use understudy_protocol::control::SafetyQuery;
 use understudy_protocol::control::message::ExitReport;
 use understudy_protocol::tables::recovery::{LeaderMark, SeenTables, TablesVersion};
@@ -50,6 +50,8 @@ pub enum NodeRequest {
     Exit(ExitReport),
     /// A node asks for the verdict of its probe `/safez`. Managers of earlier versions refuse this request.
     Safety(SafetyQuery),
+    /// Makes this node the primary of the namespace `etcd`, for an etcd client. Needs feature level 15.
+    MoveEtcdPrimary(NodeId),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +61,7 @@ pub enum NodeResponse {
     Exit(ExitReportState),
     /// One sentence for each obstacle to taking the next node down.
     Safety(Vec<String>),
+    Moved,
 }
 
 /// The state of an agent's report that a process has exited.

@@ -1,10 +1,12 @@
-//! Tests hashes and sizes, whose values differ from etcd's.
+//! Tests hashes and sizes, whose values differ from etcd's, and leader transfers.
 
 use super::calls::Caller;
-use super::run_enabled;
+use super::{run_enabled, until};
 use tonic::{Code, Status};
 use understudy_etcd::messages::etcdserverpb::maintenance_client::MaintenanceClient;
-use understudy_etcd::messages::etcdserverpb::{HashKvRequest, HashKvResponse, StatusRequest};
+use understudy_etcd::messages::etcdserverpb::{
+    HashKvRequest, HashKvResponse, MoveLeaderRequest, StatusRequest,
+};
 
 async fn hash(caller: &mut Caller, revision: i64) -> Result<HashKvResponse, Status> {
     let mut client = MaintenanceClient::new(caller.next());
@@ -52,6 +54,37 @@ async fn status_reports_the_disk_size_of_the_store() {
         let mut client = MaintenanceClient::new(caller.next());
         let status = client.status(StatusRequest {}).await.unwrap().into_inner();
         assert!(status.db_size > 0, "{status:?}");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_leader_hands_over_and_only_to_a_member() {
+    run_enabled(async |addresses| {
+        let mut caller = Caller::new(&addresses[1..]);
+        caller.call("put a b").await;
+        let mut find = async |is_leader: bool| loop {
+            let mut client = MaintenanceClient::new(caller.next());
+            let status = client.status(StatusRequest {}).await.unwrap().into_inner();
+            let id = status.header.unwrap().member_id;
+            if (id == status.leader) == is_leader {
+                return (client, id);
+            }
+        };
+        let ((mut leader, _), (mut follower, target)) = (find(true).await, find(false).await);
+        let to = |target_id| MoveLeaderRequest { target_id };
+        let refused = follower.move_leader(to(target)).await.unwrap_err();
+        assert_eq!(refused.message(), "etcdserver: not leader");
+        for unknown in [0, 99] {
+            let refused = leader.move_leader(to(unknown)).await.unwrap_err();
+            assert_eq!(refused.message(), "etcdserver: bad leader transferee");
+        }
+        until("the target's copy is complete", async || {
+            leader.move_leader(to(target)).await.ok()
+        })
+        .await;
+        let status = leader.status(StatusRequest {}).await.unwrap().into_inner();
+        assert_eq!(status.leader, target);
     })
     .await;
 }

@@ -4,7 +4,8 @@
 //! The payloads are those of [`understudy_wire::manager_calls`] and of the protocol crate. A call from another
 //! cluster is refused. Only a node's first registration and an agent's calls may lack the cluster id.
 
-use super::tables::unexpected;
+use super::cluster::primary_move::PrimaryMove;
+use super::tables::{TablesAccess, unexpected};
 use crate::raft::{ClusterControl, Group, LeaderRequest, TablesView};
 use bytes::Bytes;
 use futures::Stream;
@@ -16,7 +17,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::heartbeat_server::Heartbeat;
-use understudy_proto::v1::{ControlRequest, ControlResponse, ManagersVersion};
+use understudy_proto::v1::{
+    ControlRequest, ControlResponse, ManagersVersion, TransferShardRequest,
+};
 use understudy_proto::{ClusterId, RequestId, Revision};
 use understudy_protocol::control::message::{self, HeartbeatRequest};
 use understudy_protocol::features::Feature;
@@ -189,6 +192,17 @@ impl HeartbeatServer {
             NodeRequest::Safety(query) => {
                 let obstacles = self.group.safety_obstacles(query, COMMAND_TIMEOUT).await?;
                 Ok(NodeResponse::Safety(obstacles))
+            }
+            NodeRequest::MoveEtcdPrimary(target) => {
+                let transfer = TransferShardRequest {
+                    namespace: "etcd".to_string(),
+                    shard: 0,
+                    target_node: target.0,
+                };
+                let access = TablesAccess::new(self.group.clone());
+                let deadline = tokio::time::Instant::now() + COMMAND_TIMEOUT;
+                PrimaryMove(&access).run(transfer, deadline).await?;
+                Ok(NodeResponse::Moved)
             }
             NodeRequest::Exit(report) => {
                 let launch = report.launch.clone();

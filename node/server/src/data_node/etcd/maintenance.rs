@@ -1,9 +1,10 @@
-//! etcd's `Maintenance` service. The status, alarms and hashes are here, the rest in `snapshot.rs` and `reclaim.rs`.
+//! etcd's `Maintenance` service. The status, alarms and hashes are here, the rest in `snapshot.rs`, `reclaim.rs` and
+//! `move_leader.rs`.
 
 use super::caller::{EtcdCaller, etcd_caller};
 use super::kv::answered;
 use super::snapshot::SnapshotStream;
-use super::status::{failed, not_supported};
+use super::status::failed;
 use super::{EtcdServer, NAMESPACE};
 use bytes::Bytes;
 use prost::Message;
@@ -19,7 +20,7 @@ pub const VERSION: &str = "3.5.16";
 const HASH_PAGE_KEYS: i64 = 500;
 
 impl EtcdServer {
-    fn primary(&self) -> u64 {
+    pub(super) fn primary(&self) -> u64 {
         let directory = self.node.directory.read();
         let namespace = directory.namespace(NAMESPACE);
         let shard = namespace.and_then(|namespace| namespace.shard(0));
@@ -143,7 +144,8 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        etcd_caller(&request)?.identity.mark_checked();
-        Err(not_supported("use `understudy cluster transfer 0 -n etcd`"))
+        let (caller, target) = (etcd_caller(&request)?, request.get_ref().target_id);
+        self.move_primary(&caller, target).await?;
+        Ok(Response::new(pb::MoveLeaderResponse::default()))
     }
 }

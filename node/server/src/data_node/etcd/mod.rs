@@ -37,6 +37,7 @@ mod maintenance;
 mod methods;
 mod metrics;
 mod monitor;
+mod move_leader;
 mod object;
 mod pages;
 mod password_callers;

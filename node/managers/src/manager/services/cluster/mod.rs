@@ -12,7 +12,7 @@ mod leader;
 mod namespace_restore;
 mod namespaces;
 mod overview;
-mod primary_move;
+pub(super) mod primary_move;
 mod safety;
 mod sessions;
 mod settings;

@@ -10,7 +10,7 @@ use understudy_proto::{CopyId, Epoch, ShardId};
 use understudy_protocol::tables::{NodeState, Tables};
 use understudy_wire::tables::primary_id;
 
-pub(super) struct PrimaryMove<'a>(pub &'a TablesAccess);
+pub(in crate::manager::services) struct PrimaryMove<'a>(pub &'a TablesAccess);
 
 impl PrimaryMove<'_> {
     /// Requests the transfer and waits for it until the deadline.

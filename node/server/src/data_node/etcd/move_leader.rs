@@ -1,0 +1,62 @@
+//! etcd's leader transfer, as a hand-over of the namespace's primary. The managers perform it.
+
+use super::EtcdServer;
+use super::caller::EtcdCaller;
+use super::status::{failed, status};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+use understudy_etcd::refusal;
+use understudy_proto::NodeId;
+use understudy_proto::failure::Reason;
+use understudy_protocol::features::Feature;
+use understudy_protocol::tables::access::Right;
+use understudy_runtime::access::Resource;
+use understudy_wire::manager_calls::NodeRequest;
+
+/// The same as for etcd's other requests.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(7);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl EtcdServer {
+    /// Returns when this node's status names `target` as the leader.
+    pub(super) async fn move_primary(
+        &self,
+        caller: &EtcdCaller,
+        target: u64,
+    ) -> Result<(), Status> {
+        // `understudy cluster transfer` needs the same right.
+        let allowed = caller.identity.require(Right::Write, Resource::Cluster);
+        allowed.map_err(|failure| failed(&failure))?;
+        self.check_root(caller).await?;
+        let enabled = self
+            .node
+            .require_feature(Feature::EtcdAtScale, "leader transfers");
+        enabled.await.map_err(|failure| failed(&failure))?;
+        if self.primary() != self.node.me.node.0 {
+            return Err(status(refusal::NOT_LEADER));
+        }
+        // The managers would take 0 for any node.
+        if target == 0 {
+            return Err(status(refusal::BAD_LEADER_TRANSFEREE));
+        }
+        caller
+            .identity
+            .begin_command(|| format!("move the primary of etcd to node {target}"));
+        let moved = timeout(MOVE_TIMEOUT, self.request_move(target)).await;
+        moved.map_err(|_| status(refusal::TIMEOUT))?
+    }
+
+    async fn request_move(&self, target: u64) -> Result<(), Status> {
+        let request = NodeRequest::MoveEtcdPrimary(NodeId(target));
+        let response = self.node.managers.call(&request, MOVE_TIMEOUT).await;
+        response.map_err(|failure| match failure.reason {
+            Reason::NotAllowed => status(refusal::BAD_LEADER_TRANSFEREE),
+            _ => failed(&failure),
+        })?;
+        while self.primary() != target {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
