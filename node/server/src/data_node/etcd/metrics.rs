@@ -59,6 +59,7 @@ pub async fn serve(
     server.write_primary_metrics(&mut page);
     server.write_store_metrics(&mut page).await;
     server.write_lease_metrics(&mut page);
+    server.write_watch_metrics(&mut page);
     write_proposals(&mut page, &calls);
     write_calls(&mut page, &calls);
     write_process(&mut page);
@@ -156,6 +157,40 @@ impl EtcdServer {
             "etcd_debugging_server_lease_expired_total",
             "Expired leases",
             counts.expired,
+        );
+    }
+
+    fn write_watch_metrics(&self, page: &mut Page) {
+        let stats = self.hub.stats();
+        page.gauge(
+            "etcd_debugging_mvcc_watch_stream_total",
+            "Watch streams",
+            stats.streams,
+        );
+        page.gauge(
+            "etcd_debugging_mvcc_watcher_total",
+            "Watches",
+            stats.watches,
+        );
+        page.gauge(
+            "etcd_debugging_mvcc_slow_watcher_total",
+            "Watches that catch up from the log",
+            stats.slow_watches,
+        );
+        page.gauge(
+            "etcd_debugging_mvcc_pending_events_total",
+            "Watch responses that wait to be sent",
+            stats.pending_events,
+        );
+        page.counter(
+            "etcd_debugging_mvcc_events_total",
+            "Events sent to watches",
+            stats.events_sent,
+        );
+        page.counter(
+            "understudy_etcd_watch_records_read_total",
+            "Log records read for watches that catch up",
+            stats.records_read,
         );
     }
 
