@@ -1,5 +1,5 @@
-//! etcd's alarms, as a list that clients maintain. Alarms have no effect, and no node raises one: a node with a full
-//! disk refuses writes on its own.
+//! etcd's alarms, as a list that clients maintain. Alarms only fail the health probes. No node raises one: a node with
+//! a full disk refuses writes on its own.
 
 use crate::messages::etcdserverpb::alarm_request::AlarmAction;
 use crate::messages::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};

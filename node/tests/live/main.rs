@@ -18,6 +18,7 @@ mod damage;
 mod disk;
 mod distribution;
 mod etcd_copy;
+mod etcd_tls;
 mod failover;
 mod large_files;
 mod load;

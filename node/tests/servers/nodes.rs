@@ -49,17 +49,30 @@ pub async fn run(test: impl AsyncFnOnce(&[String; 4], &[Stopper; 4])) {
 
 /// Like `run`, with the data directories below `dir`.
 pub async fn run_in(dir: &Path, test: impl AsyncFnOnce(&[String; 4], &[Stopper; 4])) {
+    run_configured(dir, |_| (), test).await;
+}
+
+/// Like `run_in`, with changes to the settings of each node.
+pub async fn run_configured(
+    dir: &Path,
+    configure: impl Fn(&mut NodeConfig),
+    test: impl AsyncFnOnce(&[String; 4], &[Stopper; 4]),
+) {
     let (managing, stop_manager) = process().await;
     let (first, stop_first) = process().await;
     let (second, stop_second) = process().await;
     let (third, stop_third) = process().await;
     let managers = managing.bound;
     let manager = manager_config(dir, managing.bound);
-    let node = |name: &str| NodeConfig {
-        name: name.to_string(),
-        data_dir: dir.join(name),
-        managers: vec![managers.internal.to_string()],
-        ..NodeConfig::default()
+    let node = |name: &str| {
+        let mut config = NodeConfig {
+            name: name.to_string(),
+            data_dir: dir.join(name),
+            managers: vec![managers.internal.to_string()],
+            ..NodeConfig::default()
+        };
+        configure(&mut config);
+        config
     };
     let bound = [&managing, &first, &second, &third];
     let addresses = bound.map(|process| process.bound.public.to_string());

@@ -10,7 +10,9 @@ use bytes::Bytes;
 use ends::{Copying, Proxy, Store, TIMEOUT};
 use std::time::Duration;
 use tokio::time::sleep;
-use understudy_etcd::messages::etcdserverpb::{CompactionRequest, LeaseKeepAliveRequest};
+use understudy_etcd::messages::etcdserverpb::{
+    CompactionRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest,
+};
 
 const LONG: i64 = 600;
 
@@ -150,6 +152,33 @@ async fn copied_lease_lives_as_long_as_at_the_source() {
     copying.until("in_step", 0).await;
     assert_equal(&mut source, &mut target).await;
     assert!(target.all().await.contains_key(&b"short"[..]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; `make live` runs it"]
+async fn seventy_megabytes_of_the_largest_values_are_copied() {
+    let (mut source, mut target) = tokio::join!(Store::start(), Store::start());
+    let put = |key: u8| PutRequest {
+        key: vec![key].into(),
+        value: vec![key; 1536 * 1024 - 24].into(),
+        ..PutRequest::default()
+    };
+    for key in 1..=45 {
+        source.kv.put(put(key)).await.unwrap();
+    }
+    let mut copying = Copying::start(&source.address, &target);
+    assert_eq!(copying.until("copied", 0).await["written"], 45);
+    let followed = source.kv.put(put(46)).await.unwrap().into_inner();
+    copying
+        .until("in_step", followed.header.unwrap().revision)
+        .await;
+    for PutRequest { key, value, .. } in (1..=46).map(put) {
+        let found = target.kv.range(RangeRequest {
+            key,
+            ..RangeRequest::default()
+        });
+        assert!(found.await.unwrap().get_ref().kvs[0].value == value);
+    }
 }
 
 async fn until_ended(store: &mut Store, lease: i64) {
