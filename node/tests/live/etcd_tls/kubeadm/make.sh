@@ -27,11 +27,12 @@ cat >"$work/ca.cnf" <<END
 [test]
 database = $work/index
 copy_extensions = copy
+rand_serial = yes
 policy = names
 [names]
 commonName = supplied
 END
 openssl x509 -x509toreq -copy_extensions copy -in "$work/apiserver-etcd-client.crt" -key apiserver-etcd-client.key -out "$work/request"
-openssl ca -batch -notext -config "$work/ca.cnf" -name test -cert ca.crt -keyfile ca.key -md sha256 -rand_serial -outdir "$work" \
+openssl ca -batch -notext -config "$work/ca.cnf" -name test -cert ca.crt -keyfile ca.key -md sha256 -outdir "$work" \
     -startdate 20200101000000Z -enddate 21200101000000Z -in "$work/request" -out apiserver-etcd-client.crt
 rm -r "$work"
