@@ -33,6 +33,7 @@ impl Lock for EtcdServer {
             key: request.into_inner().key,
             ..DeleteRangeRequest::default()
         };
+        self.check_delete_size(&req)?;
         let (_, at) = self.execute(&caller, Kind::DeleteRange(req)).await?;
         let header = self.header(at);
         Ok(Response::new(pb::UnlockResponse { header }))
