@@ -32,6 +32,11 @@ fmt alerts clippy unit doc instructions processes fuzz mutants black_box upgrade
 kubernetes: $(if $(BINARY),,build)
 	@python3 -B node/packaging/test-containers "$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/understudy)" $(FLAGS)
 
+# Tests a real kube-apiserver on the etcd API, outside the gate. Example: make apiserver FLAGS='--parts lists move'
+.PHONY: apiserver
+apiserver: $(if $(BINARY),,build)
+	@python3 -B node/tests/apiserver "$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/understudy)" $(FLAGS)
+
 # Counts the instructions of one operation in the release build. Example: make counts FLAGS='--workloads lazy --functions 20'
 counts: setup
 	@[ -n "$(findstring --binary,$(FLAGS))$(findstring --help,$(FLAGS))" ] || cargo build --release --locked --package understudy-node
