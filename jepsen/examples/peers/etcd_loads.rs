@@ -1,7 +1,8 @@
 //! The loads that run over the etcd API against both etcd and Understudy: unary calls, a failover, many leases and a long list. The watch
-//! loads are in `etcd_watches`.
+//! loads are in `etcd_watches`, and single requests on a large prefix in `etcd_ranges`.
 
 use crate::etcd_clients::{EtcdCaller, Members, Op, put};
+use crate::etcd_ranges::{self, Read};
 use crate::etcd_watches;
 use crate::load::{
     self, Dataset, Latencies, Measured, Paced, Timing, Window, Worker, background, fill, key,
@@ -36,7 +37,7 @@ const LEASE_SECONDS: i64 = 120;
 /// The number of keys in the list, as a multiple of `Target::many`.
 const LIST_FACTOR: usize = 10;
 /// The page size that Kubernetes uses.
-const PAGE_KEYS: i64 = 500;
+pub const PAGE_KEYS: i64 = 500;
 const FILL_BATCH: usize = 100;
 /// Together the paced writers send 1,000 puts a second.
 const WRITERS: usize = 20;
@@ -52,6 +53,8 @@ pub enum Load {
     Leases,
     Watches,
     List,
+    Read(Read),
+    DeletePrefix,
 }
 
 /// A cluster that serves the etcd API, and the parameters of its loads.
@@ -65,9 +68,12 @@ pub struct Target<'a> {
 }
 
 impl Load {
-    /// Returns whether the load reports memory usage, and therefore needs an unused cluster.
+    /// Returns whether the load reports memory usage or the cost of a first request, and therefore needs an unused cluster.
     pub fn needs_new_cluster(self) -> bool {
-        matches!(self, Load::Leases | Load::Watches | Load::List)
+        matches!(
+            self,
+            Load::Leases | Load::Watches | Load::List | Load::Read(_) | Load::DeletePrefix
+        )
     }
 }
 
@@ -80,7 +86,14 @@ impl Target<'_> {
             Load::Leases => self.leases().await,
             Load::Watches => etcd_watches::many(self).await,
             Load::List => self.list().await,
+            Load::Read(read) => etcd_ranges::read(self, read).await,
+            Load::DeletePrefix => etcd_ranges::delete(self).await,
         }
+    }
+
+    /// Returns the keys of a large prefix, in ascending order.
+    pub fn many_keys(&self) -> Vec<Bytes> {
+        (0..self.many * LIST_FACTOR).map(key).collect()
     }
 
     pub async fn run_workers(
@@ -170,12 +183,10 @@ impl Target<'_> {
 
     /// Measures the latency of single pages and of complete lists, while writers update the listed keys.
     async fn list(&self) -> anyhow::Result<Measured> {
-        let keys: Vec<Bytes> = (0..self.many * LIST_FACTOR).map(key).collect();
+        let keys = self.many_keys();
         let data = Dataset::of(keys.clone(), VALUE_BYTES);
         let kv = KvClient::new(self.members.connect(self.members.leader).await?);
-        let filled = stream::iter(keys.chunks(FILL_BATCH));
-        let filled = filled.map(|keys| put_all(kv.clone(), keys, data.value(0)));
-        filled.buffer_unordered(8).try_collect::<()>().await?;
+        put_keys(&kv, &keys, data.value(0)).await?;
         let writers = self.paced_writers(|writer| writer).await?;
         let window = Window::open(self.timing);
         let (sender, mut receiver) = mpsc::unbounded_channel();
@@ -247,7 +258,23 @@ async fn renew(channel: Channel, ids: Vec<i64>, window: Window) -> anyhow::Resul
     Ok(latencies)
 }
 
-async fn put_all(mut kv: KvClient<Channel>, keys: &[Bytes], value: &Bytes) -> anyhow::Result<()> {
+/// Writes the keys in concurrent transactions, and returns the revision of the last one.
+pub async fn put_keys(
+    kv: &KvClient<Channel>,
+    keys: &[Bytes],
+    value: &Bytes,
+) -> anyhow::Result<i64> {
+    let batches = stream::iter(keys.chunks(FILL_BATCH));
+    let batches = batches.map(|keys| put_batch(kv.clone(), keys, value));
+    let revisions: Vec<i64> = batches.buffer_unordered(8).try_collect().await?;
+    revisions.into_iter().max().context("no keys to write")
+}
+
+async fn put_batch(
+    mut kv: KvClient<Channel>,
+    keys: &[Bytes],
+    value: &Bytes,
+) -> anyhow::Result<i64> {
     let op = |key: &Bytes| RequestOp {
         request: Some(Request::RequestPut(put(key.clone(), value.clone()))),
     };
@@ -255,8 +282,8 @@ async fn put_all(mut kv: KvClient<Channel>, keys: &[Bytes], value: &Bytes) -> an
         success: keys.iter().map(op).collect(),
         ..TxnRequest::default()
     };
-    kv.txn(request).await?;
-    Ok(())
+    let header = kv.txn(request).await?.into_inner().header;
+    Ok(header.context("a response without a header")?.revision)
 }
 
 /// Lists all keys at the revision of the first page, and returns the duration in milliseconds.

@@ -176,6 +176,12 @@ pub struct Measured {
     /// The duration of an operation that spans several requests, such as a failover or a complete list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub took_ms: Option<f64>,
+    /// The latency of the first request, if the other figures exclude it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_ms: Option<f64>,
+    /// The CPU time of all servers during that request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_server_cpu_ms: Option<f64>,
 }
 
 /// Runs the workers until the end of the window. `probe` returns the cumulative resource usage of servers and clients.

@@ -1,7 +1,7 @@
 //! Compares Understudy with Redis and etcd on this machine, in one run. `make bench-peers` installs them and starts this program.
 //!
 //! ```text
-//! peers                    all rows of figures, with ratios; takes about 30 minutes
+//! peers                    all rows of figures, with ratios; takes about 45 minutes
 //! peers --rows 1,4 --json
 //! peers --baseline OLD     also measures the program OLD in every round
 //! peers at-rest            idle resource usage, also with many objects, shards and clients
@@ -10,7 +10,7 @@
 //!
 //! `subjects` lists the measurements, each a system with a load, and `rows` says which of them are compared. `rounds` repeats them.
 //! `runner` starts the systems and runs the workload of `load`. `understudy`, `redis` (with `resp`), `etcd` and `minimal` adapt one system
-//! each. The etcd client (`etcd_clients`) also runs against Understudy, with the loads of `etcd_loads` and `etcd_watches`.
+//! each. The etcd client (`etcd_clients`) also runs against Understudy, with the loads of `etcd_loads`, `etcd_ranges` and `etcd_watches`.
 //!
 //! For Understudy, the bytes sent come from the metric `understudy_sent_record_bytes_total`, and the bytes stored from
 //! `understudy_store_bytes_total`.
@@ -19,6 +19,7 @@ mod at_rest;
 mod etcd;
 mod etcd_clients;
 mod etcd_loads;
+mod etcd_ranges;
 mod etcd_watches;
 mod growth;
 mod load;
@@ -32,6 +33,7 @@ mod runner;
 mod servers;
 mod steal;
 mod subjects;
+mod thread_times;
 mod understudy;
 mod usage;
 mod writer;
@@ -76,10 +78,10 @@ enum Kind {
 
 #[derive(Args)]
 struct Compare {
-    /// Only these rows, 1 to 17
-    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=17))]
+    /// Only these rows, 1 to 18
+    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=18))]
     rows: Vec<u8>,
-    /// Leases in row 14 and watches in row 15, in whole hundreds; row 16 has ten times as many keys
+    /// Leases in row 14 and watches in row 15, in whole hundreds; rows 16 and 18 have ten times as many keys
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(100..=50_000))]
     many: u32,
     /// Discard and repeat a round in which the host took more than this share of the processors' time (steal in /proc/stat)

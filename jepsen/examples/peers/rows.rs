@@ -5,6 +5,7 @@
 //! median of these ratios is reported.
 
 use crate::etcd_loads::Load;
+use crate::etcd_ranges::Read;
 use crate::load::Measured;
 use crate::rounds::Rounds;
 use crate::subjects::*;
@@ -48,6 +49,19 @@ const LARGE_VALUES: &[Figure] = &[
     Figure::MaintenanceShare,
     Figure::NodeMemory,
 ];
+
+/// The figures of a first read, and of its repetitions.
+const READ_COST: &[Figure] = &[
+    Figure::First,
+    Figure::FirstServerCpu,
+    Figure::P50,
+    Figure::ServerCpu,
+];
+
+/// Returns the lines that run one load against both systems.
+const fn side_by_side(load: Load) -> [(&'static str, Subject); 2] {
+    [("understudy", ours(load)), ("etcd", theirs(load))]
+}
 
 pub const ROWS: &[Row] = &[
     Row {
@@ -154,52 +168,37 @@ pub const ROWS: &[Row] = &[
     Row {
         number: 11,
         title: "etcd's clients: linearizable gets of 256 B, 64 clients",
-        lines: &[("understudy", ours(GETS)), ("etcd", theirs(GETS))],
+        lines: &side_by_side(GETS),
         figures: SPEED,
     },
     Row {
         number: 12,
         title: "etcd's clients: from a put to its event at each member, 64 clients that put",
-        lines: &[
-            ("understudy", ours(Load::WatchDelay)),
-            ("etcd", theirs(Load::WatchDelay)),
-        ],
+        lines: &side_by_side(Load::WatchDelay),
         figures: &[Figure::PerSecond, Figure::P50, Figure::P99],
     },
     Row {
         number: 13,
         title: "etcd's clients: from the leader's SIGKILL to the next acknowledged put",
-        lines: &[
-            ("understudy", ours(Load::Failover)),
-            ("etcd", theirs(Load::Failover)),
-        ],
+        lines: &side_by_side(Load::Failover),
         figures: &[Figure::Elapsed],
     },
     Row {
         number: 14,
         title: "etcd's clients: renewals of many leases, each every 3.3 s, 100 on a stream",
-        lines: &[
-            ("understudy", ours(Load::Leases)),
-            ("etcd", theirs(Load::Leases)),
-        ],
+        lines: &side_by_side(Load::Leases),
         figures: COST,
     },
     Row {
         number: 15,
         title: "etcd's clients: events of many watches, 100 on a stream, 1,000 puts a second",
-        lines: &[
-            ("understudy", ours(Load::Watches)),
-            ("etcd", theirs(Load::Watches)),
-        ],
+        lines: &side_by_side(Load::Watches),
         figures: COST,
     },
     Row {
         number: 16,
         title: "etcd's clients: lists of many keys in pages of 500, 1,000 puts a second",
-        lines: &[
-            ("understudy", ours(Load::List)),
-            ("etcd", theirs(Load::List)),
-        ],
+        lines: &side_by_side(Load::List),
         figures: &[
             Figure::Elapsed,
             Figure::P50,
@@ -222,6 +221,66 @@ pub const ROWS: &[Row] = &[
             Figure::NodeMemory,
         ],
     },
+    Row {
+        number: 18,
+        title: "etcd's clients, a large prefix: limit 1",
+        lines: &side_by_side(Load::Read(Read::FirstKey)),
+        figures: READ_COST,
+    },
+    Row {
+        number: 18,
+        title: "etcd's clients, a large prefix: limit 500",
+        lines: &side_by_side(Load::Read(Read::Page)),
+        figures: READ_COST,
+    },
+    Row {
+        number: 18,
+        title: "etcd's clients, a large prefix: the count",
+        lines: &side_by_side(Load::Read(Read::Count)),
+        figures: READ_COST,
+    },
+    Row {
+        number: 18,
+        title: "etcd's clients, a large prefix: all keys without values",
+        lines: &side_by_side(Load::Read(Read::KeysOnly)),
+        figures: READ_COST,
+    },
+    Row {
+        number: 18,
+        title: "etcd's clients, a large prefix: descending, limit 1",
+        lines: &side_by_side(Load::Read(Read::LastKey)),
+        figures: READ_COST,
+    },
+    Row {
+        number: 18,
+        title: "etcd's clients, a large prefix: the newest key by mod revision",
+        lines: &side_by_side(Load::Read(Read::NewestKey)),
+        figures: READ_COST,
+    },
+    Row {
+        number: 18,
+        title: "etcd's clients, a large prefix: one key at an older revision",
+        lines: &side_by_side(Load::Read(Read::OldKey)),
+        figures: READ_COST,
+    },
+    Row {
+        number: 18,
+        title: "etcd's clients, a large prefix: limit 500 at an older revision",
+        lines: &side_by_side(Load::Read(Read::OldPage)),
+        figures: READ_COST,
+    },
+    Row {
+        number: 18,
+        title: "etcd's clients, a large prefix: limit 1 in a transaction",
+        lines: &side_by_side(Load::Read(Read::FirstKeyInTransaction)),
+        figures: READ_COST,
+    },
+    Row {
+        number: 18,
+        title: "etcd's clients, a large prefix: its deletion",
+        lines: &side_by_side(Load::DeletePrefix),
+        figures: &[Figure::Elapsed, Figure::ServerCpu],
+    },
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -243,6 +302,8 @@ enum Figure {
     Memory,
     NodeMemory,
     Elapsed,
+    First,
+    FirstServerCpu,
 }
 
 impl Figure {
@@ -264,6 +325,8 @@ impl Figure {
             Figure::Memory => ("MB in memory", "resident_mb"),
             Figure::NodeMemory => ("MB of a node", "node_resident_mb"),
             Figure::Elapsed => ("ms in all", "took_ms"),
+            Figure::First => ("first: ms", "first_ms"),
+            Figure::FirstServerCpu => ("first: CPU ms", "first_server_cpu_ms"),
         }
     }
 
@@ -290,6 +353,8 @@ impl Figure {
             Figure::Memory => measured.resident_bytes.map(|bytes| bytes / 1e6),
             Figure::NodeMemory => measured.node_resident_bytes.map(|bytes| bytes / 1e6),
             Figure::Elapsed => measured.took_ms,
+            Figure::First => measured.first_ms,
+            Figure::FirstServerCpu => measured.first_server_cpu_ms,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The subjects, which are the individual measurements, and their order within a round.
 
 use crate::etcd_loads::Load;
+use crate::etcd_ranges::Read;
 use crate::{etcd_clients as etcd, redis, understudy};
 
 /// One measurement: a system, an operation and a number of clients.
@@ -118,7 +119,7 @@ pub const WRITER_256: Subject = Subject::Writer { value_kib: 256 };
 
 /// The order of measurement. Compared subjects are close together, with as few system starts as that allows. `LAZY` comes directly after a
 /// start, so that its byte counts exclude compaction.
-pub const ORDER: [Subject; 36] = [
+pub const ORDER: [Subject; 56] = [
     ETCD_PUT,
     REDIS_SET,
     LAZY,
@@ -155,4 +156,24 @@ pub const ORDER: [Subject; 36] = [
     ours(Load::Watches),
     theirs(Load::List),
     ours(Load::List),
+    theirs(Load::Read(Read::FirstKey)),
+    ours(Load::Read(Read::FirstKey)),
+    theirs(Load::Read(Read::Page)),
+    ours(Load::Read(Read::Page)),
+    theirs(Load::Read(Read::Count)),
+    ours(Load::Read(Read::Count)),
+    theirs(Load::Read(Read::KeysOnly)),
+    ours(Load::Read(Read::KeysOnly)),
+    theirs(Load::Read(Read::LastKey)),
+    ours(Load::Read(Read::LastKey)),
+    theirs(Load::Read(Read::NewestKey)),
+    ours(Load::Read(Read::NewestKey)),
+    theirs(Load::Read(Read::OldKey)),
+    ours(Load::Read(Read::OldKey)),
+    theirs(Load::Read(Read::OldPage)),
+    ours(Load::Read(Read::OldPage)),
+    theirs(Load::Read(Read::FirstKeyInTransaction)),
+    ours(Load::Read(Read::FirstKeyInTransaction)),
+    theirs(Load::DeletePrefix),
+    ours(Load::DeletePrefix),
 ];
