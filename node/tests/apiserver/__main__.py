@@ -38,8 +38,9 @@ def groups(objects: int) -> list[Group]:
             "namespace": lambda: calls.check_namespace_deletion(plane().api, objects),
             "failover": lambda: check_failover(plane()),
             "sizes": lambda: sizes.check_large_objects(plane().api),
-            "compaction": lambda: check_compaction(plane()),
             "restart": lambda: sizes.check_restart(plane()),
+            # This part comes last, because it leaves the API server compacting every few seconds.
+            "compaction": lambda: check_compaction(plane().server, plane().cluster),
         },
         {"restore": check_restore},
         {"tls": check_tls},

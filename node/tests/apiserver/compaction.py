@@ -2,11 +2,14 @@
 
 from api import contents, item, items, version_of
 from checks import require_equal, wait_for
-from control_plane import UNCACHED, ControlPlane
+from cluster import Cluster
+from control_plane import UNCACHED, ApiServer
+
+COMPACT_OFTEN = "--etcd-compaction-interval=5s"
 
 
-def check_compaction(plane: ControlPlane) -> None:
-    api = plane.api
+def check_compaction(server: ApiServer, cluster: Cluster) -> None:
+    api = server.api
     path = f"{api.create_namespace('compaction')}/{UNCACHED}"
     created = api.create_all(path, items(3))
     page = api.get(f"{path}?limit=1")
@@ -14,10 +17,10 @@ def check_compaction(plane: ControlPlane) -> None:
     created += api.create_all(path, [item("later-1"), item("later-2")])
     require_equal(api.status("GET", next_page), 200, "a page before the compaction")
 
-    plane.restart_server("--etcd-compaction-interval=5s")
+    server.restart(COMPACT_OFTEN)
     wait_for("a page token to expire", lambda: api.status("GET", next_page) == 410)
     api.require_expired(path, version_of(page))
-    plane.cluster.etcdctl("defrag", "--cluster")
+    cluster.etcdctl("defrag", "--cluster")
     current = api.get(path)
     require_equal(contents(current["items"]), contents(created), "the objects after a compaction")
     with api.watch(path, version_of(current)) as events:

@@ -26,6 +26,7 @@ class ApiServer:
         self.start(store, *flags)
 
     def start(self, store: list[str], *flags: str) -> None:
+        self._store, self._flags = store, flags
         self._process = Process(
             "kube-apiserver",
             "kube-apiserver",
@@ -50,6 +51,10 @@ class ApiServer:
         self._process.require_running()
         return self.api.status("GET", "/readyz") == 200
 
+    def restart(self, *more_flags: str) -> None:
+        self.kill()
+        self.start(self._store, *self._flags, *more_flags)
+
     def kill(self) -> None:
         self._process.kill()
 
@@ -62,10 +67,6 @@ class ControlPlane:
         self.cluster.enable_etcd()
         self.server = ApiServer(self.cluster.urls)
         self.api = self.server.api
-
-    def restart_server(self, *flags: str) -> None:
-        self.server.kill()
-        self.server.start(self.cluster.urls, *flags)
 
 
 def start_controller(name: str) -> Process:

@@ -13,6 +13,7 @@ import kubeadm
 from api import Api, contents, item, items, version_of
 from checks import TIMEOUT_S, require, require_equal, wait_for
 from cluster import MANAGER, Cluster
+from compaction import COMPACT_OFTEN, check_compaction
 from control_plane import CACHED, KINDS, ApiServer, ControlPlane, start_controller
 from process import Process
 from sizes import largest_secret
@@ -45,7 +46,7 @@ def check_restore() -> None:
 def check_move() -> None:
     kubeadm.create_certificates()
     etcd = start_etcd()
-    server = ApiServer([ETCD], *kubeadm.APISERVER_FLAGS)
+    server = ApiServer([ETCD], *kubeadm.APISERVER_FLAGS, COMPACT_OFTEN)
     revision = advance_etcd()
     application = Application(server.api)
 
@@ -67,6 +68,8 @@ def check_move() -> None:
 
     server.start(cluster.urls, *kubeadm.APISERVER_FLAGS)
     application.check()
+    # The compactor keeps a revision in a key, and now finds one of etcd's there.
+    check_compaction(server, cluster)
 
 
 def start_etcd() -> Process:

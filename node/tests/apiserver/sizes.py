@@ -63,5 +63,5 @@ def check_restart(plane: ControlPlane) -> None:
     """A starting API server requests up to 10,000 Secrets at once, whatever their size."""
     path = f"{plane.api.create_namespace('restart')}/secrets"
     created = plane.api.create_all(path, [largest_secret(f"large-{number:02}") for number in range(70)])
-    plane.restart_server()
+    plane.server.restart()
     require_equal(contents(plane.api.get(path)["items"]), contents(created), "the Secrets after a restart")
