@@ -66,11 +66,20 @@ impl EtcdServer {
         if read.auth_enabled {
             return Ok(None);
         }
+        self.key_response(key, &read, req).map(Some)
+    }
+
+    pub(super) fn key_response(
+        &self,
+        key: Bytes,
+        read: &KeyRead,
+        req: &RangeRequest,
+    ) -> Result<RangeResponse, Status> {
         let entries = read.entry()?.map(|entry| (key, entry));
-        Ok(Some(RangeResponse {
+        Ok(RangeResponse {
             header: self.header(read.position),
             ..select(entries.into_iter().collect(), req)
-        }))
+        })
     }
 
     pub(super) async fn read(

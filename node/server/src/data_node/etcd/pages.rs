@@ -10,7 +10,7 @@ use tonic::Status;
 use understudy_etcd::index::{Hit, View};
 use understudy_etcd::messages::etcdserverpb::range_request::{SortOrder, SortTarget};
 use understudy_etcd::messages::etcdserverpb::{RangeRequest, RangeResponse};
-use understudy_etcd::{Entry, Keys, has_filter, refusal, select};
+use understudy_etcd::{Entry, Keys, has_filter, refusal, select, to_shard_key};
 use understudy_proto::{LogPosition, v1};
 use understudy_runtime::access::Principal;
 
@@ -40,6 +40,12 @@ impl EtcdServer {
         identity
             .check(&whole_namespace)
             .map_err(|failure| failed(&failure))?;
+        // This read may run on a data thread, which must not load the index.
+        if req.revision <= 0 && req.range_end.is_empty() {
+            let key = to_shard_key(&req.key);
+            let read = self.read(identity, &key, v1::ReadLevel::Primary).await;
+            return self.key_response(key, &read.map_err(|failure| failed(&failure))?, req);
+        }
         let revision = match req.revision {
             revision if revision > head.revision() => return Err(status(refusal::FUTURE_REVISION)),
             revision if revision > 0 => revision,
