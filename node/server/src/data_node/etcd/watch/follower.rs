@@ -4,7 +4,7 @@ use super::page::Page;
 use crate::data_node::etcd::{EtcdServer, NAMESPACE};
 use futures::StreamExt;
 use std::time::Duration;
-use tokio::time::{Instant, interval, sleep, timeout};
+use tokio::time::{interval, sleep, timeout};
 use tonic::Status;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{Epoch, LogPosition, ShardId, v1};
@@ -13,9 +13,8 @@ use understudy_wire as wire;
 
 /// The delay before following the log again after losing the primary.
 pub const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The time without a primary after which the streams that require a leader end. This is also the timeout for a
-/// primary's response.
-const NO_PRIMARY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for a primary's response.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval for checking the tables for a new primary, because a partitioned primary does not end its stream.
 const EPOCH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// An unused follower is kept for up to this time, because locks watch briefly and often.
@@ -27,8 +26,6 @@ struct Follower {
     server: EtcdServer,
     /// The position of the last record that was passed to the hub.
     position: LogPosition,
-    /// The last time at which a primary was known to exist.
-    primary_seen_at: Instant,
 }
 
 /// Spawns the follower, which starts after the hub's position `after`.
@@ -37,7 +34,6 @@ pub fn start(server: EtcdServer, after: LogPosition) {
         let mut follower = Follower {
             server: server.clone(),
             position: after,
-            primary_seen_at: Instant::now(),
         };
         let unused = async {
             loop {
@@ -67,10 +63,6 @@ impl Follower {
             {
                 return;
             }
-            if self.primary_seen_at.elapsed() > NO_PRIMARY_TIMEOUT {
-                self.server.hub.notify_no_primary();
-                self.primary_seen_at = Instant::now();
-            }
             sleep(RETRY_DELAY).await;
         }
     }
@@ -85,13 +77,11 @@ impl Follower {
             ..v1::FollowRequest::default()
         };
         let node_identity = self.server.node.access.own_principal();
-        let Ok(log) = timeout(NO_PRIMARY_TIMEOUT, self.server.follow(&node_identity, req)).await
-        else {
+        let Ok(log) = timeout(OPEN_TIMEOUT, self.server.follow(&node_identity, req)).await else {
             return Ok(());
         };
         let (mut log, mut poll) = (log?, interval(EPOCH_POLL_INTERVAL));
         loop {
-            self.primary_seen_at = Instant::now();
             tokio::select! {
                 message = log.next() => match message {
                     Some(message) => self.dispatch(&message?.records),

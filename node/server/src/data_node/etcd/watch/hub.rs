@@ -79,7 +79,7 @@ struct Inbox {
     bytes: usize,
     /// The watches whose events did not fit, each with the first such revision.
     missed: HashMap<Serial, i64>,
-    fault: Option<Fault>,
+    is_broken: bool,
 }
 
 /// A record for one stream, with the watches that it affects.
@@ -90,13 +90,6 @@ pub struct Delivery {
     pub watches: Vec<Serial>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fault {
-    NoPrimary,
-    /// The log does not continue from the last dispatched record. The hub has dropped all watches.
-    Broken,
-}
-
 /// The contents of an inbox since the previous `take`.
 #[derive(Debug)]
 pub struct InboxBatch {
@@ -105,7 +98,8 @@ pub struct InboxBatch {
     pub missed: HashMap<Serial, i64>,
     /// The hub's position. No other record up to it affects the stream.
     pub through: Option<LogPosition>,
-    pub fault: Option<Fault>,
+    /// Whether the hub has dropped all watches, because the log does not continue from the last dispatched record.
+    pub is_broken: bool,
 }
 
 /// A watch that was added to the hub.
@@ -198,18 +192,6 @@ impl Hub {
         }
     }
 
-    pub fn notify_no_primary(&self) {
-        let mut state = self.state.lock();
-        for inbox in state
-            .inboxes
-            .values_mut()
-            .filter(|inbox| !inbox.watches.is_empty())
-        {
-            inbox.fault.get_or_insert(Fault::NoPrimary);
-            inbox.wake.notify_one();
-        }
-    }
-
     /// Drops all watches and notifies their streams, because the follower has ended.
     pub fn notify_broken(&self) {
         let mut state = self.state.lock();
@@ -222,7 +204,7 @@ impl Hub {
         {
             *inbox = Inbox {
                 wake: inbox.wake.clone(),
-                fault: Some(Fault::Broken),
+                is_broken: true,
                 ..Inbox::default()
             };
             inbox.wake.notify_one();
@@ -314,7 +296,7 @@ impl Subscription {
             deliveries: std::mem::take(&mut inbox.deliveries),
             missed: std::mem::take(&mut inbox.missed),
             through,
-            fault: inbox.fault.take(),
+            is_broken: std::mem::take(&mut inbox.is_broken),
         }
     }
 }

@@ -23,11 +23,8 @@ impl Watch for EtcdServer {
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<WatchOut>, Status> {
         let caller = etcd_caller(&request)?;
-        let needs_leader = request.metadata().contains_key("hasleader");
         let incoming = Box::pin(request.into_inner());
-        Ok(Response::new(
-            self.watch_for(caller, incoming, needs_leader).await?,
-        ))
+        Ok(Response::new(self.watch_for(caller, incoming).await?))
     }
 }
 
@@ -43,7 +40,7 @@ impl EtcdServer {
             Ok(WatchRequest { request_union })
         });
         let incoming = Box::pin(futures::stream::iter(requests));
-        let responses = self.watch_for(caller.clone(), incoming, false).await?;
+        let responses = self.watch_for(caller.clone(), incoming).await?;
         Ok(Box::pin(responses.map(|answer| match answer {
             Ok(answer) if answer.created && answer.canceled => {
                 Err(Status::unknown(answer.cancel_reason))
@@ -53,12 +50,7 @@ impl EtcdServer {
     }
 
     /// Starts a stream that serves the watch requests in `incoming`, and returns its responses.
-    pub async fn watch_for(
-        &self,
-        caller: EtcdCaller,
-        incoming: Incoming,
-        needs_leader: bool,
-    ) -> Result<WatchOut, Status> {
+    async fn watch_for(&self, caller: EtcdCaller, incoming: Incoming) -> Result<WatchOut, Status> {
         // The node's shared log reader runs under the node's own identity, so the caller's right to read the log is
         // checked here.
         let log = v1::FollowRequest {
@@ -73,7 +65,7 @@ impl EtcdServer {
             .await
             .map_err(|failure| failed(&failure))?;
         let (out, answers) = Outbox::open();
-        let stream = WatchStream::new(self.clone(), caller, out.clone(), needs_leader);
+        let stream = WatchStream::new(self.clone(), caller, out.clone());
         let stop = self.node.stop.clone();
         tokio::spawn(async move {
             let result = tokio::select! {

@@ -6,7 +6,7 @@
 
 use super::behind::Behind;
 use super::history::History;
-use super::hub::{Fault, Serial, Subscription};
+use super::hub::{Serial, Subscription};
 use super::outbox::{Outbox, Selection, count};
 use super::page::{KeyRange, Page, intersection};
 use super::watching::WatchState;
@@ -51,17 +51,10 @@ pub struct WatchStream {
     pub at: LogPosition,
     pub next_id: i64,
     pub outbox: Outbox,
-    /// Whether the client requested that the stream end when there is no primary (etcd's `hasleader`).
-    needs_leader: bool,
 }
 
 impl WatchStream {
-    pub fn new(
-        server: EtcdServer,
-        caller: EtcdCaller,
-        outbox: Outbox,
-        needs_leader: bool,
-    ) -> WatchStream {
+    pub fn new(server: EtcdServer, caller: EtcdCaller, outbox: Outbox) -> WatchStream {
         WatchStream {
             subscription: server.hub.subscribe(),
             behind: Behind::new(server.hub.clone()),
@@ -75,7 +68,6 @@ impl WatchStream {
             at: LogPosition::ZERO,
             next_id: 0,
             outbox,
-            needs_leader,
         }
     }
 
@@ -100,12 +92,8 @@ impl WatchStream {
     /// Sends all events that the hub has dispatched so far.
     pub async fn send_pending(&mut self) -> Step {
         let batch = self.subscription.take(!self.progress_requests.is_empty());
-        match batch.fault {
-            Some(Fault::Broken) => return self.cancel_all().await,
-            Some(Fault::NoPrimary) if self.needs_leader => {
-                return Err(status(refusal::NO_LEADER));
-            }
-            _ => {}
+        if batch.is_broken {
+            return self.cancel_all().await;
         }
         self.at = batch.through.unwrap_or(self.at);
         for delivery in batch.deliveries {
