@@ -153,7 +153,7 @@ async fn overwritten_values_leave_the_data_directories() {
         }
 
         // The second compaction covers the record of the first one's revision, and the responses that it expired.
-        let newest = status(caller).await.header.unwrap().revision;
+        let (_, newest) = put_random(caller, "marker", 0, false).await;
         compact(caller, newest).await;
         defragment_all(caller).await;
         assert_eq!(holders(&replaced_last), nowhere);

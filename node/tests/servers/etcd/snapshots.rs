@@ -6,7 +6,7 @@ use super::reclaim::{put_random, watch};
 use super::{run_enabled, until};
 use crate::nodes::{client, run};
 use ring::digest::{SHA256, digest};
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::auth_client::AuthClient;
 use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
@@ -157,14 +157,16 @@ async fn only_root_saves_a_snapshot_and_a_new_cluster_takes_only_an_intact_one()
             poster.call(call).await;
         }
         let (root, ann) = (token(caller, "root").await, token(caller, "ann").await);
-        assert_eq!(
-            save(caller, "").await.unwrap_err().code(),
-            Code::InvalidArgument
+        let refused = save(caller, "").await.unwrap_err();
+        assert!(
+            refused.message().ends_with("user name is empty"),
+            "{refused}"
         );
         for _ in 0..3 {
-            assert_eq!(
-                save(caller, &ann).await.unwrap_err().code(),
-                Code::PermissionDenied
+            let refused = save(caller, &ann).await.unwrap_err();
+            assert!(
+                refused.message().ends_with("permission denied"),
+                "{refused}"
             );
             file = save(caller, &root).await.unwrap();
         }
