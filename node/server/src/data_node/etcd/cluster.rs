@@ -12,7 +12,7 @@ use understudy_protocol::tables::NodeState;
 use understudy_runtime::access::principal_of;
 
 impl EtcdServer {
-    pub(super) fn check_member(&self, id: u64) -> Result<(), Status> {
+    fn check_member(&self, id: u64) -> Result<(), Status> {
         match self.members().iter().any(|member| member.id == id) {
             true => Ok(()),
             false => Err(status(refusal::MEMBER_NOT_FOUND)),
