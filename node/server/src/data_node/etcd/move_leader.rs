@@ -16,6 +16,8 @@ use understudy_wire::manager_calls::NodeRequest;
 
 /// The same as for etcd's other requests.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(7);
+/// The managers drop a request while the target cannot take over, as just after another hand-over.
+const REPEAT_AFTER: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl EtcdServer {
@@ -43,8 +45,17 @@ impl EtcdServer {
         caller
             .identity
             .begin_command(|| format!("move the primary of etcd to node {target}"));
-        let moved = timeout(MOVE_TIMEOUT, self.request_move(target)).await;
+        let moved = timeout(MOVE_TIMEOUT, self.request_until_moved(target)).await;
         moved.map_err(|_| status(refusal::TIMEOUT))?
+    }
+
+    async fn request_until_moved(&self, target: u64) -> Result<(), Status> {
+        while self.primary() != target {
+            if let Ok(result) = timeout(REPEAT_AFTER, self.request_move(target)).await {
+                return result;
+            }
+        }
+        Ok(())
     }
 
     async fn request_move(&self, target: u64) -> Result<(), Status> {
