@@ -57,10 +57,6 @@ impl LeaseClock {
         self.reading > self.stored.unwrap_or(self.start) + interval
     }
 
-    pub fn was_stored(&self) -> bool {
-        self.stored.is_some()
-    }
-
     /// Returns the reading, which the caller has to store.
     pub fn mark_stored(&mut self) -> Duration {
         *self.stored.insert(self.reading)

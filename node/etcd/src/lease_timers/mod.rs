@@ -26,7 +26,7 @@
 //!
 //! 1. Every stored lease has a timer. A new primary loads all leases, and from the start of the load the node reports
 //!    each lease object that the log changes ([`LeaseTable::on_stored`]), whichever request caused the change.
-//! 2. An idle lease regains time at most once, because the next primary checkpoints it first thing.
+//! 2. An idle lease regains time at most once, because the next primary checkpoints it right after the load.
 //! 3. Each primary that serves for two ticks after the load advances the stored clock, and the grace after a failover
 //!    never reaches more than a fixed time past the deadline.
 //!
@@ -58,7 +58,7 @@ use understudy_proto::Epoch;
 use understudy_proto::failure::Reason;
 use understudy_protocol::time::Instant;
 
-/// The number of leases that one tick loads. A tick blocks its data thread, for about a millisecond at this size.
+/// The number of leases that one tick loads. It is small, because a tick blocks its data thread.
 const LOADS_PER_TICK: usize = 1_000;
 /// The maximum number of checkpoints in one tick. Each can cause one write by a renewal, so this also limits the rate
 /// of those writes after a failover.
@@ -98,7 +98,7 @@ impl LeaseTimers<'_> {
             if lease.checkpoint.is_some() {
                 stored::remove_checkpoint(state, id);
             }
-            if table.is_inherited(&lease) && !table.clock.was_stored() {
+            if table.is_inherited(&lease) && !stored::has_clock_of_this_epoch(state)? {
                 stored::write_clock(state, table.clock.mark_stored());
             }
         }

@@ -76,6 +76,11 @@ pub fn read_clock(state: &mut Overlay<'_>) -> Result<Duration, Abort> {
     Ok(reading.unwrap_or_default())
 }
 
+pub fn has_clock_of_this_epoch(state: &mut Overlay<'_>) -> Result<bool, Abort> {
+    let found = state.read_internal(&Bytes::from_static(LEASE_CLOCK))?;
+    Ok(found.is_some_and(|object| object.last.pair.epoch.0 == state.epoch()))
+}
+
 pub fn write_clock(state: &mut Overlay<'_>, reading: Duration) {
     state.write_internal(Op::Put {
         key: Bytes::from_static(LEASE_CLOCK),

@@ -146,6 +146,10 @@ fn a_new_primary_changes_the_stored_clock_with_its_first_renewal() {
     let shard = &mut started();
     grant(shard, 1, 60);
     fail_over(shard);
+    // The record of the first attempt is refused.
+    let before = (shard.objects.clone(), shard.version);
+    renew(shard, 1);
+    (shard.objects, shard.version) = before;
     renew(shard, 1);
     renew(shard, 1);
     assert!(shard.objects.contains_key(LEASE_CLOCK));

@@ -17,7 +17,8 @@ use understudy_protocol::features::Feature;
 use understudy_protocol::store::Stored;
 
 const INTERVAL: Duration = Duration::from_millis(LEASE_TICK.as_millis());
-/// Ticks overlap, so that slow commits do not stop the lease clock.
+/// Ticks overlap, so that slow commits do not stop the lease clock. The clock loses time only if commits take more
+/// than 1.3 s. More ticks would count more of a stall against the leases, whose renewals wait for commits too.
 const CONCURRENT_TICKS: usize = 4;
 /// The maximum number of leases per round. Each gets one step, so that a large lease does not delay the others.
 const EXPIRIES_PER_ROUND: usize = 4_096;
