@@ -2,17 +2,20 @@
 
 use super::calls::Caller;
 use super::requests::{put, transaction};
-use super::run_enabled;
 use super::watcher::Watcher;
+use super::{make, run_enabled};
+use crate::nodes::{client, policy, run_configured};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
+use understudy_client::v1::{NamespacePolicy, namespace_policy::Mode};
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
 use understudy_etcd::messages::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd::messages::mvccpb::Event;
 use understudy_etcd::messages::mvccpb::event::EventType;
+use understudy_runtime::config::NodeConfig;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn resumed_watches_read_the_log_once_for_all() {
@@ -197,6 +200,40 @@ async fn large_revision_is_fragmented_only_on_request_and_survives_compaction() 
             assert_eq!(watcher.until_progress(last).await.len(), 1);
         }
     })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn periodic_progress_comes_after_the_history() {
+    let configure = |config: &mut NodeConfig| config.etcd.watch_progress_notify_interval_ms = 100;
+    let dir = tempfile::tempdir().unwrap();
+    Box::pin(run_configured(
+        dir.path(),
+        configure,
+        async |addresses, _| {
+            let policy = NamespacePolicy {
+                mode: Mode::InSync.into(),
+                ..policy(1, 3)
+            };
+            make(&client(addresses).await, policy).await;
+            let server = Caller::new(&addresses[1..]).next();
+            let (first, last) = (
+                write(&server, "k", 1).await,
+                write(&server, "other", 1).await,
+            );
+            let request = pb::WatchCreateRequest {
+                progress_notify: true,
+                ..watch("k", "", first)
+            };
+            let (mut watcher, _) = Watcher::begin(server, request).await;
+            assert_eq!(watcher.next().await.events.len(), 1);
+            for _ in 0..3 {
+                let progress = watcher.next().await;
+                assert_eq!((progress.watch_id, progress.events.len()), (0, 0));
+                assert!(progress.header.unwrap().revision >= last);
+            }
+        },
+    ))
     .await;
 }
 

@@ -16,10 +16,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
+use tonic::{Code, Status};
 use understudy_etcd::refusal;
 use understudy_proto::failure::{Failure, Reason};
 
-/// The timeout for catch-up without progress. After it the stream ends, and the client creates its watches again.
+/// The timeout for catch-up without progress although there is a primary. After it the stream ends, and the client
+/// creates its watches again.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The watches of one stream that are behind.
@@ -116,11 +118,13 @@ impl WatchStream {
         };
         let last = span.last.min(self.revision());
         for (next, serial) in self.behind.within(from, last) {
+            self.behind.remove(next, serial);
             if let Some(page) = &span.page {
                 self.send_events(serial, page, last).await?;
             }
-            self.behind.remove(next, serial);
-            if let Some(watch) = self.watches.get_mut(&serial) {
+            if self.is_current(serial)
+                && let Some(watch) = self.watches.get_mut(&serial)
+            {
                 watch.next = last + 1;
                 if last < self.revision() {
                     self.behind.insert(last + 1, serial);
@@ -152,6 +156,26 @@ impl WatchStream {
             .any(|(_, serial)| span.summary.touches(&self.watches[serial].keys))
     }
 
+    /// Handles a large deletion whose events could not be loaded, without affecting the stream's other watches.
+    pub async fn on_deletion_failure(
+        &mut self,
+        serial: Serial,
+        revision: i64,
+        error: &Status,
+    ) -> Step {
+        if error.code() != Code::Unavailable {
+            // The old keys were trimmed, or exceed the node's memory limit. The client has to list the keys again.
+            let first = self.head().await?.compacted.max(revision + 1);
+            return self.cancel(serial, first).await;
+        }
+        if let Some(watch) = self.watches.get_mut(&serial) {
+            watch.next = revision;
+            self.behind.insert(revision, serial);
+            self.behind.failures = Some((Instant::now(), Instant::now()));
+        }
+        Ok(())
+    }
+
     async fn on_read_failure(&mut self, from: i64, failure: &Failure) -> Step {
         if matches!(failure.reason, Reason::Compacted | Reason::Forked) {
             let first = failure
@@ -167,7 +191,12 @@ impl WatchStream {
             return Ok(());
         }
         let now = Instant::now();
-        let since = self.behind.failures.map_or(now, |(first, _)| first);
+        let has_primary = !self.server.primary_state.borrow().is_lost;
+        let since = self
+            .behind
+            .failures
+            .filter(|_| has_primary)
+            .map_or(now, |(first, _)| first);
         self.behind.failures = Some((since, now));
         match now - since > CATCH_UP_TIMEOUT {
             true => Err(status(refusal::NO_LEADER)),

@@ -58,12 +58,24 @@ impl Follower {
         loop {
             let failure = self.follow_one().await.err();
             let failure = failure.and_then(|status| Failure::from_status(&status));
-            if let Some(Reason::Forked | Reason::Compacted | Reason::NamespaceUnknown) =
-                failure.map(|failure| failure.reason)
-            {
-                return;
+            match failure.map(|failure| failure.reason) {
+                Some(Reason::Forked | Reason::NamespaceUnknown) => return,
+                Some(Reason::Compacted) => self.skip_trimmed().await,
+                _ => {}
             }
             sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Continues at the end of the log. The watches catch up by themselves, which cancels exactly those that need a
+    /// trimmed record.
+    async fn skip_trimmed(&mut self) {
+        let node_identity = self.server.node.access.own_principal();
+        if let Ok(newest) = self.server.newest(&node_identity).await
+            && newest.version > self.position.version
+        {
+            self.position = newest;
+            self.server.hub.skip_to(newest);
         }
     }
 

@@ -184,6 +184,24 @@ impl Hub {
         }
     }
 
+    /// Moves past records that cannot be dispatched. Every watch has missed them.
+    pub fn skip_to(&self, position: LogPosition) {
+        let mut state = self.state.lock();
+        let previous = state
+            .position
+            .replace(position)
+            .expect("there is a follower");
+        for inbox in state.inboxes.values_mut() {
+            for watch in inbox.watches.keys() {
+                inbox
+                    .missed
+                    .entry(*watch)
+                    .or_insert(previous.version.0 as i64 + 1);
+            }
+            inbox.wake.notify_one();
+        }
+    }
+
     /// Frees the cached history that no watch has used lately.
     pub fn evict_idle(&self) {
         let history = self.state.lock().history.clone();
@@ -223,7 +241,7 @@ impl Hub {
 
 impl Inbox {
     fn put(&mut self, delivery: Delivery) {
-        if self.bytes > INBOX_BYTES_MAX {
+        if self.bytes > INBOX_BYTES_MAX || !self.missed.is_empty() {
             for watch in delivery.watches {
                 self.missed.entry(watch).or_insert(delivery.revision);
             }
@@ -368,6 +386,19 @@ mod tests {
         put(&hub, 10, "a", 2 * INBOX_BYTES_MAX);
         let taken = slow.take(false);
         assert_eq!((taken.deliveries.len(), taken.missed.len()), (1, 0));
+    }
+
+    #[test]
+    fn no_delivery_overtakes_skipped_records() {
+        let hub = Arc::new(Hub::new(0));
+        let stream = hub.subscribe();
+        let serial = watch(&stream, "a").serial;
+        put(&hub, 2, "a", 1);
+        hub.skip_to(at(7));
+        put(&hub, 8, "a", 1);
+        let taken = stream.take(false);
+        assert_eq!((taken.deliveries.len(), taken.is_broken), (1, false));
+        assert_eq!(taken.missed, HashMap::from([(serial, 3)]));
     }
 
     #[test]

@@ -117,12 +117,13 @@ impl WatchStream {
     }
 
     /// Whether the watch exists, and gets its events from the inbox.
-    fn is_current(&self, serial: Serial) -> bool {
+    pub fn is_current(&self, serial: Serial) -> bool {
         let watch = self.watches.get(&serial);
         watch.is_some_and(|watch| !self.behind.contains(watch.next, serial))
     }
 
-    /// Sends a watch the page's events up to the revision `last`. A large deletion gets a response of its own.
+    /// Sends a watch the page's events up to the revision `last`. A large deletion gets a response of its own. If that
+    /// cannot be loaded, the watch is no longer current afterwards.
     pub async fn send_events(&mut self, serial: Serial, page: &Arc<Page>, last: i64) -> Step {
         let mut from = self.watches[&serial].next;
         for ranges in page.deletions.chunk_by(is_same_revision) {
@@ -137,11 +138,7 @@ impl WatchStream {
                     self.respond(serial, deleted, page, revision, revision)
                         .await?
                 }
-                Err(error) if error.message() == refusal::COMPACTED.text => {
-                    let first = self.head().await?.compacted.max(revision + 1);
-                    return self.cancel(serial, first).await;
-                }
-                Err(error) => return Err(error),
+                Err(error) => return self.on_deletion_failure(serial, revision, &error).await,
             }
             from = revision + 1;
         }
@@ -214,8 +211,7 @@ impl WatchStream {
             .await
     }
 
-    /// Cancels all watches, because the log no longer continues from the events that were sent: it was rolled back, or
-    /// the following records were trimmed.
+    /// Cancels all watches, because the log was rolled back, and no longer continues from the events that were sent.
     pub async fn cancel_all(&mut self) -> Step {
         let newest = self.head().await?.position;
         while let Some(serial) = self.watches.keys().next().copied() {
