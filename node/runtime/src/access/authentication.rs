@@ -3,7 +3,7 @@
 
 use super::Access;
 use super::audit::{Entry, Event};
-use super::calls::{Needs, is_etcd, is_etcd_probe, needs};
+use super::calls::{Needs, is_etcd, is_probe, needs};
 use super::principal::{CallerKind, Member, Principal};
 use crate::clock;
 use crate::tls::{Caller, Certificate, Role};
@@ -75,9 +75,17 @@ impl Access {
         path: &str,
     ) -> Option<Principal> {
         let caller = caller.filter(|it| it.is_encrypted() && it.certificate().is_none())?;
+        // The grant is the operator's consent, also while grants are off. Before the tables have arrived, the later
+        // check of the caller's rights decides.
+        let is_granted = self.table().grants_of(ETCD_USERS).is_some();
+        let is_open = match path {
+            "/health" | "/version" => is_granted,
+            _ if is_etcd(path) => is_granted || !self.is_loaded(),
+            _ => is_probe(path),
+        };
         let is_admitted = self.inner.admits_etcd_users.load(Relaxed)
             && bearer_token(headers).is_none()
-            && (is_etcd(path) || is_etcd_probe(path));
+            && is_open;
         is_admitted.then(|| {
             self.new_principal(
                 ETCD_USERS.into(),
@@ -129,6 +137,10 @@ impl Access {
             ));
         }
         let certificate = certificate.ok_or_else(|| {
+            if is_etcd(path) && self.inner.admits_etcd_users.load(Relaxed) {
+                let why = format!("this port needs a certificate or a token: to accept etcd passwords, run `understudy grant {ETCD_USERS} write etcd`");
+                return Failure::no(Reason::Unauthenticated, why);
+            }
             Failure::no(
                 Reason::Unauthenticated,
                 "this port needs a certificate or a token: name a certificate with tls.cert (--tls-cert), or a token with \

@@ -134,10 +134,9 @@ pub fn is_etcd(path: &str) -> bool {
     is_below(path, &ETCD)
 }
 
-/// Whether the path is one of those that etcd's clients and probes read without credentials.
-pub(super) fn is_etcd_probe(path: &str) -> bool {
-    ["/livez", "/readyz", "/health", "/version"].contains(&path)
-        || is_below(path, &["/livez/", "/readyz/"])
+/// Whether the path is a probe that needs no credentials, as at the admin port.
+pub(super) fn is_probe(path: &str) -> bool {
+    ["/livez", "/readyz"].contains(&path) || is_below(path, &["/livez/", "/readyz/"])
 }
 
 fn is_below(path: &str, prefixes: &[&str]) -> bool {

@@ -243,10 +243,11 @@ impl Principal {
                     "the caller has not logged in as an etcd user",
                 ));
             }
+            CallerKind::EtcdUser => Privileges::Granted(granted()),
             _ if !table.is_on() => Privileges::Everything,
             CallerKind::Admin => Privileges::Everything,
             CallerKind::Member(member) => Privileges::of_member(*member, granted()),
-            CallerKind::Client { .. } | CallerKind::EtcdUser => Privileges::Granted(granted()),
+            CallerKind::Client { .. } => Privileges::Granted(granted()),
             CallerKind::Anonymous => {
                 let why = "this cluster enforces grants, and a plain text caller cannot be identified: use TLS, with a certificate (--tls-cert) \
                            or a token";

@@ -173,6 +173,7 @@ async fn password_opens_only_the_etcd_api_and_only_while_authentication_is_enabl
     let admin = world.connect("node-1", Some("alice.crt"));
     let [one, two] = ["node-1", "node-2"].map(|node| world.connect(node, None));
     world.admin("grants off");
+    world.follow_manual("grant etcd-users write etcd");
     assert_eq!(put(&one, "").await, Code::Unauthenticated);
     for line in [
         LOGIN,
@@ -225,9 +226,16 @@ async fn password_opens_only_the_etcd_api_and_only_while_authentication_is_enabl
         assert_eq!(http(&one, line, token, "").await.0, 401, "{line}");
     }
 
-    world.admin("grants on");
+    // The grant decides also while grants are off, so an upgrade opens no cluster.
+    world.admin("revoke etcd-users write etcd");
+    until_put_gets(&one, token, Code::Unauthenticated).await;
+    assert_eq!(http(&one, LOGIN, "", ROOT).await.0, 401);
+    assert_eq!(http(&one, "GET /version", "", "").await.0, 401);
+    world.admin("grant etcd-users read etcd");
     until_put_gets(&one, token, Code::PermissionDenied).await;
-    assert_eq!(http(&one, LOGIN, "", ROOT).await.0, 403);
+    until_put_gets(&two, token, Code::PermissionDenied).await;
+
+    world.admin("grants on");
     world.follow_manual("grant etcd-users write etcd");
     // One of the nodes forwards the write.
     until_put_gets(&one, token, Code::Ok).await;

@@ -84,7 +84,8 @@ impl EtcdServer {
     }
 
     pub(super) async fn require_auth_enabled(&self, identity: &Principal) -> Result<Head, Status> {
-        let head = match self.node.lacks_namespace(NAMESPACE) {
+        let namespace = self.node.namespace(NAMESPACE);
+        let head = match namespace.is_err_and(|it| it.reason == Reason::NamespaceUnknown) {
             true => None,
             false => {
                 let head = self.head(&self.node.access.own_principal()).await;
