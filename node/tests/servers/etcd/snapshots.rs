@@ -120,6 +120,16 @@ async fn a_snapshot_replaces_the_namespace_of_a_running_cluster() {
         .await;
         for _ in 0..3 {
             assert!(all_keys(caller).await == saved);
+            let range = pb::RangeRequest {
+                key: "a".into(),
+                revision: lost,
+                ..Default::default()
+            };
+            let refused = KvClient::new(caller.next()).range(range).await.unwrap_err();
+            assert!(
+                refused.message().ends_with("has been compacted"),
+                "{refused}"
+            );
             let response = watch(caller, "a", lost)
                 .await
                 .message()

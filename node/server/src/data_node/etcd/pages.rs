@@ -54,6 +54,13 @@ impl EtcdServer {
         if revision < head.compacted {
             return Err(status(refusal::COMPACTED));
         }
+        // A restore may have skipped the revision, at which an unchanged key then had another value. Such a revision
+        // is before the start of the log.
+        if revision < head.revision() && self.may_have_rolled_back() {
+            let next = revision.cast_unsigned() + 1;
+            let kept = self.read_records(next, next, head.position, 1).await;
+            kept.map_err(|failure| failed(&failure))?;
+        }
         let mut response = match self.read_unchanged_key(identity, req, revision).await? {
             Some(response) => response,
             None => {

@@ -127,7 +127,7 @@ impl EtcdServer {
     }
 
     /// Returns whether clients may have seen revisions that no longer exist, after a forced promotion or a restore.
-    pub(super) fn may_have_rolled_back(&self) -> bool {
+    pub(in crate::data_node::etcd) fn may_have_rolled_back(&self) -> bool {
         self.with_shard_row(|_, row| row.forced.is_some() || row.epoch.0 >= FIRST_RESTORED_EPOCH)
             == Some(true)
     }
