@@ -8,6 +8,7 @@ use crate::lease_timers::LeaseTimers;
 use crate::messages::answer::Kind as Answered;
 use crate::messages::command::Kind;
 use crate::messages::{Answer, Command, Deferred, Shown};
+use crate::namespace::to_user_key;
 use crate::refusal::{self, Abort};
 use crate::state::Overlay;
 use crate::transaction::{as_transaction, check as check_transaction, transaction};
@@ -90,9 +91,21 @@ fn etcd(
         ));
     }
     Ok(Computed {
+        is_cleanup: is_cleanup(&request, &ops),
         ops,
         answer: answer.encode_to_vec().into(),
     })
+}
+
+/// Whether a nearly full disk should accept the command. As in etcd, deletions and compactions free space, and existing
+/// leases keep working.
+fn is_cleanup(request: &Kind, ops: &[Op]) -> bool {
+    match request {
+        Kind::Put(_) | Kind::Grant(_) | Kind::Auth(_) | Kind::Alarm(_) => false,
+        _ => !ops
+            .iter()
+            .any(|op| matches!(op, Op::Put { key, .. } if to_user_key(key).is_some())),
+    }
 }
 
 fn execute(

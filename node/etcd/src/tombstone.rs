@@ -14,6 +14,9 @@
 //!   time.
 //! - No object becomes hidden after the tombstone was written. So none is left when the cursor has passed all ranges. The
 //!   cursor is written with each batch, and so survives a failover.
+//!
+//! Native clients see an object until it is swept. Any native write before that counts as a later write, even if it sets
+//! only a component or a time to live, and so keeps the object.
 
 use crate::entry::Entry;
 use crate::messages::{KeyRange, StoredTombstone, Sweep, Swept};

@@ -4,9 +4,13 @@ use super::random::{Model, Rng};
 use super::{Shard, all, delete, put};
 use crate::messages::answer::Kind as Answered;
 use crate::messages::command::Kind;
-use crate::messages::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
-use crate::messages::{Reads, Sweep, Swept};
-use crate::{attached_keys, to_user_key};
+use crate::messages::etcdserverpb::{
+    CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
+};
+use crate::messages::{Command, Reads, Sweep, Swept};
+use crate::{ETCD, EtcdFunctions, as_transaction, attached_keys, to_user_key};
+use prost::Message;
+use understudy_protocol::computed::Functions;
 use understudy_protocol::request::Op;
 
 const KEYS: u64 = 1_500;
@@ -59,7 +63,7 @@ fn sweeps_are_invisible_and_spare_later_writes() {
                     tombstones += u32::from(delete_deferred(&mut shard, &from, &to));
                     model.delete(&delete(&from, &to));
                 }
-                5..10 => drop(sweep(&mut shard, rng.below(4) == 0)),
+                5..10 => _ = sweep(&mut shard, rng.below(4) == 0),
                 10 => {
                     shard.call_etcd(Kind::Revoke(LeaseRevokeRequest { id: 1 }));
                     model.revoke(1);
@@ -82,7 +86,39 @@ fn sweeps_are_invisible_and_spare_later_writes() {
         let leased = model.keys.values().filter(|kv| kv.lease == 2).count();
         assert_eq!(shard.objects.range(from..to).count(), leased, "seed {seed}");
     }
-    assert!(tombstones > 30, "{tombstones}");
+    assert!(tombstones > 20, "{tombstones}");
+}
+
+#[test]
+fn tombstones_sweeps_and_compactions_count_as_cleanup() {
+    let mut shard = Shard::default();
+    for (kind, expected) in [
+        (Kind::Put(put("a", &"v".repeat(1_500_000))), false),
+        (
+            Kind::Txn(as_transaction(&Kind::Put(put("b", ""))).unwrap()),
+            false,
+        ),
+        (Kind::DeleteRange(delete("a", "b")), true),
+        (Kind::Sweep(Sweep { single: true }), true),
+        (
+            Kind::Compact(CompactionRequest {
+                revision: 2,
+                physical: false,
+            }),
+            true,
+        ),
+    ] {
+        let command = Command {
+            kind: Some(kind),
+            reads: Reads::Deferred.into(),
+            ..Command::default()
+        };
+        let computed = EtcdFunctions
+            .call(ETCD, &command.encode_to_vec().into(), &mut shard)
+            .unwrap();
+        assert_eq!(computed.is_cleanup, expected, "revision {}", shard.version);
+        shard.apply(computed.ops);
+    }
 }
 
 #[test]

@@ -14,6 +14,7 @@ pub(super) fn delete_prefix(prefix: &Bytes, state: &mut dyn State) -> Result<Com
     let answer = objects.len().to_string().into();
     let ops = objects.into_iter().map(|(key, _)| Op::Delete { key });
     Ok(Computed {
+        is_cleanup: true,
         ops: ops.collect(),
         answer,
     })

@@ -45,6 +45,9 @@ pub struct Computed {
     /// The operations to apply, without any `Get` or `Expire`. Empty if nothing changes.
     pub ops: Vec<Op>,
     pub answer: Bytes,
+    /// Whether the operations only delete, or keep small records of what to delete. A nearly full disk then treats them as
+    /// a deletion. This decides only whether the request is admitted, before anything is logged.
+    pub is_cleanup: bool,
 }
 
 /// The functions that a primary can call.

@@ -47,12 +47,17 @@ pub fn reject_growth(space: DiskSpace) -> Option<Failure> {
 
 /// Returns the error for a request whose record does not fit on the disk.
 pub fn reject_if_no_space(space: DiskSpace, body: &RequestBody) -> Option<Failure> {
+    match body.ops.iter().all(frees_space) {
+        true => reject_cleanup(space, body),
+        false => reject_growth(space),
+    }
+}
+
+/// Returns the error for a request that frees space, if its record does not fit on the disk.
+pub fn reject_cleanup(space: DiskSpace, body: &RequestBody) -> Option<Failure> {
     let DiskSpace::Short { left } = space else {
         return None;
     };
-    if !body.ops.iter().all(frees_space) {
-        return reject_growth(space);
-    }
     let needed = bytes_written(body);
     (needed > left).then(|| {
         let message = format!(

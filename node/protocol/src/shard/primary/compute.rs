@@ -25,6 +25,7 @@ use understudy_proto::limits::{
 /// The result of a function call: its return value, and the objects that it read, so that they need not be read again.
 pub struct CallResult {
     pub answer: Bytes,
+    pub is_cleanup: bool,
     pub read_objects: BTreeMap<Bytes, Option<Object>>,
 }
 
@@ -72,7 +73,11 @@ pub fn compute(
     }
     let computed = computed.unwrap_or_else(|_| Err(panicked(&call.function)));
     let checked = computed.and_then(|computed| check_result(&computed).map(|()| computed));
-    let Computed { ops, answer } = match checked {
+    let Computed {
+        ops,
+        answer,
+        is_cleanup,
+    } = match checked {
         Ok(computed) => computed,
         Err(failure) => return Ok(Err(failure)),
     };
@@ -85,6 +90,7 @@ pub fn compute(
     let read_objects = state.read_objects;
     Ok(Ok(CallResult {
         answer,
+        is_cleanup,
         read_objects,
     }))
 }
@@ -101,7 +107,7 @@ fn panicked(function: &str) -> Failure {
 /// Applies the size limits of client requests to the function's result, with a separate limit on the number of
 /// operations. One value may fill the whole result: records, messages and pages are bounded by the sizes of requests and
 /// objects, and no reader of stored data limits a single value.
-fn check_result(Computed { ops, answer }: &Computed) -> Result<(), Failure> {
+fn check_result(Computed { ops, answer, .. }: &Computed) -> Result<(), Failure> {
     let bytes = ops.iter().map(Op::size).sum();
     for (what, size, limit) in [
         ("the result's operations", ops.len(), COMPUTED_OBJECTS_MAX),

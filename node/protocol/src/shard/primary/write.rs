@@ -28,7 +28,7 @@ use crate::record::conflict::conflict_key;
 use crate::record::{Body, PlainPut};
 use crate::request::{Precondition, Request};
 use crate::shard::effect::{Caller, Context, DurabilityLevel, Effect, Write, WriteAnswer};
-use crate::shard::local::disk_space::{reject_growth, reject_if_no_space};
+use crate::shard::local::disk_space::{reject_cleanup, reject_growth, reject_if_no_space};
 use crate::shard::local::{LocalCopy, storage_failure};
 use crate::store::StoreError;
 use understudy_proto::failure::{Failure, Reason};
@@ -347,6 +347,10 @@ fn execute_and_log(
     out: &mut Vec<Effect>,
 ) -> Result<LoggedAnswer, WriteError> {
     let position = log.next_position(local);
+    let reject = match &call_result {
+        Some(result) if result.is_cleanup => reject_cleanup,
+        _ => reject_if_no_space,
+    };
     let plain_key = PlainPut::operands(&request).map(|(key, _)| key.clone());
     let (body, written) = match (call_result, plain_key) {
         (None, Some(key)) if log.takes_plain_puts() => {
@@ -366,6 +370,7 @@ fn execute_and_log(
             Some(CallResult {
                 answer,
                 read_objects: seen,
+                ..
             }),
             _,
         ) => perform_computed(request, answer, position, |key| match seen.get(key) {
@@ -373,7 +378,7 @@ fn execute_and_log(
             None => local.newest(context, key),
         })?,
     };
-    if let Some(failure) = reject_if_no_space(context.stored.disk_space(), &body) {
+    if let Some(failure) = reject(context.stored.disk_space(), &body) {
         return Err(failure.into());
     }
     let answer = new_answer(body.outcome.clone(), position);
