@@ -193,7 +193,9 @@ async fn large_transactions_and_older_revisions_match_the_model() {
             ..policy(1, 2)
         };
         make(&client, policy).await;
-        let hand_over = async || drop(client.cluster().transfer("etcd", 0, None).await.unwrap());
+        let hand_over = async || {
+            client.cluster().transfer("etcd", 0, None).await.unwrap();
+        };
         check_against_model(&addresses[1..], hand_over).await;
     }))
     .await;

@@ -123,7 +123,9 @@ impl EtcdServer {
             .await
             .ok()?;
         let position = wire::to_log_position(Some(*page.tokens.get(&0)?));
-        let may_have_hidden = after.tombstones().next().is_some()
+        // A scan can be ahead of the state that reads of keys see.
+        let may_have_hidden = !(before.position..=after.position).contains(&position)
+            || after.tombstones().next().is_some()
             || after.tombstones_object != before.tombstones_object;
         if after.auth_enabled
             || may_have_hidden

@@ -6,14 +6,15 @@
 use super::Indexed;
 use crate::data_node::etcd::EtcdServer;
 use crate::data_node::etcd::object::{before_and_after, entry_of, revision_of, writes_of};
-use crate::data_node::etcd::status::failed;
+use crate::data_node::etcd::status::{failed, status};
 use crate::data_node::etcd::tombstones::{added_tombstones, removed_tombstones};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 use understudy_etcd::index::{KeyIndex, Summary};
-use understudy_etcd::{COMPACTED, Keys, ObjectState, to_user_key};
+use understudy_etcd::{COMPACTED, Keys, ObjectState, refusal, to_user_key};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{LogPosition, v1};
 use understudy_wire as wire;
@@ -21,6 +22,8 @@ use understudy_wire as wire;
 pub(super) const LOG_PAGE_BYTES: usize = 256 * 1024;
 /// The number of revisions by which one step extends the history.
 const STEP_REVISIONS: i64 = 2_048;
+/// Steps wait for the primary. Without one, the reads in line would otherwise time out one after the other.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What a read needs in the index.
 #[derive(Clone, Copy)]
@@ -65,13 +68,13 @@ impl EtcdServer {
         };
         let mut has_overflowed = false;
         loop {
-            if let Some(index) = &*self.index.state.read().await {
+            if let Some(index) = &*acquire(self.index.state.read()).await? {
                 *index.used_at.lock() = Instant::now();
                 if index.shard == self.shard_id() && needs.next_step(index).is_none() {
                     return Ok(read(index));
                 }
             }
-            let mut state = self.index.state.write().await;
+            let mut state = acquire(self.index.state.write()).await?;
             let loaded = self.load_step(&mut state, needs).await;
             loaded.map_err(|failure| failed(&failure))?;
             // An empty index may have room, because it loads only the keys of this read.
@@ -211,6 +214,12 @@ impl EtcdServer {
         index.keys.add_scan(from, &end, found);
         Ok(true)
     }
+}
+
+async fn acquire<Guard>(lock: impl Future<Output = Guard>) -> Result<Guard, Status> {
+    timeout(LOCK_TIMEOUT, lock)
+        .await
+        .map_err(|_| status(refusal::TIMEOUT))
 }
 
 fn summary_of(state: ObjectState) -> Option<Summary> {
