@@ -6,7 +6,8 @@
 //!
 //! A function must be pure, so that the simulator can replay it: its result depends only on its input and on the
 //! objects that it reads. It blocks all shards of its thread while it runs, so its reads are limited. The caller passes
-//! the available functions with each step ([`Functions`]).
+//! the available functions with each step ([`Functions`]). Only the function for etcd leases is not pure: it also uses
+//! the node's timers, and the simulator does not run it.
 //!
 //! # Guarantees
 //!
