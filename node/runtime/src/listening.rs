@@ -120,7 +120,9 @@ mod tests {
             client.read_to_string(&mut answer).await.unwrap();
             answer
         };
-        let expired = call("grpc-timeout: 10m\r\nConnection: close\r\n").await;
+        let headers =
+            "Content-Type: application/grpc\r\ngrpc-timeout: 10m\r\nConnection: close\r\n";
+        let expired = call(headers).await;
         assert!(expired.contains("grpc-status: 1\r\n"), "{expired}");
         assert!(expired.contains("Timeout%20expired"), "{expired}");
         began.notified().await;
