@@ -258,6 +258,7 @@ stories! {
     who_is_silent_is_asked_no_more
     who_leaves_is_forgotten_when_nobody_asks_it
     who_comes_later_is_not_asked_between
+    a_full_disk_accepts_a_computed_cleanup
     a_full_disk_ends_an_open_update
     a_forced_promotion_and_consent
     a_new_member_has_what_any_primary_committed

@@ -6,7 +6,7 @@ use crate::request::Op;
 use bytes::Bytes;
 use understudy_proto::failure::Failure;
 
-/// `rename OLD NEW` moves a plain value to another key, and returns `moved` or `nothing`. `fail` panics.
+/// `rename OLD NEW` moves a plain value to another key as a cleanup, and returns `moved` or `nothing`. `fail` panics.
 #[derive(Clone, Copy, Debug)]
 pub struct TestFunctions;
 
@@ -36,7 +36,7 @@ fn rename(input: &Bytes, state: &mut dyn State) -> Result<Computed, Failure> {
     });
     Ok(match plain {
         Some(value) => Computed {
-            is_cleanup: false,
+            is_cleanup: true,
             ops: vec![Op::Delete { key: old }, Op::Put { key: new, value }],
             answer: Bytes::from_static(b"moved"),
         },
