@@ -15,6 +15,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use understudy_devcluster::local_cluster::Shape;
+use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
+use understudy_etcd::messages::etcdserverpb::lease_client::LeaseClient;
+use understudy_etcd::messages::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest};
 
 const PORT_BASE: u16 = 42_000;
 
@@ -98,6 +101,42 @@ async fn data_of_format_14_opens_intact_after_a_clean_stop_and_after_a_kill() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; the gate's part `released` runs it"]
+async fn data_of_format_15_opens_intact_after_a_clean_stop_and_after_a_kill() {
+    for name in ["clean", "killed"] {
+        opens_whole(&format!("format-15/{name}.tar.gz")).await;
+    }
+}
+
+/// Checks the namespace `etcd`, given the response to its range deletion.
+async fn check_etcd(deleted: &str) {
+    let deleted: serde_json::Value = serde_json::from_str(deleted).unwrap();
+    let deleted_at: i64 = deleted["header"]["revision"]
+        .as_str()
+        .unwrap()
+        .parse()
+        .unwrap();
+    let node = format!("http://127.0.0.1:{}", PORT_BASE + 30);
+    let mut leases = LeaseClient::connect(node.clone()).await.unwrap();
+    let lease = leases.lease_time_to_live(LeaseTimeToLiveRequest { id: 7, keys: true });
+    let lease = lease.await.unwrap().into_inner();
+    assert!(
+        (1..3_590).contains(&lease.ttl) && lease.keys == ["l"],
+        "{lease:?}"
+    );
+    let mut keys = KvClient::connect(node).await.unwrap();
+    for (revision, expected) in [(deleted_at - 1, Some(1_200_000)), (deleted_at, None)] {
+        let request = RangeRequest {
+            key: "a".into(),
+            revision,
+            ..RangeRequest::default()
+        };
+        let found = keys.range(request).await.unwrap().into_inner();
+        assert_eq!(found.kvs.first().map(|kv| kv.value.len()), expected);
+    }
+}
+
 /// The recorded ports are in the range of ephemeral ports, so any connection of this machine may hold one for a minute
 /// after it has closed.
 async fn wait_for_ports() {
@@ -133,7 +172,7 @@ async fn opens_whole(archive: &str) {
         assert_eq!(exported.status, 0, "{archive}: {}", exported.stderr);
         assert_eq!(exported.stdout, expected, "{archive}: {namespace}");
     }
-    if ["format-12/", "format-13/", "format-14/"]
+    if ["format-12/", "format-13/", "format-14/", "format-15/"]
         .iter()
         .any(|it| archive.starts_with(it))
     {
@@ -145,6 +184,9 @@ async fn opens_whole(archive: &str) {
         let notes = namespaces.find(|it| it["name"] == "notes").unwrap();
         assert_eq!(notes["cut_off"], "merge", "{archive}");
         assert_eq!(notes["expiry_paused"], true, "{archive}");
+    }
+    if let Ok(deleted) = fs::read_to_string(dir.path().join("deleted.json")) {
+        check_etcd(&deleted).await;
     }
     let bound = ask(&endpoints, &["naming", "lookup", "svc/seats"], b"");
     assert_eq!(bound.status, 0, "{archive}: {}", bound.stderr);

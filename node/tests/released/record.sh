@@ -77,6 +77,22 @@ LINES
     understudy restore backup --only strict --as split --shards 4
 }
 
+etcd() { # PATH BODY
+    curl --fail --silent --show-error "http://127.0.0.1:42030/v3/$1" --data-binary @- <<<"$2"
+}
+
+# A compacted log, a lease with a checkpoint, a value above 1 MiB, and a range tombstone for the keys from `a` to `b`.
+fill_etcd() {
+    understudy etcd enable
+    etcd lease/grant '{"ID": 7, "TTL": 3600}'
+    etcd kv/put '{"key": "bA==", "lease": 7}'
+    etcd kv/compaction '{"revision": 2, "physical": true}'
+    etcd kv/put "{\"key\": \"YQ==\", \"value\": \"$(head -c 1200000 /dev/zero | base64 -w0)\"}"
+    local range='"key": "YQ==", "range_end": "Yg=="'
+    etcd kv/txn "{\"success\": [{\"request_range\": {$range, \"count_only\": true}}, {\"request_delete_range\": {$range}}]}" >deleted.json
+    sleep 30 # lets the lease age
+}
+
 # A distribution with a subscriber that accepts nothing but its first version in time.
 subscribe() {
     understudy namespace create rollout --mode in_sync --shards 1
@@ -109,11 +125,12 @@ pack() { # NAME SIGNAL
     end "$2"
     local waits=()
     [[ ! -e open ]] || waits=(open)
-    tar -czf "$to/$1.tar.gz" data id key "${waits[@]}" ./*.jsonl
+    tar -czf "$to/$1.tar.gz" data id key deleted.json "${waits[@]}" ./*.jsonl
 }
 
 start
 fill
+fill_etcd
 subscribe
 pack clean -TERM
 start
