@@ -9,7 +9,8 @@
 //! - The tombstone is part of the request's own record, so the deletion is atomic, replicated and deduplicated like any
 //!   other write.
 //! - Every read of a client's key applies the tombstones of the same revision.
-//! - A later write has a higher version than the tombstone, so it is neither hidden nor swept.
+//! - A later write has a higher version than the tombstone, so it is neither hidden nor swept. A tombstone keeps its
+//!   version: if a forced promotion cuts it off, it becomes a conflict and is not reapplied.
 //! - A sweep deletes only hidden objects, so it changes nothing that etcd's clients see. Any node may request one at any
 //!   time.
 //! - No object becomes hidden after the tombstone was written. So none is left when the cursor has passed all ranges. The

@@ -7,6 +7,7 @@ use foldhash::HashMap;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use understudy_etcd::{COMPACTED, TOMBSTONES};
 use understudy_proto::{ClientId, CopyId, NamespaceId, NodeId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::features::Feature;
@@ -117,6 +118,15 @@ impl Clients for KnownClients {
         let namespace = directory.namespace_of(shard)?;
         let is_enabled = directory.settings.feature_level.has(Feature::EtcdAtScale);
         (is_enabled && namespace.name == name && namespace.is_distribution()).then_some(rule)
+    }
+
+    /// A shard whose namespace is unknown counts as etcd's, because a conflict is always safe.
+    fn is_tied_to_position(&self, shard: ShardId, key: &[u8]) -> bool {
+        let (directory, (name, _)) = (self.directory.read(), self.compaction);
+        [TOMBSTONES, COMPACTED].contains(&key)
+            && directory
+                .namespace_of(shard)
+                .is_none_or(|it| it.name == name)
     }
 
     /// A shard whose namespace is unknown counts as paused, because a deletion cannot be taken back.

@@ -168,6 +168,12 @@ pub trait Clients {
         let _ = shard;
         None
     }
+    /// Whether a write of this key has a meaning that depends on its log position, such as the deletion of all older keys
+    /// in a range. At another position it would affect other objects, so it is never reapplied.
+    fn is_tied_to_position(&self, shard: ShardId, key: &[u8]) -> bool {
+        let _ = (shard, key);
+        false
+    }
     /// Whether the namespace keeps objects whose time to live is over.
     fn is_expiry_paused(&self, shard: ShardId) -> bool {
         let _ = shard;

@@ -12,6 +12,7 @@
 //! | The orphan is itself a conflict or a discard record | logged again as such. The reason becomes `may-have-run` if the next condition holds, because the operator may have applied it here |
 //! | The request may have run here, and its dedup entry may have expired since | conflict, `may-have-run` |
 //! | The request failed on a condition or an operation | the failed outcome is logged again |
+//! | The request wrote a key whose meaning depends on its log position, such as a range tombstone | conflict, `cannot-be-told`. No object changes, so the later writes in that range stay |
 //! | All objects that the request read, tested or wrote are unchanged | reapplied at a new log position, with its original outcome |
 //! | The policy is `Merge`, and the request commutes with the later writes (`reconcile/merge.rs`) | merged at a new log position, with both outcomes |
 //! | The record that would show whether an object changed is gone | conflict, `cannot-be-told` |

@@ -116,6 +116,12 @@ impl OrphanCheck<'_> {
         if !matches!(body.outcome, Outcome::Applied(_)) {
             return Ok(Decision::OutcomeOnly);
         }
+        let (clients, shard) = (self.context.clients, self.local.shard());
+        let mut writes = body.changes.iter().filter(|change| change.is_write());
+        if writes.any(|change| clients.is_tied_to_position(shard, &change.key)) {
+            let conflict = self.conflict_of(record, None, ConflictReason::Undecidable)?;
+            return decision(conflict, None);
+        }
         let reason = match self.rebase_if_unchanged(body, position)? {
             Ok(changes) if applies => return Ok(Decision::Apply(changes)),
             Ok(_) => ConflictReason::ByPolicy,
