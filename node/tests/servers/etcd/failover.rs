@@ -16,6 +16,8 @@ use tokio::time::{sleep, timeout};
 use understudy_client::Client;
 use understudy_client::v1::{NamespacePolicy, ShardInfo, namespace_policy::Mode};
 use understudy_etcd::messages::etcdserverpb::WatchCreateRequest;
+use understudy_etcd::messages::mvccpb::Event;
+use understudy_etcd::messages::mvccpb::event::EventType;
 use understudy_managers::manager;
 use understudy_runtime::config::NodeConfig;
 use understudy_runtime::process::Stopper;
@@ -166,7 +168,7 @@ impl Drop for Running {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watches_end_as_compacted_when_a_forced_promotion_rolls_revisions_back() {
+async fn a_forced_promotion_ends_watches_and_never_repeats_a_large_deletion() {
     LocalSet::new()
         .run_until(Box::pin(forced_promotion()))
         .await;
@@ -213,15 +215,31 @@ async fn forced_promotion() {
     }
     let lost = caller.revisions.parse("r21");
     assert_eq!(watcher.until_progress(lost).await.len(), 20);
+    // The large read makes the deletion write a range tombstone, which the promotion cuts off.
+    caller
+        .call(&format!("put p1 {}", "v".repeat(1_200_000)))
+        .await;
+    caller.call("txn ? get p q only=keys; delete p q").await;
+    assert_eq!(
+        watcher
+            .until_progress(caller.revisions.parse("r23"))
+            .await
+            .len(),
+        2
+    );
+    let primary_name = primary.name.clone();
     primary.stop().await;
     // A directory stays locked as long as its OS process lives, so the node restarts from a copy.
-    let copy = dir.path().join("copy");
-    let copied = Command::new("cp")
-        .arg("-r")
-        .args([&dir.path().join(behind_name), &copy])
-        .status();
-    assert!(copied.unwrap().success());
-    let secondary = Running::start(copy, &internal, behind_name).await;
+    let restart = async |name: &str| {
+        let copy = dir.path().join(format!("{name}-copy"));
+        let copied = Command::new("cp")
+            .arg("-r")
+            .args([&dir.path().join(name), &copy])
+            .status();
+        assert!(copied.unwrap().success());
+        Running::start(copy, &internal, name).await
+    };
+    let secondary = restart(behind_name).await;
     // Meanwhile the replica serves its stale data to serializable reads.
     let mut poster = Poster::new(std::slice::from_ref(&secondary.address));
     let stale = r#"kv/range {"key":<a>,"range_end":<b>,"serializable":true}"#;
@@ -264,7 +282,28 @@ async fn forced_promotion() {
         "2"
     );
 
-    tokio::join!(beside.stop(), secondary.stop());
+    // The tombstone returns with the old primary, and must not delete what was written since.
+    caller.call("put p2 kept").await;
+    let primary = restart(&primary_name).await;
+    until("the orphans are decided", async || {
+        let shard = cluster.shards(Some("etcd")).await.ok()?.shards.pop()?;
+        shard.open_cuts.is_empty().then_some(())
+    })
+    .await;
+    let found = caller.call("get p2").await;
+    assert!(found.contains("p2=kept"), "{found}");
+    // The events also show a tombstone that its own cut-off sweep has removed again.
+    caller.call("put z last").await;
+    let mut events = Vec::<Event>::new();
+    while events
+        .last()
+        .is_none_or(|it| it.kv.as_ref().unwrap().key != "z")
+    {
+        events.extend(watcher.next().await.events);
+    }
+    assert!(events.iter().all(|it| it.r#type() == EventType::Put));
+
+    tokio::join!(beside.stop(), secondary.stop(), primary.stop());
     stop_manager.stop();
     managed.await.unwrap().unwrap();
 }
