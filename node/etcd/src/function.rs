@@ -6,6 +6,7 @@
 
 use crate::lease_timers::LeaseTimers;
 use crate::messages::answer::Kind as Answered;
+use crate::messages::auth_command::Kind as Auth;
 use crate::messages::command::Kind;
 use crate::messages::{Answer, Command, Deferred, Shown};
 use crate::namespace::to_user_key;
@@ -101,7 +102,9 @@ fn etcd(
 /// leases keep working.
 fn is_cleanup(request: &Kind, ops: &[Op]) -> bool {
     match request {
-        Kind::Put(_) | Kind::Grant(_) | Kind::Auth(_) | Kind::Alarm(_) => false,
+        Kind::Put(_) | Kind::Grant(_) | Kind::Alarm(_) => false,
+        // A user has to log in before it can delete.
+        Kind::Auth(request) => matches!(request.kind, Some(Auth::Login(_) | Auth::Check(_))),
         _ => !ops
             .iter()
             .any(|op| matches!(op, Op::Put { key, .. } if to_user_key(key).is_some())),

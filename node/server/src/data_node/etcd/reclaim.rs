@@ -66,7 +66,7 @@ impl EtcdServer {
             namespace: NAMESPACE,
             prefix: b"",
         };
-        let allowed = caller.identity.require(Right::Write, all_keys);
+        let allowed = caller.identity.require(Right::Read, all_keys);
         allowed.map_err(|failure| failed(&failure))?;
         self.wait_for_trim(self.check_root(caller).await?.compacted)
             .await;
