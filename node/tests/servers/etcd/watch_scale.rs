@@ -112,7 +112,7 @@ async fn large_deletion_is_one_response_live_and_from_the_past() {
                 );
                 assert_eq!(event.kv.as_ref().unwrap().key, key(number));
             }
-            // The next event creates a key anew. The removal of the objects adds no event.
+            // The next event creates a key again. The removal of the objects adds no event.
             let later = watcher.until_progress(deleted + 1).await;
             assert_eq!(later.len(), 1);
             assert_eq!(

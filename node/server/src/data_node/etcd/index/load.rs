@@ -25,7 +25,7 @@ const STEP_REVISIONS: i64 = 2_048;
 /// Steps wait for the primary. Without one, the reads in line would otherwise time out one after the other.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What a read needs in the index.
+/// The keys and revisions that a read needs in the index.
 #[derive(Clone, Copy)]
 struct Needs<'a> {
     keys: &'a Keys,
