@@ -52,6 +52,7 @@ pub use namespace::{
 pub use select::{has_filter, select};
 pub use tombstone::{SWEEP_CURSOR, Tombstone};
 pub use transaction::{as_transaction, check as check_transaction};
+pub use write::check_put;
 
 /// The header with which `understudy etcd copy` marks its transactions. A node lets them exceed the size limit by the
 /// copy's own bookkeeping, so that the largest value of an etcd with the same limit can be copied.

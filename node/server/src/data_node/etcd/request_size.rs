@@ -10,7 +10,7 @@ use prost::Message;
 use tonic::Status;
 use understudy_etcd::messages::etcdserverpb::request_op::Request as Op;
 use understudy_etcd::messages::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
-use understudy_etcd::{check_transaction, refusal};
+use understudy_etcd::{check_put, check_transaction, refusal};
 use understudy_proto::limits::VALUE_BYTES_MAX;
 
 const REQUEST_BYTES_DEFAULT: usize = 1024 * 1024 + 512 * 1024;
@@ -41,11 +41,7 @@ impl EtcdServer {
     }
 
     pub(super) fn check_put_size(&self, put: &PutRequest) -> Result<(), Status> {
-        self.check_write_size(put.encoded_len(), || {
-            put.key.is_empty()
-                || (put.ignore_value && !put.value.is_empty())
-                || (put.ignore_lease && put.lease != 0)
-        })
+        self.check_write_size(put.encoded_len(), || check_put(put).is_err())
     }
 
     pub(super) fn check_delete_size(&self, delete: &DeleteRangeRequest) -> Result<(), Status> {
