@@ -10,7 +10,8 @@
 //!   other write.
 //! - Every read of a client's key applies the tombstones of the same revision.
 //! - A later write has a higher version than the tombstone, so it is neither hidden nor swept. A tombstone keeps its
-//!   version: if a forced promotion cuts it off, it becomes a conflict and is not reapplied.
+//!   version: if a forced promotion cuts it off, it becomes a conflict and is not reapplied. Nodes refuse native writes
+//!   of [`TOMBSTONES`], so neither a conflict's resolution nor an import can repeat a tombstone or a sweep.
 //! - A sweep deletes only hidden objects, so it changes nothing that etcd's clients see. Any node may request one at any
 //!   time.
 //! - No object becomes hidden after the tombstone was written. So none is left when the cursor has passed all ranges. The

@@ -7,6 +7,7 @@
 
 use super::client::Context;
 use super::conflicts::nothing_to_take;
+use super::etcd;
 use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::output::{Progress, Rows, note};
 use super::show::failed_text;
@@ -186,6 +187,14 @@ async fn resolve(
             error.what = format!("{what}: {}", error.what);
             return Ok(Handled::NothingToTake(error));
         };
+        let is_tied = |key: &Bytes| etcd::is_tied_to_log(namespace.name(), key);
+        if ops.iter().filter_map(op_key).any(is_tied) {
+            let why =
+                "a large deletion or a compaction of the etcd API cannot run at a later revision";
+            let error =
+                CommandError::new(Exit::Failed, what, why, "resolve this conflict with --keep");
+            return Ok(Handled::NothingToTake(error));
+        }
         if plan.take && matches!(&*conflict.reason, "outcome-conflict" | "may-have-run") {
             let why = format!("a retry of this write may have run ({})", conflict.reason);
             let todo = format!(

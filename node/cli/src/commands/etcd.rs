@@ -10,9 +10,15 @@ use understudy_client::proto::failure::Reason;
 use understudy_client::proto::limits;
 use understudy_client::v1::{NamespacePolicy, namespace_policy::Mode};
 use understudy_client::{Client, Error};
+use understudy_etcd::{COMPACTED, TOMBSTONES};
 
 /// The name is fixed, because etcd clients cannot choose a namespace.
 pub const NAMESPACE: &str = "etcd";
+
+/// Whether an object holds etcd's range deletions or compacted revision, which are valid only in their own log.
+pub fn is_tied_to_log(namespace: &str, key: &[u8]) -> bool {
+    namespace == NAMESPACE && [TOMBSTONES, COMPACTED].contains(&key)
+}
 /// A large log, because watches from past revisions and paginated lists at one revision work only as far back as the
 /// log reaches.
 const LOG_BYTES: u64 = 1024 * 1024 * 1024;

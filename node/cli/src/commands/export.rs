@@ -5,6 +5,7 @@
 
 use super::bytes::Encoding;
 use super::client::ClientFlags;
+use super::etcd;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Progress, note};
 use super::show::object_json;
@@ -42,6 +43,9 @@ pub async fn run(args: Args) -> CommandResult {
     let mut count = 0_u64;
     while let Some(objects) = page {
         for found in &objects.objects {
+            if etcd::is_tied_to_log(context.namespace_name(), &found.object.key) {
+                continue;
+            }
             // The remaining time is left out, so that an unchanged object always gives the same line.
             let mut line = object_json(&found.object);
             if let Some(expiry) = &found.expiry {

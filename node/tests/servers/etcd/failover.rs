@@ -14,7 +14,9 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, LocalSet, spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
 use understudy_client::Client;
+use understudy_client::check::op_key;
 use understudy_client::v1::{NamespacePolicy, ShardInfo, namespace_policy::Mode};
+use understudy_etcd::TOMBSTONES;
 use understudy_etcd::messages::etcdserverpb::WatchCreateRequest;
 use understudy_etcd::messages::mvccpb::Event;
 use understudy_etcd::messages::mvccpb::event::EventType;
@@ -174,6 +176,16 @@ async fn a_forced_promotion_ends_watches_and_never_repeats_a_large_deletion() {
         .await;
 }
 
+/// Runs a command, and returns its output and its messages.
+async fn command(manager: &str, line: &str) -> String {
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_understudy"));
+    command
+        .args(line.split(' '))
+        .env("UNDERSTUDY_ENDPOINTS", manager);
+    let output = command.output().await.unwrap();
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
 async fn forced_promotion() {
     let dir = tempfile::tempdir().unwrap();
     let (managing, stop_manager) = process().await;
@@ -181,7 +193,7 @@ async fn forced_promotion() {
     let public = managing.bound.public.to_string();
     let config = manager_config(dir.path(), managing.bound);
     let managed = spawn_local(manager::run(config, managing));
-    let client = client(&[public]).await;
+    let client = client(std::slice::from_ref(&public)).await;
     let cluster = client.cluster();
     let start = async |name: &str| Running::start(dir.path().join(name), &internal, name).await;
     let mut nodes = vec![start("n1").await, start("n2").await];
@@ -290,6 +302,35 @@ async fn forced_promotion() {
         shard.open_cuts.is_empty().then_some(())
     })
     .await;
+    // An operator cannot take the tombstone either.
+    let namespace = client.namespace("etcd");
+    let page = namespace.conflicts().next_page().await.unwrap().unwrap();
+    let mut refused = 0;
+    for summary in page.conflicts {
+        let conflict = namespace.conflict(summary.id).await.unwrap();
+        let mut written = conflict.cut_off.ops.iter().filter_map(op_key);
+        if written.any(|key| key == TOMBSTONES) {
+            let taken = namespace.take(&conflict).unwrap().send().await;
+            let error = taken.unwrap_err().to_string();
+            assert!(error.contains("only the etcd API"), "{error}");
+            refused += 1;
+        }
+    }
+    assert!(refused > 0);
+    let taken = command(&public, "conflicts resolve --all --take -n etcd").await;
+    assert!(taken.contains("cannot run at a later revision"), "{taken}");
+    assert!(!taken.contains("were skipped"), "{taken}");
+    // An export omits the tombstones, because an import of them would be refused.
+    caller
+        .call(&format!("put x1 {}", "v".repeat(1_200_000)))
+        .await;
+    let before = caller.call("txn ? get x y only=keys; delete x y").await;
+    assert!(
+        namespace.get(TOMBSTONES).await.unwrap().is_some(),
+        "{before}"
+    );
+    let exported = command(&public, "export --encoding hex fe64 -n etcd").await;
+    assert!(exported.starts_with("0 objects"), "{exported}");
     let found = caller.call("get p2").await;
     assert!(found.contains("p2=kept"), "{found}");
     // The events also show a tombstone that its own cut-off sweep has removed again.
@@ -301,7 +342,9 @@ async fn forced_promotion() {
     {
         events.extend(watcher.next().await.events);
     }
+    events.retain(|it| it.kv.as_ref().unwrap().key != "x1");
     assert!(events.iter().all(|it| it.r#type() == EventType::Put));
+    assert!(namespace.delete_prefix_in_batches("").all().await.unwrap() > 0);
 
     tokio::join!(beside.stop(), secondary.stop(), primary.stop());
     stop_manager.stop();

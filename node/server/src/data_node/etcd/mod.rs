@@ -56,6 +56,8 @@ mod tombstones;
 mod transaction;
 mod watch;
 
+pub use tombstones::check_native_write;
+
 use super::node::Node;
 use super::services::objects::ObjectsServer;
 use super::services::request_log::RequestLogServer;

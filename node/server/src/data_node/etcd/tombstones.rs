@@ -1,10 +1,10 @@
 //! The node's part in range tombstones: finds them in records, derives their events, and requests the sweeps.
 //! [`Tombstone`] and its module explain them.
 
-use super::EtcdServer;
 use super::caller::EtcdCaller;
 use super::object::{data, effective_changes, revision_of};
 use super::status::failed;
+use super::{EtcdServer, NAMESPACE};
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -17,8 +17,10 @@ use understudy_etcd::messages::etcdserverpb::RangeRequest;
 use understudy_etcd::messages::mvccpb::event::EventType;
 use understudy_etcd::messages::mvccpb::{Event, KeyValue};
 use understudy_etcd::{Keys, SWEEP_CURSOR, TOMBSTONES, Tombstone};
+use understudy_proto::failure::Failure;
 use understudy_proto::v1;
 use understudy_protocol::features::Feature;
+use understudy_protocol::request::Op;
 use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::store::Stored;
 
@@ -26,6 +28,18 @@ use understudy_protocol::store::Stored;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause when writes in flight keep a sweep from finding the next object.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// Refuses native operations that change the tombstones. A tombstone or a sweep that runs again at a later revision would
+/// delete the keys that were written in between. Deleting the object is allowed, so that the namespace can be emptied.
+pub fn check_native_write(namespace: &str, ops: &[Op]) -> Result<(), Failure> {
+    let changes_tombstones =
+        |op: &Op| op.key() == TOMBSTONES && !matches!(op, Op::Get { .. } | Op::Delete { .. });
+    if namespace == NAMESPACE && ops.iter().any(changes_tombstones) {
+        let why = "only the etcd API may write the state of its range deletions; resolve a conflict of such a deletion with --keep";
+        return Err(Failure::field("ops", why));
+    }
+    Ok(())
+}
 
 fn changed_components(record: &v1::LogRecord) -> impl Iterator<Item = &v1::ComponentChange> {
     let change = effective_changes(record).filter(|change| change.key == TOMBSTONES);

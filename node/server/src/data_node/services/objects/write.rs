@@ -7,6 +7,7 @@
 //! The futures of rare steps are boxed, because a write's future is copied several times when its task starts and ends.
 
 use super::waiting;
+use crate::data_node::etcd;
 use crate::data_node::node::{Node, forwarded_with_retry};
 use crate::request_ids;
 use crate::shard::{ClientWrite, Responder};
@@ -159,6 +160,7 @@ pub(super) fn check(
         namespace.shards,
     )
     .map_err(|failure| qualify_after_restore(&namespace, failure))?;
+    etcd::check_native_write(&namespace.name, &content.ops)?;
     let shard = namespace
         .shard(content.shard_index)
         .expect("the index is below the count");
