@@ -37,6 +37,14 @@ kubernetes: $(if $(BINARY),,build)
 apiserver: $(if $(BINARY),,build)
 	@python3 -B node/tests/apiserver "$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/understudy)" $(FLAGS)
 
+# Injects faults into Redis, etcd, PostgreSQL and Understudy, outside the gate. Needs root. Example: make systems FLAGS='--only redis'
+# BIN_DIR names a directory that already has understudy and understudy-jepsen.
+.PHONY: systems
+systems: $(if $(BIN_DIR),,setup)
+	@bash .ci/install-servers redis-server etcd postgresql
+	$(if $(BIN_DIR),,cargo build --profile ci --locked --workspace --bins)
+	@PATH="$$(realpath "$(or $(BIN_DIR),$(or $(CARGO_TARGET_DIR),target)/ci)"):$$PATH" bash .ci/python run-systems $(FLAGS)
+
 # Counts the instructions of one operation in the release build. Example: make counts FLAGS='--workloads lazy --functions 20'
 counts: setup
 	@[ -n "$(findstring --binary,$(FLAGS))$(findstring --help,$(FLAGS))" ] || cargo build --release --locked --package understudy-node

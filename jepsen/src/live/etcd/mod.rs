@@ -1,4 +1,4 @@
-//! etcd v3 clients, for Understudy's nodes or the members of an etcd cluster (`jepsen/examples/etcd`).
+//! etcd v3 clients for Understudy's nodes.
 //!
 //! Each client uses one member for the whole run and never fails over, so an old primary keeps its clients. `client`
 //! has the key-value workloads, `locks` and `watches` the etcd-only workloads, and `calls` classifies failed calls.
