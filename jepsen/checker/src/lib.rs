@@ -17,6 +17,7 @@ pub mod model;
 pub mod models;
 #[cfg(test)]
 mod no_false_alarms;
+pub mod page;
 mod report;
 mod rollout;
 pub mod say;

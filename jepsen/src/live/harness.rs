@@ -8,7 +8,7 @@ use super::faults::{
 };
 use super::machines::{HarnessDevice, Isolation, enter_network};
 use super::report::{self, RunDescription};
-use super::run::{self, Conclusion, RunResult};
+use super::run;
 use super::sandbox::why_not_isolated;
 use super::system::{Durability, Guarantees, Member, System};
 use super::worker::Load;
@@ -165,6 +165,7 @@ impl Chosen {
             description: RunDescription {
                 setting: format!("{}, {clients} clients, seed {seed}", subject.setting),
                 network: String::new(),
+                expect_violation: false,
                 repeat: format!(
                     "{} --workload {workload} --nemesis {nemesis} --time {}s --seed {seed} --clients {clients} --rate {rate}{on_loopback}",
                     subject.command,
@@ -316,12 +317,9 @@ async fn run_and_report(
     };
     let result = run::run(plan).await;
     let conclusion = result.conclusion(&selections);
-    if conclusion != Conclusion::AsPromised {
-        warn_on_error(keep_logs(&scratch, &store));
-    }
-    warn_on_error(write_results(&description, &result, &conclusion, &store));
-    report::print(&description, &result, &conclusion, &store);
-    Ok(conclusion.exit_code())
+    warn_on_error(keep_logs(&scratch, &store));
+    report::publish(&description, &result, &conclusion, &store, load.workers);
+    Ok(description.exit_code(&conclusion))
 }
 
 /// Logs a failure to save the results. A full disk must not change the verdict.
@@ -329,17 +327,6 @@ fn warn_on_error(result: anyhow::Result<()>) {
     if let Err(error) = result {
         note!("the run's directory is incomplete: {error:#}");
     }
-}
-
-fn write_results(
-    description: &RunDescription,
-    result: &RunResult,
-    conclusion: &Conclusion,
-    store: &Path,
-) -> anyhow::Result<()> {
-    let results = report::json(description, result, conclusion);
-    let text = serde_json::to_string_pretty(&results)?;
-    std::fs::write(store.join("results.json"), text).context("results.json")
 }
 
 fn keep_logs(from: &Path, store: &Path) -> anyhow::Result<()> {

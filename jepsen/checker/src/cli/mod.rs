@@ -4,12 +4,12 @@
 
 mod bench;
 mod model_name;
-mod timeline;
 
 pub use model_name::ModelName;
 
 use crate::elle::Consistency;
 use crate::history::{Format, InputError, NEVER, Operation, Operations, Outcome, read};
+use crate::page::{Checked, Page};
 use crate::{CheckResult, Finding, Verdict};
 use crate::{note, say};
 use clap::Args;
@@ -22,7 +22,7 @@ pub const VIOLATED: u8 = 1;
 pub const UNUSABLE: u8 = 2;
 pub const UNKNOWN: u8 = 3;
 
-/// The maximum number of a finding's operations that are printed. The timeline has all of them.
+/// The maximum number of a finding's operations that are printed. `--json` has all of them.
 const SHOWN_MAX: usize = 40;
 
 #[derive(Args)]
@@ -49,7 +49,7 @@ pub struct Check {
     /// Print the verdict as one JSON document a history
     #[arg(long)]
     json: bool,
-    /// Draw what shows the violation into this HTML file (each process a lane)
+    /// Write an HTML report: the verdict, the history on one axis, and the operations that prove a violation
     #[arg(long, value_name = "FILE")]
     timeline: Option<PathBuf>,
     /// Do not look for the smallest part that shows a violation
@@ -126,8 +126,10 @@ impl Check {
         } else {
             self.print(path, operations, checked);
         }
-        if let (Some(file), Verdict::Violated(findings)) = (&self.timeline, &checked.verdict) {
-            let page = timeline::page(path, self.model, operations, findings);
+        if let Some(file) = &self.timeline {
+            let model = self.model.name();
+            let checked = Checked::new(operations, checked, &model, &model, None);
+            let page = Page::of_history(path.display().to_string(), checked).render();
             // A failure to write the timeline does not change the verdict.
             if let Err(error) = std::fs::write(file, page) {
                 note!("understudy-jepsen: {}: {error}", file.display());

@@ -27,6 +27,8 @@ impl Expectation {
 #[derive(Clone, Debug)]
 pub struct CheckerReport {
     pub checker: &'static str,
+    /// The property that the checker tested.
+    pub property: String,
     pub verdict: checker::Verdict,
     pub operations: usize,
     /// The number of operations with an unknown outcome.
@@ -54,11 +56,44 @@ impl CheckerReport {
         };
         CheckerReport {
             checker,
+            property: checker.to_string(),
             verdict: checked.verdict,
             operations: checked.operations,
             unknown: checked.unknown,
             figures: checked.figures,
             lines,
+        }
+    }
+
+    pub fn with_property(self, property: impl Into<String>) -> CheckerReport {
+        CheckerReport {
+            property: property.into(),
+            ..self
+        }
+    }
+
+    pub fn is_violated(&self) -> bool {
+        matches!(self.verdict, checker::Verdict::Violated(_))
+    }
+
+    /// Returns the result, with the operations of the first finding as indexes into the complete history. A workload
+    /// may have given its checker only a part of it.
+    pub fn result_in(&self, history: &Operations) -> CheckResult {
+        let mut verdict = self.verdict.clone();
+        if let checker::Verdict::Violated(findings) = &mut verdict
+            && let Some(first) = findings.first_mut()
+            && lines_of(history, &first.operations) != self.lines
+        {
+            let involved = (0..)
+                .zip(&history.all)
+                .filter(|(_, operation)| self.lines.binary_search(&operation.line).is_ok());
+            first.operations = involved.map(|(index, _)| index).collect();
+        }
+        CheckResult {
+            verdict,
+            operations: self.operations,
+            unknown: self.unknown,
+            figures: self.figures.clone(),
         }
     }
 
@@ -97,6 +132,7 @@ impl CheckerReport {
         };
         Ok(CheckerReport {
             checker,
+            property: "linearizability".to_string(),
             verdict,
             operations: judged.operations,
             unknown: judged.unknown,

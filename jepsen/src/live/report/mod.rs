@@ -1,35 +1,80 @@
-//! Reports the result of a run, on the terminal and in `results.json`.
+//! Reports the result of a run, on the terminal, in `results.json` and in `report.html`.
+
+mod page;
+#[cfg(test)]
+mod tests;
 
 use super::faults::AppliedFault;
 use super::run::{Conclusion, RunResult};
 use super::workload::CheckerReport;
 use crate::checker::Verdict;
-use crate::say;
+use crate::checker::page::{plural, totals};
+use crate::{note, say};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 
+const PAGE: &str = "report.html";
+const RESULTS: &str = "results.json";
 /// The maximum number of history lines printed for a violation. A minimal counterexample is rarely longer.
 const LINES_SHOWN: usize = 16;
 const LINE_CHARACTERS: usize = 300;
 
 /// The description of a run in the report.
-#[derive(Clone, Debug)]
+#[derive(Clone, Default, Debug)]
 pub struct RunDescription {
     pub workload: String,
     pub setting: String,
     pub network: String,
     /// The command line that repeats the run.
     pub repeat: String,
+    /// True if the run succeeds by finding a violation.
+    pub expect_violation: bool,
 }
 
-pub fn print(
+impl RunDescription {
+    pub fn exit_code(&self, conclusion: &Conclusion) -> u8 {
+        match conclusion {
+            Conclusion::AsPromised if self.expect_violation => 1,
+            Conclusion::Violated(_) if self.expect_violation => 0,
+            _ => conclusion.exit_code(),
+        }
+    }
+}
+
+/// Writes the reports into `store`, which already has the history and the logs, and prints the summary.
+pub fn publish(
     description: &RunDescription,
     result: &RunResult,
     conclusion: &Conclusion,
     store: &Path,
+    workers: usize,
 ) {
+    let (summary, html) = page::render(description, result, conclusion, store, workers);
+    let mut results = json(description, result, conclusion);
+    results["summary"] = json!(summary);
+    save(&store.join(RESULTS), &format!("{results:#}"));
+    let has_page = save(&store.join(PAGE), &html);
+
+    print_observations(description, result, store);
+    say!("\n{summary}");
+    print_verdict(description, result, conclusion);
+    say!("store: {}", store.display());
+    say!("repeat: {}", description.repeat);
+    if has_page {
+        say!("report: {}", store.join(PAGE).display());
+    }
+}
+
+/// Returns whether the file was written. A full disk must not change the verdict.
+fn save(path: &Path, text: &str) -> bool {
+    std::fs::write(path, text)
+        .inspect_err(|error| note!("cannot write {}: {error}", path.display()))
+        .is_ok()
+}
+
+fn print_observations(description: &RunDescription, result: &RunResult, store: &Path) {
     say!(
         "{}: {}; {}",
         description.workload,
@@ -61,7 +106,7 @@ pub fn print(
     if let Some(healed) = &result.healed {
         match healed {
             Ok(took) => say!(
-                "whole at most {:.1} s after the last fault",
+                "healthy at most {:.1} s after the last fault",
                 took.as_secs_f64()
             ),
             Err(problem) => say!("{problem}"),
@@ -82,14 +127,49 @@ pub fn print(
         say!("{} ended by itself ({}):", crash.member, crash.status);
         crash.last_lines.iter().for_each(|line| say!("    {line}"));
     }
-    let expectation = result.expectation().name();
-    say!("verdict: {} ({expectation})", conclusion.name());
-    conclusion
-        .reasons()
-        .iter()
-        .for_each(|reason| say!("  {reason}"));
-    say!("store: {}", store.display());
-    say!("repeat: {}", description.repeat);
+}
+
+fn print_verdict(description: &RunDescription, result: &RunResult, conclusion: &Conclusion) {
+    let words = verdict_words(description, conclusion);
+    match description.expect_violation {
+        true => say!("verdict: {words}"),
+        false => say!("verdict: {words} ({})", result.expectation().name()),
+    }
+    for report in &result.found {
+        let operations = plural(report.operations, "operation");
+        match report.verdict {
+            Verdict::Unknown(_) => say!(
+                "  property: {}; no verdict on {operations}",
+                report.property
+            ),
+            _ => say!("  property: {}; {operations} judged", report.property),
+        }
+    }
+    for problem in problems(result, conclusion) {
+        say!("  {problem}");
+    }
+}
+
+fn verdict_words(description: &RunDescription, conclusion: &Conclusion) -> &'static str {
+    match conclusion {
+        Conclusion::AsPromised if description.expect_violation => {
+            "no violation, but one was expected"
+        }
+        Conclusion::Violated(_) if description.expect_violation => "violation, as expected",
+        _ => conclusion.name(),
+    }
+}
+
+/// Returns the reasons for the conclusion and the errors of the harness. Findings of checkers are reported elsewhere.
+fn problems(result: &RunResult, conclusion: &Conclusion) -> Vec<String> {
+    let mut problems = conclusion.reasons();
+    if let Conclusion::Violated(_) = conclusion {
+        for report in &result.found {
+            problems.retain(|reason| !reason.starts_with(&format!("{}: ", report.checker)));
+        }
+        problems.extend(result.broken.iter().cloned());
+    }
+    problems
 }
 
 /// Prints the given lines of the history, truncated to fit a screen.
@@ -137,10 +217,9 @@ fn describe(report: &CheckerReport) -> String {
         Verdict::Unknown(why) => format!("unknown: {why}"),
         Verdict::Violated(findings) => {
             let first = findings.first().map_or("", |first| first.text.as_str());
-            let name = findings.first().map_or("", |first| first.name);
             format!(
-                "VIOLATED, {} findings, first {name}: {first}",
-                findings.len()
+                "VIOLATED, {}; first finding: {first}",
+                totals(findings, &report.figures)
             )
         }
     };
@@ -182,7 +261,7 @@ pub fn json(description: &RunDescription, result: &RunResult, conclusion: &Concl
     };
     json!({
         "verdict": conclusion.name(),
-        "exit_code": conclusion.exit_code(),
+        "exit_code": description.exit_code(conclusion),
         "reasons": conclusion.reasons(),
         "promise": result.expectation().name(),
         "workload": description.workload,
@@ -240,6 +319,7 @@ fn checker_json(report: &CheckerReport) -> Value {
         .collect();
     json!({
         "checker": report.checker,
+        "property": report.property,
         "verdict": verdict,
         "findings": findings,
         "lines": report.lines,

@@ -1,0 +1,136 @@
+//! Turns a finding into a sentence and the operations to draw.
+//!
+//! A specific sentence is used only if the history confirms each of its claims. Otherwise the sentence says no more
+//! than the checker did.
+
+use super::checked::Checked;
+use super::text::{grouped, plural, sentence};
+use super::{registers, sets};
+use crate::Finding;
+use crate::history::NEVER;
+
+/// The characters of a value in a bar.
+const VALUE_CHARACTERS: usize = 36;
+/// The number of a finding's operations that fit on one screen, next to a write that is added for context.
+const BARS_MAX: usize = 6;
+
+#[derive(Default)]
+pub(super) struct Proof {
+    pub sentence: String,
+    /// The key that all bars concern, if their labels leave it out.
+    pub key: Option<String>,
+    pub bars: Vec<Bar>,
+    /// The number of the finding's operations that have no bar.
+    pub omitted: usize,
+    /// The operation that completed last, and so exposed the violation.
+    pub culprit: Option<u32>,
+    /// A sentence below the drawing.
+    pub caption: Option<String>,
+    /// The acknowledged writes that were lost.
+    pub lost: Vec<u32>,
+}
+
+pub(super) struct Bar {
+    pub operation: u32,
+    pub label: String,
+    /// The operation's part in the violation.
+    pub role: Option<String>,
+}
+
+impl Proof {
+    pub fn of(checked: &Checked, finding: &Finding) -> Proof {
+        let mut indexes = finding.operations.clone();
+        indexes.sort_by_key(|index| {
+            let operation = checked.operation(*index);
+            if operation.ended == NEVER {
+                operation.invoked
+            } else {
+                operation.ended
+            }
+        });
+        indexes.dedup();
+        let mut proof = Proof {
+            omitted: indexes.len().saturating_sub(BARS_MAX),
+            culprit: indexes.last().copied(),
+            ..Proof::default()
+        };
+        for index in &indexes[proof.omitted..] {
+            proof.bar(checked, *index);
+        }
+        let specific = match checked.model.as_str() {
+            "register" | "cas-register" | "cas-register-kv" | "kv" => {
+                registers::explain(checked, finding, &mut proof)
+            }
+            "set-full" => sets::explain(checked, finding, &mut proof),
+            _ => None,
+        };
+        proof.sentence = specific.unwrap_or_else(|| proof.general_sentence(checked, finding));
+        proof
+    }
+
+    /// A long proof may not have been minimized, and then its last operation need not be a wrong one.
+    pub fn is_short(&self) -> bool {
+        self.omitted == 0
+    }
+
+    /// Returns the bar of an operation, and adds it if there is none.
+    pub fn bar(&mut self, checked: &Checked, operation: u32) -> &mut Bar {
+        let found = self.bars.iter().position(|bar| bar.operation == operation);
+        let index = found.unwrap_or_else(|| {
+            let label = checked.label(checked.operation(operation), VALUE_CHARACTERS);
+            self.bars.push(Bar {
+                operation,
+                label,
+                role: None,
+            });
+            self.bars.len() - 1
+        });
+        &mut self.bars[index]
+    }
+
+    fn general_sentence(&self, checked: &Checked, finding: &Finding) -> String {
+        let (name, count) = (finding.name, finding.operations.len());
+        let Some(culprit) = self.culprit.map(|index| checked.operation(index)) else {
+            return sentence(&format!(
+                "The history shows the anomaly “{name}”: {}",
+                finding.text
+            ));
+        };
+        let moment = checked.clock.moment(culprit);
+        if matches!(name, "not-linearizable" | "not linearizable") {
+            let key = self
+                .key
+                .as_ref()
+                .map_or(String::new(), |key| format!(" on key {key}"));
+            let (client, label) = (
+                checked.client(culprit),
+                self.bars
+                    .iter()
+                    .find(|bar| Some(bar.operation) == self.culprit)
+                    .map_or("", |bar| &bar.label),
+            );
+            return match count {
+                1 => format!(
+                    "No order of the operations{key} explains “{label}”, which {client} completed at {moment}."
+                ),
+                _ => format!(
+                    "No order explains the results of {}{key}. The last of them is “{label}”, which {client} completed at {moment}.",
+                    plural(count, "operation")
+                ),
+            };
+        }
+        let cases = match checked
+            .result
+            .figures
+            .iter()
+            .find(|(figure, _)| *figure == name)
+        {
+            Some((_, total @ 2..)) => format!(" {} times. One case", grouped(*total as usize)),
+            _ => String::new(),
+        };
+        sentence(&format!(
+            "The history shows the anomaly “{name}”{cases}: {}",
+            finding.text
+        ))
+    }
+}
