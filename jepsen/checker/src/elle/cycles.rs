@@ -44,8 +44,8 @@ struct Search<'a> {
 pub(super) fn find(transactions: &Transactions, dependencies: &Dependencies, report: &mut Report) {
     let full = &dependencies.graph;
     let orders: &[Mask] = match dependencies.consistency {
-        Consistency::Serializable => &[0],
         Consistency::StrictSerializable => &[0, PROCESS, PROCESS | REALTIME],
+        _ => &[0],
     };
     let mut index_of = vec![0; full.nodes()];
     // For each node, the shapes found in its components so far, as bits indexed like `SHAPES`.

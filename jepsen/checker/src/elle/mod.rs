@@ -37,6 +37,34 @@ pub enum Consistency {
     /// In addition, that order respects real time.
     #[default]
     StrictSerializable,
+    /// Each transaction reads one snapshot, which may be stale, and concurrent transactions write different keys.
+    SnapshotIsolation,
+    /// Each read sees committed data, which may be stale, and its own transaction's appends.
+    ReadCommitted,
+}
+
+impl Consistency {
+    /// Returns the level's name for use in a sentence.
+    pub fn property(self) -> &'static str {
+        match self {
+            Consistency::Serializable => "serializability",
+            Consistency::StrictSerializable => "strict serializability",
+            Consistency::SnapshotIsolation => "snapshot isolation",
+            Consistency::ReadCommitted => "read committed",
+        }
+    }
+
+    /// Returns the names of the positive and the negative verdict.
+    pub fn words(self) -> (&'static str, &'static str) {
+        match self {
+            // Scripts rely on these words at both levels.
+            Consistency::Serializable | Consistency::StrictSerializable => {
+                ("linearizable", "not-linearizable")
+            }
+            Consistency::SnapshotIsolation => ("snapshot-isolation", "not-snapshot-isolation"),
+            Consistency::ReadCommitted => ("read-committed", "not-read-committed"),
+        }
+    }
 }
 
 /// The anomalies, the most severe first: corrupt data, write cycles, anomalies that involve reads, and those that need
