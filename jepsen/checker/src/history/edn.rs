@@ -1,59 +1,60 @@
 //! Parses EDN as Jepsen writes histories: a collection of maps, or a sequence of maps.
 //!
-//! Source of the grammar: github.com/edn-format/edn. Fields that a history does not need are parsed and dropped.
-//! Invalid EDN is rejected with its line number.
+//! Source of the grammar: github.com/edn-format/edn. Invalid EDN is rejected with its line number.
 
-use super::event::{Event, InputError, Type};
-use super::text::{TOKEN_BYTES_MAX, Text};
+use super::event::InputError;
+use super::number;
+use super::record::{Record, Records};
+use super::source::Source;
+use super::text::{DEPTH_MAX, TOKEN_BYTES_MAX, Text};
 use super::value::Value;
 use std::io::Read;
-use std::sync::Arc;
 
-/// The maximum nesting depth, so that hostile input cannot overflow the stack.
-const DEPTH_MAX: usize = 200;
-
-/// The maximum number of interned function names. A history has only a few.
-const NAMES_MAX: usize = 64;
+/// Returns the first value of `text`, if there is one, and the text after it.
+pub(super) fn split_value(text: &str) -> Result<(Option<Value>, &str), InputError> {
+    let mut edn = Edn::of_text(Text::of_slice(text.as_bytes()));
+    let value = edn.next_value()?;
+    Ok((value, &text[text.len() - edn.text.remaining()..]))
+}
 
 pub struct Edn<R> {
     text: Text<R>,
     /// True if strings have no escapes, so that a backslash is literal (`kv-txt`).
     plain_strings: bool,
-    /// The nesting depth of `#_` discards.
-    discards: usize,
     token: Vec<u8>,
 }
 
 impl<R: Read> Edn<R> {
     pub fn new(input: R) -> Edn<R> {
+        Edn::of_text(Text::new(input))
+    }
+
+    fn of_text(text: Text<R>) -> Edn<R> {
         Edn {
-            text: Text::new(input),
+            text,
             plain_strings: false,
-            discards: 0,
             token: Vec::new(),
         }
     }
 
     /// Returns the next value, or `None` at the end of the input.
     pub fn next_value(&mut self) -> Result<Option<Value>, InputError> {
-        match self.skip_space()? {
+        match self.skip_space(0)? {
             None => Ok(None),
             Some(_) => self.value(0).map(Some),
         }
     }
 
     /// Skips whitespace, commas, comments and values discarded by `#_`. Returns the next byte.
-    fn skip_space(&mut self) -> Result<Option<u8>, InputError> {
+    fn skip_space(&mut self, depth: usize) -> Result<Option<u8>, InputError> {
         loop {
             match self.text.peek()? {
                 Some(b' ' | b'\t' | b'\n' | b'\r' | b',' | 0x0c) => self.text.skip(),
-                Some(b';') => while !matches!(self.text.take()?, None | Some(b'\n')) {},
+                Some(b';') => while !matches!(self.text.take()?, None | Some(b'\n' | b'\r')) {},
                 Some(b'#') if self.text.second()? == Some(b'_') => {
                     self.text.skip();
                     self.text.skip();
-                    self.discards += 1;
-                    self.value(self.discards)?;
-                    self.discards -= 1;
+                    self.value(depth + 1)?;
                 }
                 other => return Ok(other),
             }
@@ -62,25 +63,23 @@ impl<R: Read> Edn<R> {
 
     fn value(&mut self, depth: usize) -> Result<Value, InputError> {
         if depth > DEPTH_MAX {
-            return self.text.wrong(format!(
-                "more than {DEPTH_MAX} collections within each other"
-            ));
+            return self.text.too_deep();
         }
-        let Some(byte) = self.skip_space()? else {
-            return self.text.wrong("the input ends where a value is due");
+        let Some(byte) = self.skip_space(depth)? else {
+            return self.text.wrong("the input is truncated: expected a value");
         };
         match byte {
-            b'"' => self.string(),
+            b'"' => self
+                .text
+                .string(!self.plain_strings, &mut self.token)
+                .map(Value::text),
             b':' => {
                 self.text.skip();
                 Ok(Value::Keyword(self.token()?.into()))
             }
             b'[' => self.collection(b']', depth).map(Value::List),
             b'(' => self.collection(b')', depth).map(Value::List),
-            b'{' => {
-                let elements = self.collection(b'}', depth)?;
-                self.pairs(elements)
-            }
+            b'{' => Value::unique_map(self.pairs(depth)?).or_else(|what| self.text.wrong(what)),
             b'#' => {
                 self.text.skip();
                 self.dispatched(depth)
@@ -99,7 +98,8 @@ impl<R: Read> Edn<R> {
     /// Parses the form after a `#`.
     fn dispatched(&mut self, depth: usize) -> Result<Value, InputError> {
         match self.text.peek()? {
-            Some(b'{') => self.collection(b'}', depth).map(Value::set),
+            Some(b'{') => Value::unique_set(self.collection(b'}', depth)?)
+                .or_else(|what| self.text.wrong(what)),
             Some(b'#') => {
                 self.text.skip();
                 let number = match self.token()? {
@@ -107,7 +107,7 @@ impl<R: Read> Edn<R> {
                     "-Inf" => f64::NEG_INFINITY,
                     "NaN" => f64::NAN,
                     other => {
-                        let what = format!("##{other} is no value");
+                        let what = format!("##{other} is not a value");
                         return self.text.wrong(what);
                     }
                 };
@@ -126,7 +126,7 @@ impl<R: Read> Edn<R> {
         self.text.skip();
         let mut elements = Vec::new();
         loop {
-            match self.element(close)? {
+            match self.element(close, depth)? {
                 None => {
                     let what = format!("a collection that line {from} opens is not closed");
                     return self.text.wrong(what);
@@ -139,8 +139,8 @@ impl<R: Read> Edn<R> {
 
     /// Returns whether another element follows, or consumes `close` and returns false. Returns `None` at the end of the
     /// input.
-    fn element(&mut self, close: u8) -> Result<Option<bool>, InputError> {
-        match self.skip_space()? {
+    fn element(&mut self, close: u8, depth: usize) -> Result<Option<bool>, InputError> {
+        match self.skip_space(depth)? {
             None => Ok(None),
             Some(byte) if byte == close => {
                 self.text.skip();
@@ -150,7 +150,8 @@ impl<R: Read> Edn<R> {
         }
     }
 
-    fn pairs(&mut self, elements: Vec<Value>) -> Result<Value, InputError> {
+    fn pairs(&mut self, depth: usize) -> Result<Vec<(Value, Value)>, InputError> {
+        let elements = self.collection(b'}', depth)?;
         if elements.len() % 2 == 1 {
             return self.text.wrong("a map with a key and no value");
         }
@@ -159,61 +160,7 @@ impl<R: Read> Edn<R> {
         while let (Some(key), Some(value)) = (elements.next(), elements.next()) {
             pairs.push((key, value));
         }
-        Ok(Value::map(pairs))
-    }
-
-    fn string(&mut self) -> Result<Value, InputError> {
-        let from = self.text.line();
-        self.text.skip();
-        self.token.clear();
-        let plain = self.plain_strings;
-        loop {
-            let stop = |byte| byte == b'"' || (byte == b'\\' && !plain);
-            self.text
-                .take_until(stop, &mut self.token, TOKEN_BYTES_MAX)?;
-            match self.text.take()? {
-                None => {
-                    let what = format!("a string that line {from} opens is not closed");
-                    return self.text.wrong(what);
-                }
-                Some(b'"') => break,
-                Some(_) => self.escape()?,
-            }
-        }
-        Ok(Value::Text(self.utf8()?.into()))
-    }
-
-    fn escape(&mut self) -> Result<(), InputError> {
-        let c = match self.text.take()? {
-            Some(b'n') => '\n',
-            Some(b't') => '\t',
-            Some(b'r') => '\r',
-            Some(b'b') => '\u{8}',
-            Some(b'f') => '\u{c}',
-            Some(byte @ (b'"' | b'\\' | b'/' | b'\'')) => byte as char,
-            Some(b'u') => self.four_digits()?,
-            _ => return self.text.wrong("an escape that EDN does not have"),
-        };
-        let mut bytes = [0; 4];
-        self.token
-            .extend_from_slice(c.encode_utf8(&mut bytes).as_bytes());
-        Ok(())
-    }
-
-    /// Parses the digits of `\uXXXX`. Half of a surrogate pair becomes the replacement character.
-    fn four_digits(&mut self) -> Result<char, InputError> {
-        let mut code = 0;
-        for _ in 0..4 {
-            let digit = self
-                .text
-                .take()?
-                .and_then(|byte| (byte as char).to_digit(16));
-            let Some(digit) = digit else {
-                return self.text.wrong("\\u without four hexadecimal digits");
-            };
-            code = code * 16 + digit;
-        }
-        Ok(char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER))
+        Ok(pairs)
     }
 
     fn character(&mut self) -> Result<Value, InputError> {
@@ -225,7 +172,7 @@ impl<R: Read> Edn<R> {
         }
         self.text
             .take_until(ends_token, &mut self.token, TOKEN_BYTES_MAX)?;
-        let name = self.utf8()?;
+        let name = self.text.utf8(&self.token)?;
         let c = match name {
             "newline" => Some('\n'),
             "return" => Some('\r'),
@@ -237,12 +184,12 @@ impl<R: Read> Edn<R> {
             _ => name
                 .strip_prefix('u')
                 .and_then(|digits| u32::from_str_radix(digits, 16).ok())
-                .map(|code| char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER)),
+                .and_then(char::from_u32),
         };
         match c {
             Some(c) => Ok(Value::Char(c)),
             None => {
-                let what = format!("\\{name} is no character");
+                let what = format!("\\{name} is not a character");
                 self.text.wrong(what)
             }
         }
@@ -256,14 +203,7 @@ impl<R: Read> Edn<R> {
         if self.token.is_empty() {
             return self.text.wrong("a name is missing");
         }
-        self.utf8()
-    }
-
-    fn utf8(&self) -> Result<&str, InputError> {
-        match std::str::from_utf8(&self.token) {
-            Ok(text) => Ok(text),
-            Err(_) => self.text.wrong("bytes that are no UTF-8"),
-        }
+        self.text.utf8(&self.token)
     }
 }
 
@@ -297,198 +237,105 @@ fn atom(token: &str) -> Result<Value, String> {
     if !digits.starts_with(|c: char| c.is_ascii_digit()) {
         return Ok(Value::Symbol(token.into()));
     }
-    if let Ok(number) = token.strip_suffix('N').unwrap_or(token).parse() {
-        return Ok(Value::Int(number));
-    }
-    let is_integer = digits
-        .trim_end_matches('N')
-        .bytes()
-        .all(|byte| byte.is_ascii_digit());
-    if !is_integer && let Ok(number) = token.strip_suffix('M').unwrap_or(token).parse::<f64>() {
-        return Ok(Value::Float(number.to_bits()));
-    }
-    // A number beyond 64 bits, a ratio or a number in another base keeps its text, which suffices to compare numbers of
-    // one kind.
-    if digits
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || byte == b'/')
-    {
-        return Ok(Value::Symbol(token.into()));
-    }
-    Err(format!("'{token}' is no number"))
+    let parsed = match token.strip_suffix('M') {
+        Some(integer) if !integer.contains(['.', 'e', 'E']) => {
+            number::parse(&format!("{integer}.0"))
+        }
+        Some(decimal) => number::parse(decimal),
+        None => number::parse(token.strip_suffix('N').unwrap_or(token)),
+    };
+    // Clojure also prints ratios, and the addresses of objects in hexadecimal. Both keep their text.
+    let is_verbatim = || {
+        digits.contains(['/', 'x', 'X', 'r'])
+            && digits
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'/')
+    };
+    parsed
+        .or_else(|| is_verbatim().then(|| Value::Symbol(token.into())))
+        .ok_or_else(|| format!("{token:?} is not a valid number"))
 }
 
-/// The events of a history in EDN.
-pub struct EdnEvents<R> {
+/// The maps of a history in EDN.
+pub(super) struct EdnRecords<R> {
     edn: Edn<R>,
     /// The closing delimiter of the collection around the maps, or `None` for a bare sequence of maps.
     close: Option<u8>,
     /// True once the opening delimiter or the first map has been read.
     begun: bool,
-    /// True once the closing delimiter has been read.
-    ended: bool,
-    /// The interned function names.
-    names: Vec<Arc<str>>,
 }
 
-impl<R: Read> EdnEvents<R> {
-    pub fn new(input: R) -> EdnEvents<R> {
-        EdnEvents {
+impl<R: Read> EdnRecords<R> {
+    pub fn new(input: R) -> EdnRecords<R> {
+        EdnRecords {
             edn: Edn::new(input),
             close: None,
             begun: false,
-            ended: false,
-            names: Vec::new(),
         }
     }
 
-    /// One map a line, strings without escapes.
-    pub fn kv_txt(input: R) -> EdnEvents<R> {
-        let mut events = EdnEvents::new(input);
-        events.edn.plain_strings = true;
-        events
-    }
-
-    fn next_event(&mut self) -> Result<Option<Event>, InputError> {
-        loop {
-            let Some(byte) = self.edn.skip_space()? else {
-                return self.at_end();
-            };
-            if self.ended {
-                return self
-                    .edn
-                    .text
-                    .wrong("something follows the collection of operations");
-            }
-            match byte {
-                b'[' | b'(' if !self.begun => {
-                    self.close = Some(if byte == b'[' { b']' } else { b')' });
-                    self.edn.text.skip();
-                    self.begun = true;
-                }
-                b'{' => {
-                    self.begun = true;
-                    if let Some(event) = self.event()? {
-                        return Ok(Some(event));
-                    }
-                }
-                b'#' => self.tag()?,
-                byte if Some(byte) == self.close => {
-                    self.edn.text.skip();
-                    self.ended = true;
-                }
-                _ => return self.edn.text.wrong("a map with an operation is due here"),
-            }
-        }
-    }
-
-    fn at_end(&mut self) -> Result<Option<Event>, InputError> {
-        if self.close.is_some() && !self.ended {
-            return self
-                .edn
-                .text
-                .wrong("the collection of operations is not closed");
-        }
-        Ok(None)
-    }
-
-    /// Skips a `#tag` before a map or before the whole collection.
-    fn tag(&mut self) -> Result<(), InputError> {
-        self.edn.text.skip();
-        self.edn.token().map(|_| ())
-    }
-
-    /// Parses one map. Returns `None` if it is not a client's operation.
-    fn event(&mut self) -> Result<Option<Event>, InputError> {
-        let line = self.edn.text.line();
-        self.edn.text.skip();
-        let (mut process, mut kind, mut f) = (None, None, None);
-        let (mut key, mut value, mut time_ns) = (None, Value::Nil, None);
-        loop {
-            match self.edn.element(b'}')? {
-                None => {
-                    return self
-                        .edn
-                        .text
-                        .wrong(format!("the map that line {line} opens is not closed"));
-                }
-                Some(false) => break,
-                Some(true) => {}
-            }
-            let name = self.edn.value(1)?;
-            if self.edn.skip_space()? == Some(b'}') {
-                return self.edn.text.wrong("a map with a key and no value");
-            }
-            let content = self.edn.value(1)?;
-            let Value::Keyword(name) = name else { continue };
-            match &*name {
-                "process" => process = Some(content),
-                "type" => kind = Some(content),
-                "f" => f = Some(content),
-                "key" => key = Some(content),
-                "value" => value = content,
-                "time" => time_ns = content.as_int(),
-                _ => {}
-            }
-        }
-        let process = match process {
-            Some(Value::Int(process)) => process,
-            // The process is the nemesis or another part of the harness.
-            Some(Value::Keyword(_) | Value::Nil) => return Ok(None),
-            Some(other) => {
-                let what = format!("process {other} is no whole number");
-                return Err(InputError::at(line, what));
-            }
-            None => return Err(InputError::at(line, "an operation without :process")),
-        };
-        let kind = match kind
-            .as_ref()
-            .map(|kind| (kind, kind.name().and_then(Type::parse)))
-        {
-            Some((_, Some(kind))) => kind,
-            Some((other, None)) => {
-                let what = format!(":type {other} is none of :invoke, :ok, :fail, :info");
-                return Err(InputError::at(line, what));
-            }
-            None => return Err(InputError::at(line, "an operation without :type")),
-        };
-        let Some(f) = f.as_ref().and_then(Value::name).map(|f| self.intern(f)) else {
-            return Err(InputError::at(line, "an operation without :f"));
-        };
-        Ok(Some(Event {
-            process,
-            kind,
-            f,
-            key,
-            value,
-            time_ns,
-            line,
-        }))
-    }
-
-    fn intern(&mut self, name: &str) -> Arc<str> {
-        if let Some(interned) = self.names.iter().find(|interned| &***interned == name) {
-            return interned.clone();
-        }
-        let interned: Arc<str> = name.into();
-        if self.names.len() < NAMES_MAX {
-            self.names.push(interned.clone());
-        }
-        interned
+    /// Reads strings without escapes.
+    pub fn kv_txt(input: R) -> EdnRecords<R> {
+        let mut records = EdnRecords::new(input);
+        records.edn.plain_strings = true;
+        records
     }
 }
 
-impl<R: Read> Iterator for EdnEvents<R> {
-    type Item = Result<Event, InputError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.next_event().transpose()
+impl<R: Read> Records for EdnRecords<R> {
+    fn next_record(&mut self, source: &mut Source) -> Result<Option<Record>, InputError> {
+        let edn = &mut self.edn;
+        while edn
+            .text
+            .peek()?
+            .is_some_and(|byte| byte.is_ascii_whitespace())
+        {
+            edn.text.skip();
+        }
+        if !self.begun && edn.text.peek()?.is_some() && edn.skip_space(0)?.is_none() {
+            source.notice("comments", 1);
+        }
+        // A tag such as `#jepsen.history.Op` may precede a map or the collection.
+        let mut tagged = false;
+        loop {
+            match edn.skip_space(0)? {
+                Some(b'{') => {
+                    self.begun = true;
+                    return Record::new(edn.text.line(), edn.pairs(0)?).map(Some);
+                }
+                Some(open @ (b'[' | b'(')) if !self.begun => {
+                    self.close = Some(if open == b'[' { b']' } else { b')' });
+                    (self.begun, tagged) = (true, false);
+                    edn.text.skip();
+                }
+                Some(b'#') => {
+                    edn.text.skip();
+                    edn.token()?;
+                    tagged = true;
+                }
+                end if end == self.close && !tagged => break,
+                None => {
+                    return edn
+                        .text
+                        .wrong("the input is truncated: expected a map or a closing bracket");
+                }
+                Some(_) => return edn.text.wrong("expected a map with an operation"),
+            }
+        }
+        edn.text.take()?;
+        match edn.skip_space(0)? {
+            None => Ok(None),
+            Some(_) => edn
+                .text
+                .wrong("unexpected text after the collection of operations"),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::history::{Event, Format, read::read_from};
 
     fn one(text: &str) -> Result<Value, InputError> {
         Edn::new(text.as_bytes()).next_value().map(Option::unwrap)
@@ -510,7 +357,7 @@ mod tests {
             "#{1 2}",
             "{:a 1, :b [2]}",
             "#inst \"2026\"",
-            "123456789012345678901234567890N",
+            "123456789012345678901234567890",
             "22/7",
             "##Inf",
         ] {
@@ -545,13 +392,15 @@ mod tests {
             one(&"[".repeat(100_000))
                 .unwrap_err()
                 .what
-                .contains("within each other")
+                .contains("nested")
         );
         assert!(Edn::new(&b"\"\xff\""[..]).next_value().is_err());
     }
 
     fn events(text: &str) -> Result<Vec<Event>, InputError> {
-        EdnEvents::new(text.as_bytes()).collect()
+        read_from(std::io::Cursor::new(text.to_string()), Some(Format::Edn))?
+            .1
+            .collect()
     }
 
     #[test]

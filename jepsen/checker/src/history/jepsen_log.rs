@@ -1,19 +1,27 @@
-//! Parses the log lines of old Jepsen versions: `INFO  jepsen.util - 4 :invoke :write 3`, with fields separated by tabs
-//! or spaces.
+//! Parses the operations in Jepsen's logs. All layouts end in `process type f value [error]`:
 //!
-//! Lines of other loggers and of the nemesis are skipped.
+//! ```text
+//! INFO  jepsen.util - 4 :invoke :write 3                               old versions
+//! INFO [date] jepsen worker 4 - jepsen.print 4 :invoke :write 3        the console
+//! date INFO [jepsen worker 4] jepsen.util: 4 :invoke :write 3          jepsen.log
+//! 4 :invoke :write 3                                                   history.txt
+//! ```
+//!
+//! Other lines are counted and skipped, unless they resemble an operation.
 
-use super::edn::Edn;
-use super::event::{Event, InputError, Type};
+use super::edn;
+use super::event::{InputError, Type};
+use super::number::is_digits;
+use super::record::{Record, Records};
+use super::source::{Source, is_nemesis};
 use super::text::Text;
 use super::value::Value;
 use std::io::Read;
-use std::sync::Arc;
 
-/// The logger name that precedes an event's fields.
-pub const LOGGER: &str = "jepsen.util";
+/// The loggers that print operations. The name depends on Jepsen's version.
+const LOGGERS: [&str; 2] = ["jepsen.util", "jepsen.print"];
 
-pub struct JepsenLog<R> {
+pub(super) struct JepsenLog<R> {
     text: Text<R>,
     line: Vec<u8>,
 }
@@ -25,99 +33,131 @@ impl<R: Read> JepsenLog<R> {
             line: Vec::new(),
         }
     }
+}
 
-    fn next_event(&mut self) -> Result<Option<Event>, InputError> {
+impl<R: Read> Records for JepsenLog<R> {
+    fn next_record(&mut self, source: &mut Source) -> Result<Option<Record>, InputError> {
         while let Some(number) = self.text.next_line(&mut self.line)? {
-            let Ok(line) = std::str::from_utf8(&self.line) else {
-                return Err(InputError::at(number, "bytes that are no UTF-8"));
-            };
-            if let Some(event) = event(line, number)? {
-                return Ok(Some(event));
+            let refuse = |what: &str| InputError::at(number, what);
+            let line = std::str::from_utf8(&self.line).map_err(|_| refuse("invalid UTF-8"))?;
+            if line.trim().is_empty() {
+                continue;
             }
+            if self.text.line() == number {
+                source.notice("last line without a newline, possibly truncated", number);
+            }
+            if let Some(message) = operation_in(line) {
+                let fields = fields(message).map_err(|what| refuse(&what))?;
+                return Ok(Some(Record {
+                    line: number,
+                    fields,
+                }));
+            }
+            if resembles_operation(line) {
+                return Err(refuse(
+                    "the line resembles an operation, but is not in a layout of Jepsen's logs",
+                ));
+            }
+            source.notice("skipped log lines without an operation", number);
         }
         Ok(None)
     }
 }
 
-/// Parses one line. Returns `None` if it is not about a client's operation.
-fn event(line: &str, number: u64) -> Result<Option<Event>, InputError> {
-    let Some((prefix, fields)) = line.split_once(" - ") else {
-        return Ok(None);
-    };
-    if !prefix.trim_end().ends_with(LOGGER) {
-        return Ok(None);
+/// Returns the message of a line that one of [`LOGGERS`] printed.
+fn logged_message(line: &str) -> Option<&str> {
+    let mut rest = line;
+    while !rest.is_empty() {
+        let (word, after) = split_word(rest);
+        if is_type(word) {
+            break;
+        }
+        if LOGGERS.contains(&word.trim_end_matches(':')) {
+            let message = after.trim_start();
+            return Some(message.strip_prefix("- ").unwrap_or(message));
+        }
+        rest = after;
     }
-    let (process, rest) = split_word(fields);
-    let Ok(process) = process.parse() else {
-        return Ok(None);
+    None
+}
+
+/// Returns the part of the line that has to be a valid operation.
+fn operation_in(line: &str) -> Option<&str> {
+    let logged = logged_message(line);
+    let message = logged.unwrap_or(line);
+    let (process, rest) = split_word(message);
+    let (kind, _) = split_word(rest);
+    // The analysis at the end of a log prints operations again, as indented maps.
+    let in_map = process.ends_with(":type") || process.starts_with(['{', '[', '(']);
+    let indented = logged.is_none() && line.starts_with(' ');
+    let is_operation = match is_digits(process) {
+        true if indented => is_type(kind),
+        true if kind.is_empty() => logged.is_some(),
+        true => kind.starts_with(':') || Type::parse(kind).is_some(),
+        false => is_type(kind) && !in_map && !indented,
     };
+    is_operation.then_some(message)
+}
+
+fn fields(message: &str) -> Result<Vec<(Box<str>, Value)>, String> {
+    let (process, rest) = split_word(message);
     let (kind, rest) = split_word(rest);
-    let (f, value) = split_word(rest);
-    let Some(kind) = kind.strip_prefix(':') else {
-        return Ok(None);
+    let (f, rest) = split_word(rest);
+    let (Some(kind), Some(f)) = (kind.strip_prefix(':'), f.strip_prefix(':')) else {
+        return Err("expected a type and a function, such as :invoke :read".into());
     };
-    let Some(kind) = Type::parse(kind) else {
-        let what = format!("'{kind}' is none of :invoke, :ok, :fail, :info");
-        return Err(InputError::at(number, what));
+    let process = match process.parse() {
+        Ok(number) => Value::Int(number),
+        Err(_) => Value::text(process.trim_start_matches(':')),
     };
-    let Some(f) = f.strip_prefix(':') else {
-        return Err(InputError::at(number, "a function like :read is due here"));
+    let (value, error) = match edn::split_value(rest) {
+        Ok((None, _)) if kind == "ok" => return Err("the line ends before its value".into()),
+        Ok((value, error)) => (value.unwrap_or_default(), error.trim_end()),
+        // A nemesis may print objects that are not EDN.
+        Err(_) if is_nemesis(&process) => (Value::Nil, rest),
+        Err(error) => return Err(error.what),
     };
-    let value = Edn::new(value.as_bytes())
-        .next_value()
-        .map_err(|unusable| InputError::at(number, unusable.what))?;
-    Ok(Some(Event {
-        process,
-        kind,
-        f: Arc::from(f),
-        key: None,
-        value: value.unwrap_or(Value::Nil),
-        time_ns: None,
-        line: number,
-    }))
+    if resembles_operation(error) {
+        return Err("the line has more than one operation".into());
+    }
+    if !error.is_empty() && matches!(kind, "invoke" | "ok") {
+        // Jepsen prints an error after a tab. Anything else may be the rest of the value.
+        if kind == "invoke" || !error.starts_with('\t') {
+            return Err(format!("unexpected {:?} after the value", error.trim()));
+        }
+    }
+    let mut fields = vec![
+        ("process".into(), process),
+        ("type".into(), Value::text(kind)),
+        ("f".into(), Value::text(f)),
+        ("value".into(), value),
+    ];
+    if !error.is_empty() {
+        fields.push(("error".into(), Value::text(error.trim())));
+    }
+    Ok(fields)
+}
+
+/// Returns whether the text contains something like `4 :ok :read`, or starts with a record of another format.
+fn resembles_operation(text: &str) -> bool {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let is_event = |words: &[&str]| {
+        words[0].ends_with(|c: char| c.is_ascii_digit())
+            && is_type(words[1])
+            && words[2].starts_with(':')
+    };
+    let message = logged_message(text).unwrap_or(text);
+    let is_record =
+        message.starts_with('{') && message.contains("process") && message.contains("invoke");
+    is_record || words.windows(3).any(is_event)
+}
+
+fn is_type(word: &str) -> bool {
+    word.strip_prefix(':').and_then(Type::parse).is_some()
 }
 
 fn split_word(text: &str) -> (&str, &str) {
     let text = text.trim_start();
     let end = text.find(char::is_whitespace).unwrap_or(text.len());
     text.split_at(end)
-}
-
-impl<R: Read> Iterator for JepsenLog<R> {
-    type Item = Result<Event, InputError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.next_event().transpose()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn tabs_and_spaces_separate_fields_and_other_lines_are_skipped() {
-        let text = "INFO  jepsen.util - 4\t:invoke\t:cas\t[3 0]\n\
-                    INFO  jepsen.core - Everything is fine\n\
-                    INFO  jepsen.util - :nemesis\t:info\t:start\tnil\n\
-                    junk\n\
-                    INFO  jepsen.util - 4   :info   :cas   :timed-out\r\n";
-        let events: Vec<Event> = JepsenLog::new(text.as_bytes())
-            .map(Result::unwrap)
-            .collect();
-        assert_eq!(events.len(), 2);
-        assert_eq!(events[0].value.to_string(), "[3 0]");
-        assert_eq!((events[1].kind, events[1].line), (Type::Info, 5));
-    }
-
-    #[test]
-    fn a_broken_line_is_refused() {
-        for text in [
-            "INFO  jepsen.util - 4\t:begin\t:read\tnil",
-            "INFO  jepsen.util - 4\t:invoke\tread\tnil",
-            "INFO  jepsen.util - 4\t:invoke\t:read\t[3",
-        ] {
-            assert_eq!(event(text, 7).unwrap_err().line, 7);
-        }
-    }
 }

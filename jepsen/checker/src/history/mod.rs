@@ -1,19 +1,30 @@
 //! Histories: the operations that clients invoked and their outcomes, from Understudy or from any other system.
 //!
-//! [`read()`] parses several formats into a stream of [`Event`]s, and [`Operations`] pairs invocations with completions.
-//! Nothing here checks a history.
+//! A parser for each syntax yields records. One decoder gives their fields a meaning, and either reports or refuses
+//! everything that it does not use. [`History`] holds the resulting operations with that report. [`read()`] yields only
+//! the [`Event`]s, which [`Operations`] pairs. Nothing here checks a history.
 
+mod decode;
 pub mod edn;
 pub mod event;
-pub mod jepsen_log;
-pub mod json_lines;
+mod jepsen_log;
+pub mod json;
+mod load;
+mod number;
 pub mod operation;
+mod order;
 pub mod read;
+mod record;
+mod source;
 pub mod text;
 pub mod value;
 pub mod write;
 
 pub use event::{Event, InputError};
+pub use load::{History, ReadOptions};
+pub use number::TimeUnit;
 pub use operation::{NEVER, Operation, Operations, Outcome};
+pub use order::{Disagreement, Order};
 pub use read::{Format, read};
+pub use source::{NemesisEvent, Notice, Remark, Source};
 pub use value::Value;

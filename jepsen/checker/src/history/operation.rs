@@ -43,7 +43,7 @@ pub struct Operation {
 }
 
 /// All operations of a history, in order of invocation.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub struct Operations {
     pub all: Vec<Operation>,
     /// The function names.
@@ -68,13 +68,15 @@ impl Operations {
         &self.names[operation.f as usize]
     }
 
-    fn add(&mut self, event: Event, open: &mut FxHashMap<i64, usize>) -> Result<(), InputError> {
+    /// Adds an event. Returns the event index of its operation's invocation, or `None` if it belongs to no operation.
+    pub(super) fn add(
+        &mut self,
+        event: Event,
+        open: &mut FxHashMap<i64, usize>,
+    ) -> Result<Option<u32>, InputError> {
         let at = self.events;
-        if at == NEVER - 1 {
-            return Err(InputError::at(event.line, "more than 4,294,967,294 events"));
-        }
-        self.events += 1;
-        let f = self.number_of(&event)?;
+        self.count_events(1, event.line)?;
+        let f = self.number_of(&event.f, event.line)?;
         let process = event.process;
         if event.kind == Type::Invoke {
             if let Some(earlier) = open.insert(process, self.all.len()) {
@@ -98,12 +100,12 @@ impl Operations {
                 time_ns: event.time_ns,
                 end_time_ns: None,
             });
-            return Ok(());
+            return Ok(Some(at));
         }
         let Some(index) = open.remove(&process) else {
             // Jepsen writes `info` lines for what its harness does in a client's name.
             if event.kind == Type::Info {
-                return Ok(());
+                return Ok(None);
             }
             let what = format!("process {process} ends an operation that it did not invoke");
             return Err(InputError::at(event.line, what));
@@ -117,9 +119,13 @@ impl Operations {
             return Err(InputError::at(event.line, what));
         }
         if operation.key.is_some() && event.key.is_some() && operation.key != event.key {
-            let what = format!("another key than line {} names", operation.line);
+            let what = format!(
+                "the key differs from that of the invocation in line {}",
+                operation.line
+            );
             return Err(InputError::at(event.line, what));
         }
+        operation.key = operation.key.take().or(event.key);
         operation.end_line = event.line;
         operation.end_time_ns = event.time_ns;
         match event.kind {
@@ -131,20 +137,25 @@ impl Operations {
             Type::Fail => operation.outcome = Outcome::Failed,
             Type::Info | Type::Invoke => {}
         }
-        Ok(())
+        Ok(Some(operation.invoked))
     }
 
-    fn number_of(&mut self, event: &Event) -> Result<u16, InputError> {
-        if let Some(index) = self.names.iter().position(|name| *name == event.f) {
+    pub(super) fn count_events(&mut self, count: u32, line: u64) -> Result<(), InputError> {
+        self.events = self.events.saturating_add(count);
+        match self.events {
+            NEVER => Err(InputError::at(line, "more than 4,294,967,294 events")),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn number_of(&mut self, f: &Arc<str>, line: u64) -> Result<u16, InputError> {
+        if let Some(index) = self.names.iter().position(|name| name == f) {
             return Ok(index as u16);
         }
         if self.names.len() >= 1_000 {
-            return Err(InputError::at(
-                event.line,
-                "more than 1,000 different functions",
-            ));
+            return Err(InputError::at(line, "more than 1,000 different functions"));
         }
-        self.names.push(event.f.clone());
+        self.names.push(f.clone());
         Ok((self.names.len() - 1) as u16)
     }
 }

@@ -1,10 +1,14 @@
 //! Reads a history from a file or standard input, plain or gzip, in a format that is given or detected from the
 //! content.
 
-use super::edn::EdnEvents;
+use super::decode::Decoder;
+use super::edn::EdnRecords;
 use super::event::{Event, InputError};
-use super::jepsen_log::{self, JepsenLog};
-use super::json_lines::JsonLines;
+use super::jepsen_log::JepsenLog;
+use super::json::Json;
+use super::load::ReadOptions;
+use super::record::Records;
+use super::text::Text;
 use std::fs::File;
 use std::io::{Cursor, Read};
 use std::path::Path;
@@ -18,11 +22,12 @@ const GZIP: [u8; 2] = [0x1f, 0x8b];
 pub enum Format {
     /// Maps in EDN, as Jepsen writes them: in one collection or one after the other
     Edn,
-    /// Log lines of an old Jepsen: INFO  jepsen.util - 4 :invoke :write 3
+    /// Jepsen's console output, jepsen.log or history.txt
     JepsenLog,
     /// One EDN map a line with :key and :value, strings without escapes (porcupine's kv tests)
     KvTxt,
-    /// Our own: one JSON object a line with process, type, f, value, and key and time where they apply
+    /// JSON objects: one per line, or in one array
+    #[value(alias = "json")]
     Jsonl,
 }
 
@@ -39,21 +44,45 @@ impl Format {
 
 pub type Events = Box<dyn Iterator<Item = Result<Event, InputError>>>;
 
-/// Returns the format and the events of `path`, where `-` is standard input.
+/// Returns the format and the events of `path`, where `-` is standard input, in the order of the lines.
+/// [`History::read`](super::History::read) also reports unused input, compares times, and reads call and return times.
 pub fn read(path: &Path, format: Option<Format>) -> Result<(Format, Events), InputError> {
-    if path == Path::new("-") {
-        return read_from(std::io::stdin(), format);
-    }
-    match File::open(path) {
-        Ok(file) => read_from(file, format),
-        Err(error) => Err(InputError::at(0, format!("{}: {error}", path.display()))),
-    }
+    read_from(open(path)?, format)
 }
 
 pub fn read_from(
     input: impl Read + 'static,
     format: Option<Format>,
 ) -> Result<(Format, Events), InputError> {
+    let (format, records) = records(input, format)?;
+    let mut decoder = Decoder::new(records, ReadOptions::default());
+    let events = std::iter::from_fn(move || {
+        let decoded = decoder.next_event().transpose()?;
+        Some(decoded.and_then(|decoded| match decoder.intervals {
+            Some(true) => Err(InputError::at(
+                decoded.event.line,
+                "call and return times need History::read",
+            )),
+            _ => Ok(decoded.event),
+        }))
+    });
+    Ok((format, Box::new(events.fuse())))
+}
+
+pub(super) fn open(path: &Path) -> Result<Box<dyn Read>, InputError> {
+    if path == Path::new("-") {
+        return Ok(Box::new(std::io::stdin()));
+    }
+    match File::open(path) {
+        Ok(file) => Ok(Box::new(file)),
+        Err(error) => Err(InputError::at(0, format!("{}: {error}", path.display()))),
+    }
+}
+
+pub(super) fn records(
+    input: impl Read + 'static,
+    format: Option<Format>,
+) -> Result<(Format, Box<dyn Records>), InputError> {
     let (head, input) = peek(input)?;
     if head.starts_with(&GZIP) {
         return read_plain(flate2::read::MultiGzDecoder::new(input), format);
@@ -64,21 +93,30 @@ pub fn read_from(
 fn read_plain(
     input: impl Read + 'static,
     format: Option<Format>,
-) -> Result<(Format, Events), InputError> {
+) -> Result<(Format, Box<dyn Records>), InputError> {
     let (head, mut input) = peek(input)?;
+    if matches!(
+        head[..],
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, 0, ..] | [_, 0, _, 0, ..]
+    ) {
+        return Err(InputError::at(
+            1,
+            "the file is UTF-16 or binary; convert it to UTF-8",
+        ));
+    }
     if head.starts_with(&BYTE_ORDER_MARK) {
         let skipped = input.read_exact(&mut [0; BYTE_ORDER_MARK.len()]);
         skipped.map_err(|error| InputError::at(0, format!("cannot be read: {error}")))?;
     }
     let head = head.strip_prefix(&BYTE_ORDER_MARK).unwrap_or(&head);
-    let format = format.map_or_else(|| guess(head), Ok)?;
-    let events: Events = match format {
-        Format::Edn => Box::new(EdnEvents::new(input)),
+    let format = format.unwrap_or_else(|| detect(head));
+    let records: Box<dyn Records> = match format {
+        Format::Edn => Box::new(EdnRecords::new(input)),
         Format::JepsenLog => Box::new(JepsenLog::new(input)),
-        Format::KvTxt => Box::new(EdnEvents::kv_txt(input)),
-        Format::Jsonl => Box::new(JsonLines::new(input)),
+        Format::KvTxt => Box::new(EdnRecords::kv_txt(input)),
+        Format::Jsonl => Box::new(Json::new(Text::new(input))),
     };
-    Ok((format, events))
+    Ok((format, records))
 }
 
 /// Returns the first bytes of the input, and a reader that still yields the whole input.
@@ -89,33 +127,27 @@ fn peek<R: Read>(mut input: R) -> Result<(Vec<u8>, impl Read + use<R>), InputErr
     Ok((head.clone(), Cursor::new(head).chain(input)))
 }
 
-fn guess(head: &[u8]) -> Result<Format, InputError> {
+/// Detects the format. A log can start with any text, so it is the fallback. It is refused if it has no operation.
+fn detect(head: &[u8]) -> Format {
     let text = String::from_utf8_lossy(head);
     let text = text.trim_start();
-    if text
-        .strip_prefix('{')
-        .is_some_and(|rest| rest.trim_start().starts_with('"'))
-    {
-        return Ok(Format::Jsonl);
+    let element = text.strip_prefix(['[', '(']).unwrap_or(text).trim_start();
+    match element.strip_prefix('{') {
+        Some(fields) if fields.trim_start().starts_with('"') => Format::Jsonl,
+        Some(_) if is_kv_txt(text) => Format::KvTxt,
+        Some(_) => Format::Edn,
+        None if element.starts_with([';', '#', ',', ']', ')']) => Format::Edn,
+        None => Format::JepsenLog,
     }
-    if text.starts_with(['{', '[', '(', ';', '#']) {
-        return Ok(if is_kv_txt(text) {
-            Format::KvTxt
-        } else {
-            Format::Edn
-        });
-    }
-    if text.is_empty() || text.contains(jepsen_log::LOGGER) {
-        return Ok(Format::JepsenLog);
-    }
-    let what = "this is none of the formats edn, jepsen-log, kv-txt, jsonl (plain or gzip); name it with --format if it is";
-    Err(InputError::at(1, what))
 }
 
-/// Returns whether the first map has a key field.
+/// Returns whether the first line has exactly the layout of porcupine's tests. Other EDN with keys has escapes.
 fn is_kv_txt(text: &str) -> bool {
-    let first = EdnEvents::kv_txt(Cursor::new(text.as_bytes().to_vec())).next();
-    matches!(first, Some(Ok(event)) if event.key.is_some())
+    let words: Vec<&str> = text.split_whitespace().take(8).collect();
+    matches!(
+        words[..],
+        ["{:process", _, ":type", _, ":f", ":get," | ":put," | ":append,", ":key", key] if key.starts_with('"')
+    )
 }
 
 #[cfg(test)]
@@ -157,7 +189,8 @@ mod tests {
 
     #[test]
     fn unreadable_input_is_rejected() {
-        assert!(read_from(Cursor::new("hello"), None).is_err());
+        let (_, mut events) = read_from(Cursor::new("hello"), None).unwrap();
+        assert!(events.next().unwrap().is_err());
         assert!(read(Path::new("/nonexistent/history"), None).is_err());
         let truncated = read_from(Cursor::new(&[0x1f, 0x8b, 8, 0, 0][..]), None);
         assert!(truncated.is_err());

@@ -1,4 +1,6 @@
 //! A buffered byte reader that counts lines. Input is streamed, so it can have any length.
+//!
+//! It also reads quoted strings, which EDN and JSON write alike.
 
 use super::event::InputError;
 use std::io::Read;
@@ -6,6 +8,8 @@ use std::io::Read;
 const CHUNK: usize = 1 << 16;
 /// The maximum size of one line, string, number or name.
 pub const TOKEN_BYTES_MAX: usize = 64 << 20;
+/// The maximum nesting depth, so that hostile input cannot overflow the stack.
+pub(super) const DEPTH_MAX: usize = 200;
 
 pub struct Text<R> {
     input: R,
@@ -15,11 +19,27 @@ pub struct Text<R> {
     line: u64,
 }
 
+impl<'a> Text<&'a [u8]> {
+    /// Returns a reader whose buffer is no larger than necessary.
+    pub(super) fn of_slice(input: &'a [u8]) -> Self {
+        Text::with_capacity(input, input.len().clamp(2, CHUNK))
+    }
+
+    /// Returns the number of bytes that have not been consumed.
+    pub(super) fn remaining(&self) -> usize {
+        self.input.len() + self.end - self.at
+    }
+}
+
 impl<R: Read> Text<R> {
     pub fn new(input: R) -> Text<R> {
+        Text::with_capacity(input, CHUNK)
+    }
+
+    fn with_capacity(input: R, capacity: usize) -> Text<R> {
         Text {
             input,
-            buffer: vec![0; CHUNK].into_boxed_slice(),
+            buffer: vec![0; capacity].into_boxed_slice(),
             at: 0,
             end: 0,
             line: 1,
@@ -130,5 +150,71 @@ impl<R: Read> Text<R> {
             }
         }
         Ok(())
+    }
+
+    /// Reads the string whose opening quote was peeked. Without `escapes`, a backslash is literal.
+    pub(super) fn string<'b>(
+        &mut self,
+        escapes: bool,
+        buffer: &'b mut Vec<u8>,
+    ) -> Result<&'b str, InputError> {
+        let from = self.line;
+        self.skip();
+        buffer.clear();
+        loop {
+            let stop = |byte| byte == b'"' || (byte == b'\\' && escapes);
+            self.take_until(stop, buffer, TOKEN_BYTES_MAX)?;
+            match self.take()? {
+                None => return Err(InputError::at(from, "a string is not closed")),
+                Some(b'"') => return self.utf8(buffer),
+                Some(_) => buffer.extend(self.escape()?.encode_utf8(&mut [0; 4]).bytes()),
+            }
+        }
+    }
+
+    fn escape(&mut self) -> Result<char, InputError> {
+        Ok(match self.take()? {
+            Some(b'n') => '\n',
+            Some(b't') => '\t',
+            Some(b'r') => '\r',
+            Some(b'b') => '\u{8}',
+            Some(b'f') => '\u{c}',
+            Some(byte @ (b'"' | b'\\' | b'/' | b'\'')) => byte as char,
+            Some(b'u') => self.unicode_escape()?,
+            _ => return self.wrong("a string has an invalid escape"),
+        })
+    }
+
+    /// Parses the rest of `\uXXXX`. An unpaired surrogate is refused, because replacing it would make different strings
+    /// equal.
+    fn unicode_escape(&mut self) -> Result<char, InputError> {
+        let first = self.code_unit()?;
+        let is_pair = (0xd800..0xdc00).contains(&first)
+            && self.take()? == Some(b'\\')
+            && self.take()? == Some(b'u');
+        let second = if is_pair { self.code_unit()? } else { 0 };
+        match char::decode_utf16([first, second]).next() {
+            Some(Ok(c)) => Ok(c),
+            _ => self.wrong(format!("\\u{first:04x} is an unpaired surrogate")),
+        }
+    }
+
+    fn code_unit(&mut self) -> Result<u16, InputError> {
+        let mut code = 0;
+        for _ in 0..4 {
+            let Some(digit) = self.take()?.and_then(|byte| (byte as char).to_digit(16)) else {
+                return self.wrong("\\u needs four hexadecimal digits");
+            };
+            code = code * 16 + digit as u16;
+        }
+        Ok(code)
+    }
+
+    pub(super) fn utf8<'b>(&self, bytes: &'b [u8]) -> Result<&'b str, InputError> {
+        std::str::from_utf8(bytes).or_else(|_| self.wrong("invalid UTF-8"))
+    }
+
+    pub(super) fn too_deep<T>(&self) -> Result<T, InputError> {
+        self.wrong(format!("collections are nested more than {DEPTH_MAX} deep"))
     }
 }

@@ -1,7 +1,8 @@
 //! A value in a history: any EDN or JSON value, with structural equality.
 //!
 //! As in Clojure, a list equals a vector with the same elements, and the order within sets and maps does not matter.
-//! Numbers that do not fit into an `i64` keep their text.
+//! Numbers that neither `i64` nor `f64` can represent keep their digits. Values of different types are never equal: `1`,
+//! `1.0` and `"1"` are three values. The ordering is total and agrees with equality, but is numeric only for `Int`.
 
 use std::fmt;
 
@@ -40,6 +41,29 @@ impl Value {
         Value::Map(pairs)
     }
 
+    /// Like [`Value::set`], but refuses a duplicate, which may be the anomaly that a checker looks for.
+    pub(super) fn unique_set(mut elements: Vec<Value>) -> Result<Value, String> {
+        elements.sort();
+        match elements.windows(2).find(|pair| pair[0] == pair[1]) {
+            Some(pair) => Err(format!("the element {} occurs twice in a set", pair[0])),
+            None => Ok(Value::Set(elements)),
+        }
+    }
+
+    /// Like [`Value::map`], but refuses a duplicate key.
+    pub(super) fn unique_map(mut pairs: Vec<(Value, Value)>) -> Result<Value, String> {
+        pairs.sort();
+        match pairs.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+            Some(pair) => Err(format!("the key {} occurs twice in a map", pair[0].0)),
+            None => Ok(Value::Map(pairs)),
+        }
+    }
+
+    /// Formats a string or keyword without its quotes or colon, and any other value as EDN.
+    pub fn to_plain_string(&self) -> String {
+        self.name().map_or_else(|| self.to_string(), str::to_string)
+    }
+
     pub fn text(text: &str) -> Value {
         Value::Text(text.into())
     }
@@ -64,10 +88,11 @@ impl Value {
         }
     }
 
-    /// Returns the elements of a collection that has exactly two.
+    /// Returns the elements of a list that has exactly two. A set is not a pair, because it has no order.
     pub fn pair(&self) -> Option<(&Value, &Value)> {
-        match self.elements()? {
-            [first, second] => Some((first, second)),
+        match self {
+            Value::List(elements) if elements.len() == 2 => Some((&elements[0], &elements[1])),
+            Value::Tagged(tagged) => tagged.1.pair(),
             _ => None,
         }
     }

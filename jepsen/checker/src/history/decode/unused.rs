@@ -1,0 +1,123 @@
+//! Decides whether a field that the decoder does not know is reported or refused.
+//!
+//! Jepsen tests attach arbitrary fields to operations, so most are only reported. A field is refused if its name
+//! suggests a key, value or outcome, or if the operation lacks something that the field could hold.
+
+use crate::history::Source;
+use crate::history::event::{Event, InputError, Type};
+use crate::history::record::Record;
+use rustc_hash::FxHashMap;
+
+const SIGNIFICANT: &[&str] = &[
+    "k",
+    "keys",
+    "register",
+    "object",
+    "v",
+    "val",
+    "value",
+    "values",
+    "arg",
+    "args",
+    "output",
+    "result",
+    "ret",
+    "ok",
+    "success",
+    "succeeded",
+    "failed",
+    "outcome",
+    "unknown",
+];
+
+/// An event states its outcome in its type. An interval may have none, so these names are significant too.
+const SIGNIFICANT_IN_INTERVALS: &[&str] = &["status", "timeout", "timed_out"];
+
+#[derive(Default)]
+pub(super) struct UnusedFields {
+    /// By process, the refusal of an open invocation that has an unknown field and no value. It applies unless the
+    /// completion has a value.
+    doubts: FxHashMap<i64, InputError>,
+}
+
+impl UnusedFields {
+    /// Checks the fields that remain in an event's record.
+    pub fn check_event(
+        &mut self,
+        event: &Event,
+        has_value: bool,
+        rest: &Record,
+        source: &mut Source,
+    ) -> Result<(), InputError> {
+        let doubt = self.doubts.remove(&event.process);
+        report_all(rest, source);
+        match event.kind {
+            Type::Fail | Type::Info => return Ok(()),
+            _ if has_value => {}
+            Type::Invoke if is_write(&event.f) => refuse_any(rest, |_| true)?,
+            Type::Invoke => {
+                if let Err(doubt) = refuse_any(rest, |_| has_argument(&event.f)) {
+                    self.doubts.insert(event.process, doubt);
+                }
+            }
+            Type::Ok => {
+                doubt.map_or(Ok(()), Err)?;
+                refuse_any(rest, |_| has_result(&event.f))?;
+            }
+        }
+        refuse_any(rest, |name| is_among(name, SIGNIFICANT))
+    }
+}
+
+/// Checks the fields that remain in an interval's record.
+pub(super) fn check_interval(
+    rest: &Record,
+    is_incomplete: bool,
+    source: &mut Source,
+) -> Result<(), InputError> {
+    report_all(rest, source);
+    refuse_any(rest, |name| {
+        is_incomplete || is_among(name, SIGNIFICANT) || is_among(name, SIGNIFICANT_IN_INTERVALS)
+    })
+}
+
+/// Returns whether the function's invocation may need a value.
+pub(super) fn has_argument(f: &str) -> bool {
+    !matches!(f, "acquire" | "release" | "delete")
+}
+
+/// Returns whether the function's completion may need a value.
+pub(super) fn has_result(f: &str) -> bool {
+    has_argument(f) && !is_write(f)
+}
+
+fn is_write(f: &str) -> bool {
+    matches!(
+        f,
+        "write" | "put" | "append" | "add" | "enqueue" | "transfer"
+    )
+}
+
+pub(super) fn report(name: &str, line: u64, source: &mut Source) {
+    source.notice(&format!("ignored field {name:?}"), line);
+}
+
+fn report_all(rest: &Record, source: &mut Source) {
+    for (name, _) in &rest.fields {
+        report(name, rest.line, source);
+    }
+}
+
+fn refuse_any(rest: &Record, matters: impl Fn(&str) -> bool) -> Result<(), InputError> {
+    match rest.fields.iter().find(|(name, value)| !value.is_nil() && matters(name)) {
+        None => Ok(()),
+        Some((name, _)) => rest.refuse(format!(
+            "the field {name:?} is not understood, and may hold the operation's key, value or outcome; rename it, or \
+             drop it with --ignore-field"
+        )),
+    }
+}
+
+fn is_among(name: &str, names: &[&str]) -> bool {
+    names.iter().any(|other| name.eq_ignore_ascii_case(other))
+}
