@@ -9,6 +9,7 @@ mod convergence;
 mod counter_bounds;
 pub mod elle;
 mod exactly_once;
+mod fields;
 mod graph;
 pub mod history;
 mod leased_locks;
@@ -18,6 +19,8 @@ pub mod models;
 #[cfg(test)]
 mod no_false_alarms;
 pub mod page;
+#[cfg(test)]
+mod random_histories;
 mod report;
 mod rollout;
 pub mod say;

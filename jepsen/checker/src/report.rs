@@ -53,6 +53,10 @@ impl Report {
         }
     }
 
+    pub fn has_findings(&self) -> bool {
+        self.counts.iter().any(|count| *count > 0)
+    }
+
     pub fn figure(&mut self, name: &'static str, figure: u64) {
         self.figures.push((name, figure));
     }

@@ -1,6 +1,7 @@
 //! Anomalies that need no cycle search: reads of values that were never written, aborted or intermediate, transactions
 //! that contradict themselves, and lost updates.
 
+use super::Consistency;
 use super::transactions::{NONE, Step, Transactions};
 use super::versions::{Order, Read, Versions};
 use crate::history::{Outcome, Value};
@@ -20,8 +21,14 @@ pub(super) const G1B: &str = "G1b";
 /// Two transactions that saw the same version and both appended to it.
 pub(super) const LOST_UPDATE: &str = "lost-update";
 
-pub(super) fn find(transactions: &Transactions, versions: &Versions, report: &mut Report) {
-    find_internal(transactions, report);
+pub(super) fn find(
+    transactions: &Transactions,
+    versions: &Versions,
+    consistency: Consistency,
+    report: &mut Report,
+) {
+    let repeatable_reads = consistency != Consistency::ReadCommitted;
+    find_internal(transactions, versions, repeatable_reads, report);
     let orders = versions.orders.iter().enumerate();
     let first_failed: Vec<Option<usize>> = orders
         .map(|(key, order)| find_in_order(key as u32, order, transactions, report))
@@ -42,7 +49,9 @@ pub(super) fn find(transactions: &Transactions, versions: &Versions, report: &mu
             find_intermediate(transactions, read, last, report);
         }
     }
-    find_lost_updates(transactions, versions, report);
+    if repeatable_reads {
+        find_lost_updates(transactions, versions, report);
+    }
 }
 
 /// Checks a key's longest read. Returns the index of the first element whose transaction failed.
@@ -103,13 +112,20 @@ fn find_intermediate(transactions: &Transactions, read: &Read, last: u32, report
 /// The content of a key that a transaction must see, given its own steps.
 #[derive(Default)]
 struct ExpectedList<'a> {
-    /// The list that the transaction last read.
+    /// The list that the transaction last read, if reads must be repeatable.
     base: Option<&'a [Value]>,
-    /// The elements that it has appended since that read, or since its start.
+    /// The elements that it has appended since `base`, or since its start.
     appended: Vec<&'a Value>,
+    /// The longest list that it has read, which must not contain its later appends.
+    longest: &'a [Value],
 }
 
-fn find_internal(transactions: &Transactions, report: &mut Report) {
+fn find_internal(
+    transactions: &Transactions,
+    versions: &Versions,
+    repeatable_reads: bool,
+    report: &mut Report,
+) {
     let mut keys: FxHashMap<u32, ExpectedList> = FxHashMap::default();
     for number in 0..transactions.len() as u32 {
         // Only a successful transaction reports its reads, and a single step cannot contradict itself.
@@ -120,11 +136,11 @@ fn find_internal(transactions: &Transactions, report: &mut Report) {
         for step in transactions.steps(number) {
             let (key, problem) = match *step {
                 Step::Append(element) => {
+                    let position = versions.positions[element as usize] as usize;
                     let element = &transactions.elements[element as usize];
                     let known = keys.entry(element.key).or_default();
                     known.appended.push(element.value);
-                    let base = known.base.unwrap_or(&[]);
-                    let problem = base.contains(element.value);
+                    let problem = known.longest.get(position) == Some(element.value);
                     (
                         element.key,
                         problem.then_some("saw what it appended only later"),
@@ -134,8 +150,13 @@ fn find_internal(transactions: &Transactions, report: &mut Report) {
                     let known = keys.entry(key).or_default();
                     let problem = (!known.explains(list))
                         .then_some("did not see what it had read and appended before");
-                    known.base = Some(list);
-                    known.appended.clear();
+                    if list.len() > known.longest.len() {
+                        known.longest = list;
+                    }
+                    if repeatable_reads {
+                        known.base = Some(list);
+                        known.appended.clear();
+                    }
                     (key, problem)
                 }
             };
@@ -168,22 +189,24 @@ impl ExpectedList<'_> {
 fn find_lost_updates(transactions: &Transactions, versions: &Versions, report: &mut Report) {
     // The transactions, by key and by the length of the list that they read.
     let mut updates: FxHashMap<(u32, usize), Vec<u32>> = FxHashMap::default();
-    let mut reads = versions.reads.as_slice();
-    let mut appends: Vec<u32> = Vec::new();
-    while let Some(first) = reads.first() {
-        let reader = first.reader;
-        let own = reads
-            .iter()
-            .take_while(|read| read.reader == reader)
-            .count();
-        let (of_reader, rest) = reads.split_at(own);
-        reads = rest;
-        read_then_appended(transactions, reader, &mut appends);
-        for key in &appends {
-            // The first read of the key contains none of the transaction's own appends.
-            let read = of_reader.iter().find(|read| read.key == *key);
-            if let Some(length) = read.and_then(|read| read.length) {
-                updates.entry((*key, length)).or_default().push(reader);
+    // For each key that the transaction has used, the length of its first read, until it appends to the key.
+    let mut first_reads: FxHashMap<u32, Option<usize>> = FxHashMap::default();
+    for reads in versions.reads.chunk_by(|a, b| a.reader == b.reader) {
+        let reader = reads[0].reader;
+        let mut lengths = reads.iter().map(|read| read.length);
+        first_reads.clear();
+        for step in transactions.steps(reader) {
+            match *step {
+                Step::Read { key, .. } => {
+                    let length = lengths.next().flatten();
+                    first_reads.entry(key).or_insert(length);
+                }
+                Step::Append(element) => {
+                    let key = transactions.elements[element as usize].key;
+                    if let Some(length) = first_reads.insert(key, None).flatten() {
+                        updates.entry((key, length)).or_default().push(reader);
+                    }
+                }
             }
         }
     }
@@ -207,25 +230,6 @@ fn find_lost_updates(transactions: &Transactions, versions: &Versions, report: &
     }
 }
 
-/// Collects the distinct keys that a transaction read before it appended to them.
-fn read_then_appended(transactions: &Transactions, number: u32, keys: &mut Vec<u32>) {
-    keys.clear();
-    let steps = transactions.steps(number);
-    for (at, step) in steps.iter().enumerate() {
-        let Step::Append(element) = step else {
-            continue;
-        };
-        let key = transactions.elements[*element as usize].key;
-        let first = steps[..at].iter().find(|step| match step {
-            Step::Append(other) => transactions.elements[*other as usize].key == key,
-            Step::Read { key: read, .. } => *read == key,
-        });
-        if matches!(first, Some(Step::Read { .. })) && !keys.contains(&key) {
-            keys.push(key);
-        }
-    }
-}
-
 fn report_unwritten(
     transactions: &Transactions,
     reader: u32,
@@ -235,7 +239,7 @@ fn report_unwritten(
 ) {
     report.found(UNWRITTEN, &[reader], || {
         format!(
-            "{} saw {value} in the list of key {}, which nobody appended",
+            "{} saw {value} in the list of key {}, which no transaction appended",
             transactions.name(reader),
             transactions.keys[key as usize]
         )

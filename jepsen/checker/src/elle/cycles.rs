@@ -8,27 +8,48 @@
 //! edges added. Each component is searched, with bounded effort, for a short cycle of each shape that was not found
 //! without time. A cycle is never missed. But if the budget runs out in a large component, a G-single may be reported
 //! as G2-item.
+//!
+//! Snapshot isolation forbids only those G2-item cycles in which no two `rw` edges are adjacent. At that level they are
+//! called G-nonadjacent, and `snapshots` finds them without a budget.
 
-use super::Consistency;
 use super::dependencies::{Dependencies, LINK, PROCESS, REALTIME, RW, WR, WW};
 use super::transactions::Transactions;
+use super::{Consistency, snapshots};
 use crate::graph::{Components, Edge, Graph, Limits, Mask, Paths};
 use crate::report::Report;
 
 /// The number of edges that one search may visit, which takes a few tenths of a second.
 const SEARCH_EDGES_MAX: u64 = 10_000_000;
-/// The limit for all searches together, which takes a few seconds.
-const ALL_EDGES_MAX: u64 = 300_000_000;
 /// The number of cycles compared before the shortest is reported.
 const CYCLES_MAX: usize = 32;
-/// The maximum number of a cycle's steps that are printed.
-const PRINTED_MAX: usize = 25;
+
+pub(super) const NONADJACENT: &str = "G-nonadjacent";
+/// The name of each shape: without time, with process order, and with real time.
+const NAMES: [[&str; 3]; 4] = [
+    ["G0", "G0-process", "G0-realtime"],
+    ["G1c", "G1c-process", "G1c-realtime"],
+    ["G-single", "G-single-process", "G-single-realtime"],
+    ["G2-item", "G2-item-process", "G2-item-realtime"],
+];
 
 /// For G0, G1c, G-single and G2-item: the edge kind that the cycle must have, and the kinds allowed for its other
 /// edges.
 const SHAPES: [(Mask, Mask); 4] = [(WW, WW), (WR, WW | WR), (RW, WW | WR), (RW, WW | WR | RW)];
 
+pub(super) struct Cycle {
+    pub name: &'static str,
+    /// The edges between transactions, each beginning where the previous one ends.
+    pub edges: Vec<Edge>,
+}
+
+impl Cycle {
+    pub fn transactions(&self) -> Vec<u32> {
+        self.edges.iter().map(|edge| edge.from).collect()
+    }
+}
+
 struct Search<'a> {
+    consistency: Consistency,
     graph: Graph,
     /// The ids that the nodes of `graph` have in the full graph.
     nodes: &'a [u32],
@@ -41,7 +62,14 @@ struct Search<'a> {
     abandoned: &'a mut u64,
 }
 
-pub(super) fn find(transactions: &Transactions, dependencies: &Dependencies, report: &mut Report) {
+/// Returns cycles that the level forbids, at least one if any exists, and adds the search's figures to the report.
+pub(super) fn find(
+    transactions: &Transactions,
+    dependencies: &Dependencies,
+    mut budget: u64,
+    report: &mut Report,
+) -> Vec<Cycle> {
+    let mut found = Vec::new();
     let full = &dependencies.graph;
     let orders: &[Mask] = match dependencies.consistency {
         Consistency::StrictSerializable => &[0, PROCESS, PROCESS | REALTIME],
@@ -50,7 +78,7 @@ pub(super) fn find(transactions: &Transactions, dependencies: &Dependencies, rep
     let mut index_of = vec![0; full.nodes()];
     // For each node, the shapes found in its components so far, as bits indexed like `SHAPES`.
     let mut known = vec![0_u8; full.nodes()];
-    let (mut budget, mut abandoned, mut cyclic) = (ALL_EDGES_MAX, 0, 0);
+    let (mut abandoned, mut cyclic) = (0, 0);
     for order in orders {
         let components = full.components(WW | WR | RW | LINK | order);
         cyclic = 0;
@@ -58,6 +86,7 @@ pub(super) fn find(transactions: &Transactions, dependencies: &Dependencies, rep
             cyclic += 1;
             let count = transactions.len() as u32;
             let mut search = Search {
+                consistency: dependencies.consistency,
                 graph: full.subgraph(&nodes, &components, &mut index_of),
                 nodes: &nodes,
                 transactions: nodes.partition_point(|node| *node < count) as u32,
@@ -69,9 +98,10 @@ pub(super) fn find(transactions: &Transactions, dependencies: &Dependencies, rep
                 .iter()
                 .fold(0, |all, node| all | known[*node as usize]);
             for cycle in search.cycles(*order, &mut shapes) {
-                let steps = search.steps(&cycle);
-                let involved: Vec<u32> = steps.iter().map(|(number, _)| *number).collect();
-                report.found(name(&cycle), &involved, || describe(&steps, transactions));
+                found.push(Cycle {
+                    name: name(&cycle, dependencies.consistency),
+                    edges: search.between_transactions(&cycle),
+                });
             }
             for node in &nodes {
                 known[*node as usize] |= shapes;
@@ -80,10 +110,11 @@ pub(super) fn find(transactions: &Transactions, dependencies: &Dependencies, rep
     }
     report.figure("cyclic_components", cyclic);
     report.figure("searches_given_up", abandoned);
+    found
 }
 
 impl Search<'_> {
-    /// Returns one cycle of each shape that exists and is not in `known` yet.
+    /// Returns one cycle of each forbidden shape that exists and is not in `known` yet.
     fn cycles(&mut self, order: Mask, known: &mut u8) -> Vec<Vec<Edge>> {
         let mut cycles = Vec::new();
         for (shape, (first, rest)) in SHAPES.into_iter().enumerate() {
@@ -92,7 +123,14 @@ impl Search<'_> {
             if *known & enough != 0 {
                 continue;
             }
-            if let Some(cycle) = self.cycle(first, rest | order | LINK) {
+            let cycle = match (self.consistency, shape) {
+                (Consistency::ReadCommitted, 2..) => None,
+                // The search would find a cycle of an earlier shape again.
+                (Consistency::SnapshotIsolation, 3) if *known != 0 => None,
+                (Consistency::SnapshotIsolation, 3) => snapshots::forbidden_cycle(&self.graph),
+                _ => self.cycle(first, rest | order | LINK),
+            };
+            if let Some(cycle) = cycle {
                 *known |= 1 << shape;
                 cycles.push(cycle);
             }
@@ -180,10 +218,12 @@ impl Search<'_> {
                 continue;
             }
             // A more severe edge between the same two nodes gives a more severe cycle, which is reported instead.
-            let mut alike = self.graph.out(edge.from).iter();
-            if alike
-                .any(|other| other.to == edge.to && other.kind < first && other.kind & rest != 0)
-            {
+            let mut alike = self
+                .graph
+                .out(edge.from)
+                .iter()
+                .take_while(|other| other.kind < first);
+            if alike.any(|other| other.to == edge.to && other.kind & rest != 0) {
                 continue;
             }
             candidates.push((back.max(edge.to.abs_diff(edge.from)), *edge));
@@ -204,10 +244,16 @@ impl Search<'_> {
             .count() as u32
     }
 
-    /// Returns the transactions of a cycle, each with its outgoing edge.
-    fn steps(&self, cycle: &[Edge]) -> Vec<(u32, Edge)> {
-        let from = cycle.iter().filter(|edge| self.is_transaction(edge.from));
-        from.map(|edge| (self.nodes[edge.from as usize], *edge))
+    /// Returns a cycle without its auxiliary nodes, and with the ids of the full graph.
+    fn between_transactions(&self, cycle: &[Edge]) -> Vec<Edge> {
+        let edges = cycle.iter().filter(|edge| self.is_transaction(edge.from));
+        let with_next = edges.clone().zip(edges.cycle().skip(1));
+        with_next
+            .map(|(edge, next)| Edge {
+                from: self.nodes[edge.from as usize],
+                to: self.nodes[next.from as usize],
+                ..*edge
+            })
             .collect()
     }
 }
@@ -216,13 +262,14 @@ fn rw_count(cycle: &[Edge]) -> usize {
     cycle.iter().filter(|edge| edge.kind == RW).count()
 }
 
-fn name(cycle: &[Edge]) -> &'static str {
+fn name(cycle: &[Edge], consistency: Consistency) -> &'static str {
     let has = |kind| cycle.iter().any(|edge| edge.kind == kind);
     let names = match (rw_count(cycle), has(WR)) {
-        (0, false) => ["G0", "G0-process", "G0-realtime"],
-        (0, true) => ["G1c", "G1c-process", "G1c-realtime"],
-        (1, _) => ["G-single", "G-single-process", "G-single-realtime"],
-        _ => ["G2-item", "G2-item-process", "G2-item-realtime"],
+        (0, false) => NAMES[0],
+        (0, true) => NAMES[1],
+        (1, _) => NAMES[2],
+        _ if consistency == Consistency::SnapshotIsolation => return NONADJACENT,
+        _ => NAMES[3],
     };
     match (has(REALTIME), has(PROCESS)) {
         (true, _) => names[2],
@@ -231,28 +278,7 @@ fn name(cycle: &[Edge]) -> &'static str {
     }
 }
 
-fn describe(steps: &[(u32, Edge)], transactions: &Transactions) -> String {
-    let mut text = String::new();
-    for (number, edge) in steps.iter().take(PRINTED_MAX) {
-        text += &transactions.name(*number);
-        text += &match edge.kind {
-            PROCESS => " -process-> ".to_string(),
-            REALTIME => " -realtime-> ".to_string(),
-            kind => {
-                let kind = match kind {
-                    WW => "ww",
-                    WR => "wr",
-                    _ => "rw",
-                };
-                format!(
-                    " -{kind}[key {}]-> ",
-                    transactions.keys[edge.about as usize]
-                )
-            }
-        };
-    }
-    if steps.len() > PRINTED_MAX {
-        text += &format!("… ({} more) -> ", steps.len() - PRINTED_MAX);
-    }
-    text + &format!("T{}", steps[0].0)
+/// Returns whether findings with this name are cycles.
+pub(super) fn is_cycle(name: &str) -> bool {
+    name == NONADJACENT || NAMES.as_flattened().contains(&name)
 }

@@ -1,8 +1,9 @@
 //! Tests each anomaly with a minimal history.
 
-use super::{Consistency, list_append};
+use super::{Consistency, check, explain_cycle, list_append, meaning};
 use crate::history::{Format, Operations, Outcome, read};
-use crate::report::testing::{figure, history, names};
+use crate::random_histories::Rng;
+use crate::report::testing::{figure, history, names, operations_of};
 use crate::{CheckResult, Verdict};
 use std::path::Path;
 
@@ -79,7 +80,7 @@ fn two_orders_of_writes_are_g0() {
     assert_eq!(names(&checked), ["G0"]);
     assert_eq!(
         first_text(&checked),
-        "T0 (line 1) -ww[key 1]-> T1 (line 2) -ww[key 2]-> T0"
+        "T0 (line 1) -ww[key 1]-> T1 (line 2) -ww[key 2]-> T0 (write cycle)"
     );
 }
 
@@ -134,7 +135,7 @@ fn a_stale_read_is_wrong_only_in_real_time() {
     assert_eq!(names(&checked), ["G-single-realtime"]);
     assert_eq!(
         first_text(&checked),
-        "T1 (line 3) -rw[key 1]-> T0 (line 1) -realtime-> T1"
+        "T1 (line 3) -rw[key 1]-> T0 (line 1) -realtime-> T1 (stale read)"
     );
     assert_eq!(names(&serializable(&sequential(&stale))), [""; 0]);
     let own = ["0 ok [:append 1 1]", "0 ok [:r 1 nil]"];
@@ -309,6 +310,100 @@ fn a_snapshot_isolation_history_is_not_serializable() {
     assert!(strictly.contains(&"G2-item") && strictly.contains(&"G-single-realtime"));
 }
 
+/// Returns the findings at snapshot isolation of a history that is valid at read committed.
+fn snapshot_findings(transactions: &[&str]) -> Vec<&'static str> {
+    let found = |level| names(&list_append(&concurrent(transactions), level).unwrap());
+    assert_eq!(found(Consistency::ReadCommitted), [""; 0]);
+    found(Consistency::SnapshotIsolation)
+}
+
+#[test]
+fn the_appends_of_a_transaction_stay_complete_ordered_and_adjacent() {
+    for (list, expected) in [
+        ("2 1 3", &["reordered-appends"][..]),
+        ("2 3", &["partial-appends"]),
+        ("1 3", &["partial-appends"]),
+        ("1 2 9", &["partial-appends", "G0"]),
+        ("1 9 2 3", &["G0", "interleaved-appends"]),
+        ("9 1 2 3", &[]),
+    ] {
+        let read = format!("ok [:r 1 [{list}]]");
+        let operations = concurrent(&[
+            "info [:append 1 1] [:append 1 2] [:append 1 3]",
+            "ok [:append 1 9]",
+            &read,
+        ]);
+        assert_eq!(
+            names(&list_append(&operations, Consistency::ReadCommitted).unwrap()),
+            expected,
+            "{list}"
+        );
+    }
+}
+
+#[test]
+fn write_skew_is_explained_and_passes_as_snapshot_isolation() {
+    let skew = ["ok [:r 1 nil] [:append 2 7]", "ok [:r 2 nil] [:append 1 8]"];
+    assert_eq!(snapshot_findings(&skew), [""; 0]);
+    let operations = concurrent(&skew);
+    let Verdict::Violated(findings) = serializable(&operations).verdict else {
+        panic!("write skew is not serializable");
+    };
+    let mut edges = explain_cycle(&operations, &findings[0]).unwrap();
+    assert_eq!(meaning(&edges), "write skew");
+    edges.sort_by_key(|edge| edge.from);
+    assert_eq!(
+        edges[0].sentence,
+        "T0 read key 1 and did not see 8, which T1 appended."
+    );
+    assert_eq!(
+        edges[1].sentence,
+        "T1 read key 2 and did not see 7, which T0 appended."
+    );
+}
+
+#[test]
+fn a_long_fork_violates_snapshot_isolation() {
+    let fork = [
+        "ok [:append 1 1]",
+        "ok [:append 2 1]",
+        "ok [:r 1 [1]] [:r 2 nil]",
+        "ok [:r 1 nil] [:r 2 [1]]",
+    ];
+    assert_eq!(snapshot_findings(&fork), ["G-nonadjacent"]);
+    assert!(first_text(&serializable(&concurrent(&fork))).ends_with("(long fork)"));
+}
+
+#[test]
+fn concurrent_writers_violate_snapshot_isolation_without_a_later_read() {
+    let lost = ["ok [:r 1 nil] [:append 1 1]", "ok [:r 1 nil] [:append 1 2]"];
+    assert_eq!(snapshot_findings(&lost), ["lost-update"]);
+    let blind = [
+        "ok [:r 1 nil] [:append 2 1] [:append 3 1]",
+        "ok [:r 2 nil] [:append 1 1] [:append 3 2]",
+    ];
+    assert_eq!(snapshot_findings(&blind), ["write-conflict"]);
+    let without_budget = check(&concurrent(&blind), Consistency::SnapshotIsolation, 0).unwrap();
+    assert!(matches!(without_budget.verdict, Verdict::Unknown(_)));
+}
+
+#[test]
+fn a_completion_must_repeat_the_invoked_steps() {
+    for completion in [
+        "nil",
+        "[[:r 2 nil]]",
+        "[[:append 1 1]]",
+        "[[:append 1 2] [:r 2 nil]]",
+        "[[:append 1 1] [:r 3 nil]]",
+        "[[:r 2 nil] [:append 1 1]]",
+        "#{[:append 1 1] [:r 2 nil]}",
+    ] {
+        let text = format!("0 invoke txn [[:append 1 1] [:r 2 nil]]\n0 ok txn {completion}");
+        let refused = list_append(&operations_of(&text), Consistency::default());
+        assert_eq!(refused.unwrap_err().line, 2, "{completion}");
+    }
+}
+
 /// Prints the time for large histories. Run with `--ignored --nocapture`.
 #[test]
 #[ignore = "measures speed"]
@@ -341,11 +436,8 @@ fn a_large_history_takes_seconds() {
 /// Generates a history of 20 clients with about 100 elements per key. One read in `stale_in` misses an element, or none
 /// for 0.
 fn large(transactions: usize, stale_in: usize) -> String {
-    let mut rng = 1_u64;
-    let mut roll = |sides: usize| {
-        rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (rng >> 33) as usize % sides
-    };
+    let mut rng = Rng::new(1);
+    let mut roll = |sides| rng.below(sides);
     let mut lists: Vec<Vec<String>> = vec![Vec::new(); transactions];
     let mut open: Vec<Option<String>> = vec![None; 20];
     let (mut text, mut begun) = (String::new(), 0);

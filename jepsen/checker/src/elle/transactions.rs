@@ -1,6 +1,7 @@
 //! Parses the steps of transactions, and numbers their keys and appended elements. A transaction's number is its
 //! operation's index.
 
+use crate::fields::require_one_key;
 use crate::history::{InputError, Operation, Operations, Outcome, Value};
 use crate::models::unknown_function;
 use rustc_hash::FxHashMap;
@@ -43,6 +44,7 @@ pub(super) struct Transactions<'a> {
 
 impl<'a> Transactions<'a> {
     pub fn of(operations: &'a Operations) -> Result<Transactions<'a>, InputError> {
+        require_one_key(operations)?;
         let mut transactions = Transactions {
             operations,
             keys: Vec::new(),
@@ -105,39 +107,22 @@ impl<'a> Transactions<'a> {
         operation: &'a Operation,
         last_of: &mut FxHashMap<u32, u32>,
     ) -> Result<(), InputError> {
-        // A completion that does not repeat the steps says nothing about what was read.
-        let has_result = !operation.answered.is_nil();
-        let (txn, line) = match has_result {
-            true => (&operation.answered, operation.end_line),
-            false => (&operation.asked, operation.line),
-        };
-        let Some(steps) = txn.elements() else {
-            return Err(InputError::at(line, format!("'{txn}' is no list of steps")));
-        };
-        for step in steps {
-            let Some([function, key, value]) = step.elements() else {
-                let what = format!("'{step}' is no step [function key value]");
-                return Err(InputError::at(line, what));
-            };
-            match function.name().unwrap_or_default() {
-                "append" => {
-                    let key = self.key(key);
-                    self.append(number, key, value, last_of)?;
-                }
-                "r" | "read" => {
-                    let list = match value {
-                        Value::Nil => &[],
-                        Value::List(list) => &list[..],
-                        other => {
-                            return Err(InputError::at(line, format!("'{other}' is no list")));
-                        }
-                    };
-                    let key = self.key(key);
-                    if has_result {
-                        self.steps.push(Step::Read { key, list });
+        for step in reported_steps(operation)? {
+            let key = self.key(step.key);
+            if step.appends {
+                self.append(number, key, step.value, last_of)?;
+            } else if operation.outcome == Outcome::Ok {
+                let list = match step.value {
+                    Value::Nil => &[],
+                    Value::List(list) => &list[..],
+                    other => {
+                        return Err(InputError::at(
+                            operation.end_line,
+                            format!("'{other}' is not a list"),
+                        ));
                     }
-                }
-                other => return Err(unknown_function(other, operation, "append, r")),
+                };
+                self.steps.push(Step::Read { key, list });
             }
         }
         Ok(())
@@ -197,4 +182,79 @@ impl<'a> Transactions<'a> {
         self.steps.push(Step::Append(number));
         Ok(())
     }
+}
+
+/// A step as the history has it.
+struct RawStep<'a> {
+    appends: bool,
+    key: &'a Value,
+    value: &'a Value,
+}
+
+impl RawStep<'_> {
+    /// Returns the key and the appended element, which the completion must repeat.
+    fn request(&self) -> (&Value, Option<&Value>) {
+        (self.key, self.appends.then_some(self.value))
+    }
+}
+
+/// Returns the steps of the completion, or of the invocation if the completion has none.
+fn reported_steps(operation: &Operation) -> Result<Vec<RawStep<'_>>, InputError> {
+    let invoked = || parse_steps(&operation.asked, operation.line, operation);
+    if operation.answered.is_nil() {
+        let steps = invoked()?;
+        if operation.outcome == Outcome::Ok && steps.iter().any(|step| !step.appends) {
+            let what = "the transaction succeeded, but the results of its reads are missing";
+            return Err(InputError::at(operation.end_line, what));
+        }
+        return Ok(steps);
+    }
+    let steps = parse_steps(&operation.answered, operation.end_line, operation)?;
+    if !operation.asked.is_nil()
+        && !invoked()?
+            .iter()
+            .map(RawStep::request)
+            .eq(steps.iter().map(RawStep::request))
+    {
+        let what = format!(
+            "the steps differ from those that line {} invoked; only the results of reads may change",
+            operation.line
+        );
+        return Err(InputError::at(operation.end_line, what));
+    }
+    Ok(steps)
+}
+
+fn parse_steps<'a>(
+    txn: &'a Value,
+    line: u64,
+    operation: &Operation,
+) -> Result<Vec<RawStep<'a>>, InputError> {
+    // A set has lost the order of its elements.
+    let ordered = |value: &'a Value| value.elements().filter(|_| !matches!(value, Value::Set(_)));
+    let Some(steps) = ordered(txn) else {
+        return Err(InputError::at(
+            line,
+            format!("'{txn}' is not a list of steps"),
+        ));
+    };
+    let parse = |step: &'a Value| {
+        let Some([function, key, value]) = ordered(step) else {
+            return Err(InputError::at(
+                line,
+                format!("'{step}' is not a step [function key value]"),
+            ));
+        };
+        let appends = match function.name().unwrap_or_default() {
+            "append" => true,
+            "r" | "read" => false,
+            other => return Err(unknown_function(other, operation, "append, r")),
+        };
+        Ok(RawStep {
+            appends,
+            key,
+            value,
+        })
+    };
+    steps.iter().map(parse).collect()
 }

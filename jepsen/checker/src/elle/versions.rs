@@ -23,6 +23,14 @@ pub(super) struct Order<'a> {
 }
 
 impl<'a> Order<'a> {
+    pub fn has_duplicates(&self) -> bool {
+        self.elements.len() < self.longest.len()
+    }
+
+    pub fn starts_with(&self, list: &[Value]) -> bool {
+        self.longest.starts_with(list)
+    }
+
     pub fn value(&self, at: usize) -> &'a Value {
         &self.longest[at]
     }
@@ -45,6 +53,8 @@ pub(super) struct Versions<'a> {
     pub reads: Vec<Read<'a>>,
     /// For each element, whether some read saw it.
     pub seen: Vec<bool>,
+    /// For each element, its index in its key's order, or [`NONE`].
+    pub positions: Vec<u32>,
     /// For each transaction, whether it is known to have committed.
     pub committed: Vec<bool>,
 }
@@ -55,6 +65,7 @@ impl<'a> Versions<'a> {
             orders: longest_reads(transactions),
             reads: Vec::new(),
             seen: vec![false; transactions.elements.len()],
+            positions: vec![NONE; transactions.elements.len()],
             committed: Vec::new(),
         };
         versions.build_orders(transactions, report);
@@ -89,6 +100,9 @@ impl<'a> Versions<'a> {
                     report_duplicate(transactions, order.reader, key as u32, value, report);
                     break;
                 }
+                if element != NONE {
+                    self.positions[element as usize] = order.elements.len() as u32;
+                }
                 order.elements.push(element);
             }
         }
@@ -98,7 +112,7 @@ impl<'a> Versions<'a> {
     fn measure_reads(&mut self, transactions: &Transactions<'a>, report: &mut Report) {
         for read in reads(transactions) {
             let order = &mut self.orders[read.key as usize];
-            let fits = order.longest.starts_with(read.list);
+            let fits = order.starts_with(read.list);
             let length = read.list.len();
             if fits && length <= order.elements.len() {
                 let length = Some(length);
@@ -162,7 +176,7 @@ fn report_misfit(transactions: &Transactions, read: &Read, longest: u32, report:
     }
     report.found(INCOMPATIBLE_ORDER, &[read.reader, longest], || {
         format!(
-            "{} and {} saw lists of key {} of which none is the beginning of the other",
+            "{} and {} saw lists of key {} of which neither is a prefix of the other",
             transactions.name(read.reader),
             transactions.name(longest),
             transactions.keys[read.key as usize]
