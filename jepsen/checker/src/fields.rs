@@ -51,11 +51,61 @@ fn repeats(argument: &Value, result: &Value) -> bool {
 
 /// Returns the result of a read, or `None` unless it succeeded. Nil is a result: the object does not exist.
 pub(crate) fn read_result(operation: &Operation) -> Result<Option<&Value>, InputError> {
-    if let Some((key, Value::Nil)) = operation.asked.pair() {
+    // Jepsen's tests of independent keys wrap every value as `[key value]`. Any other argument is a placeholder.
+    if let Some((key, Value::Nil)) = operation.asked.pair()
+        && operation
+            .answered
+            .pair()
+            .is_some_and(|(returned, _)| returned == key)
+    {
         let what = format!(
             "the read names the key {key}; this model needs a separate history for each key, with plain values"
         );
         return Err(InputError::at(operation.line, what));
     }
     Ok((operation.outcome == Outcome::Ok).then_some(&operation.answered))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::history::Value;
+    use crate::report::testing::operations_of;
+    use crate::{bank, counter_bounds, list_append, set_full};
+
+    #[test]
+    fn fields_that_cannot_be_checked_are_refused() {
+        for (model, update) in [
+            ("set", "add 1"),
+            ("counter", "add 1"),
+            ("bank", "transfer [0 1 1]"),
+            ("list", "txn [[:append 1 1]]"),
+        ] {
+            let refused_line = |rest: &str, key: Option<Value>| {
+                let mut operations = operations_of(&format!("0 invoke {update}\n{rest}"));
+                operations.all[0].key = key;
+                let result = match model {
+                    "set" => set_full(&operations, false),
+                    "counter" => counter_bounds(&operations),
+                    "bank" => bank(&operations, Default::default()),
+                    _ => list_append(&operations, Default::default()),
+                };
+                result.err().map(|error| error.line)
+            };
+            let f = update.split_once(' ').unwrap().0;
+            for rest in [
+                &format!("0 ok {f} false"),
+                &format!("0 ok {f} 2"),
+                "1 invoke read [7 nil]\n1 ok read [7 []]",
+            ] {
+                assert_eq!(refused_line(rest, None), Some(2), "{model}: {rest}");
+            }
+            let second = format!("0 ok {f} nil\n1 invoke {update}\n1 fail {update}");
+            assert_eq!(refused_line(&second, None), None, "{model}");
+            assert_eq!(
+                refused_line(&second, Some(Value::Int(7))),
+                Some(3),
+                "{model}"
+            );
+        }
+    }
 }

@@ -4,6 +4,7 @@
 //! Nothing here depends on the system that produced a history.
 
 pub mod bank;
+mod bounds;
 pub mod cli;
 mod convergence;
 mod counter_bounds;
@@ -12,6 +13,8 @@ mod exactly_once;
 mod fields;
 mod graph;
 pub mod history;
+#[cfg(test)]
+mod invariants_against_brute_force;
 mod leased_locks;
 pub mod linearizable;
 pub mod model;

@@ -182,7 +182,7 @@ proptest! {
         prop_assert_eq!(found(exactly_once(&run(requests, &schedule))), None);
         prop_assert_eq!(found(sessions(&run(with_versions, &schedule))), None);
         prop_assert_eq!(found(sessions(&run(without_versions, &schedule))), None);
-        prop_assert_eq!(found(bank(&run(transfers, &schedule), rules)), None);
+        prop_assert_eq!(found(bank::bank_with_fresh_reads(&run(transfers, &schedule), rules)), None);
         prop_assert_eq!(found(unique_ids(&run(ids, &schedule))), None);
         prop_assert_eq!(found(convergence(&run(copies, &schedule))), None);
     }

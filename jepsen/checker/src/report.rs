@@ -86,14 +86,6 @@ impl Report {
     }
 }
 
-/// Returns the elements that a successful read observed, or `None` if it has no result.
-pub(super) fn seen(operation: &Operation) -> Result<Option<&[Value]>, InputError> {
-    if operation.outcome != Outcome::Ok || operation.answered.is_nil() {
-        return Ok(None);
-    }
-    elements(&operation.answered, operation).map(Some)
-}
-
 pub(super) fn elements<'a>(
     value: &'a Value,
     operation: &Operation,

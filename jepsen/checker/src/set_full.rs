@@ -1,5 +1,5 @@
 //! Checks the fate of every element of a set. `add` adds each element once, and `read` returns all elements (nil:
-//! unknown).
+//! none).
 //!
 //! An element is *known* from the end of its add or of the first read that saw it, whichever is earlier. The last reads
 //! to begin decide its status. An element is *stable* if the last read that saw it began after the last read that
@@ -11,8 +11,9 @@
 //! added.
 
 use super::CheckResult;
-use super::models::{argument, unknown_function};
-use super::report::{Report, seen};
+use super::fields::{read_result, require_one_key, update_argument};
+use super::models::unknown_function;
+use super::report::{Report, elements};
 use crate::history::{InputError, NEVER, Operation, Operations, Outcome, Value};
 use rustc_hash::FxHashMap;
 
@@ -27,6 +28,7 @@ struct Element {
     first_add_at: Option<u32>,
     /// Whether there was an add at all, perhaps one that failed.
     add_attempted: bool,
+    acknowledged: bool,
     /// The operation that made the element known, and that operation's end.
     known: Option<(u32, u32)>,
     /// Indexes into `Set::reads` of the reads that saw the element, in invocation order.
@@ -44,10 +46,13 @@ struct Set<'a> {
 
 /// Checks a set history. If `linearizable` is set, stale elements are findings too.
 pub fn set_full(operations: &Operations, linearizable: bool) -> Result<CheckResult, InputError> {
+    require_one_key(operations)?;
     let mut report = Report::new(&[LOST, UNEXPECTED, DUPLICATED, STALE]);
     let set = Set::from_history(operations, &mut report)?;
     let (mut stable, mut stale, mut never_read, mut stale_ns_max) = (0, 0, 0, 0);
+    let (mut acknowledged, mut acknowledged_lost) = (0, 0);
     for (value, element) in &set.elements {
+        acknowledged += u64::from(element.acknowledged);
         set.find_impossible(value, element, &mut report);
         match set.status(element) {
             ElementStatus::NeverRead => never_read += u64::from(element.first_add_at.is_some()),
@@ -73,6 +78,7 @@ pub fn set_full(operations: &Operations, linearizable: bool) -> Result<CheckResu
                 known_by,
                 missed_by,
             } => {
+                acknowledged_lost += u64::from(element.acknowledged);
                 report.found(LOST, &[known_by, missed_by], || {
                     format!(
                         "{value} was known from the end of {} on; {} began later and missed it, and no read that began \
@@ -84,6 +90,8 @@ pub fn set_full(operations: &Operations, linearizable: bool) -> Result<CheckResu
             }
         }
     }
+    report.figure("acknowledged", acknowledged);
+    report.figure("acknowledged_lost", acknowledged_lost);
     report.figure("stable", stable);
     if !linearizable {
         report.figure("stale", stale);
@@ -115,12 +123,12 @@ impl<'a> Set<'a> {
         for (index, operation) in operations.all.iter().enumerate() {
             let index = index as u32;
             match operations.name(operation) {
-                "add" => set.on_add(index, argument(operation)?, &mut indexes),
-                "read" => {
-                    if let Some(seen) = seen(operation)? {
-                        set.on_read(index, seen, &mut indexes);
-                    }
-                }
+                "add" => set.on_add(index, update_argument(operation)?, &mut indexes),
+                "read" => match read_result(operation)? {
+                    None => {}
+                    Some(Value::Nil) => set.on_read(index, &[], &mut indexes),
+                    Some(seen) => set.on_read(index, elements(seen, operation)?, &mut indexes),
+                },
                 other => return Err(unknown_function(other, operation, "add, read")),
             }
             let is_read = set.reads.last() == Some(&index);
@@ -149,6 +157,7 @@ impl<'a> Set<'a> {
         let operation = &self.operations.all[index as usize];
         let element = self.element(value, indexes);
         element.add_attempted = true;
+        element.acknowledged |= operation.outcome == Outcome::Ok;
         if operation.outcome == Outcome::Failed {
             return;
         }
@@ -252,7 +261,9 @@ impl<'a> Set<'a> {
     fn time_between(&self, known_by: u32, missed_by: u32) -> u64 {
         let known = self.operations.all[known_by as usize].end_time_ns;
         let missed = self.operations.all[missed_by as usize].time_ns;
-        let between = known.zip(missed).map(|(known, missed)| missed - known);
+        let between = known
+            .zip(missed)
+            .map(|(known, missed)| missed.saturating_sub(known));
         between.map_or(0, |ns| ns.max(0) as u64)
     }
 }
@@ -287,7 +298,7 @@ mod tests {
 
     #[test]
     fn elements_that_stay_are_stable() {
-        let checked = check(&with_reads(&["[1]", "nil", "#{1 2}", "[2 1]"]), true);
+        let checked = check(&with_reads(&["[1]", "#{1 2}", "[2 1]"]), true);
         assert_eq!(names(&checked), [""; 0]);
         assert_eq!(figure(&checked, "stable"), 2);
         assert_eq!((checked.operations, checked.unknown), (5, 1));
@@ -300,6 +311,14 @@ mod tests {
         let seen_once = with_reads(&["[1 2]", "[1]"]);
         assert_eq!(names(&check(&seen_once, false)), ["lost"]);
         assert_eq!(names(&check(&with_reads(&["[1]", "[1]"]), false)), [""; 0]);
+    }
+
+    #[test]
+    fn totals_separate_acknowledged_elements_from_those_that_were_only_read() {
+        let checked = check(&with_reads(&["[1 2]", "nil"]), false);
+        let totals =
+            ["lost", "acknowledged_lost", "acknowledged"].map(|name| figure(&checked, name));
+        assert_eq!(totals, [2, 1, 1]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The `bank` workload: transactions in one shard transfer money between accounts, and the total must stay constant.
 
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
-use crate::checker::bank::{Rules, bank};
+use crate::checker::bank::{Rules, bank, bank_with_fresh_reads};
 use crate::checker::history::{InputError, Operations, Value};
 use crate::dice::SeededRng;
 use crate::live::system::{Guarantees, Op};
@@ -90,13 +90,17 @@ impl Workload for Bank {
     fn judge(
         &self,
         operations: &Operations,
-        _guarantees: Guarantees,
+        guarantees: Guarantees,
     ) -> Result<Vec<CheckerReport>, InputError> {
         let rules = Rules {
             total: Some(ACCOUNTS * BALANCE),
             negative_allowed: false,
         };
-        let checked = bank(operations, rules)?;
+        // A lazy namespace may drop an acknowledged transfer, and a stale replica may lack it.
+        let checked = match guarantees.linearizable() {
+            true => bank_with_fresh_reads(operations, rules)?,
+            false => bank(operations, rules)?,
+        };
         Ok(vec![CheckerReport::of("bank", operations, checked)])
     }
 }

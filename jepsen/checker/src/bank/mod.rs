@@ -2,12 +2,20 @@
 //! (or a list of the three), and `read`, which returns a map from account to balance.
 //!
 //! Every read must show the same accounts as the first, with the same total, and no negative balance unless that is
-//! allowed. Whether a transfer took effect does not matter. Source: jepsen.tests.bank, github.com/jepsen-io/jepsen.
+//! allowed. The transfers must explain how the balances change. A stale read cannot be distinguished from a lost
+//! transfer, so only [`bank_with_fresh_reads`] requires acknowledged transfers to show.
+//!
+//! Source: jepsen.tests.bank, github.com/jepsen-io/jepsen, which does not check the transfers.
+
+mod transfers;
 
 use super::CheckResult;
+use super::fields::{read_result, require_one_key};
 use super::models::unknown_function;
 use super::report::Report;
 use crate::history::{InputError, Operation, Operations, Outcome, Value};
+use std::borrow::Cow;
+use transfers::{Transfer, WRONG_BALANCE};
 
 const WRONG_TOTAL: &str = "wrong-total";
 const MISSING_ACCOUNT: &str = "missing-account";
@@ -23,76 +31,120 @@ pub struct Rules {
 }
 
 /// The balances that one read returned, sorted by account.
-#[derive(Clone)]
 struct BalancesRead<'a> {
     index: u32,
-    balances: Vec<(&'a Value, &'a Value)>,
+    balances: Vec<(Cow<'a, str>, Option<i64>)>,
     total: i128,
 }
 
+impl BalancesRead<'_> {
+    fn shows(&self, account: &str) -> bool {
+        self.balances
+            .binary_search_by(|(name, _)| (**name).cmp(account))
+            .is_ok()
+    }
+}
+
+/// Checks a history whose reads may be stale.
 pub fn bank(operations: &Operations, rules: Rules) -> Result<CheckResult, InputError> {
+    check(operations, rules, false)
+}
+
+/// Checks a history in which each read must see the transfers that were acknowledged before it began.
+pub fn bank_with_fresh_reads(
+    operations: &Operations,
+    rules: Rules,
+) -> Result<CheckResult, InputError> {
+    check(operations, rules, true)
+}
+
+fn check(
+    operations: &Operations,
+    rules: Rules,
+    fresh_reads: bool,
+) -> Result<CheckResult, InputError> {
+    require_one_key(operations)?;
     let mut report = Report::new(&[
         WRONG_TOTAL,
         MISSING_ACCOUNT,
         UNEXPECTED_ACCOUNT,
         NIL_BALANCE,
         NEGATIVE_BALANCE,
+        WRONG_BALANCE,
     ]);
-    let mut first: Option<BalancesRead> = None;
-    let mut reads = 0;
-    for (index, operation) in operations.all.iter().enumerate() {
+    let (mut transfers, mut reads) = (Vec::new(), Vec::new());
+    for (index, operation) in (0..).zip(&operations.all) {
         match operations.name(operation) {
-            "transfer" => validate_transfer(operation)?,
-            "read" if operation.outcome != Outcome::Ok || operation.answered.is_nil() => {}
-            "read" => {
-                reads += 1;
-                report.count(operation);
-                let read = parse_read(index as u32, operation)?;
-                let first = first.get_or_insert_with(|| read.clone());
-                check_read(operation, &read, first, rules, &mut report);
-            }
+            "transfer" => transfers.push(Transfer::parse(index, operation)?),
+            "read" => match read_result(operation)? {
+                Some(result) => reads.push(parse_read(index, result, operation.end_line)?),
+                None => continue,
+            },
             other => return Err(unknown_function(other, operation, "transfer, read")),
         }
-    }
-    report.figure("reads", reads);
-    let unknown_reason = (reads == 0).then(|| "no balances were read".to_string());
-    Ok(report.result_unless(unknown_reason))
-}
-
-/// Validates a transfer's format. Transfers constrain nothing, but a malformed one shows that this is not a bank
-/// history.
-fn validate_transfer(operation: &Operation) -> Result<(), InputError> {
-    let input = &operation.asked;
-    let as_map = ["from", "to", "amount"].map(|name| input.get(name).is_some());
-    let as_list = input.elements().is_some_and(|parts| parts.len() == 3);
-    if as_list || as_map == [true; 3] {
-        return Ok(());
-    }
-    let what = format!("'{input}' has no :from, :to and :amount");
-    Err(InputError::at(operation.line, what))
-}
-
-fn parse_read(index: u32, operation: &Operation) -> Result<BalancesRead<'_>, InputError> {
-    let error_at_end = |what| InputError::at(operation.end_line, what);
-    let answered = &operation.answered;
-    let Value::Map(pairs) = answered else {
-        return Err(error_at_end(format!("'{answered}' is no map of balances")));
-    };
-    let mut total = 0;
-    for (account, balance) in pairs {
-        match (balance, balance.as_int()) {
-            (_, Some(balance)) => total += i128::from(balance),
-            (Value::Nil, None) => {}
-            _ => {
-                return Err(error_at_end(format!(
-                    "{balance} of {account} is no whole number"
-                )));
-            }
+        if operation.outcome != Outcome::Failed {
+            report.count(operation);
         }
+    }
+    report.figure("reads", reads.len() as u64);
+    for read in &reads {
+        check_read(
+            &operations.all[read.index as usize],
+            read,
+            &reads[0],
+            rules,
+            &mut report,
+        );
+    }
+    if reads.iter().all(|read| read.balances.is_empty()) {
+        return Ok(report.result_unless(Some("no balances were read".to_string())));
+    }
+    // A read that is wrong by itself would be reported again for each of its accounts.
+    if !report.has_findings() {
+        transfers::check(operations, &transfers, &reads, fresh_reads, &mut report);
+    }
+    Ok(report.result())
+}
+
+/// Accounts are compared as text, because the keys of a JSON object are strings even if transfers use numbers.
+fn account_name(account: &Value) -> Cow<'_, str> {
+    account
+        .name()
+        .map_or_else(|| account.to_string().into(), Cow::Borrowed)
+}
+
+fn parse_read(index: u32, result: &Value, line: u64) -> Result<BalancesRead<'_>, InputError> {
+    let pairs = match result {
+        Value::Map(pairs) => &pairs[..],
+        Value::Nil => &[],
+        _ => {
+            return Err(InputError::at(
+                line,
+                format!("'{result}' is not a map of balances"),
+            ));
+        }
+    };
+    let (mut balances, mut total) = (Vec::with_capacity(pairs.len()), 0);
+    for (account, balance) in pairs {
+        if !matches!(balance, Value::Int(_) | Value::Nil) {
+            return Err(InputError::at(
+                line,
+                format!("the balance {balance} of {account} is not a 64-bit integer"),
+            ));
+        }
+        total += i128::from(balance.as_int().unwrap_or(0));
+        balances.push((account_name(account), balance.as_int()));
+    }
+    balances.sort_unstable();
+    if let Some(pair) = balances.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+        return Err(InputError::at(
+            line,
+            format!("the account {} has two balances", pair[0].0),
+        ));
     }
     Ok(BalancesRead {
         index,
-        balances: pairs.iter().map(|(account, of)| (account, of)).collect(),
+        balances,
         total,
     })
 }
@@ -125,6 +177,17 @@ fn check_read(
             format!("the read of line {line} does not show the account {account}")
         });
     }
+    let requested = operation
+        .asked
+        .elements()
+        .unwrap_or(&[])
+        .iter()
+        .map(account_name);
+    for account in requested.filter(|account| !read.shows(account) && !first.shows(account)) {
+        report.found(MISSING_ACCOUNT, &alone, || {
+            format!("the read of line {line} does not show the requested account {account}")
+        });
+    }
     for account in only_in(read, first) {
         report.found(UNEXPECTED_ACCOUNT, &both, || {
             format!(
@@ -133,7 +196,7 @@ fn check_read(
         });
     }
     for (account, balance) in &read.balances {
-        match balance.as_int() {
+        match *balance {
             None => report.found(NIL_BALANCE, &alone, || {
                 format!("the read of line {line} shows nothing for the account {account}")
             }),
@@ -148,10 +211,9 @@ fn check_read(
 }
 
 /// Returns the accounts of `one` that `other` lacks.
-fn only_in<'a>(one: &'a BalancesRead, other: &'a BalancesRead) -> impl Iterator<Item = &'a Value> {
-    let search = |account: &Value| other.balances.binary_search_by(|(a, _)| (*a).cmp(account));
-    let accounts = one.balances.iter().map(|(account, _)| *account);
-    accounts.filter(move |account| search(account).is_err())
+fn only_in<'a>(one: &'a BalancesRead, other: &'a BalancesRead) -> impl Iterator<Item = &'a str> {
+    let accounts = one.balances.iter().map(|(account, _)| &**account);
+    accounts.filter(|account| !other.shows(account))
 }
 
 #[cfg(test)]
@@ -189,6 +251,17 @@ mod tests {
         let more = then_read("{0 10, 1 5, 2 0}", rules);
         assert_eq!(more, ["unexpected-account"]);
         assert_eq!(then_read("{0 15, 1 nil}", rules), ["nil-balance"]);
+        assert!(then_read("nil", rules).contains(&"missing-account"));
+        for names_a_third in [
+            "3 invoke transfer [0 2 1]\n3 ok transfer",
+            "3 invoke read [0 1 2]\n3 ok read {0 12, 1 3}",
+        ] {
+            let operations = operations_of(&format!("{BEGIN}{names_a_third}"));
+            assert_eq!(
+                names(&bank(&operations, rules).unwrap()),
+                ["missing-account"]
+            );
+        }
     }
 
     #[test]
@@ -200,7 +273,9 @@ mod tests {
             negative_allowed,
             ..rules
         };
-        assert_eq!(then_read("{0 -1, 1 16}", rules), [""; 0]);
+        assert_eq!(then_read("{0 -1, 1 16}", rules), ["wrong-balance"; 2]);
+        let overdrawn = operations_of("0 invoke read nil\n0 ok read {0 -1, 1 16}");
+        assert_eq!(names(&bank(&overdrawn, rules).unwrap()), [""; 0]);
     }
 
     #[test]
@@ -217,6 +292,8 @@ mod tests {
                 .line
         };
         assert_eq!(line("0 invoke transfer 5"), 1);
+        assert_eq!(line("0 invoke transfer [0 1 :all]"), 1);
+        assert_eq!(line("0 invoke read nil\n0 ok read {0 1, \"0\" 2}"), 2);
         assert_eq!(line("0 invoke read nil\n0 ok read [1 2]"), 2);
         assert_eq!(line("0 invoke read nil\n0 ok read {0 :a}"), 2);
         assert_eq!(line("0 invoke deposit 5"), 1);
