@@ -151,8 +151,9 @@ fn regression_histories_get_the_right_exit_status() {
         r#""f":"txn","value":[["write",1,5]]"#,
         r#""f":"txn","value":[["write",1,5]]"#,
     ) + &operation(1, r#""f":"txn""#, r#""f":"txn","value":[["read",1,5]]"#);
-    // A process that is not a number is an error, and is not silently skipped.
-    let named = line("\"client-1\"", "invoke", r#""f":"read""#);
+    // A process that is not a number is judged like any other.
+    let named = line("\"client-1\"", "invoke", r#""f":"read""#)
+        + &line("\"client-1\"", "ok", r#""f":"read","value":7"#);
     // A model without keys rejects keyed operations instead of mixing their keys.
     let keyed = operation(
         0,
@@ -183,7 +184,7 @@ fn regression_histories_get_the_right_exit_status() {
         adds("invoke") + &adds("ok") + &operation(50, r#""f":"read""#, r#""f":"read","value":41"#);
     for (history, model, status) in [
         (&late_keys, "multi-register", 0),
-        (&named, "register", 2),
+        (&named, "register", 1),
         (&keyed, "register", 2),
         (&sums, "counter", 0),
         (&many_appends, "kv", 0),

@@ -2,14 +2,15 @@
 
 use clap::Parser;
 use std::process::ExitCode;
-use understudy_checker::cli::Check;
+use understudy_checker::cli::{Check, help};
 use understudy_checker::note;
 
 #[derive(Parser)]
 #[command(
     name = "understudy-check",
     version,
-    about = "Judge a history, of whatever system"
+    about = "Check the history of any system",
+    after_long_help = help("understudy-check")
 )]
 struct Cli {
     #[command(flatten)]
@@ -17,7 +18,7 @@ struct Cli {
 }
 
 fn main() -> ExitCode {
-    match Cli::parse().check.run() {
+    match Cli::parse().check.run_as("understudy-check") {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
             note!("understudy-check: {error:#}");

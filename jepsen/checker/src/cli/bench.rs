@@ -2,11 +2,11 @@
 //!
 //! Only the search is compared. Neither side's time includes reading the history.
 
+use super::files::{self, Input, Unusable};
 use super::{Check, HOLDS, UNUSABLE, VIOLATED, timed};
 use crate::Verdict;
-use crate::history::{Operations, read};
 use crate::say;
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use std::path::Path;
 use std::process::Command;
 
@@ -15,31 +15,31 @@ const RUNS: usize = 3;
 
 pub fn run(check: &Check) -> anyhow::Result<u8> {
     let (mut ours_ms, mut theirs_ms, mut differ) = (0.0, 0.0, 0);
-    let settings = super::model_name::Settings {
-        explain: false,
-        ..check.settings()
-    };
-    for path in &check.histories {
-        let (_, events) =
-            read(path, check.format).with_context(|| format!("{}", path.display()))?;
-        let (operations, read_ms) = timed(|| Operations::collect(events));
-        let operations = operations.with_context(|| format!("{}", path.display()))?;
+    let ((count, mut inputs), mut first_ms) =
+        timed(|| files::load(&check.histories, &check.read, check.merge));
+    ensure!(
+        check.against.is_none() || count == check.histories.len(),
+        "--against needs each history in one file"
+    );
+    let describe = |Unusable { file, error }| anyhow!("{file}: {error}");
+    while let (Some(input), next_ms) = timed(|| inputs.next()) {
+        // `load` has already read the first history.
+        let read_ms = next_ms + std::mem::take(&mut first_ms);
+        let Input { name, history } = input.map_err(describe)?;
+        let path = Path::new(&name);
         let mut best = f64::INFINITY;
         let mut verdict = Verdict::Holds;
         for _ in 0..RUNS {
-            let (checked, ms) = timed(|| {
-                let no_callback = || {};
-                check
-                    .model
-                    .check(&operations, settings, check.consistency, &no_callback)
-            });
-            verdict = checked?.verdict;
+            let (checked, ms) = timed(|| check.verdict(&history, false, &|| {}));
+            verdict = checked
+                .map_err(|error| describe(Unusable::new(&name, &history.source, error)))?
+                .verdict;
             best = best.min(ms);
         }
         ours_ms += best;
         let verdict_name = match verdict {
-            Verdict::Holds => check.model.words().0,
-            Verdict::Violated(_) => check.model.words().1,
+            Verdict::Holds => check.words().0,
+            Verdict::Violated(_) => check.words().1,
             Verdict::Unknown(_) => "unknown",
         };
         let mut line = format!(
@@ -47,14 +47,17 @@ pub fn run(check: &Check) -> anyhow::Result<u8> {
             path.display()
         );
         if let Some(program) = &check.against {
-            let (their_verdict, ms) = run_other(program, path, &check.model.name())?;
+            let (their_verdict, ms) = run_other(program, path, &check.model_name())?;
             theirs_ms += ms;
             differ += u64::from(their_verdict != verdict_name);
             line += &format!("; {}: {their_verdict} {ms:.3} ms", program.display());
         }
         say!("{line}");
     }
-    say!("together {ours_ms:.3} ms with {} threads", settings.threads);
+    say!(
+        "together {ours_ms:.3} ms with {} threads",
+        check.settings().threads
+    );
     let Some(program) = &check.against else {
         return Ok(HOLDS);
     };

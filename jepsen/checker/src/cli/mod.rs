@@ -3,18 +3,26 @@
 //! Exit codes: 0 the history is valid, 1 it is invalid, 2 the input is unusable, 3 unknown (out of memory).
 
 mod bench;
+mod files;
+mod help;
 mod model_name;
+mod output;
+mod property;
+mod verdict;
 
+pub use help::help;
 pub use model_name::ModelName;
 
 use crate::elle::Consistency;
-use crate::history::{Format, InputError, NEVER, Operation, Operations, Outcome, read};
-use crate::page::{Checked, Page};
-use crate::{CheckResult, Finding, Verdict};
+use crate::history::{InputError, Operations, Outcome, ReadOptions};
+use crate::{CheckResult, Verdict};
 use crate::{note, say};
 use clap::Args;
+use files::{ClientLogs, Input, Unusable};
+use output::Output;
 use serde_json::json;
-use std::path::{Path, PathBuf};
+use std::cell::Cell;
+use std::path::PathBuf;
 use std::time::Instant;
 
 pub const HOLDS: u8 = 0;
@@ -22,11 +30,8 @@ pub const VIOLATED: u8 = 1;
 pub const UNUSABLE: u8 = 2;
 pub const UNKNOWN: u8 = 3;
 
-/// The maximum number of a finding's operations that are printed. `--json` has all of them.
-const SHOWN_MAX: usize = 40;
-
 #[derive(Args)]
-#[command(after_long_help = model_name::HELP)]
+#[command(after_long_help = help("understudy-jepsen check"))]
 pub struct Check {
     /// Files with histories, plain or gzip; - is standard input
     #[arg(required = true)]
@@ -37,9 +42,11 @@ pub struct Check {
     /// The consistency level that list-append transactions must meet
     #[arg(long, default_value = "strict-serializable")]
     consistency: Consistency,
-    /// The format of the input [default: guessed from the content]
-    #[arg(long)]
-    format: Option<Format>,
+    #[command(flatten)]
+    read: ReadOptions,
+    /// Check all files as one history, ordered by their times [default for files with call and return times]
+    #[arg(long, conflicts_with_all = ["order", "against"])]
+    merge: bool,
     /// Threads that search [default: one for each core]
     #[arg(long)]
     threads: Option<usize>,
@@ -65,50 +72,116 @@ pub struct Check {
 }
 
 impl Check {
+    /// Runs the command as `understudy-jepsen check`, and returns its exit status.
     pub fn run(&self) -> anyhow::Result<u8> {
+        self.run_as("understudy-jepsen")
+    }
+
+    /// Like [`Check::run`], with `program` as the name in error messages.
+    pub fn run_as(&self, program: &str) -> anyhow::Result<u8> {
         if self.bench {
             return bench::run(self);
         }
+        let (count, inputs) = files::load(&self.histories, &self.read, self.merge);
         anyhow::ensure!(
-            self.timeline.is_none() || self.histories.len() == 1,
+            self.timeline.is_none() || count == 1,
             "--timeline draws one history"
         );
+        let mut client_logs = ClientLogs::default();
         let mut worst = HOLDS;
-        for path in &self.histories {
-            let code = match self.check_file(path) {
-                Ok((operations, checked)) => self.report(path, &operations, &checked),
-                Err(unusable) => {
-                    self.report_unusable(path, &unusable);
-                    UNUSABLE
-                }
-            };
-            worst = more_severe(worst, code);
+        for input in inputs {
+            let code = input.and_then(|input| {
+                let warning = client_logs.observe(&input.history);
+                self.check(program, &input, count > 1, warning)
+            });
+            if let Err(unusable) = &code {
+                self.report_unusable(program, unusable);
+            }
+            worst = more_severe(worst, code.unwrap_or(UNUSABLE));
         }
         Ok(worst)
     }
 
-    fn check_file(&self, path: &Path) -> Result<(Operations, CheckResult), InputError> {
-        let (_, events) = read(path, self.format)?;
-        let operations = Operations::collect(events)?;
-        // The verdict is printed early, so that the user need not wait for the search for a minimal counterexample.
-        let on_violation = || {
-            if !self.json {
-                self.print_verdict(path, self.model.words().1);
+    /// Checks one history, and prints the result. `warning` is added to a pass.
+    fn check(
+        &self,
+        program: &str,
+        input: &Input,
+        print_name: bool,
+        warning: Option<&'static str>,
+    ) -> Result<u8, Unusable> {
+        let Input { name, history } = input;
+        let printed = Cell::new(false);
+        let print_verdict = |verdict: &str| {
+            if !self.json && !printed.replace(true) {
+                if print_name {
+                    say!("{name}:");
+                }
+                say!("{verdict}");
             }
         };
-        let settings = self.settings();
-        let consistency = self.consistency;
-        let checked = self
-            .model
-            .check(&operations, settings, consistency, &on_violation)?;
-        Ok((operations, checked))
+        // The verdict is printed early, so that the user need not wait for the search for a minimal counterexample.
+        let result = self.verdict(history, !self.verdict_only, &|| {
+            print_verdict(self.words().1)
+        });
+        let result = result.map_err(|error| Unusable::new(name, &history.source, error))?;
+        let code = match result.verdict {
+            Verdict::Holds => HOLDS,
+            Verdict::Violated(_) => VIOLATED,
+            Verdict::Unknown(_) => UNKNOWN,
+        };
+        let output = Output {
+            name,
+            operations: &history.operations,
+            source: &history.source,
+            result: &result,
+            model: self.model_name(),
+            property: self.property(),
+            words: self.words(),
+            warning: vacuity_warning(&history.operations)
+                .or(warning)
+                .filter(|_| code == HOLDS),
+        };
+        print_verdict(&output.first_line());
+        match self.json {
+            true => say!("{}", output.json()),
+            false => output.print_details(),
+        }
+        // A failure to write the page does not change the verdict.
+        if let Some(file) = &self.timeline
+            && let Err(error) = std::fs::write(file, output.page())
+        {
+            note!("{program}: {}: {error}", file.display());
+        }
+        Ok(code)
     }
 
-    fn print_verdict(&self, path: &Path, verdict: &str) {
-        if self.histories.len() > 1 {
-            say!("{}:", path.display());
-        }
-        say!("{verdict}");
+    /// Checks the operations against the model. With `explain`, a counterexample is minimized.
+    fn judge(
+        &self,
+        operations: &Operations,
+        explain: bool,
+        on_violation: &dyn Fn(),
+    ) -> Result<CheckResult, InputError> {
+        let settings = model_name::Settings {
+            explain,
+            ..self.settings()
+        };
+        self.model
+            .check(operations, settings, self.consistency, on_violation)
+    }
+
+    fn model_name(&self) -> String {
+        self.model.name()
+    }
+
+    fn property(&self) -> String {
+        self.model.property(self.consistency).to_string()
+    }
+
+    /// Returns the names of the positive and the negative verdict.
+    fn words(&self) -> (&'static str, &'static str) {
+        self.model.words()
     }
 
     fn settings(&self) -> model_name::Settings {
@@ -120,63 +193,20 @@ impl Check {
         }
     }
 
-    fn report(&self, path: &Path, operations: &Operations, checked: &CheckResult) -> u8 {
+    fn report_unusable(&self, program: &str, Unusable { file, error }: &Unusable) {
         if self.json {
-            say!("{}", as_json(path, self.model, operations, checked));
-        } else {
-            self.print(path, operations, checked);
-        }
-        if let Some(file) = &self.timeline {
-            let model = self.model.name();
-            let checked = Checked::new(operations, checked, &model, &model, None);
-            let page = Page::of_history(path.display().to_string(), checked).render();
-            // A failure to write the timeline does not change the verdict.
-            if let Err(error) = std::fs::write(file, page) {
-                note!("understudy-jepsen: {}: {error}", file.display());
-            }
-        }
-        match checked.verdict {
-            Verdict::Holds => HOLDS,
-            Verdict::Violated(_) => VIOLATED,
-            Verdict::Unknown(_) => UNKNOWN,
-        }
-    }
-
-    fn print(&self, path: &Path, operations: &Operations, checked: &CheckResult) {
-        let verdicts = self.model.words();
-        match &checked.verdict {
-            Verdict::Holds => self.print_verdict(path, verdicts.0),
-            Verdict::Violated(_) if self.model.tells_early() => {}
-            Verdict::Violated(_) => self.print_verdict(path, verdicts.1),
-            Verdict::Unknown(why) => self.print_verdict(path, &format!("unknown: {why}")),
-        }
-        let figures = checked
-            .figures
-            .iter()
-            .map(|(name, n)| format!(", {n} {name}"));
-        say!(
-            "{} operations judged, {} of them of unknown outcome{}",
-            checked.operations,
-            checked.unknown,
-            figures.collect::<String>()
-        );
-        if let Verdict::Violated(findings) = &checked.verdict {
-            findings
-                .iter()
-                .for_each(|finding| print_finding(operations, finding));
-        }
-    }
-
-    fn report_unusable(&self, path: &Path, unusable: &InputError) {
-        if self.json {
-            let document = json!({
-                "history": path.display().to_string(), "verdict": "unusable", "line": unusable.line, "error": unusable.what,
-            });
+            let document = json!({ "history": file, "verdict": "unusable", "line": error.line, "error": error.what });
             say!("{document}");
         }
         // The error also goes to stderr with --json, so that it is visible on the terminal.
-        note!("understudy-jepsen: {}: {unusable}", path.display());
+        note!("{program}: {file}: {error}");
     }
+}
+
+fn vacuity_warning(operations: &Operations) -> Option<&'static str> {
+    let mut outcomes = operations.all.iter().map(|operation| operation.outcome);
+    let is_vacuous = outcomes.all(|outcome| outcome != Outcome::Ok);
+    is_vacuous.then_some("no operation succeeded, so this history says nothing about the system")
 }
 
 /// Returns the more severe of two exit codes. Unusable input ranks highest, because nothing is known about that
@@ -190,99 +220,7 @@ fn more_severe(one: u8, other: u8) -> u8 {
     if rank(other) < rank(one) { other } else { one }
 }
 
-fn print_finding(operations: &Operations, finding: &Finding) {
-    say!("\n{}: {}", finding.name, finding.text);
-    for number in finding.operations.iter().take(SHOWN_MAX) {
-        say!(
-            "  {}",
-            line_of(operations, &operations.all[*number as usize])
-        );
-    }
-    let more = finding.operations.len().saturating_sub(SHOWN_MAX);
-    if more > 0 {
-        say!("  and {more} more");
-    }
-}
-
-/// Formats an operation on one line.
-fn line_of(operations: &Operations, operation: &Operation) -> String {
-    let name = operations.name(operation);
-    let key = operation
-        .key
-        .as_ref()
-        .map_or(String::new(), |key| format!(" {key}"));
-    let input = match operation.asked.is_nil() {
-        true => String::new(),
-        false => format!(" {}", operation.asked),
-    };
-    let outcome = match operation.outcome {
-        Outcome::Ok if operation.answered == operation.asked => "ok".to_string(),
-        Outcome::Ok => format!("ok {}", operation.answered),
-        Outcome::Failed => "failed".to_string(),
-        Outcome::Unknown => "of unknown outcome".to_string(),
-    };
-    let lines = match operation.end_line {
-        0 => format!("line {}", operation.line),
-        end => format!("lines {} to {end}", operation.line),
-    };
-    format!(
-        "{lines}: process {} {name}{key}{input}: {outcome}",
-        operation.process
-    )
-}
-
-fn as_json(
-    path: &Path,
-    model: ModelName,
-    operations: &Operations,
-    checked: &CheckResult,
-) -> serde_json::Value {
-    let to_json = |number: &u32| {
-        let operation = &operations.all[*number as usize];
-        json!({
-            "line": operation.line,
-            "end_line": (operation.end_line > 0).then_some(operation.end_line),
-            "process": operation.process,
-            "f": operations.name(operation),
-            "key": operation.key.as_ref().map(ToString::to_string),
-            "asked": operation.asked.to_string(),
-            "answered": (operation.ended != NEVER).then(|| operation.answered.to_string()),
-        })
-    };
-    let finding = |finding: &Finding| {
-        json!({
-            "name": finding.name,
-            "text": finding.text,
-            "operations": finding.operations.iter().map(to_json).collect::<Vec<_>>(),
-        })
-    };
-    let (verdict, why, findings) = match &checked.verdict {
-        Verdict::Holds => (model.words().0, None, vec![]),
-        Verdict::Violated(findings) => (
-            model.words().1,
-            None,
-            findings.iter().map(finding).collect(),
-        ),
-        Verdict::Unknown(why) => ("unknown", Some(why), vec![]),
-    };
-    let figures: serde_json::Map<String, serde_json::Value> = checked
-        .figures
-        .iter()
-        .map(|(name, n)| (name.replace(' ', "_"), json!(n)))
-        .collect();
-    json!({
-        "history": path.display().to_string(),
-        "model": model.name(),
-        "verdict": verdict,
-        "why": why,
-        "operations": checked.operations,
-        "unknown": checked.unknown,
-        "figures": figures,
-        "findings": findings,
-    })
-}
-
-/// Runs `what`, and returns its result with the elapsed milliseconds.
+/// Runs `work`, and returns its result with the elapsed milliseconds.
 fn timed<T>(work: impl FnOnce() -> T) -> (T, f64) {
     let start = Instant::now();
     let result = work();

@@ -59,19 +59,6 @@ pub enum ModelName {
 /// The names of the positive and the negative verdict.
 const LINEARIZABLE: (&str, &str) = ("linearizable", "not-linearizable");
 
-pub const HELP: &str = "\
-Formats: Jepsen's EDN (edn), log lines of an old Jepsen (jepsen-log), porcupine's kv tests (kv-txt), and one JSON object a \
-line (jsonl): {\"process\": 0, \"type\": \"invoke\", \"f\": \"write\", \"value\": 3}, with \"key\" and \"time\" (ns) where they apply. \
-Each may be packed with gzip. The order of the lines is the order in time. An operation that ends with :info, or never, may \
-take effect at any time after its invocation, once or not at all; one that ends with :fail did not.
-
-Exit status: 0 it holds, 1 it does not, 2 the input is unusable (the line is named), 3 unknown.
-
-Examples:
-  understudy-jepsen check history.edn --model cas-register
-  understudy-jepsen check history.jsonl.gz --model kv --timeline why.html
-  grep -v nemesis log | understudy-jepsen check - --model mutex --format jepsen-log";
-
 impl ModelName {
     pub fn name(self) -> String {
         let value = self.to_possible_value().expect("no model is hidden");
