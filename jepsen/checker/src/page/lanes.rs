@@ -40,7 +40,7 @@ pub(super) fn draw(checked: &Checked, proof: &Proof) -> Markup {
             .iter()
             .any(|bar| bar.from == *end && bar.fold.is_some())
         {
-            " 62px"
+            " 72px"
         } else {
             " 14px"
         }
