@@ -3,12 +3,13 @@
 use super::clock::Clock;
 use super::proof::Proof;
 use super::text::{cut, grouped, plural, sentence, short};
-use crate::history::{Operation, Operations, Outcome, Value};
+use crate::history::{History, Operation, Operations, Outcome, Source, Value};
 use crate::{CheckResult, Finding, Verdict};
 
 /// A checked history, with the explanation of its first finding.
 pub struct Checked<'a> {
     pub(super) operations: &'a Operations,
+    pub(super) source: Option<&'a Source>,
     pub(super) result: &'a CheckResult,
     pub(super) model: String,
     property: String,
@@ -27,7 +28,37 @@ impl<'a> Checked<'a> {
         property: &str,
         clients: Option<usize>,
     ) -> Checked<'a> {
+        Checked::build(operations, None, result, model, property, clients)
+    }
+
+    /// Like [`Checked::new`], but the page also gets the names of processes and files, remarks and nemesis events.
+    pub fn of(
+        history: &'a History,
+        result: &'a CheckResult,
+        model: &str,
+        property: &str,
+        clients: Option<usize>,
+    ) -> Checked<'a> {
+        Checked::build(
+            &history.operations,
+            Some(&history.source),
+            result,
+            model,
+            property,
+            clients,
+        )
+    }
+
+    fn build(
+        operations: &'a Operations,
+        source: Option<&'a Source>,
+        result: &'a CheckResult,
+        model: &str,
+        property: &str,
+        clients: Option<usize>,
+    ) -> Checked<'a> {
         let mut checked = Checked {
+            source,
             operations,
             result,
             model: cut(model, 60),
@@ -50,7 +81,9 @@ impl<'a> Checked<'a> {
                 "No violation was found in {}.",
                 plural(self.result.operations, "operation")
             ),
-            (Verdict::Unknown(why), _) => sentence(&format!("The verdict is unknown: {why}")),
+            (Verdict::Unknown(why), _) => {
+                sentence(&format!("The verdict is unknown: {}", self.resolve(why)))
+            }
             (Verdict::Violated(_), Some(proof)) => proof.sentence.clone(),
             (Verdict::Violated(_), None) => "The history violates the model.".to_string(),
         }
@@ -86,7 +119,28 @@ impl<'a> Checked<'a> {
     pub(super) fn client(&self, operation: &Operation) -> String {
         match self.clients {
             Some(clients) => format!("client {}", operation.process % clients.max(1) as i64),
-            None => format!("process {}", short(operation.process)),
+            None => format!(
+                "process {}",
+                short(self.resolve(&operation.process.to_string()))
+            ),
+        }
+    }
+
+    /// Replaces the numbers that stand for named processes and for lines of merged files.
+    pub(super) fn resolve(&self, text: &str) -> String {
+        self.source.map_or_else(
+            || text.to_string(),
+            |source| cut(source.resolve(text), usize::MAX),
+        )
+    }
+
+    /// Says when an operation ran, with the client's remark, such as the node that answered.
+    pub(super) fn circumstances(&self, operation: &Operation) -> String {
+        let span = self.resolve(&self.clock.span(operation));
+        let remark = self.source.and_then(|source| source.remark(operation));
+        match remark.and_then(|remark| remark.node.as_ref().or(remark.error.as_ref())) {
+            Some(remark) => format!("{span}, {}", cut(remark, 30)),
+            None => span,
         }
     }
 

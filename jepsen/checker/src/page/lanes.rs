@@ -83,7 +83,7 @@ fn draw_bar(checked: &Checked, placed: &Placed, is_culprit: bool) -> Markup {
             " "
             small {
                 span.client { (checked.client(operation)) ", " }
-                (checked.clock.span(operation))
+                (checked.circumstances(operation))
                 @match operation.outcome {
                     Outcome::Ok => {}
                     Outcome::Failed => { ", " b { "failed" } }
@@ -145,11 +145,15 @@ fn end_of(checked: &Checked, proof: &Proof, operation: &Operation) -> u64 {
             (other.ended, other.end_time_ns, other.end_line),
         ]
     });
+    // Lines say nothing about time in a history that was merged or sorted.
+    let lines_are_ordered = checked.operations.all.is_sorted_by_key(|other| other.line);
     let earlier = events.filter(|(event, time_ns, line)| {
         *event != NEVER
             && match checked.clock.has_times() {
                 true => operation.end_time_ns.is_none() || *time_ns < operation.end_time_ns,
-                false => operation.end_line == 0 || *line < operation.end_line,
+                false => {
+                    operation.end_line == 0 || (lines_are_ordered && *line < operation.end_line)
+                }
             }
     });
     2 * u64::from(

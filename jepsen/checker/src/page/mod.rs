@@ -6,8 +6,10 @@
 
 mod checked;
 mod clock;
+mod cycle;
 mod lanes;
 mod latency;
+mod nemesis;
 mod overview;
 mod proof;
 mod registers;
@@ -91,13 +93,26 @@ impl<'a> Page<'a> {
             Verdict::Violated(_) => (Status::Violated, "violation"),
             Verdict::Unknown(_) => (Status::Inconclusive, "unknown"),
         };
+        let mut run = Run::default();
+        if let Some(source) = checked.source {
+            if checked.clock.has_times() {
+                run.faults = nemesis::faults(&source.nemesis, checked.operations);
+            }
+            for notice in &source.notices {
+                let times = plural(notice.count as usize, "time");
+                run.notes.push(checked.resolve(&format!(
+                    "{} ({times}, first on line {})",
+                    notice.what, notice.first_line
+                )));
+            }
+        }
         Page {
             title,
             status,
             verdict: verdict.to_string(),
             summary: checked.sentence(),
             checked: Some(checked),
-            run: Run::default(),
+            run,
         }
     }
 
@@ -118,7 +133,10 @@ impl<'a> Page<'a> {
                     @if let Some(checked) = &self.checked {
                         (overview::draw(checked, &self.run))
                         @if let Some(proof) = &checked.proof {
-                            (lanes::draw(checked, proof))
+                            @match &proof.cycle {
+                                Some(edges) => (cycle::draw(checked, edges)),
+                                None => (lanes::draw(checked, proof)),
+                            }
                         }
                     }
                     (self.notes())
@@ -153,7 +171,7 @@ impl<'a> Page<'a> {
         html! {
             @if !notes.is_empty() {
                 section {
-                    h2 { "Notes on the run" }
+                    h2 { "Notes" }
                     @for note in notes.iter().take(NOTES_MAX) {
                         @let note: String = note.chars().take(NOTE_CHARACTERS).collect();
                         pre { @for line in note.lines() { (cut(line, 600)) "\n" } }

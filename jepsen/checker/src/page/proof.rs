@@ -7,6 +7,7 @@ use super::checked::Checked;
 use super::text::{grouped, plural, sentence};
 use super::{registers, sets};
 use crate::Finding;
+use crate::elle::{CycleEdge, explain_cycle, meaning};
 use crate::history::NEVER;
 
 /// The characters of a value in a bar.
@@ -28,6 +29,7 @@ pub(super) struct Proof {
     pub caption: Option<String>,
     /// The acknowledged writes that were lost.
     pub lost: Vec<u32>,
+    pub cycle: Option<Vec<CycleEdge>>,
 }
 
 pub(super) struct Bar {
@@ -52,6 +54,7 @@ impl Proof {
         let mut proof = Proof {
             omitted: indexes.len().saturating_sub(BARS_MAX),
             culprit: indexes.last().copied(),
+            cycle: explain_cycle(checked.operations, finding),
             ..Proof::default()
         };
         for index in &indexes[proof.omitted..] {
@@ -64,7 +67,8 @@ impl Proof {
             "set-full" => sets::explain(checked, finding, &mut proof),
             _ => None,
         };
-        proof.sentence = specific.unwrap_or_else(|| proof.general_sentence(checked, finding));
+        proof.sentence =
+            checked.resolve(&specific.unwrap_or_else(|| proof.general_sentence(checked, finding)));
         proof
     }
 
@@ -93,10 +97,18 @@ impl Proof {
         let Some(culprit) = self.culprit.map(|index| checked.operation(index)) else {
             return sentence(&format!(
                 "The history shows the anomaly “{name}”: {}",
-                finding.text
+                checked.resolve(&finding.text)
             ));
         };
         let moment = checked.clock.moment(culprit);
+        if let Some(cycle) = &self.cycle {
+            let meaning = meaning(cycle);
+            let next = if count == 2 { "other" } else { "next" };
+            return format!(
+                "{} form a cycle ({name}, {meaning}): each must come before the {next}.",
+                plural(count, "transaction")
+            );
+        }
         if matches!(name, "not-linearizable" | "not linearizable") {
             let key = self
                 .key
@@ -130,7 +142,7 @@ impl Proof {
         };
         sentence(&format!(
             "The history shows the anomaly “{name}”{cases}: {}",
-            finding.text
+            checked.resolve(&finding.text)
         ))
     }
 }

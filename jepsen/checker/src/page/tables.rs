@@ -45,14 +45,14 @@ pub(super) fn findings(checked: &Checked) -> Markup {
     html! {
         section #findings {
             h2 { "Findings: " (totals(findings, &checked.result.figures)) }
-            ul { @for finding in examples.take(FINDINGS_MAX) { li { b { (finding.name) } ": " (cut(&finding.text, 600)) } } }
+            ul { @for finding in examples.take(FINDINGS_MAX) { li { b { (finding.name) } ": " (cut(checked.resolve(&finding.text), 600)) } } }
             @if !first.operations.is_empty() {
                 table {
                     tr { th { "History" } th { "Client" } th { "Operations of the first finding" } }
                     @for index in first.operations.iter().take(OPERATIONS_MAX) {
                         @let operation = checked.operation(*index);
                         tr {
-                            td { (lines(operation)) }
+                            td { (checked.resolve(&lines(operation))) }
                             td { (checked.client(operation)) }
                             td {
                                 code { (checked.label(operation, 160)) }

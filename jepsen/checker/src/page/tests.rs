@@ -3,7 +3,7 @@
 use super::*;
 use crate::CheckResult;
 use crate::cli::ModelName;
-use crate::history::{Operation, Operations, Outcome};
+use crate::history::{History, Operation, Operations, Outcome};
 use crate::linearizable::Settings;
 use crate::report::testing::operations_of;
 use clap::ValueEnum;
@@ -199,4 +199,45 @@ fn a_million_operations_make_a_small_page() {
     }
     let bytes = page.render().len();
     assert!(bytes < 500_000, "{bytes} bytes");
+}
+
+#[test]
+fn names_nodes_and_faults_come_from_the_history() {
+    let events = [
+        ":nemesis :type :info :f :start-partition",
+        ":nemesis :type :info :f :start-partition :value :majority",
+        ":nemesis :type :info :f :begin-kill-one",
+        ":nemesis :type :info :f :kill-one :value \"skipped: no target\"",
+        ":nemesis :type :info :f :stop-partition",
+        ":nemesis :type :info :f :kill",
+        ":alice :type :invoke :f :read :value nil",
+        ":alice :type :ok :f :read :value 1 :node \"east\"",
+    ];
+    let lines = (0..)
+        .zip(events)
+        .map(|(time, event)| format!("{{:time {time} :process {event}}}\n"));
+    let input = std::io::Cursor::new(lines.collect::<String>());
+    let history = History::read_from(input, &Default::default()).unwrap();
+    let result = check("register", &history.operations);
+    let page = Page::of_history(
+        String::new(),
+        Checked::of(&history, &result, "register", "", None),
+    );
+    assert!(page.summary.contains("process alice read 1") && page.render().contains(", east"));
+    let installed = page
+        .run
+        .faults
+        .iter()
+        .filter(|fault| fault.effect == Effect::Installed);
+    let spans: Vec<_> = installed
+        .map(|fault| {
+            (
+                &*fault.name,
+                &*fault.targets,
+                fault.began_ns,
+                fault.ended_ns,
+            )
+        })
+        .collect();
+    assert_eq!(spans, [("partition", "majority", 0, 4), ("kill", "", 5, 7)]);
 }

@@ -1,7 +1,7 @@
 //! Collects the content of a run's `report.html`, including the verdict sentence that all reports share.
 
 use super::{RunDescription, verdict_words};
-use crate::checker::history::{Format, Operations, read};
+use crate::checker::history::{History, ReadOptions};
 use crate::checker::page::{Checked, Effect, Fault, Page, Run, Status, sentence};
 use crate::checker::{CheckResult, Verdict};
 use crate::live::faults::{AppliedFault, FaultOutcome};
@@ -18,10 +18,7 @@ pub fn render(
     workers: usize,
 ) -> (String, String) {
     // A run that ended early has no readable history, and its conclusion says why.
-    let events = read(&store.join("history.jsonl"), Some(Format::Jsonl));
-    let operations = events
-        .and_then(|(_, events)| Operations::collect(events))
-        .ok();
+    let history = History::read(&store.join("history.jsonl"), &ReadOptions::default()).ok();
     let report = result
         .found
         .iter()
@@ -30,8 +27,8 @@ pub fn render(
             Verdict::Unknown(_) => 1,
             Verdict::Holds => 2,
         });
-    let outcome = match report.zip(operations.as_ref()) {
-        Some((report, operations)) => report.result_in(operations),
+    let outcome = match report.zip(history.as_ref()) {
+        Some((report, history)) => report.result_in(&history.operations),
         None => CheckResult {
             verdict: Verdict::Unknown("the history was not checked".to_string()),
             operations: 0,
@@ -42,9 +39,9 @@ pub fn render(
     let (model, property) = report.map_or(("none", "none"), |report| {
         (report.checker, &report.property)
     });
-    let checked = operations
+    let checked = history
         .as_ref()
-        .map(|operations| Checked::new(operations, &outcome, model, property, Some(workers + 1)));
+        .map(|history| Checked::of(history, &outcome, model, property, Some(workers + 1)));
     let violated = report.is_some_and(CheckerReport::is_violated);
     let (status, verdict) = match conclusion {
         Conclusion::AsPromised if violated => {
