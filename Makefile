@@ -45,6 +45,11 @@ systems: $(if $(BIN_DIR),,setup)
 	$(if $(BIN_DIR),,cargo build --profile ci --locked --workspace --bins)
 	@PATH="$$(realpath "$(or $(BIN_DIR),$(or $(CARGO_TARGET_DIR),target)/ci)"):$$PATH" bash .ci/python run-systems $(FLAGS)
 
+# Tests the layout of the checker's report in Chromium, outside the gate. Screenshots go to target/tmp/report-page.
+.PHONY: report-page
+report-page:
+	cargo test --locked --package understudy-checker --test report_page -- --ignored --nocapture
+
 # Counts the instructions of one operation in the release build. Example: make counts FLAGS='--workloads lazy --functions 20'
 counts: setup
 	@[ -n "$(findstring --binary,$(FLAGS))$(findstring --help,$(FLAGS))" ] || cargo build --release --locked --package understudy-node
