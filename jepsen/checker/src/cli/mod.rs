@@ -5,6 +5,7 @@
 mod bench;
 mod files;
 mod help;
+mod level;
 mod model_name;
 mod output;
 mod property;
@@ -13,7 +14,6 @@ mod verdict;
 pub use help::help;
 pub use model_name::ModelName;
 
-use crate::elle::Consistency;
 use crate::history::{InputError, Operations, Outcome, ReadOptions};
 use crate::{CheckResult, Verdict};
 use crate::{note, say};
@@ -39,9 +39,8 @@ pub struct Check {
     /// The model that the system claims to implement
     #[arg(long)]
     model: ModelName,
-    /// The consistency level that list-append transactions must meet
-    #[arg(long, default_value = "strict-serializable")]
-    consistency: Consistency,
+    #[command(flatten)]
+    level: level::Level,
     #[command(flatten)]
     read: ReadOptions,
     /// Check all files as one history, ordered by their times [default for files with call and return times]
@@ -79,6 +78,7 @@ impl Check {
 
     /// Like [`Check::run`], with `program` as the name in error messages.
     pub fn run_as(&self, program: &str) -> anyhow::Result<u8> {
+        self.level.validate(self.model)?;
         if self.bench {
             return bench::run(self);
         }
@@ -163,12 +163,15 @@ impl Check {
         explain: bool,
         on_violation: &dyn Fn(),
     ) -> Result<CheckResult, InputError> {
+        if let Some(checked) = self.level.check_fresh_reads(self.model, operations) {
+            return checked;
+        }
         let settings = model_name::Settings {
             explain,
             ..self.settings()
         };
         self.model
-            .check(operations, settings, self.consistency, on_violation)
+            .check(operations, settings, self.level.consistency(), on_violation)
     }
 
     fn model_name(&self) -> String {
@@ -176,12 +179,12 @@ impl Check {
     }
 
     fn property(&self) -> String {
-        self.model.property(self.consistency).to_string()
+        self.level.property(self.model).to_string()
     }
 
     /// Returns the names of the positive and the negative verdict.
     fn words(&self) -> (&'static str, &'static str) {
-        self.model.words()
+        self.level.words(self.model)
     }
 
     fn settings(&self) -> model_name::Settings {
