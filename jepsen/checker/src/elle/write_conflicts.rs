@@ -162,3 +162,51 @@ fn overlapping(events: &Events, writes: &mut [(u32, u32)]) -> Option<Edge> {
         })
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::elle::dependencies::RW;
+    use crate::random_histories::Rng;
+
+    /// Histories that are small enough to execute in every order rarely need nested assumptions.
+    #[test]
+    fn backjumping_agrees_with_trying_every_order_of_every_pair() {
+        const PAIRS: u32 = 5;
+        const NODES: usize = 2 * PAIRS as usize;
+        let mut verdicts = [0; 2];
+        for seed in 0..1_500 {
+            let mut rng = Rng::new(seed);
+            let mut node = || rng.below(NODES) as u32;
+            let random = (0..30 + seed % 30).map(|_| Edge {
+                from: node(),
+                to: node(),
+                kind: RW,
+                about: 0,
+            });
+            let known: Vec<Edge> = random.filter(|edge| edge.from / 2 != edge.to / 2).collect();
+            let valid = (0..1_u32 << PAIRS).any(|orders| {
+                let assumed = (0..PAIRS).map(|key| {
+                    let from = 2 * key + ((orders >> key) & 1);
+                    Edge {
+                        from,
+                        to: from ^ 1,
+                        kind: WW,
+                        about: key,
+                    }
+                });
+                let edges: Vec<Edge> = known.iter().copied().chain(assumed).collect();
+                Events::of(NODES, &edges).cycles().next().is_none()
+            });
+            let writes = (0..2 * PAIRS).map(|node| (node / 2, node)).collect();
+            let found = search(&Graph::new(NODES, &known), writes, &mut 1_000_000);
+            assert_eq!(
+                found.ok().map(|conflict| conflict.is_none()),
+                Some(valid),
+                "seed {seed}"
+            );
+            verdicts[usize::from(valid)] += 1;
+        }
+        assert!(verdicts.iter().all(|count| *count > 100), "{verdicts:?}");
+    }
+}
