@@ -281,10 +281,14 @@ async fn until_interrupted(
 ) -> anyhow::Result<u8> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
+    // A handler replaces the setting of `nohup`, so read that first.
+    let ends_on_hangup = !super::kernel::ignores_hangup();
+    let mut hangup = signal(SignalKind::hangup())?;
     tokio::select! {
         code = run_and_report(prepared, device, isolation) => code,
         _ = tokio::signal::ctrl_c() => bail!("interrupted; all processes end"),
         _ = terminate.recv() => bail!("terminated; all processes end"),
+        _ = hangup.recv(), if ends_on_hangup => bail!("the terminal was closed; all processes end"),
     }
 }
 

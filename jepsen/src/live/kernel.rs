@@ -1,12 +1,10 @@
-//! The system calls that have no safe wrapper: entering namespaces, opening a TUN device, and making a child die with
-//! its parent.
+//! The system calls that have no safe wrapper: entering namespaces, opening a TUN device, and reading the action of a
+//! signal.
 
 use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::process::CommandExt;
-use std::process::Command;
 
 /// Moves this thread, and the threads and processes that it starts, into a new network namespace. That has only a
 /// loopback device, which is down. The namespace disappears with its last user, so a killed run leaks none.
@@ -55,13 +53,13 @@ pub fn open_tun(name: &str) -> io::Result<OwnedFd> {
     }
 }
 
-/// Makes the kernel kill the child when the spawning thread ends for any reason, even if the child is paused.
-#[allow(unsafe_code)] // `pre_exec` is always unsafe
-pub fn die_with_this_thread(command: &mut Command) {
-    let before_exec = || {
-        let kill = Some(rustix::process::Signal::KILL);
-        Ok(rustix::process::set_parent_process_death_signal(kill)?)
-    };
-    // SAFETY: one system call, which takes no lock and allocates nothing.
-    unsafe { command.pre_exec(before_exec) };
+/// Whether this process ignores SIGHUP, as it does under `nohup`.
+#[allow(unsafe_code)] // no dependency wraps `sigaction`
+pub fn ignores_hangup() -> bool {
+    // SAFETY: all zeros is a valid `sigaction`, and without a new action the call only reads the current one.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(libc::SIGHUP, std::ptr::null(), &raw mut action);
+        action.sa_sigaction == libc::SIG_IGN
+    }
 }

@@ -13,6 +13,7 @@ use crate::dice::{Purpose, SeededRng};
 use anyhow::{Context, bail};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 /// The subnet of a run. Runs are isolated from each other, so all use the same addresses.
@@ -72,6 +73,9 @@ impl Machines {
             bail!("{} processes are too many; the limit is 200", members.len());
         }
         let data = dir.join("data");
+        std::fs::create_dir_all(&data)?;
+        allow_traversal(dir)?;
+        allow_traversal(&data)?;
         let mut rng = SeededRng::new(seed, Purpose::LivePackets, 1);
         let mut hosts = Vec::new();
         let mut sandboxes = Vec::new();
@@ -247,10 +251,19 @@ impl Machines {
     /// Kills all processes. A clean shutdown would test nothing more.
     pub async fn end(&self) {
         for process in &self.processes {
-            // A process that cannot be killed here dies with its sandbox.
+            // The keeper continues to kill a process that survives this.
             let _ = process.kill().await;
         }
     }
+}
+
+/// Lets a server that drops root reach its data directory, whatever the umask.
+fn allow_traversal(dir: &Path) -> std::io::Result<()> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let mode = dir.metadata()?.permissions().mode();
+    std::fs::set_permissions(dir, PermissionsExt::from_mode(mode | 0o011))
 }
 
 /// Returns an empty list of resources to add to, or an error if the run did not request them.
@@ -275,7 +288,7 @@ fn try_add<T>(
     Ok(all.is_ok())
 }
 
-/// Returns the start of a block of ten loopback ports whose first three are free.
+/// Returns the start of a block of ten free loopback ports.
 fn free_ports(rng: &mut SeededRng, reserved: &mut Vec<TcpListener>) -> anyhow::Result<u16> {
     // Mix in the process id, so that concurrent runs with the same seed do not collide.
     let shift = u64::from(std::process::id());
@@ -283,9 +296,10 @@ fn free_ports(rng: &mut SeededRng, reserved: &mut Vec<TcpListener>) -> anyhow::R
         let port =
             PORTS_FROM + (rng.below(PORTS_TO - PORTS_FROM) + shift * 10) % (PORTS_TO - PORTS_FROM);
         let port = (port / 10 * 10) as u16;
-        let three = (port..port + 3).map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)));
-        if let Ok(listeners) = three.collect::<Result<Vec<_>, _>>() {
-            reserved.extend(listeners);
+        let block = (port..port + 10).map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)));
+        if let Ok(listeners) = block.collect::<Result<Vec<_>, _>>() {
+            // Blocks are aligned, so one listener reserves the whole block.
+            reserved.extend(listeners.into_iter().next());
             return Ok(port);
         }
     }

@@ -1,7 +1,7 @@
 //! A sandbox: a thread that starts and stops one process, in its own network namespace or in the machine's.
 //!
-//! A child inherits the network namespace of the thread that started it, and dies when that thread ends. So each
-//! process under test has a dedicated thread, which only runs the jobs sent to it.
+//! A child inherits the network namespace of the thread that started it. So each process under test has a dedicated
+//! thread, which only runs the jobs sent to it.
 
 use super::kernel;
 use anyhow::{Context, bail};
@@ -80,7 +80,7 @@ impl Drop for Sandbox {
     fn drop(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
-            // An error means that the thread panicked, which also killed its children.
+            // An error means that the thread panicked.
             let _ = thread.join();
         }
     }

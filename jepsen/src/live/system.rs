@@ -2,8 +2,8 @@
 //!
 //! The harness starts and connects the processes and injects faults, without knowing what they do. To test another
 //! system, implement [`System`] and [`Client`] for it; the workloads and their checkers need no change.
-//! `jepsen/examples/etcd` does so for etcd. Disable retries in the system's own client, or writes can run twice. Keep
-//! each client with one member, so that an old leader still has clients.
+//! Disable retries in the system's own client, or writes can run twice. Keep each client with one member, so that an
+//! old leader still has clients.
 //!
 //! A complete example, with processes that only sleep and registers that live in the clients, so that no fault affects
 //! them:
@@ -299,6 +299,13 @@ pub trait System: Send + Sync + 'static {
     /// Returns the current holders of a role, one per unit of data (such as a shard), so a member may appear several
     /// times.
     fn holders(&self, role: Role) -> BoxFuture<'_, anyhow::Result<Vec<usize>>>;
+
+    /// The time that the system needs to replace a member that has failed. The lengths of faults and the wait for
+    /// recovery follow it, and a run is invalid if no member takes over from a failed primary. With `None`, faults last
+    /// up to 12 s and may overlap, which suits a failover of about a second.
+    fn failover_time(&self) -> Option<Duration> {
+        None
+    }
 
     /// Requests a change, and returns a description of what was done. Refusing an unsupported change skips the fault.
     fn change(&self, _change: Change) -> BoxFuture<'_, Result<String, ChangeError>> {

@@ -1,18 +1,23 @@
-//! Controls one real process: starts, kills, pauses and restarts it, and detects its exit.
+//! Controls one member's process: starts, kills, pauses and restarts it, and detects its exit.
 //!
-//! The process runs in a [`Sandbox`] and dies with it. An exit that the harness did not cause is reported as a finding.
+//! The process runs in a [`Sandbox`], and every action covers its whole [`ProcessTree`]. An exit that the harness did
+//! not cause is reported as a finding.
+
+mod keeper;
+mod procfs;
+mod tree;
+
+pub use tree::{Lifetime, ProcessTree};
 
 use super::sandbox::Sandbox;
 use anyhow::{Context, bail};
-use rustix::process::{Pid, Signal, kill_process};
 use std::fs::OpenOptions;
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tree::Listener;
 
-/// The timeout for a signal to show in the process's state in `/proc`.
-const SIGNAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a clean shutdown, after which the process is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -36,7 +41,7 @@ pub struct Process {
 #[derive(Debug)]
 struct State {
     start: Start,
-    child: Option<Child>,
+    child: Option<ProcessTree>,
     paused: bool,
     /// The number of active faults that give the process a reason to exit.
     exit_allowances: u32,
@@ -86,9 +91,9 @@ impl Process {
         lock(&self.state).child.is_some()
     }
 
-    /// Returns the process id, if the process is running.
+    /// Returns the id of the first process, if the member is running.
     pub fn pid(&self) -> Option<u32> {
-        lock(&self.state).child.as_ref().map(Child::id)
+        lock(&self.state).child.as_ref().map(ProcessTree::id)
     }
 
     pub async fn start(&self) -> anyhow::Result<()> {
@@ -120,8 +125,7 @@ impl Process {
             let Some(mut child) = child else {
                 return Ok(false);
             };
-            child.kill().context("SIGKILL")?;
-            child.wait().context("waiting for the process to exit")?;
+            child.kill()?;
             Ok(true)
         };
         self.sandbox.run(work).await?
@@ -136,8 +140,7 @@ impl Process {
         let work = move || {
             let child = lock(&state).child.take();
             if let Some(mut child) = child {
-                child.kill().context("SIGKILL")?;
-                child.wait().context("waiting for the process to exit")?;
+                child.kill()?;
             }
             between()?;
             let mut state = lock(&state);
@@ -154,17 +157,17 @@ impl Process {
         let state = self.state.clone();
         let work = move || {
             let mut state = lock(&state);
-            let Some(child) = state.child.as_ref().filter(|_| !state.paused) else {
+            let paused = state.paused;
+            let Some(child) = state.child.as_mut().filter(|_| !paused) else {
                 return Ok(false);
             };
-            let pid = child.id();
-            signal(pid, Signal::STOP)?;
-            let until = Instant::now() + SIGNAL_TIMEOUT;
-            while !is_stopped(pid)? {
-                if Instant::now() >= until {
-                    bail!("the process still runs after SIGSTOP");
-                }
-                std::thread::sleep(Duration::from_millis(1));
+            if let Err(error) = child.pause() {
+                // Do not leave a part of the tree stopped.
+                let _ = child.resume();
+                return Err(error);
+            }
+            if child.try_wait()?.is_some() {
+                return Ok(false);
             }
             state.paused = true;
             Ok(true)
@@ -177,10 +180,11 @@ impl Process {
         let state = self.state.clone();
         let work = move || {
             let mut state = lock(&state);
-            let Some(child) = state.child.as_ref().filter(|_| state.paused) else {
+            let paused = state.paused;
+            let Some(child) = state.child.as_mut().filter(|_| paused) else {
                 return Ok(false);
             };
-            signal(child.id(), Signal::CONT)?;
+            child.resume()?;
             state.paused = false;
             Ok(true)
         };
@@ -194,19 +198,44 @@ impl Process {
             let Some(mut child) = lock(&state).child.take() else {
                 return Ok(false);
             };
-            signal(child.id(), Signal::TERM)?;
-            let until = Instant::now() + STOP_TIMEOUT;
-            while Instant::now() < until {
-                if let Some(status) = child.try_wait()? {
-                    return Ok(status.success());
-                }
-                std::thread::sleep(Duration::from_millis(10));
-            }
-            child.kill().context("SIGKILL")?;
-            child.wait().context("waiting for the process to exit")?;
-            Ok(false)
+            let status = child.terminate(STOP_TIMEOUT)?;
+            child.kill()?;
+            Ok(status.is_some_and(|status| status.success()))
         };
         self.sandbox.run(work).await?
+    }
+
+    /// Whether a process runs although the harness has paused it.
+    pub(super) fn escaped_pause(&self) -> std::io::Result<bool> {
+        let mut state = lock(&self.state);
+        let paused = state.paused;
+        state
+            .child
+            .as_mut()
+            .filter(|_| paused)
+            .map_or(Ok(false), ProcessTree::is_active)
+    }
+
+    /// Whether the server on this TCP port is known to be outside the tree, where no signal reaches it.
+    pub(super) fn server_is_outside(&self, port: u16) -> bool {
+        self.listener(port) == Listener::Outside
+    }
+
+    /// Whether the server on this TCP port is known to run without the named shared library.
+    pub(super) fn server_lacks_library(&self, port: u16, library: &str) -> bool {
+        let Listener::Inside(pid) = self.listener(port) else {
+            return false;
+        };
+        std::fs::read_to_string(procfs::path(pid, "maps")).is_ok_and(|maps| !maps.contains(library))
+    }
+
+    fn listener(&self, port: u16) -> Listener {
+        let mut state = lock(&self.state);
+        let listener = state
+            .child
+            .as_mut()
+            .and_then(|tree| tree.listener(port).ok());
+        listener.unwrap_or(Listener::Unknown)
     }
 
     /// Returns the exit status if the process has exited by itself since the last call.
@@ -227,20 +256,7 @@ impl Process {
     }
 }
 
-/// Kills the process and waits, so that it is gone before its directory is removed. The sandbox would kill it without
-/// waiting.
-impl Drop for Process {
-    fn drop(&mut self) {
-        let child = lock(&self.state).child.take();
-        if let Some(mut child) = child {
-            // The process may have exited already.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
-fn spawn(start: &Start) -> anyhow::Result<Child> {
+fn spawn(start: &Start) -> anyhow::Result<ProcessTree> {
     let log = OpenOptions::new()
         .create(true)
         .append(true)
@@ -259,31 +275,8 @@ fn spawn(start: &Start) -> anyhow::Result<Child> {
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log);
-    // A separate process group, so that Ctrl-C reaches only the harness, which then stops the children in order.
-    std::os::unix::process::CommandExt::process_group(&mut command, 0);
-    super::kernel::die_with_this_thread(&mut command);
-    let child = command.spawn();
+    let child = ProcessTree::spawn(command, Lifetime::LastProcess);
     child.with_context(|| format!("{} cannot be started", start.program.display()))
-}
-
-fn signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
-    let pid = Pid::from_raw(pid.cast_signed()).context("a process id is not 0")?;
-    kill_process(pid, signal).context("sending a signal")
-}
-
-/// Whether all threads of the process have stopped. The main thread may stop before the others.
-fn is_stopped(pid: u32) -> anyhow::Result<bool> {
-    for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
-        let stat = std::fs::read_to_string(thread?.path().join("stat"))?;
-        // The name before the state field may contain any character.
-        let state = stat
-            .rsplit_once(") ")
-            .and_then(|(_, rest)| rest.chars().next());
-        if state != Some('T') {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
@@ -291,95 +284,4 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn sleep_command(seconds: &str, dir: &std::path::Path) -> Start {
-        Start {
-            program: "sleep".into(),
-            arguments: vec![seconds.to_string()],
-            environment: Vec::new(),
-            log: dir.join("log"),
-        }
-    }
-
-    fn sleeper(seconds: &str, dir: &std::path::Path) -> Process {
-        Process::new(
-            Sandbox::on_host_network("a test").unwrap(),
-            sleep_command(seconds, dir),
-        )
-    }
-
-    #[tokio::test]
-    async fn restart_works_for_running_and_exited_processes_without_a_finding() {
-        let dir = tempfile::tempdir().unwrap();
-        let process = sleeper("0", dir.path());
-        process.start().await.unwrap();
-        process.set_start(sleep_command("60", dir.path()));
-        let done = dir.path().join("done");
-        for _ in 0..2 {
-            let made = done.clone();
-            let between = move || Ok(std::fs::create_dir(made)?);
-            process.restart_with(between).await.unwrap();
-            assert!(process.is_running() && process.take_exit_status().is_none());
-            std::fs::remove_dir(&done).unwrap();
-        }
-        process.allow_exit();
-        process.allow_exit();
-        process.forbid_exit();
-        assert!(process.may_exit());
-    }
-
-    #[tokio::test]
-    async fn a_process_is_paused_killed_and_started_again() {
-        let dir = tempfile::tempdir().unwrap();
-        let process = sleeper("60", dir.path());
-        assert!(!process.kill().await.unwrap());
-        for _ in 0..2 {
-            process.start().await.unwrap();
-            assert!(process.start().await.is_err());
-            assert!(process.pause().await.unwrap());
-            assert!(!process.pause().await.unwrap());
-            assert!(process.resume().await.unwrap());
-            assert!(!process.resume().await.unwrap());
-            assert!(process.pause().await.unwrap());
-            assert!(process.take_exit_status().is_none());
-            assert!(process.kill().await.unwrap());
-        }
-        assert!(
-            process.take_exit_status().is_none(),
-            "a kill by the harness is not a finding"
-        );
-    }
-
-    #[tokio::test]
-    async fn exit_is_reported_once_and_process_dies_with_its_sandbox() {
-        let dir = tempfile::tempdir().unwrap();
-        let process = sleeper("0", dir.path());
-        process.start().await.unwrap();
-        let status = loop {
-            if let Some(status) = process.take_exit_status() {
-                break status;
-            }
-            tokio::task::yield_now().await;
-        };
-        assert!(status.success() && process.take_exit_status().is_none() && !process.is_running());
-        let process = sleeper("60", dir.path());
-        process.start().await.unwrap();
-        let pid = process.pid().unwrap();
-        let child = lock(&process.state).child.take();
-        drop(process);
-        assert!(!child.unwrap().wait().unwrap().success());
-        assert!(!std::path::Path::new(&format!("/proc/{pid}")).exists());
-    }
-
-    #[tokio::test]
-    async fn dropping_a_process_kills_and_reaps_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let process = sleeper("60", dir.path());
-        process.start().await.unwrap();
-        let pid = process.pid().unwrap();
-        drop(process);
-        assert!(!std::path::Path::new(&format!("/proc/{pid}")).exists());
-    }
-}
+mod tests;
