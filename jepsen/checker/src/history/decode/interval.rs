@@ -17,7 +17,7 @@ impl Decoder {
     pub(super) fn interval(
         &mut self,
         process: Value,
-        kind: Option<Type>,
+        stated: Option<Type>,
         mut record: Record,
     ) -> Result<Decoded, InputError> {
         if !record.has(FUNCTION) {
@@ -26,7 +26,7 @@ impl Decoder {
         let has_return_field = record.has(RETURN);
         let (call, returned) = take_times(&mut record)?;
         let (input, output) = (record.take(&["input"]), record.take(OUTPUT));
-        let kind = outcome(&record, kind, returned.is_some(), output.as_ref())?;
+        let kind = outcome(&record, stated, returned.is_some(), output.as_ref())?;
         let (input, output) = match (input, output) {
             (Some(input), Some(output)) => (Some(input), Some(output)),
             (input, output) => {
@@ -48,6 +48,15 @@ impl Decoder {
             return record.refuse(format!(
                 "the {f} returned, but has no output; write null for an absent value"
             ));
+        }
+
+        let has_bare_result = is_observer
+            && input == output
+            && output
+                .as_ref()
+                .is_some_and(|value| !value.is_nil() && value.elements().is_none());
+        if has_bare_result && stated.is_none() && returned.is_none() {
+            return record.refuse(format!("the {f} has a value, but no return time"));
         }
 
         let process = self.source.process_number(process);

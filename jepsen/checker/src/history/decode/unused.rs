@@ -35,9 +35,9 @@ const SIGNIFICANT_IN_INTERVALS: &[&str] = &["status", "timeout", "timed_out"];
 
 #[derive(Default)]
 pub(super) struct UnusedFields {
-    /// By process, the refusal of an open invocation that has an unknown field and no value. It applies unless the
-    /// completion has a value.
-    doubts: FxHashMap<i64, InputError>,
+    /// The open invocations without a value, by process. One with an unknown field has the refusal that applies unless
+    /// its completion has a value.
+    without_value: FxHashMap<i64, Result<(), InputError>>,
 }
 
 impl UnusedFields {
@@ -49,20 +49,19 @@ impl UnusedFields {
         rest: &Record,
         source: &mut Source,
     ) -> Result<(), InputError> {
-        let doubt = self.doubts.remove(&event.process);
+        let without_value = self.without_value.remove(&event.process);
         report_all(rest, source);
         match event.kind {
             Type::Fail | Type::Info => return Ok(()),
             _ if has_value => {}
-            Type::Invoke if is_write(&event.f) => refuse_any(rest, |_| true)?,
             Type::Invoke => {
-                if let Err(doubt) = refuse_any(rest, |_| has_argument(&event.f)) {
-                    self.doubts.insert(event.process, doubt);
-                }
+                refuse_any(rest, |_| is_write(&event.f))?;
+                let refusal = refuse_any(rest, |_| has_argument(&event.f));
+                self.without_value.insert(event.process, refusal);
             }
             Type::Ok => {
-                doubt.map_or(Ok(()), Err)?;
-                refuse_any(rest, |_| has_result(&event.f))?;
+                let lacks_argument = without_value.transpose()?.is_some() && has_argument(&event.f);
+                refuse_any(rest, |_| lacks_argument || has_result(&event.f))?;
             }
         }
         refuse_any(rest, |name| is_among(name, SIGNIFICANT))
