@@ -219,6 +219,12 @@ fn a_file_without_operations_passes_only_if_it_was_understood() {
     ] {
         expect(&[text], "", 2, "no operation was found");
     }
+    expect(
+        &["// title\n{\"f\":1}"],
+        "",
+        2,
+        "line 1: expected a JSON object",
+    );
     for text in ["", "\n", "[]", "{:process :nemesis :type :info :f :start}"] {
         expect(&[text], "", 0, "no operation succeeded");
     }
@@ -269,7 +275,7 @@ fn times_and_indexes_are_refused_only_if_they_change_the_verdict() {
 #[test]
 fn files_with_call_and_return_times_are_merged() {
     let write = r#"{"ClientId":"w","Input":{"Op":"write","Value":1},"Call":1,"Output":{},"Return":2.5,"node":"n1"}"#;
-    let read = r#"{"process":"r","f":"read","output":null,"call":3,"return":4}"#;
+    let read = r#"{"process":"r","f":"read","output":null,"call":"3","return":4}"#;
     expect(
         &["", read, write],
         "",

@@ -83,6 +83,8 @@ impl Stamp {
         let decimal = match value {
             Value::Int(integer) => return Some(Stamp(i128::from(*integer) * STAMP_ONE)),
             Value::Float(_) | Value::Symbol(_) => Decimal::parse(&value.to_string())?,
+            // Some JSON encoders quote 64-bit integers.
+            Value::Text(text) => Decimal::parse(text)?,
             _ => return None,
         };
         let shift = decimal.exponent + i64::from(STAMP_PLACES);

@@ -113,7 +113,7 @@ impl Operations {
         let operation = &mut self.all[index];
         if operation.f != f {
             let what = format!(
-                "process {process} ends a {} where line {} invoked a {}",
+                "process {process} completes {:?}, but line {} invoked {:?}",
                 event.f, operation.line, self.names[operation.f as usize]
             );
             return Err(InputError::at(event.line, what));

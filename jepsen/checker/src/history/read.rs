@@ -136,9 +136,15 @@ fn detect(head: &[u8]) -> Format {
         Some(fields) if fields.trim_start().starts_with('"') => Format::Jsonl,
         Some(_) if is_kv_txt(text) => Format::KvTxt,
         Some(_) => Format::Edn,
+        // The JSON parser names a title or comment in the first line as the error.
+        None if text.lines().nth(1).is_some_and(starts_like_json) => Format::Jsonl,
         None if element.starts_with([';', '#', ',', ']', ')']) => Format::Edn,
         None => Format::JepsenLog,
     }
+}
+
+fn starts_like_json(line: &str) -> bool {
+    line.trim_start_matches('[').starts_with("{\"")
 }
 
 /// Returns whether the first line has exactly the layout of porcupine's tests. Other EDN with keys has escapes.
