@@ -4,7 +4,9 @@
 //! Only the wall clock is shifted. Monotonic clocks, on which leases are measured, do not jump on real machines either.
 
 use anyhow::{Context, bail};
+use rustix::fs::inotify;
 use std::io::{BufRead, BufReader, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -65,6 +67,23 @@ impl Clock {
         let new = self.file.with_extension("new");
         std::fs::write(&new, format!("{seconds:+}\n"))?;
         std::fs::rename(&new, &self.file).context("cannot replace the clock offset file")
+    }
+
+    /// Starts to watch for reads of the current offset.
+    pub fn watch(&self) -> anyhow::Result<ClockWatch> {
+        let events = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)
+            .context("cannot watch the clock offset file")?;
+        inotify::add_watch(&events, &self.file, inotify::WatchFlags::ACCESS)?;
+        Ok(ClockWatch(events))
+    }
+}
+
+/// Evidence that a shift took effect. A Go program may load the library, but reads the time without it.
+pub struct ClockWatch(OwnedFd);
+
+impl ClockWatch {
+    pub fn was_read(&self) -> bool {
+        rustix::io::ioctl_fionread(&self.0).is_ok_and(|bytes| bytes > 0)
     }
 }
 
@@ -136,7 +155,10 @@ mod tests {
         };
         let now = time();
         clock.shift(-86_400).unwrap();
+        let watch = clock.watch().unwrap();
+        assert!(!watch.was_read());
         let earlier = time();
+        assert!(watch.was_read());
         assert!(
             (86_000..=86_400).contains(&(now - earlier)),
             "{now} {earlier}"

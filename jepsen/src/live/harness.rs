@@ -19,6 +19,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+const TIME_MAX: Duration = Duration::from_secs(86_400);
+
 /// The options that apply to every system.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Options {
@@ -53,7 +55,7 @@ pub struct Options {
 
 fn parse_run_time(text: &str) -> Result<Duration, String> {
     let time = duration::parse(text)?;
-    if !(Duration::from_secs(1)..=Duration::from_secs(86_400)).contains(&time) {
+    if !(Duration::from_secs(1)..=TIME_MAX).contains(&time) {
         return Err("a run takes from a second to a day".to_string());
     }
     Ok(time)
@@ -155,6 +157,7 @@ impl Chosen {
             ..
         } = self.options;
         let seed = self.seed;
+        let time = fit_time(time, &self.selections, subject.system.failover_time())?;
         let dir = format!(
             "{workload}-{}-{seed}-{}",
             subject.name,
@@ -191,6 +194,22 @@ impl Chosen {
             scratch: scratch.to_path_buf(),
         })
     }
+}
+
+/// Extends the run until each selected fault can outlast a failover.
+fn fit_time(
+    time: Duration,
+    selections: &[FaultSelection],
+    failover: Option<Duration>,
+) -> anyhow::Result<Duration> {
+    let needed = failover.map_or(time, |failover| faults::time_needed(selections, failover));
+    if needed > TIME_MAX {
+        bail!("with this failover time the faults take more than a day, the limit of a run");
+    }
+    if needed > time {
+        note!("extending the run to {needed:?}, so that each fault outlasts a failover");
+    }
+    Ok(time.max(needed))
 }
 
 /// Removes the faults that cannot apply to this system. Fails if that leaves a selection empty.
@@ -407,6 +426,16 @@ mod tests {
                 && parse_run_time("s").is_err()
         );
         assert_eq!(parse_run_time("1.5m"), Ok(Duration::from_secs(90)));
+    }
+
+    #[test]
+    fn the_time_grows_with_the_failover_time() {
+        let (kill, seconds) = (faults::parse("kill").unwrap(), Duration::from_secs);
+        let fitted = |failover| fit_time(seconds(30), &kill, failover).ok();
+        assert_eq!(fitted(None), Some(seconds(30)));
+        assert_eq!(fitted(Some(seconds(3))), Some(seconds(30)));
+        assert_eq!(fitted(Some(seconds(30))), Some(seconds(77)));
+        assert_eq!(fitted(Some(Duration::MAX)), None);
     }
 
     #[test]

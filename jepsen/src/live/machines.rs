@@ -187,6 +187,21 @@ impl Machines {
         Ok(())
     }
 
+    /// Fails if a member's port is served by a process that faults cannot reach.
+    pub fn check_servers(&self) -> anyhow::Result<()> {
+        for (member, host) in self.hosts.iter().enumerate() {
+            if self.processes[member].server_is_outside(host.port) {
+                bail!(
+                    "{}: the process on port {} does not descend from the start command, so kills and pauses would miss it; \
+                     start the server directly, not through Docker or a service manager",
+                    self.members[member].name,
+                    host.port
+                );
+            }
+        }
+        Ok(())
+    }
+
     pub fn members(&self) -> &[Member] {
         &self.members
     }

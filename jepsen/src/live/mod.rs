@@ -14,6 +14,7 @@ pub mod cli;
 mod clock;
 mod disk;
 pub mod etcd;
+pub mod failovers;
 pub mod faults;
 pub mod fidelity;
 pub mod harness;

@@ -3,6 +3,7 @@
 //!
 //! An error in the harness makes the run invalid, never successful, because such a run proves nothing.
 
+use super::failovers::{Failovers, PrimaryChange, PrimarySampler};
 use super::faults::{self, AppliedFault, FaultOutcome, FaultSelection, Nemesis};
 use super::machines::{HarnessDevice, Isolation, Machines};
 use super::network::Traffic;
@@ -28,6 +29,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The system counts as recovered once it has been healthy for this long without a change of leader or primary. Longer
 /// than a lease, its grace period and an election, so that no failover is pending during the final reads.
 const HEALTHY_FOR: Duration = Duration::from_secs(3);
+/// The minimum settle time after a partition, for a system that states a failover time. An old primary may look healthy
+/// until it is demoted, which takes Redis Sentinel about 10 s whatever its timeout.
+const SETTLE_AFTER_PARTITION: Duration = Duration::from_secs(15);
+/// The recovery may take at least this many failover times. TCP's backoff after a partition can take two of them.
+const HEAL_FAILOVERS: u32 = 6;
 /// The delay before restarting a process that exited by itself, as a supervisor would.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 /// A run with fewer successful operations is invalid.
@@ -64,6 +70,8 @@ pub struct Crash {
 #[derive(Default, Debug)]
 pub struct RunResult {
     pub faults: Vec<AppliedFault>,
+    pub primaries: Vec<PrimaryChange>,
+    pub failovers: Failovers,
     pub counts: Counts,
     pub crashes: Vec<Crash>,
     /// How long the workload ran.
@@ -157,7 +165,9 @@ async fn run_phases(plan: RunPlan, result: &mut RunResult) -> anyhow::Result<()>
         ended = first_exit(&machines) => bail!("the system does not start: {ended}"),
     }
     set_up(&*system, &*workload, load.workers).await?;
+    machines.check_servers()?;
     let (recorder, writer) = recorder::record(&store)?;
+    let sampler = PrimarySampler::start(system.clone(), recorder.clone());
     let supervisor = Supervisor::start(machines.clone(), recorder.clone());
 
     let outcome = run_workload(
@@ -177,12 +187,19 @@ async fn run_phases(plan: RunPlan, result: &mut RunResult) -> anyhow::Result<()>
                 system: &*system,
                 workload: &*workload,
                 load,
-                heal_timeout,
+                recovery: Recovery::new(heal_timeout, system.failover_time(), &result.faults),
             };
             phase.finish(&machines, &recorder, result).await
         }
         Err(error) => Err(error),
     };
+    result.primaries = sampler.end().await;
+    result.failovers = Failovers::assess(
+        machines.members(),
+        system.failover_time(),
+        &result.faults,
+        &result.primaries,
+    );
     result.crashes = supervisor.end().await;
     if let Some(network) = machines.network() {
         result.traffic = Some(network.traffic());
@@ -218,7 +235,10 @@ async fn run_workload(
     recorder: &Recorder,
     result: &mut RunResult,
 ) -> anyhow::Result<()> {
-    let planned = faults::plan(selections, load.time, load.seed);
+    let planned = match system.failover_time() {
+        Some(failover) => faults::plan_for_failover(selections, load.time, load.seed, failover),
+        None => faults::plan(selections, load.time, load.seed),
+    };
     let workers = Workers::start(load, &**system, workload, recorder).await?;
     let began = Instant::now();
     let nemesis = Nemesis::start(
@@ -245,7 +265,38 @@ struct FinalPhase<'a> {
     system: &'a dyn System,
     workload: &'a dyn Workload,
     load: Load,
-    heal_timeout: Duration,
+    recovery: Recovery,
+}
+
+/// The times of the final phase.
+pub(super) struct Recovery {
+    pub timeout: Duration,
+    /// The system must be healthy and unchanged for this long before the final operations.
+    pub settle: Duration,
+    pub write_timeout: Duration,
+}
+
+impl Recovery {
+    pub fn new(timeout: Duration, failover: Option<Duration>, faults: &[AppliedFault]) -> Recovery {
+        let is_partition = |fault: &AppliedFault| {
+            matches!(fault.kind, faults::FaultKind::Partition(_))
+                && fault.outcome == FaultOutcome::Installed
+        };
+        let settle = match failover {
+            Some(failover) if faults.iter().any(is_partition) => {
+                failover.max(SETTLE_AFTER_PARTITION)
+            }
+            Some(failover) if !faults.is_empty() => failover.max(HEALTHY_FOR),
+            _ => HEALTHY_FOR,
+        };
+        let failover = failover.unwrap_or_default();
+        Recovery {
+            timeout: timeout.max(failover * HEAL_FAILOVERS),
+            settle,
+            // The final write may need one more failover, but must not take longer than the recovery may.
+            write_timeout: timeout.min(FINAL_WRITE_TIMEOUT).max(failover * 2),
+        }
+    }
 }
 
 impl FinalPhase<'_> {
@@ -266,14 +317,12 @@ impl FinalPhase<'_> {
         let problem = healed.as_ref().err().map_or("", String::as_str);
         recorder.nemesis("whole", problem)?;
         result.healed = Some(healed);
-        // The final write must not take longer than the recovery may.
-        let limit = self.heal_timeout.min(FINAL_WRITE_TIMEOUT);
         let final_ops = run_final_operations(
             self.system,
             self.workload,
             self.load.workers,
             recorder,
-            limit,
+            self.recovery.write_timeout,
         )
         .await;
         let inspected = self.system.inspect().await.context("the final inspection");
@@ -283,7 +332,7 @@ impl FinalPhase<'_> {
         inspected.map(|_| ())
     }
 
-    /// Waits until the system has been healthy and unchanged for `HEALTHY_FOR`, and returns the start of that period.
+    /// Waits until the system has been healthy and unchanged for the settle time, and returns the start of that period.
     async fn wait_until_healthy(&self) -> Result<Instant, String> {
         let began = Instant::now();
         let mut healthy: Option<(Instant, String)> = None;
@@ -291,7 +340,7 @@ impl FinalPhase<'_> {
             let polled_at = Instant::now();
             let problem = match (self.system.healthy().await, &healthy) {
                 (Ok(state), Some((since, before))) if state == *before => {
-                    if since.elapsed() >= HEALTHY_FOR {
+                    if since.elapsed() >= self.recovery.settle {
                         return Ok(*since);
                     }
                     String::new()
@@ -309,8 +358,8 @@ impl FinalPhase<'_> {
                     problem
                 }
             };
-            if began.elapsed() >= self.heal_timeout && !problem.is_empty() {
-                let limit = self.heal_timeout;
+            if began.elapsed() >= self.recovery.timeout && !problem.is_empty() {
+                let limit = self.recovery.timeout;
                 return Err(format!(
                     "not whole {limit:?} after the last fault: {problem}"
                 ));
@@ -500,6 +549,7 @@ impl RunResult {
                 invalid.push(format!("'{}' was never installed: {why}", selection.name));
             }
         }
+        invalid.extend(self.failovers.missing.iter().cloned());
         let (ok, ..) = self.counts.sums();
         if ok < OK_MIN {
             invalid.push(format!("only {ok} operations succeeded"));

@@ -35,6 +35,10 @@ enum Bug {
     SlowHolders,
     /// All writes fail.
     ReadOnly,
+    /// The system states a failover time, but its primary never changes.
+    NoFailover,
+    /// The system states a failover time, and reports no primaries.
+    NoPrimaries,
 }
 
 struct Toy {
@@ -136,8 +140,16 @@ impl System for Toy {
             if slow {
                 tokio::time::sleep(Duration::from_millis(3_000)).await;
             }
-            Ok(vec![0])
+            Ok(if self.bug == Bug::NoPrimaries {
+                Vec::new()
+            } else {
+                vec![0]
+            })
         })
+    }
+
+    fn failover_time(&self) -> Option<Duration> {
+        matches!(self.bug, Bug::NoFailover | Bug::NoPrimaries).then_some(Duration::from_secs(1))
     }
 
     fn change(&self, _change: Change) -> BoxFuture<'_, Result<String, ChangeError>> {
@@ -288,6 +300,7 @@ async fn verdict_depends_on_history_exits_and_installed_faults() {
         ended_ns: 1,
         held: Duration::from_secs(2),
         what: String::new(),
+        isolated: None,
         outcome: FaultOutcome::Installed,
     });
     assert!(
@@ -299,4 +312,53 @@ async fn verdict_depends_on_history_exits_and_installed_faults() {
     assert!(mentions(&read_only.1, "the last write") && read_only.1.exit_code() == 1);
     assert!(mentions(&short.1, "lasted only") && short.1.exit_code() == 4);
     assert!(mentions(&flapping.1, "became epoch") && flapping.1.exit_code() == 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reported_primary_must_fail_over_and_families_work_without_one() {
+    let run = |bug, faults| {
+        run_with(
+            Arc::from(workload::named("register").unwrap()),
+            bug,
+            LINEARIZABLE,
+            faults,
+            9_000,
+        )
+    };
+    let (stuck, family, named) = tokio::join!(
+        run(Bug::NoFailover, "pause"),
+        run(Bug::NoPrimaries, "kill"),
+        run(Bug::NoPrimaries, "kill-primary")
+    );
+    assert_eq!(stuck.1.exit_code(), 4);
+    assert!(stuck.1.reasons()[0].contains("no member took over from the primary one"));
+    assert!(matches!(&stuck.0.primaries[..], [(_, names)] if names == &["one"]));
+    assert_eq!(family.1, Conclusion::AsPromised);
+    assert!(family.0.failovers.remarks[0].contains("reported no primary"));
+    assert!(named.1.reasons()[0].contains("never installed"));
+}
+
+#[test]
+fn recovery_follows_the_failover_time() {
+    let partition = [AppliedFault {
+        wanted: "partition".to_string(),
+        kind: FaultKind::Partition(Partition::Halves),
+        began_ns: 0,
+        ended_ns: 1,
+        held: Duration::ZERO,
+        what: String::new(),
+        isolated: None,
+        outcome: FaultOutcome::Installed,
+    }];
+    let seconds = |failover: Option<u64>| {
+        let recovery = run::Recovery::new(
+            run::HEAL_TIMEOUT,
+            failover.map(Duration::from_secs),
+            &partition,
+        );
+        [recovery.settle, recovery.write_timeout, recovery.timeout].map(|time| time.as_secs())
+    };
+    assert_eq!(seconds(None), [3, 30, 90]);
+    assert_eq!(seconds(Some(1)), [15, 30, 90]);
+    assert_eq!(seconds(Some(30)), [30, 60, 180]);
 }

@@ -3,6 +3,7 @@
 //! A fault counts as *installed* (it took effect) only with evidence: the process is gone or stopped, packets matched
 //! the network rule, or the system confirmed the change. Every fault is healed when its duration or the run ends.
 
+use super::failover_plan::gap;
 use super::links;
 use super::plan::LENGTH_MIN_MS;
 use super::{
@@ -10,6 +11,7 @@ use super::{
     Target,
 };
 use crate::dice::{Purpose, SeededRng};
+use crate::live::clock::ClockWatch;
 use crate::live::disk::{DiskLock, FrozenDisk};
 use crate::live::machines::Machines;
 use crate::live::network::Rule;
@@ -25,6 +27,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// The interval between transfers during the `transfer` fault.
 const TRANSFER_INTERVAL: Duration = Duration::from_millis(1_200);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LENGTH_MIN: Duration = Duration::from_millis(LENGTH_MIN_MS);
 /// The timeout for a drained node to hand over its shards.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,7 +69,7 @@ pub(super) enum Undo {
     /// Frees the member's disk space, and restarts the process if the flag is set.
     FreeSpace(usize, bool),
     Unfreeze(FrozenDisk),
-    ResetClock(usize),
+    ResetClock(usize, Option<ClockWatch>),
     /// Adds a new manager to replace one that left.
     Join(usize),
     /// Releases the data-loss lock, so that another member may be replaced or lose data.
@@ -80,6 +83,8 @@ pub(super) struct StartedFault {
     pub(super) description: String,
     /// The time at which the fault took effect.
     pub(super) started_at: Instant,
+    /// See [`AppliedFault::isolated`].
+    pub(super) isolated: Option<usize>,
     pub(super) outcome: FaultOutcome,
     pub(super) undo: Vec<Undo>,
 }
@@ -89,6 +94,7 @@ impl StartedFault {
         StartedFault {
             description: description.into(),
             started_at: Instant::now(),
+            isolated: None,
             outcome: FaultOutcome::Installed,
             undo,
         }
@@ -98,6 +104,7 @@ impl StartedFault {
         StartedFault {
             description: String::new(),
             started_at: Instant::now(),
+            isolated: None,
             outcome: FaultOutcome::Skipped(why.into()),
             undo: Vec::new(),
         }
@@ -124,8 +131,8 @@ impl Nemesis {
         let began = Instant::now();
         let mut tasks = JoinSet::new();
         for fault in planned {
-            let name = selections[fault.wanted].name.clone();
-            tasks.spawn(injector.clone().run(fault, name, began));
+            let selection = selections[fault.wanted].clone();
+            tasks.spawn(injector.clone().run(fault, selection, began));
         }
         Nemesis { tasks, stop }
     }
@@ -150,11 +157,47 @@ impl Nemesis {
 impl FaultInjector {
     async fn run(
         mut self,
-        fault: PlannedFault,
-        selection: String,
+        mut fault: PlannedFault,
+        selection: FaultSelection,
         began: Instant,
     ) -> anyhow::Result<AppliedFault> {
         self.sleep_until(began + fault.at).await;
+        let Some(failover) = self.system.failover_time() else {
+            return self.inject(&fault, &selection.name).await;
+        };
+        if fault.kind.targets_primary() {
+            // Half of the gap, so that the fault still ends before the next one begins.
+            self.wait_for_primary(gap(failover) / 2).await;
+        }
+        // This schedule has few faults, so one that does not apply to the system is replaced by another of its family.
+        let mut others = selection.kinds;
+        others.retain(|kind| *kind != fault.kind);
+        let mut rng = SeededRng::new(fault.seed, Purpose::LiveFaults, 2);
+        loop {
+            let applied = self.inject(&fault, &selection.name).await?;
+            if others.is_empty() || !matches!(applied.outcome, FaultOutcome::Skipped(_)) {
+                return Ok(applied);
+            }
+            fault.kind = others.swap_remove(rng.index(others.len()));
+        }
+    }
+
+    /// Waits until the system reports a primary, which it may still be electing after the previous fault.
+    async fn wait_for_primary(&mut self, timeout: Duration) {
+        let until = Instant::now() + timeout;
+        while Instant::now() < until && !self.is_over() {
+            match self.system.holders(Role::Primary).await {
+                Ok(primaries) if !primaries.is_empty() => return,
+                _ => self.sleep_until(Instant::now() + POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn inject(
+        &mut self,
+        fault: &PlannedFault,
+        selection: &str,
+    ) -> anyhow::Result<AppliedFault> {
         let began_ns = self.recorder.now_ns();
         let name = fault.kind.name();
         // Record the beginning now: choosing targets, or a fault that repeats an action, can take a while.
@@ -162,7 +205,7 @@ impl FaultInjector {
         let is_over = *self.stop.borrow();
         let mut started = match is_over {
             true => StartedFault::skipped(RUN_OVER),
-            false => self.begin(&fault).await?,
+            false => self.begin(fault).await?,
         };
         let mut held = started.started_at.elapsed();
         if started.outcome.name() == "skipped" {
@@ -189,12 +232,13 @@ impl FaultInjector {
                 .nemesis(&format!("end {name}"), &started.description)?;
         }
         Ok(AppliedFault {
-            wanted: selection,
+            wanted: selection.to_string(),
             kind: fault.kind,
             began_ns,
             ended_ns: self.recorder.now_ns(),
             held,
             what: started.description,
+            isolated: started.isolated,
             outcome: started.outcome,
         })
     }
@@ -268,6 +312,7 @@ impl FaultInjector {
         Ok(StartedFault {
             description,
             started_at: Instant::now(),
+            isolated: matches!(partition, Partition::One | Partition::Primary).then(|| named[0]),
             outcome: FaultOutcome::Installed,
             undo: vec![Undo::RemoveRule(id)],
         })
@@ -294,6 +339,7 @@ impl FaultInjector {
         StartedFault {
             description: format!("{targets}, {how}"),
             started_at: Instant::now(),
+            isolated: None,
             outcome: FaultOutcome::Installed,
             undo: vec![Undo::RemoveRule(id)],
         }
@@ -340,6 +386,7 @@ impl FaultInjector {
         Ok(StartedFault {
             description: self.machines.names(&affected),
             started_at: Instant::now(),
+            isolated: (affected.len() == 1).then(|| affected[0]),
             outcome,
             undo,
         })
@@ -403,6 +450,7 @@ impl FaultInjector {
         StartedFault {
             description,
             started_at,
+            isolated: None,
             outcome,
             undo: Vec::new(),
         }
@@ -428,6 +476,7 @@ impl FaultInjector {
         Ok(StartedFault {
             description: format!("{} {description}", self.machines.names(&[member])),
             started_at: Instant::now(),
+            isolated: None,
             outcome,
             undo: vec![Undo::Undrain(member)],
         })
@@ -445,7 +494,7 @@ impl FaultInjector {
             if Instant::now() >= until || self.is_over() {
                 return FaultOutcome::Indeterminate(why);
             }
-            sleep(Duration::from_millis(100)).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -477,6 +526,10 @@ impl FaultInjector {
                     }
                 }
                 Undo::Resume(member) => {
+                    if self.machines.process(member).escaped_pause()? {
+                        let why = "a process resumed before the pause ended".to_string();
+                        started.outcome = FaultOutcome::Indeterminate(why);
+                    }
                     // If the process was killed meanwhile, there is nothing to resume.
                     self.machines.process(member).resume().await?;
                 }
@@ -489,7 +542,13 @@ impl FaultInjector {
                 Undo::Undrain(member) => self.undrain(member).await?,
                 Undo::FreeSpace(member, restart) => self.free_space(member, restart).await?,
                 Undo::Unfreeze(frozen) => tokio::task::spawn_blocking(|| frozen.wait()).await??,
-                Undo::ResetClock(member) => self.reset_clock(member)?,
+                Undo::ResetClock(member, watch) => {
+                    if watch.is_some_and(|watch| !watch.was_read()) {
+                        let why = "the member never read the shifted clock".to_string();
+                        started.outcome = FaultOutcome::Indeterminate(why);
+                    }
+                    self.reset_clock(member)?;
+                }
                 Undo::Join(member) => self.join(member).await?,
                 Undo::AllowLoss(data_loss) => drop(data_loss),
                 Undo::UnlockDisk(disk_lock) => drop(disk_lock),

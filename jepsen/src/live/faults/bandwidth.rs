@@ -51,6 +51,7 @@ impl FaultInjector {
         StartedFault {
             description: format!("{mbit} Mbit/s, {transferred} large values"),
             started_at,
+            isolated: None,
             outcome: match error.filter(|_| transferred == 0) {
                 Some(why) => FaultOutcome::Indeterminate(why),
                 None => FaultOutcome::Installed,

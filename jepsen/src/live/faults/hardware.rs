@@ -41,6 +41,14 @@ impl FaultInjector {
             return Ok(StartedFault::skipped(TARGET_BUSY));
         };
         let name = self.machines.names(&[member]);
+        let mut files = std::fs::read_dir(&self.machines.hosts()[member].folder)
+            .into_iter()
+            .flatten();
+        if files.next().is_none() {
+            return Ok(StartedFault::skipped(format!(
+                "{name} stores nothing in its data directory"
+            )));
+        }
         let process = self.machines.process(member);
         Ok(match fault {
             DiskFault::Full => {
@@ -106,11 +114,27 @@ impl FaultInjector {
         let jump_max = [5, 90, JUMP_SECONDS_MAX][rng.index(3)];
         let seconds = rng.between(1, jump_max) as i64;
         let seconds = if rng.permille(500) { seconds } else { -seconds };
-        clock.shift(seconds)?;
         let name = self.machines.names(&[member]);
+        let port = self.machines.hosts()[member].port;
+        if self
+            .machines
+            .process(member)
+            .server_lacks_library(port, "libfaketime")
+        {
+            return Ok(StartedFault::skipped(format!(
+                "{name} has not loaded libfaketime"
+            )));
+        }
+        clock.shift(seconds)?;
+        // Without a failover time, faults are short and overlap, so that a server may have no occasion to read its clock.
+        let watch = self
+            .system
+            .failover_time()
+            .map(|_| clock.watch())
+            .transpose()?;
         Ok(StartedFault::installed(
             format!("{name}, {seconds:+} s"),
-            vec![Undo::ResetClock(member)],
+            vec![Undo::ResetClock(member, watch)],
         ))
     }
 

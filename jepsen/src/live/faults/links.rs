@@ -13,6 +13,9 @@ pub fn partition(
     rng: &mut SeededRng,
 ) -> Result<(Vec<Link>, Vec<usize>), String> {
     let mut all: Vec<usize> = groups.concat();
+    if all.len() < 2 {
+        return Err("a partition needs two processes".to_string());
+    }
     shuffle(&mut all, rng);
     let half = all.len() / 2;
     let (one, other) = all.split_at(half);
@@ -145,6 +148,12 @@ mod tests {
         let groups = [vec![0, 1, 2], vec![3, 4, 5, 6, 7]];
         let mut rng = SeededRng::new(9, Purpose::LiveFaults, 0);
         partition(interface, &groups, &[4], &mut rng).unwrap().0
+    }
+
+    #[test]
+    fn a_single_server_cannot_be_partitioned() {
+        let mut rng = SeededRng::new(9, Purpose::LiveFaults, 0);
+        assert!(partition(Partition::Primary, &[vec![0]], &[0], &mut rng).is_err());
     }
 
     #[test]

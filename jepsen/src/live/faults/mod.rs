@@ -1,6 +1,6 @@
 //! The faults of live runs: their kinds, the user's selection, and the outcome of each injection.
 //!
-//! `plan` derives the schedule from a seed, and `apply` injects and heals each fault. A fault's targets are chosen when
+//! `plan` or `failover_plan` derives the schedule from a seed, and `apply` injects and heals each fault. A fault's targets are chosen when
 //! it begins, because the seed cannot determine which process is primary at that time.
 //!
 //! Some faults need programs: `clock` needs libfaketime (Debian's `faketime`), `disk` needs `mkfs.ext4`, and `upgrade` an older binary
@@ -9,6 +9,7 @@
 mod addresses;
 mod apply;
 mod bandwidth;
+mod failover_plan;
 mod hardware;
 mod links;
 mod members;
@@ -16,6 +17,7 @@ mod plan;
 mod upgrade;
 
 pub use apply::Nemesis;
+pub use failover_plan::{plan_for_failover, time_needed};
 #[doc(hidden)]
 pub use plan::CYCLE_MIN_MS as TOO_SHORT_MS;
 pub use plan::{CYCLE_MIN_MS, PlannedFault, plan};
@@ -148,7 +150,7 @@ pub const KINDS: &[(FaultKind, &str, &str)] = &[
     (
         FaultKind::Partition(Partition::Groups),
         "partition-managers",
-        "managers and nodes do not see each other",
+        "the first group (the managers) is cut off from the others",
     ),
     (
         FaultKind::Packets(PacketFault::Delay),
@@ -183,7 +185,7 @@ pub const KINDS: &[(FaultKind, &str, &str)] = &[
     (
         FaultKind::Kill(Target::Majority),
         "kill-majority",
-        "a majority of the managers or of the nodes is killed",
+        "a majority of one group is killed",
     ),
     (
         FaultKind::Kill(Target::All),
@@ -208,7 +210,7 @@ pub const KINDS: &[(FaultKind, &str, &str)] = &[
     (
         FaultKind::Pause(Target::Majority),
         "pause-majority",
-        "a majority of the managers or of the nodes is paused",
+        "a majority of one group is paused",
     ),
     (
         FaultKind::Pause(Target::All),
@@ -288,7 +290,7 @@ pub const KINDS: &[(FaultKind, &str, &str)] = &[
     (
         FaultKind::Swap(Swap::Managers),
         "swap-managers",
-        "the managers restart with each other's addresses",
+        "the members of the first group (the managers) restart with each other's addresses",
     ),
     (
         FaultKind::Swap(Swap::All),
@@ -314,11 +316,30 @@ impl FaultKind {
         ) || self.needs_disk()
     }
 
+    /// Whether the fault makes members unreachable for the others, which can cause a failover.
+    pub fn is_outage(self) -> bool {
+        matches!(
+            self,
+            FaultKind::Partition(_) | FaultKind::Kill(_) | FaultKind::Pause(_)
+        )
+    }
+
+    /// Whether the fault is an outage of one primary.
+    pub fn targets_primary(self) -> bool {
+        match self {
+            FaultKind::Partition(partition) => partition == Partition::Primary,
+            FaultKind::Kill(target) | FaultKind::Pause(target) => {
+                target == Target::Holder(Role::Primary)
+            }
+            _ => false,
+        }
+    }
+
     pub fn needs_disk(self) -> bool {
         matches!(self, FaultKind::Disk(fault) if fault != DiskFault::Damaged)
     }
 
-    /// The upper limit for the planned duration of the fault.
+    /// The upper limit for the planned duration of the fault, unless the system states a failover time.
     pub fn max_duration(self) -> Duration {
         match self {
             // While all processes are down, the run tests nothing.
@@ -430,6 +451,8 @@ pub struct AppliedFault {
     pub held: Duration,
     /// The fault's targets and parameters, for the report.
     pub what: String,
+    /// The member that was killed, paused or partitioned from all others, if there was exactly one.
+    pub isolated: Option<usize>,
     pub outcome: FaultOutcome,
 }
 

@@ -71,7 +71,7 @@ pub fn plan(selections: &[FaultSelection], time: Duration, seed: u64) -> Vec<Pla
 }
 
 /// Removes a random element from the bag, refilling the bag first if it is empty.
-fn draw<T>(bag: &mut Vec<T>, fill: impl FnOnce() -> Vec<T>, rng: &mut SeededRng) -> T {
+pub(super) fn draw<T>(bag: &mut Vec<T>, fill: impl FnOnce() -> Vec<T>, rng: &mut SeededRng) -> T {
     if bag.is_empty() {
         *bag = fill();
     }

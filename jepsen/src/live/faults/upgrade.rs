@@ -42,6 +42,7 @@ impl FaultInjector {
         Ok(StartedFault {
             description: self.machines.names(&upgraded),
             started_at,
+            isolated: None,
             outcome,
             undo: Vec::new(),
         })

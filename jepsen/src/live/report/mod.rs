@@ -160,7 +160,8 @@ fn verdict_words(description: &RunDescription, conclusion: &Conclusion) -> &'sta
     }
 }
 
-/// Returns the reasons for the conclusion and the errors of the harness. Findings of checkers are reported elsewhere.
+/// Returns the reasons for the conclusion, the errors of the harness, and missing failovers.
+/// Findings of checkers are reported elsewhere.
 fn problems(result: &RunResult, conclusion: &Conclusion) -> Vec<String> {
     let mut problems = conclusion.reasons();
     if let Conclusion::Violated(_) = conclusion {
@@ -168,7 +169,9 @@ fn problems(result: &RunResult, conclusion: &Conclusion) -> Vec<String> {
             problems.retain(|reason| !reason.starts_with(&format!("{}: ", report.checker)));
         }
         problems.extend(result.broken.iter().cloned());
+        problems.extend(result.failovers.missing.iter().cloned());
     }
+    problems.extend(result.failovers.remarks.iter().cloned());
     problems
 }
 
@@ -263,6 +266,7 @@ pub fn json(description: &RunDescription, result: &RunResult, conclusion: &Concl
         "verdict": conclusion.name(),
         "exit_code": description.exit_code(conclusion),
         "reasons": conclusion.reasons(),
+        "remarks": result.failovers.remarks,
         "promise": result.expectation().name(),
         "workload": description.workload,
         "setting": description.setting,

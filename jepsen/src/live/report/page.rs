@@ -59,7 +59,15 @@ pub fn render(
         checked,
         run: Run {
             faults: result.faults.iter().map(fault).collect(),
-            primaries: Vec::new(),
+            primaries: result
+                .primaries
+                .iter()
+                .cloned()
+                .map(|(at_ns, mut names)| {
+                    names.dedup();
+                    (at_ns, names)
+                })
+                .collect(),
             notes: notes(result, conclusion),
             files: files(store),
             repeat: Some(description.repeat.clone()),
