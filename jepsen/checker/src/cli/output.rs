@@ -59,8 +59,9 @@ impl Output<'_> {
     }
 
     pub fn page(&self) -> String {
-        let checked = Checked::new(
+        let checked = Checked::build(
             self.operations,
+            Some(self.source),
             self.result,
             &self.model,
             &self.property,

@@ -49,7 +49,7 @@ impl<'a> Checked<'a> {
         )
     }
 
-    fn build(
+    pub(crate) fn build(
         operations: &'a Operations,
         source: Option<&'a Source>,
         result: &'a CheckResult,
@@ -110,6 +110,11 @@ impl<'a> Checked<'a> {
             Verdict::Violated(findings) => findings,
             _ => &[],
         }
+    }
+
+    pub(super) fn figure(&self, name: &str) -> Option<usize> {
+        let mut figures = self.result.figures.iter();
+        figures.find_map(|(figure, count)| (*figure == name).then_some(*count as usize))
     }
 
     pub(super) fn operation(&self, index: u32) -> &'a Operation {

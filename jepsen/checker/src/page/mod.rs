@@ -94,17 +94,10 @@ impl<'a> Page<'a> {
             Verdict::Unknown(_) => (Status::Inconclusive, "unknown"),
         };
         let mut run = Run::default();
-        if let Some(source) = checked.source {
-            if checked.clock.has_times() {
-                run.faults = nemesis::faults(&source.nemesis, checked.operations);
-            }
-            for notice in &source.notices {
-                let times = plural(notice.count as usize, "time");
-                run.notes.push(checked.resolve(&format!(
-                    "{} ({times}, first on line {})",
-                    notice.what, notice.first_line
-                )));
-            }
+        if let Some(source) = checked.source
+            && checked.clock.has_times()
+        {
+            run.faults = nemesis::faults(&source.nemesis, checked.operations);
         }
         Page {
             title,

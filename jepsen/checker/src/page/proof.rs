@@ -131,13 +131,8 @@ impl Proof {
                 ),
             };
         }
-        let cases = match checked
-            .result
-            .figures
-            .iter()
-            .find(|(figure, _)| *figure == name)
-        {
-            Some((_, total @ 2..)) => format!(" {} times. One case", grouped(*total as usize)),
+        let cases = match checked.figure(name) {
+            Some(total @ 2..) => format!(" {} times. One case", grouped(total)),
             _ => String::new(),
         };
         sentence(&format!(

@@ -199,12 +199,17 @@ impl<'a> Access<'a> {
     /// Returns `None` for an operation whose effect depends on more than this module knows, such as an append.
     fn of(checked: &Checked, index: u32, operation: &'a Operation) -> Option<Access<'a>> {
         let (_, argument, result) = split(checked, operation)?;
+        // Without an argument, the result may be a value or a mere acknowledgement, and a lost result may be any value.
+        let is_ambiguous = argument.is_nil()
+            && (operation.outcome != Outcome::Ok
+                || matches!(result, Value::Bool(_))
+                || matches!(result.name(), Some("ok" | "OK")));
         let argument = if argument.is_nil() { result } else { argument };
         let refused = *result == Value::Bool(false) && result != argument;
         let (reads, writes) = match checked.operations.name(operation) {
             "read" | "get" => (Some(result), None),
-            "write" | "put" if !refused => (None, Some(argument)),
-            "delete" => (None, Some(&Value::Nil)),
+            "write" | "put" if !refused && !is_ambiguous => (None, Some(argument)),
+            "delete" if *result != Value::Bool(false) => (None, Some(&Value::Nil)),
             "cas" => argument.pair().map(|(old, new)| (Some(old), Some(new)))?,
             _ => return None,
         };

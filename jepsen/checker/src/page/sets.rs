@@ -4,8 +4,8 @@ use super::checked::Checked;
 use super::proof::Proof;
 use super::text::{grouped, plural, short};
 use crate::Finding;
+use crate::fields::update_argument;
 use crate::history::{Outcome, Value};
-use crate::models::argument;
 use rustc_hash::FxHashSet;
 
 /// Completes the proof, and returns a sentence if acknowledged elements are lost.
@@ -14,28 +14,25 @@ pub(super) fn explain(checked: &Checked, finding: &Finding, proof: &mut Proof) -
         return None;
     };
     let read = checked.operation(missed_by);
-    let present: FxHashSet<&Value> = read.answered.elements()?.iter().collect();
-    let (mut acknowledged, mut missing, mut lost) =
-        (FxHashSet::default(), FxHashSet::default(), Vec::new());
+    let present: FxHashSet<&Value> = read
+        .answered
+        .elements()
+        .unwrap_or_default()
+        .iter()
+        .collect();
+    let (mut missing, mut lost) = (FxHashSet::default(), Vec::new());
     for (index, add) in (0..).zip(&checked.operations.all) {
-        if add.key != read.key {
-            return None;
-        }
         if add.outcome == Outcome::Ok && checked.operations.name(add) == "add" {
-            let element = argument(add).ok()?;
-            acknowledged.insert(element);
+            let element = update_argument(add).ok()?;
             if add.ended < read.invoked && !present.contains(element) && missing.insert(element) {
                 lost.push(index);
             }
         }
     }
     // The checker's total includes elements that were read but not acknowledged.
-    let (_, total) = checked
-        .result
-        .figures
-        .iter()
-        .find(|(name, _)| *name == "lost")?;
-    let others = (*total as usize).checked_sub(lost.len())?;
+    let acknowledged_lost = checked.figure("acknowledged_lost")?;
+    let others = checked.figure("lost")?.checked_sub(acknowledged_lost)?;
+    let acknowledged = checked.figure("acknowledged")?;
     let (first, last) = (*lost.first()?, *lost.last()?);
 
     proof.bars.clear();
@@ -61,7 +58,7 @@ pub(super) fn explain(checked: &Checked, finding: &Finding, proof: &mut Proof) -
     let examples = lost
         .iter()
         .take(10)
-        .filter_map(|add| argument(checked.operation(*add)).ok());
+        .filter_map(|add| update_argument(checked.operation(*add)).ok());
     let examples: Vec<String> = examples.map(short).collect();
     let more = match lost.len() - examples.len() {
         0 => String::new(),
@@ -75,9 +72,9 @@ pub(super) fn explain(checked: &Checked, finding: &Finding, proof: &mut Proof) -
     let verb = |count| if count == 1 { "is" } else { "are" };
     let mut sentence = format!(
         "{} of {} {} lost.",
-        grouped(lost.len()),
-        plural(acknowledged.len(), "acknowledged element"),
-        verb(lost.len())
+        grouped(acknowledged_lost),
+        plural(acknowledged, "acknowledged element"),
+        verb(acknowledged_lost)
     );
     if others > 0 {
         sentence += &format!(

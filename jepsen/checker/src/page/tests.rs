@@ -155,6 +155,8 @@ fn all_lost_elements_are_counted_and_unacknowledged_ones_separately() {
         "1,215 of 1,216 acknowledged elements are lost. So is 1 other element that a read had seen."
     );
     assert!(page.contains("Findings: 1,216 lost"));
+    let (sentence, _) = report("set-full", &sequence("ok add 1; ok add 2; ok read nil"));
+    assert_eq!(sentence, "2 of 2 acknowledged elements are lost.");
 }
 
 #[test]

@@ -123,7 +123,13 @@ impl History {
             .check(&operations, settings, Default::default(), &|| {})
             .unwrap();
         let clients = run.repeat.is_some().then_some(10);
-        let checked = Checked::new(&operations, &result, model, "linearizability", clients);
+        let checked = Checked::new(
+            &operations,
+            &result,
+            model,
+            name.property(Default::default()),
+            clients,
+        );
         Page {
             run,
             ..Page::of_history("a synthetic history".to_string(), checked)

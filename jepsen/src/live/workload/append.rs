@@ -126,6 +126,9 @@ impl Workload for Append {
             _ => Consistency::Serializable,
         };
         let checked = list_append(operations, consistency)?;
-        Ok(vec![CheckerReport::of("list-append", operations, checked)])
+        Ok(vec![
+            CheckerReport::of("list-append", operations, checked)
+                .with_property(consistency.property()),
+        ])
     }
 }

@@ -101,6 +101,7 @@ impl Workload for Bank {
             true => bank_with_fresh_reads(operations, rules)?,
             false => bank(operations, rules)?,
         };
-        Ok(vec![CheckerReport::of("bank", operations, checked)])
+        let report = CheckerReport::of("bank", operations, checked);
+        Ok(vec![report.with_fresh_reads(guarantees.linearizable())])
     }
 }

@@ -1,5 +1,6 @@
 //! The expected verdict of a workload, and the report of a checker.
 
+use crate::checker::cli::ModelName;
 use crate::checker::history::{InputError, Operations};
 use crate::checker::{self, CheckResult, linearizable};
 
@@ -54,9 +55,11 @@ impl CheckerReport {
             }
             _ => Vec::new(),
         };
+        let model = <ModelName as clap::ValueEnum>::from_str(checker, false);
+        let property = model.map_or(checker, |model| model.property(Default::default()));
         CheckerReport {
             checker,
-            property: checker.to_string(),
+            property: property.to_string(),
             verdict: checked.verdict,
             operations: checked.operations,
             unknown: checked.unknown,
@@ -65,11 +68,20 @@ impl CheckerReport {
         }
     }
 
+    /// Names the property, if the checker did not run at its default level.
     pub fn with_property(self, property: impl Into<String>) -> CheckerReport {
         CheckerReport {
             property: property.into(),
             ..self
         }
+    }
+
+    /// Extends the property's name if the checker also required reads to show every acknowledged write.
+    pub fn with_fresh_reads(mut self, required: bool) -> CheckerReport {
+        if required {
+            self.property += ", with no stale reads";
+        }
+        self
     }
 
     pub fn is_violated(&self) -> bool {

@@ -72,6 +72,7 @@ impl Workload for Set {
         guarantees: Guarantees,
     ) -> Result<Vec<CheckerReport>, InputError> {
         let checked = set_full(operations, guarantees.linearizable())?;
-        Ok(vec![CheckerReport::of("set-full", operations, checked)])
+        let report = CheckerReport::of("set-full", operations, checked);
+        Ok(vec![report.with_fresh_reads(guarantees.linearizable())])
     }
 }
