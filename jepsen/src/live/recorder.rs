@@ -10,7 +10,7 @@ use anyhow::Context;
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
@@ -32,7 +32,8 @@ enum Entry {
 /// Clones write into the same history.
 #[derive(Clone)]
 pub struct Recorder {
-    sender: mpsc::SyncSender<Entry>,
+    /// The clock is read under this lock, so that the order of the times is the order of the lines.
+    sender: Arc<Mutex<mpsc::SyncSender<Entry>>>,
     began: Instant,
     names: Arc<Names>,
 }
@@ -45,18 +46,12 @@ impl Names {
     fn intern(&self, name: &str) -> Arc<str> {
         let find_in =
             |names: &Vec<Arc<str>>| names.iter().find(|find_in| ***find_in == *name).cloned();
-        let read = self
-            .0
-            .read()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
+        let read = self.0.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(found) = find_in(&read) {
             return found;
         }
         drop(read);
-        let mut names = self
-            .0
-            .write()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut names = self.0.write().unwrap_or_else(PoisonError::into_inner);
         names.push(Arc::from(name));
         names[names.len() - 1].clone()
     }
@@ -96,7 +91,7 @@ pub fn record(dir: &Path) -> anyhow::Result<(Recorder, HistoryWriter)> {
         json_lines,
     };
     let recorder = Recorder {
-        sender,
+        sender: Arc::new(Mutex::new(sender)),
         began: Instant::now(),
         names: Arc::default(),
     };
@@ -136,30 +131,34 @@ impl Recorder {
         value: Value,
         note: String,
     ) -> anyhow::Result<()> {
-        let event = Event {
+        let mut event = Event {
             process,
             kind,
             f: self.names.intern(op.f),
             key: op.key.clone(),
             value,
-            time_ns: Some(self.now_ns()),
+            time_ns: None,
             line: 0,
         };
-        self.enqueue(Entry::Client { event, note })
+        self.enqueue(|time_ns| {
+            event.time_ns = Some(time_ns);
+            Entry::Client { event, note }
+        })
     }
 
     /// Records an action or observation of the harness itself.
     pub fn nemesis(&self, f: &str, description: &str) -> anyhow::Result<()> {
-        self.enqueue(Entry::Nemesis {
+        self.enqueue(|time_ns| Entry::Nemesis {
             f: f.to_string(),
             description: description.to_string(),
-            time_ns: self.now_ns(),
+            time_ns,
         })
     }
 
     /// Queues an entry. A history with a gap is useless, so the caller must end the run on an error.
-    fn enqueue(&self, entry: Entry) -> anyhow::Result<()> {
-        let sent = self.sender.send(entry);
+    fn enqueue(&self, entry_at: impl FnOnce(i64) -> Entry) -> anyhow::Result<()> {
+        let sender = self.sender.lock().unwrap_or_else(PoisonError::into_inner);
+        let sent = sender.send(entry_at(self.now_ns()));
         sent.map_err(|_| anyhow::anyhow!("the history cannot be written any more"))
     }
 }
@@ -274,6 +273,32 @@ fn edn_line(entry: &Entry, index: u64, edn: &mut impl Write) -> std::io::Result<
 mod tests {
     use super::*;
     use crate::checker::history::{Format, Operations, Outcome, read};
+
+    #[test]
+    fn concurrent_events_are_written_in_the_order_of_their_times() {
+        let dir = tempfile::tempdir().unwrap();
+        let (recorder, writer) = record(dir.path()).unwrap();
+        std::thread::scope(|scope| {
+            for process in 0..8 {
+                let (recorder, op) = (&recorder, Op::new("write", Value::Int(1)));
+                scope.spawn(move || {
+                    for _ in 0..2_000 {
+                        recorder.invoked(process, &op).unwrap();
+                        recorder
+                            .ended(process, &op, &Completion::ok(Value::Int(1)))
+                            .unwrap();
+                    }
+                });
+            }
+        });
+        drop(recorder);
+        let (_, events) = read(&writer.finish().unwrap(), None).unwrap();
+        assert!(
+            events
+                .map(|event| event.unwrap().time_ns.unwrap())
+                .is_sorted()
+        );
+    }
 
     #[test]
     fn history_round_trips_through_both_files() {
