@@ -9,6 +9,7 @@ mod clock;
 mod cycle;
 mod lanes;
 mod latency;
+mod lists;
 mod nemesis;
 mod overview;
 mod proof;

@@ -5,7 +5,7 @@
 
 use super::checked::Checked;
 use super::text::{grouped, plural, sentence};
-use super::{registers, sets};
+use super::{lists, registers, sets};
 use crate::Finding;
 use crate::elle::{CycleEdge, explain_cycle, meaning};
 use crate::history::NEVER;
@@ -65,6 +65,10 @@ impl Proof {
                 registers::explain(checked, finding, &mut proof)
             }
             "set-full" => sets::explain(checked, finding, &mut proof),
+            "list-append" => {
+                lists::annotate(checked, &mut proof);
+                None
+            }
             _ => None,
         };
         proof.sentence =

@@ -243,3 +243,10 @@ fn names_nodes_and_faults_come_from_the_history() {
         .collect();
     assert_eq!(spans, [("partition", "majority", 0, 4), ("kill", "", 5, 7)]);
 }
+
+#[test]
+fn incompatible_lists_are_shown_where_they_differ() {
+    let history = "ok txn [[:append 0 1]]; ok txn [[:append 0 2]]; ok txn [[:r 0 [1 2]]]; ok txn [[:r 0 [2 1]]]";
+    let (_, page) = report("list-append", &sequence(history));
+    assert!(page.contains("Element 1 of key 0 is 1 in T2, and 2 in T3."));
+}
