@@ -5,7 +5,9 @@ use mimalloc::MiMalloc;
 use std::process::ExitCode;
 use understudy_jepsen::checker::cli::Check;
 #[cfg(feature = "live")]
-use understudy_jepsen::live::{cli::Test, fidelity::Fidelity, understudy::subscriber::Subscribe};
+use understudy_jepsen::live::{
+    cli::Test, external::Init, fidelity::Fidelity, understudy::subscriber::Subscribe,
+};
 use understudy_jepsen::note;
 use understudy_jepsen::sim::cli::{Fuzz, Mutants, Replay};
 use understudy_protocol::mutant;
@@ -15,7 +17,7 @@ use understudy_protocol::mutant;
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 #[derive(Parser)]
-#[command(name = "understudy-jepsen", version = format!("{}{}", env!("CARGO_PKG_VERSION"), mutant::VERSION_SUFFIX), about = "Simulator and test harness of Understudy")]
+#[command(name = "understudy-jepsen", version = format!("{}{}", env!("CARGO_PKG_VERSION"), mutant::VERSION_SUFFIX), about = "Fault injection and consistency checks for any system, and the simulator of Understudy")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -31,9 +33,11 @@ enum Command {
     Replay(Replay),
     /// Show that each built-in bug (mutant) is caught (needs a build with the feature `mutants`)
     Mutants(Mutants),
-    /// Inject faults into a cluster of real processes, and check the history of its clients
+    /// Write an example for `test --system`: a system file, a server with a bug, and a client
     #[cfg(feature = "live")]
-    Test(Test),
+    Init(Init),
+    #[cfg(feature = "live")]
+    Test(Box<Test>),
     /// Compare forecasts with a cluster of real processes
     #[cfg(feature = "live")]
     Fidelity(Fidelity),
@@ -48,6 +52,8 @@ fn main() -> ExitCode {
         Command::Fuzz(fuzz) => fuzz.run(),
         Command::Replay(replay) => replay.run(),
         Command::Mutants(mutants) => mutants.run(),
+        #[cfg(feature = "live")]
+        Command::Init(init) => init.run(),
         #[cfg(feature = "live")]
         Command::Test(test) => test.run(),
         #[cfg(feature = "live")]

@@ -1,7 +1,12 @@
-//! The `test` command: turns the command line into a live run of Understudy.
+//! The `test` command: turns the command line into a live run of Understudy, or of a system file.
 
 use super::etcd;
+use super::external::{
+    self,
+    cli::{ExplicitFlags, SystemFlags},
+};
 use super::harness::{self, Options, Subject};
+use super::shell::quote;
 use super::system::{Durability, Guarantees, ReadGuarantee};
 use super::understudy::{self, Mode, Understudy};
 use super::workload::Interface;
@@ -13,19 +18,36 @@ use understudy_client::ReadLevel;
 
 const SHARDS: u32 = 6;
 
-/// Run a cluster of real processes, inject faults, and check the history of its clients.
+/// Inject faults into real servers, and check the history of their clients
 ///
-/// With root, each process gets its own network, and packets can be dropped, delayed, duplicated and reordered. Without
-/// root, or with --plain, the processes use loopback and can only be killed and paused.
+/// With --system, the command tests the system that the file describes; `understudy-jepsen init DIR` writes an
+/// example. Without it, the command tests Understudy.
 ///
-/// Exit status: 0 as promised (including expected violations that were found). 1 a violation in the history; or a
-/// process exited by itself, the cluster did not recover or accepted no write, or copies differ. 2 wrong usage. 3
-/// unknown: a checker ran out of memory. 4 an invalid run: a fault requested by name was never confirmed to last longer
-/// than a lease, almost no operation succeeded, an expected violation was not found, or the harness failed.
+/// With root, each server gets its own network, and packets can be dropped, delayed, duplicated and reordered. Without
+/// root, or with --plain, the servers use loopback and can only be killed and paused.
+///
+/// Exit status: 0 the expected result. 1 a violation in the history; or a server exited by itself, the system did not
+/// recover or accepted no write, or replicas differ. 2 wrong usage or a bad system file. 3 unknown: the check ran out of
+/// memory or time. 4 an invalid run: a requested fault never took effect, almost no operation succeeded, a client made
+/// a mistake, a weak setting of Understudy did not show its violation, or the harness failed.
 #[derive(clap::Args, Debug)]
 pub struct Test {
     #[command(flatten)]
+    explicit: ExplicitFlags,
+    #[command(flatten)]
     run: Options,
+    /// The time limit for checking the history after the run; then the verdict is unknown [default: none]
+    #[arg(long, value_name = "TIME", value_parser = parse_time_limit)]
+    time_limit: Option<Duration>,
+    #[command(flatten)]
+    external: SystemFlags,
+    #[command(flatten)]
+    understudy: UnderstudyFlags,
+}
+
+#[derive(clap::Args, Debug)]
+#[command(next_help_heading = "Understudy (without --system)")]
+struct UnderstudyFlags {
     /// Managers: 1, 3, 5 or 7
     #[arg(long, default_value_t = 3)]
     managers: usize,
@@ -102,24 +124,40 @@ impl Level {
 
 impl Test {
     pub fn run(self) -> anyhow::Result<u8> {
+        if self.run.list {
+            external::cli::list_workloads();
+            match self.external.system {
+                Some(_) => external::cli::list_faults(),
+                None => list(),
+            }
+            return Ok(0);
+        }
+        if let Some(path) = &self.external.system {
+            if let Some(flag) = self.explicit.first_of::<UnderstudyFlags>() {
+                bail!("--{flag} is only for Understudy, and cannot be used with --system");
+            }
+            return self
+                .external
+                .run(path, self.run, &self.explicit, self.time_limit);
+        }
         // The variable is not passed to the processes, so the correct program would be mistaken for the mutant.
         anyhow::ensure!(
             std::env::var_os("UNDERSTUDY_MUTANT").is_none(),
             "UNDERSTUDY_MUTANT is for the simulator; for real processes use --mutant"
         );
-        if self.run.list {
-            list();
-            return Ok(0);
-        }
-        let chosen = self.run.choose(match self.etcd {
+        let chosen = self.run.choose(match self.understudy.etcd {
             true => etcd::INTERFACES,
             false => Interface::ALL,
         })?;
-        let subject = self.subject(chosen.interface())?;
-        chosen.test(subject)
+        let subject = self
+            .understudy
+            .subject(&self.run.nemesis, chosen.interface())?;
+        chosen.time_limit(self.time_limit).test(subject)
     }
+}
 
-    fn subject(&self, interface: Interface) -> anyhow::Result<Subject> {
+impl UnderstudyFlags {
+    fn subject(&self, nemesis: &str, interface: Interface) -> anyhow::Result<Subject> {
         if !matches!(self.managers, 1 | 3 | 5 | 7) || !(1..=50).contains(&self.nodes) {
             bail!("use 1, 3, 5 or 7 managers, and 1 to 50 nodes");
         }
@@ -129,33 +167,29 @@ impl Test {
         if matches!(interface, Interface::Lock | Interface::Watch) && !self.etcd {
             bail!("only clients that speak etcd v3 have this workload; add --etcd");
         }
-        if self.etcd && !matches!(self.level(), Level::Primary | Level::Any) {
+        if self.etcd && !matches!(self.level(interface), Level::Primary | Level::Any) {
             bail!("etcd's reads are of the level primary or any");
         }
         let merges = self.cut_off == Some(CutOff::Merge);
         if merges && interface != Interface::Counter {
             bail!("--cut-off is for the workloads counter and idempotency");
         }
-        let upgrades = self
-            .run
-            .nemesis
-            .split(',')
-            .any(|name| name.trim() == "upgrade");
+        let upgrades = nemesis.split(',').any(|name| name.trim() == "upgrade");
         if upgrades && self.upgrade_from.is_none() {
             bail!("the fault upgrade needs --upgrade-from, with an older version of the product");
         }
         let older = self.upgrade_from.as_deref();
         let older = older.map(|path| find_binary(Some(path))).transpose()?;
         let binary = find_binary(self.binary.as_deref())?;
-        let (policy, level) = (self.namespace_policy.name(), self.level().name());
+        let (policy, level) = (self.namespace_policy.name(), self.level(interface).name());
         let (managers, nodes) = (self.managers, self.nodes);
         let (mut description, mut flags) = (String::new(), String::new());
         if let Some(mutant) = &self.mutant {
             description = format!("with the mutant {mutant}, ");
-            flags = format!(" --mutant {mutant}");
+            flags = format!(" --mutant {}", quote(mutant));
         }
         if let Some(older) = &older {
-            flags += &format!(" --upgrade-from {}", older.display());
+            flags += &format!(" --upgrade-from {}", quote(older.display()));
         }
         if let Some(time) = self.mixed_for {
             flags += &format!(" --mixed-for {}s", time.as_secs_f64());
@@ -188,7 +222,7 @@ impl Test {
             ),
             command: format!(
                 "understudy-jepsen test --managers {managers} --nodes {nodes} {protocol_flag} --reads {level} --binary {}{flags}",
-                binary.display()
+                quote(binary.display())
             ),
             system: Arc::new(
                 Understudy::new(understudy::ClusterPlan {
@@ -201,7 +235,7 @@ impl Test {
                         false => SHARDS,
                     },
                     interface,
-                    level: self.level().level(),
+                    level: self.level(interface).level(),
                     mutant: self.mutant.clone(),
                     older,
                     mixed_for: self.mixed_for.unwrap_or_default(),
@@ -215,12 +249,19 @@ impl Test {
         })
     }
 
-    fn level(&self) -> Level {
-        let default = match self.run.workload.as_str() {
-            "sessions" => Level::Session,
+    fn level(&self, interface: Interface) -> Level {
+        let default = match interface {
+            Interface::Sessions => Level::Session,
             _ => Level::Primary,
         };
         self.reads.unwrap_or(default)
+    }
+}
+
+fn parse_time_limit(text: &str) -> Result<Duration, String> {
+    match crate::duration::parse(text)? {
+        Duration::ZERO => Err("the limit must be above zero".to_string()),
+        limit => Ok(limit),
     }
 }
 
@@ -262,5 +303,6 @@ fn list() {
         ),
     ];
     let guarantees = |(setting, durability, reads)| (setting, Guarantees { durability, reads });
+    crate::say!("\nfor Understudy:");
     harness::list(Interface::ALL, &settings.map(guarantees));
 }

@@ -1,24 +1,27 @@
 //! The system-independent part of a live run: command-line options, networks, directories, reports and the exit status.
 //!
 //! A test program flattens [`Options`] into its arguments, calls `choose`, and passes a [`Subject`] to `test`. The
-//! `test` command does this for Understudy, and `jepsen/examples/etcd` for etcd.
+//! `test` command does this for Understudy and for system files.
 
 use super::faults::{
     self, CYCLE_MIN_MS, DiskFault, FaultKind, FaultSelection, KINDS, Partition, Replaced,
 };
 use super::machines::{HarnessDevice, Isolation, enter_network};
 use super::report::{self, RunDescription};
-use super::run;
+use super::run::{self, Conclusion};
 use super::sandbox::why_not_isolated;
+use super::shell::quote;
 use super::system::{Durability, Guarantees, Member, System};
 use super::worker::Load;
-use super::workload::{self, Interface, Workload};
+use super::workload::{self, CheckerReport, Interface, Workload};
 use crate::{duration, note, say};
 use anyhow::{Context, bail};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+pub(super) const CLIENTS_MAX: u16 = 1_000;
+const STORE: &str = "store";
 const TIME_MAX: Duration = Duration::from_secs(86_400);
 
 /// The options that apply to every system.
@@ -27,7 +30,7 @@ pub struct Options {
     /// The clients' workload; --list names them
     #[arg(long, default_value = "register")]
     pub workload: String,
-    /// The faults: names from --list, `none` or `all`
+    /// The faults: comma-separated names from --list, `none` or `all`
     #[arg(long, default_value = "kill,pause,partition")]
     pub nemesis: String,
     /// The duration of the run: 30s, 5m
@@ -37,23 +40,23 @@ pub struct Options {
     #[arg(long)]
     pub seed: Option<u64>,
     /// Clients, each with one operation at a time
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=i64::from(CLIENTS_MAX)))]
     pub clients: u16,
     /// Operations per second, for all clients together
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: u32,
-    /// All processes on loopback
+    /// Run all servers on loopback, as without root. This rules out network faults
     #[arg(long)]
     pub plain: bool,
     /// The directory that stores the runs, each in its own subdirectory
-    #[arg(long, default_value = "store")]
+    #[arg(long, default_value = STORE)]
     pub store: PathBuf,
-    /// List workloads and nemeses, and the expected result of each workload
+    /// List the workloads and the faults
     #[arg(long)]
     pub list: bool,
 }
 
-fn parse_run_time(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_run_time(text: &str) -> Result<Duration, String> {
     let time = duration::parse(text)?;
     if !(Duration::from_secs(1)..=TIME_MAX).contains(&time) {
         return Err("a run takes from a second to a day".to_string());
@@ -80,6 +83,8 @@ pub struct Chosen {
     seed: u64,
     /// The start time since the Unix epoch.
     began: Duration,
+    expect_violation: bool,
+    time_limit: Option<Duration>,
 }
 
 impl Options {
@@ -106,20 +111,44 @@ impl Options {
                 time_min.as_secs_f64().ceil()
             );
         }
+        Ok(self.choose_exactly(Arc::from(workload), selections))
+    }
+
+    /// Like `choose`, for a workload and faults that the caller has validated.
+    pub(super) fn choose_exactly(
+        &self,
+        workload: Arc<dyn Workload>,
+        selections: Vec<FaultSelection>,
+    ) -> Chosen {
         let began = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
-        Ok(Chosen {
+        Chosen {
             options: self.clone(),
-            workload: Arc::from(workload),
+            workload,
             selections,
             seed: self.seed.unwrap_or(began.as_nanos() as u64 % 1_000_000_000),
             began,
-        })
+            expect_violation: false,
+            time_limit: None,
+        }
     }
 }
 
 impl Chosen {
+    /// Makes a violation in the history exit with 0, and a correct run with 1.
+    pub(super) fn expect_violation(self, expect_violation: bool) -> Chosen {
+        Chosen {
+            expect_violation,
+            ..self
+        }
+    }
+
+    /// Limits the time for checking the history.
+    pub(super) fn time_limit(self, time_limit: Option<Duration>) -> Chosen {
+        Chosen { time_limit, ..self }
+    }
+
     pub fn interface(&self) -> Interface {
         self.workload.interface()
     }
@@ -163,14 +192,21 @@ impl Chosen {
             subject.name,
             self.began.as_secs()
         );
-        let on_loopback = if plain { " --plain" } else { "" };
+        let nemesis = quote(nemesis);
+        let mut flags = String::from(if plain { " --plain" } else { "" });
+        if let Some(limit) = self.time_limit {
+            flags += &format!(" --time-limit {}s", limit.as_secs_f64());
+        }
+        if store != Path::new(STORE) {
+            flags += &format!(" --store {}", quote(std::path::absolute(&store)?.display()));
+        }
         Ok(PreparedRun {
             description: RunDescription {
                 setting: format!("{}, {clients} clients, seed {seed}", subject.setting),
                 network: String::new(),
-                expect_violation: false,
+                expect_violation: self.expect_violation,
                 repeat: format!(
-                    "{} --workload {workload} --nemesis {nemesis} --time {}s --seed {seed} --clients {clients} --rate {rate}{on_loopback}",
+                    "{} --workload {workload} --nemesis {nemesis} --time {}s --seed {seed} --clients {clients} --rate {rate}{flags}",
                     subject.command,
                     time.as_secs_f64(),
                 ),
@@ -189,6 +225,7 @@ impl Chosen {
                 seed,
             },
             workload: self.workload,
+            time_limit: self.time_limit,
             plain,
             store: std::path::absolute(&store)?.join(dir),
             scratch: scratch.to_path_buf(),
@@ -246,6 +283,7 @@ struct PreparedRun {
     system: Arc<dyn System>,
     selections: Vec<FaultSelection>,
     load: Load,
+    time_limit: Option<Duration>,
     plain: bool,
     /// The run's directory, which keeps the history and the results.
     store: PathBuf,
@@ -324,6 +362,7 @@ async fn run_and_report(
         store,
         scratch,
         description,
+        time_limit,
         ..
     } = prepared;
     std::fs::create_dir_all(&store).with_context(|| store.display().to_string())?;
@@ -338,8 +377,15 @@ async fn run_and_report(
         store: store.clone(),
         heal_limit: run::HEAL_TIMEOUT,
     };
-    let result = run::run(plan).await;
-    let conclusion = result.conclusion(&selections);
+    let result = run::run_with_time_limit(plan, time_limit).await;
+    let history_is_violated = result.found.iter().any(CheckerReport::is_violated);
+    let conclusion = match result.conclusion(&selections) {
+        // A crash or a failed recovery is not the violation that an example is meant to show.
+        Conclusion::Violated(reasons) if description.expect_violation && !history_is_violated => {
+            Conclusion::Invalid([reasons, result.broken.clone()].concat())
+        }
+        conclusion => conclusion,
+    };
     warn_on_error(keep_logs(&scratch, &store));
     report::publish(&description, &result, &conclusion, &store, load.workers);
     Ok(description.exit_code(&conclusion))
@@ -378,14 +424,23 @@ pub fn list(interfaces: &[Interface], settings: &[(&str, Guarantees)]) {
             );
         }
     }
-    say!("nemeses; the part before the first '-' stands for all of its family:");
-    for (kind, name, about) in KINDS {
+    list_faults(|_| true);
+}
+
+pub(super) fn list_faults(is_listed: fn(FaultKind) -> bool) {
+    say!("faults for --nemesis; the part before the first '-' stands for all of its family:");
+    for (kind, name, about) in KINDS.iter().filter(|(kind, ..)| is_listed(*kind)) {
         let network = if kind.needs_root() {
             " (needs root)"
         } else {
             ""
         };
-        say!("  {name:18} {about}{network}");
+        let scope = if super::external::is_supported(*kind) {
+            ""
+        } else {
+            " (not with --system)"
+        };
+        say!("  {name:18} {about}{network}{scope}");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Live runs: injects faults into a cluster of real processes while clients work, then checks the clients' history.
 //!
 //! - `machines` controls the processes of any system, their sandboxes and the network.
-//! - `system` is the interface of a system under test, and `understudy` implements it.
+//! - `system` is the interface of a system under test. `understudy` implements it, and so does `external` for a file.
 //! - `workload` defines the clients' operations, and `faults` the faults. `etcd` has clients for etcd's protocol.
 //! - `run` executes one run, and `harness` adds the command line and the output.
 //! - `fidelity` uses the same processes and network without faults, and compares measurements with forecasts.
@@ -14,11 +14,13 @@ pub mod cli;
 mod clock;
 mod disk;
 pub mod etcd;
+pub mod external;
 pub mod failovers;
 pub mod faults;
 pub mod fidelity;
 pub mod harness;
 mod kernel;
+mod lane;
 pub mod machines;
 pub mod network;
 pub mod process;
@@ -27,11 +29,13 @@ mod released;
 pub mod report;
 pub mod run;
 pub mod sandbox;
+mod shell;
 pub mod system;
 pub mod understudy;
 mod worker;
 pub mod workload;
 
+pub use lane::Lane;
 pub use worker::Load;
 
 #[cfg(test)]

@@ -212,7 +212,7 @@ fn json_line(entry: &Entry, line: &mut String) {
 }
 
 /// Appends a value as JSON. EDN keywords and symbols become strings.
-fn push_json(value: &Value, line: &mut String) {
+pub(super) fn push_json(value: &Value, line: &mut String) {
     match value {
         Value::Nil => line.push_str("null"),
         Value::Bool(yes) => line.push_str(if *yes { "true" } else { "false" }),

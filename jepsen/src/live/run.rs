@@ -5,16 +5,17 @@
 
 use super::failovers::{Failovers, PrimaryChange, PrimarySampler};
 use super::faults::{self, AppliedFault, FaultOutcome, FaultSelection, Nemesis};
+use super::lane::Lane;
 use super::machines::{HarnessDevice, Isolation, Machines};
 use super::network::Traffic;
 use super::recorder::{self, Recorder};
 use super::system::{Guarantees, System};
-use super::worker::{Counts, FINAL_WRITE_TIMEOUT, Load, Workers, run_final_operations, set_up};
+use super::worker::{Counts, FINAL_WRITE_TIMEOUT, Load, Workers, run_final_operations};
 use super::workload::{CheckerReport, Expectation, Workload};
 use crate::checker::Verdict;
 use crate::checker::history::{Operations, read};
 use crate::note;
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -132,17 +133,26 @@ impl Conclusion {
 
 /// Executes a run. Errors of the harness are part of the result.
 pub async fn run(plan: RunPlan) -> RunResult {
+    run_with_time_limit(plan, None).await
+}
+
+/// Like [`run`], but the verdict is unknown if checking the history takes longer than `time_limit`.
+pub(super) async fn run_with_time_limit(plan: RunPlan, time_limit: Option<Duration>) -> RunResult {
     let mut result = RunResult {
         expectation: Some(plan.workload.expectation(plan.system.guarantees())),
         ..RunResult::default()
     };
-    if let Err(error) = run_phases(plan, &mut result).await {
+    if let Err(error) = run_phases(plan, time_limit, &mut result).await {
         result.broken.push(format!("{error:#}"));
     }
     result
 }
 
-async fn run_phases(plan: RunPlan, result: &mut RunResult) -> anyhow::Result<()> {
+async fn run_phases(
+    plan: RunPlan,
+    time_limit: Option<Duration>,
+    result: &mut RunResult,
+) -> anyhow::Result<()> {
     let RunPlan {
         system,
         workload,
@@ -164,9 +174,16 @@ async fn run_phases(plan: RunPlan, result: &mut RunResult) -> anyhow::Result<()>
         prepared = system.clone().prepare(machines.hosts().to_vec()) => prepared?,
         ended = first_exit(&machines) => bail!("the system does not start: {ended}"),
     }
-    set_up(&*system, &*workload, load.workers).await?;
-    machines.check_servers()?;
     let (recorder, writer) = recorder::record(&store)?;
+    let mut lane = Lane::new(load.workers, load.workers, &recorder);
+    let ready = tokio::select! {
+        ready = system.set_up(&*workload, &mut lane) => ready,
+        ended = first_exit(&machines) => Err(anyhow!("the system failed before any fault: {ended}")),
+    };
+    if let Err(error) = ready.and_then(|()| machines.check_servers()) {
+        drop((lane, recorder));
+        return writer.finish().and(Err(error));
+    }
     let sampler = PrimarySampler::start(system.clone(), recorder.clone());
     let supervisor = Supervisor::start(machines.clone(), recorder.clone());
 
@@ -186,10 +203,9 @@ async fn run_phases(plan: RunPlan, result: &mut RunResult) -> anyhow::Result<()>
             let phase = FinalPhase {
                 system: &*system,
                 workload: &*workload,
-                load,
                 recovery: Recovery::new(heal_timeout, system.failover_time(), &result.faults),
             };
-            phase.finish(&machines, &recorder, result).await
+            phase.finish(&machines, &recorder, &mut lane, result).await
         }
         Err(error) => Err(error),
     };
@@ -206,17 +222,32 @@ async fn run_phases(plan: RunPlan, result: &mut RunResult) -> anyhow::Result<()>
         result.broken.extend(network.broken());
     }
     machines.end().await;
-    drop(recorder);
+    drop((lane, recorder));
     // Check a truncated history too: a violation in it is real, whatever went wrong in the harness.
     let history = writer.json_lines.clone();
     // Use blocking threads: checking can take minutes, and the signal handlers must stay responsive.
     let finished = tokio::task::spawn_blocking(|| writer.finish()).await?;
+    if let Err(error) = system.close_clients().await {
+        // These observations came from the faulty clients.
+        (result.healed, result.last) = (None, None);
+        return Err(error);
+    }
     let errors = [finale.err(), finished.err()];
     let began = Instant::now();
     let guarantees = system.guarantees();
+    let name = workload.name();
     let checking =
         tokio::task::spawn_blocking(move || check_history(&history, guarantees, &*workload));
-    let reports = checking.await.context("the checker panicked")?;
+    let limit = time_limit.unwrap_or(Duration::MAX);
+    let reports = match tokio::time::timeout(limit, checking).await {
+        Ok(reports) => reports.context("the checker panicked")?,
+        // The checker's thread ends with the process.
+        Err(_) => Ok(vec![CheckerReport::timed_out(
+            name,
+            result.counts.sums(),
+            limit,
+        )]),
+    };
     result.judging = began.elapsed();
     let errors = errors.into_iter().flatten();
     result
@@ -264,7 +295,6 @@ async fn run_workload(
 struct FinalPhase<'a> {
     system: &'a dyn System,
     workload: &'a dyn Workload,
-    load: Load,
     recovery: Recovery,
 }
 
@@ -304,6 +334,7 @@ impl FinalPhase<'_> {
         &self,
         machines: &Machines,
         recorder: &Recorder,
+        lane: &mut Lane,
         result: &mut RunResult,
     ) -> anyhow::Result<()> {
         machines.heal().await?;
@@ -320,8 +351,7 @@ impl FinalPhase<'_> {
         let final_ops = run_final_operations(
             self.system,
             self.workload,
-            self.load.workers,
-            recorder,
+            lane,
             self.recovery.write_timeout,
         )
         .await;
@@ -530,6 +560,10 @@ impl RunResult {
 
     fn invalid_reasons(&self, selections: &[FaultSelection]) -> Vec<String> {
         let mut invalid = self.broken.clone();
+        // If an error ended the run early, the reasons below are only its consequences.
+        if !invalid.is_empty() && self.found.is_empty() {
+            return invalid;
+        }
         let is_installed = |applied: &AppliedFault| applied.outcome == FaultOutcome::Installed;
         if selections.iter().any(|selection| selection.optional)
             && !self.faults.iter().any(is_installed)

@@ -104,7 +104,9 @@
 //! }
 //! ```
 
+use super::lane::Lane;
 use super::process::Start;
+use super::workload::Workload;
 use crate::checker::history::Value;
 use crate::checker::history::event::Type;
 use futures::future::BoxFuture;
@@ -269,6 +271,16 @@ impl Completion {
 pub trait Client: Send {
     /// Executes the operation. Without a response the outcome is `info`, unless the operation cannot have taken effect.
     fn invoke<'a>(&'a mut self, op: &'a Op) -> BoxFuture<'a, Completion>;
+
+    /// Whether `invoke` always returns. Otherwise the harness cancels it after a minute.
+    fn enforces_timeout(&self) -> bool {
+        false
+    }
+
+    /// Called after each operation. An error means that the client is faulty, and ends the run.
+    fn check_protocol(&self) -> anyhow::Result<()> {
+        Ok(())
+    }
 }
 
 /// A system under test. Members are identified by their index in [`System::members`].
@@ -283,6 +295,16 @@ pub trait System: Send + Sync + 'static {
     /// Called once after all processes were started. Waits until they are ready, and creates what the workload needs.
     fn prepare(self: Arc<Self>, hosts: Vec<Host>) -> BoxFuture<'static, anyhow::Result<()>>;
 
+    /// Called once between `prepare` and the workers' start. Runs the workload's setup operations. Any other write must
+    /// go through `lane`, so that the history has it.
+    fn set_up<'a>(
+        &'a self,
+        workload: &'a dyn Workload,
+        lane: &'a mut Lane,
+    ) -> BoxFuture<'a, anyhow::Result<()>> {
+        Box::pin(async { super::worker::set_up(self.client(lane.workers).await?, workload).await })
+    }
+
     /// Returns a fingerprint of the state if the system is fully healthy, otherwise the problem. The fingerprint must
     /// change whenever a leader or primary changes; the harness only compares it.
     fn healthy(&self) -> BoxFuture<'_, Result<String, String>>;
@@ -294,6 +316,12 @@ pub trait System: Send + Sync + 'static {
     /// read level.
     fn final_client(&self, number: usize) -> BoxFuture<'_, anyhow::Result<Box<dyn Client>>> {
         self.client(number)
+    }
+
+    /// Called after the last operation. An error means that the responses cannot be trusted: the run is invalid, and
+    /// its history is not checked.
+    fn close_clients(&self) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(async { Ok(()) })
     }
 
     /// Returns the current holders of a role, one per unit of data (such as a shard), so a member may appear several

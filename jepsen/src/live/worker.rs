@@ -1,5 +1,6 @@
 //! The workers of a run. Each runs one operation at a time, and records its invocation and completion.
 
+use super::lane::Lane;
 use super::recorder::Recorder;
 use super::system::{Client, Completion, Op, System};
 use super::workload::{Generator, Workload};
@@ -10,11 +11,9 @@ use hdrhistogram::Histogram;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// A backstop for a client that hangs. The clients' own deadlines are shorter.
-const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
-/// The total timeout for the setup, and again for the final reads.
+/// The total timeout for the setup, and the timeout for each final read.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for the final write in a healthy cluster.
 pub const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -95,10 +94,8 @@ struct Worker {
     load: Load,
     client: Box<dyn Client>,
     generator: Box<dyn Generator>,
-    recorder: Recorder,
+    lane: Lane,
     counts: Counts,
-    /// The worker's process number in the history. It changes after each operation with an unknown outcome.
-    process: i64,
 }
 
 impl Workers {
@@ -115,9 +112,8 @@ impl Workers {
                 load,
                 client: system.client(number).await?,
                 generator: workload.generator(number, load.workers),
-                recorder: recorder.clone(),
+                lane: Lane::new(number, load.workers, recorder),
                 counts: Counts::default(),
-                process: number as i64,
             });
         }
         let mut tasks = JoinSet::new();
@@ -143,7 +139,7 @@ impl Worker {
         let interval = Duration::from_secs_f64(self.load.workers as f64 / self.load.rate);
         let mut next = began + interval.mul_f64(rng.below(1_000) as f64 / 1_000.0);
         loop {
-            sleep_until(next).await;
+            sleep_until(next.min(began + self.load.time)).await;
             if began.elapsed() >= self.load.time {
                 return Ok(self.counts);
             }
@@ -157,28 +153,15 @@ impl Worker {
     }
 
     async fn invoke(&mut self, op: &Op) -> anyhow::Result<Completion> {
-        self.recorder.invoked(self.process, op)?;
         let began = Instant::now();
-        let answer = timeout(OPERATION_TIMEOUT, self.client.invoke(op)).await;
-        let took = began.elapsed();
-        let done = answer.unwrap_or_else(|_| Completion::info(op, "the client hangs"));
-        self.recorder.ended(self.process, op, &done)?;
-        self.counts.add(op.f, done.kind, took);
-        if done.kind == Type::Info {
-            // Skip the process numbers of the final client, which start at `workers`.
-            self.process += self.load.workers as i64 + 1;
-        }
+        let done = self.lane.invoke(&mut *self.client, op).await?;
+        self.counts.add(op.f, done.kind, began.elapsed());
         Ok(done)
     }
 }
 
 /// Runs the workload's setup operations, which are not part of the history.
-pub async fn set_up(
-    system: &dyn System,
-    workload: &dyn Workload,
-    workers: usize,
-) -> anyhow::Result<()> {
-    let mut client = system.client(workers).await?;
+pub async fn set_up(mut client: Box<dyn Client>, workload: &dyn Workload) -> anyhow::Result<()> {
     let until = Instant::now() + PHASE_TIMEOUT;
     for op in workload.setup() {
         let done = timeout_at(until, client.invoke(&op)).await;
@@ -195,25 +178,23 @@ pub async fn set_up(
 pub async fn run_final_operations(
     system: &dyn System,
     workload: &dyn Workload,
-    workers: usize,
-    recorder: &Recorder,
+    lane: &mut Lane,
     write_timeout: Duration,
 ) -> anyhow::Result<Result<u64, String>> {
     let mut client = FinalClient {
-        client: system.final_client(workers).await?,
-        process: workers as i64,
-        step: workers as i64 + 1,
-        recorder,
+        client: system.final_client(lane.workers).await?,
+        lane,
     };
     let write = client.repeat_until_ok(write_timeout, |attempt| workload.write(attempt));
     if let Err(why) = write.await? {
         return Ok(Err(why));
     }
-    let began = Instant::now();
     let mut count = 0;
     for op in workload.last() {
-        let left = PHASE_TIMEOUT.saturating_sub(began.elapsed());
-        if let Err(why) = client.repeat_until_ok(left, |_| op.clone()).await? {
+        if let Err(why) = client
+            .repeat_until_ok(PHASE_TIMEOUT, |_| op.clone())
+            .await?
+        {
             return Ok(Err(why));
         }
         count += 1;
@@ -223,10 +204,7 @@ pub async fn run_final_operations(
 
 struct FinalClient<'a> {
     client: Box<dyn Client>,
-    process: i64,
-    /// The increment of the process number after an unknown outcome.
-    step: i64,
-    recorder: &'a Recorder,
+    lane: &'a mut Lane,
 }
 
 impl FinalClient<'_> {
@@ -240,14 +218,9 @@ impl FinalClient<'_> {
         loop {
             let op = op_of(attempt);
             attempt += 1;
-            self.recorder.invoked(self.process, &op)?;
-            let answer = timeout(OPERATION_TIMEOUT, self.client.invoke(&op)).await;
-            let done = answer.unwrap_or_else(|_| Completion::info(&op, "the client hangs"));
-            self.recorder.ended(self.process, &op, &done)?;
-            match done.kind {
-                Type::Ok => return Ok(Ok(())),
-                Type::Info => self.process += self.step,
-                Type::Fail | Type::Invoke => {}
+            let done = self.lane.invoke(&mut *self.client, &op).await?;
+            if done.kind == Type::Ok {
+                return Ok(Ok(()));
             }
             if Instant::now() >= until {
                 let (f, why) = (op.f, done.note);

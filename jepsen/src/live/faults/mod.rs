@@ -205,7 +205,7 @@ pub const KINDS: &[(FaultKind, &str, &str)] = &[
     (
         FaultKind::Pause(Target::One),
         "pause-one",
-        "one process is paused for longer than a lease",
+        "one process is paused",
     ),
     (
         FaultKind::Pause(Target::Majority),

@@ -20,6 +20,17 @@ const STEPS_MAX: u64 = 4;
 #[derive(Default)]
 pub struct Append {
     shared: Arc<[Group; GROUPS as usize]>,
+    /// The level to check. Without one, it follows from the system's guarantees.
+    level: Option<Consistency>,
+}
+
+impl Append {
+    pub fn at_level(level: Consistency) -> Append {
+        Append {
+            level: Some(level),
+            ..Append::default()
+        }
+    }
 }
 
 #[derive(Default)]
@@ -121,10 +132,10 @@ impl Workload for Append {
         operations: &Operations,
         guarantees: Guarantees,
     ) -> Result<Vec<CheckerReport>, InputError> {
-        let consistency = match guarantees.reads {
+        let consistency = self.level.unwrap_or(match guarantees.reads {
             ReadGuarantee::Latest => Consistency::StrictSerializable,
             _ => Consistency::Serializable,
-        };
+        });
         let checked = list_append(operations, consistency)?;
         Ok(vec![
             CheckerReport::of("list-append", operations, checked)

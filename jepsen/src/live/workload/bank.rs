@@ -6,8 +6,8 @@ use crate::checker::history::{InputError, Operations, Value};
 use crate::dice::SeededRng;
 use crate::live::system::{Guarantees, Op};
 
-const ACCOUNTS: i64 = 8;
-const BALANCE: i64 = 100;
+pub const ACCOUNTS: i64 = 8;
+pub const BALANCE: i64 = 100;
 const AMOUNT_MAX: u64 = 10;
 const LAST_READS: usize = 3;
 
@@ -28,7 +28,7 @@ fn read() -> Op {
     Op::new("read", Value::List(accounts()))
 }
 
-fn transfer(from: i64, to: i64, amount: i64) -> Op {
+pub fn transfer(from: i64, to: i64, amount: i64) -> Op {
     let field = |name: &str, value| (Value::Keyword(name.into()), Value::Int(value));
     let value = vec![
         field("from", from),

@@ -4,7 +4,7 @@
 //! whose clients support the workload's functions, which are the kinds of operation, such as `read`.
 
 mod append;
-mod bank;
+pub(super) mod bank;
 mod counter;
 mod expiry;
 mod lock;
@@ -16,11 +16,13 @@ mod sessions;
 mod set;
 mod watch;
 
+pub(super) use append::Append;
 pub use append::list_key;
 pub use bank::account_key;
 pub use counter::KEYED_COUNTER;
 pub use lock::{LEASE_SECONDS, lock_key};
 pub use log::object_key;
+pub(super) use register::Register;
 pub use register::register_key;
 pub use results::{CheckerReport, Expectation};
 pub use rollout::{SUBSCRIBERS, refuses, scope_of};
@@ -132,13 +134,13 @@ pub trait Workload: Send + Sync {
 /// Returns all workloads in the order of `--list`.
 pub fn all() -> Vec<Box<dyn Workload>> {
     vec![
-        Box::new(register::Register::default()),
+        Box::new(Register::default()),
         Box::new(set::Set::default()),
         Box::new(counter::Counter { uses_keys: false }),
         Box::new(counter::Counter { uses_keys: true }),
         Box::new(expiry::Expiry::default()),
         Box::new(bank::Bank),
-        Box::new(append::Append::default()),
+        Box::new(Append::default()),
         Box::new(sessions::Sessions::default()),
         Box::new(log::Log::follower()),
         Box::new(log::Log::reconcile()),

@@ -11,7 +11,7 @@ use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::linearizable::ModelKind;
 use crate::dice::SeededRng;
 use crate::live::system::{Completion, Guarantees, Op};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -21,14 +21,34 @@ const KEYS: i64 = 8;
 const OPERATIONS_PER_KEY: i64 = 400;
 /// The final reads cover at most this many of the newest keys.
 const READ_LAST_MAX: i64 = 10_000;
+/// The weights of read, write and compare-and-set.
+const WEIGHTS: [u32; 3] = [50, 30, 20];
+/// The same for a key whose server may have crashed. A write would hide the loss of the previous value, but some
+/// writes must still meet the fault.
+const WEIGHTS_AFTER_ERROR: [u32; 3] = [75, 5, 20];
 
 #[derive(Default)]
 pub struct Register {
     shared: Arc<Shared>,
 }
 
+impl Register {
+    /// Returns a workload that prefers to read a key after an error, to notice even a single lost write.
+    pub fn reading_after_errors() -> Register {
+        let shared = Shared {
+            suspects: Some(Mutex::default()),
+            ..Shared::default()
+        };
+        Register {
+            shared: Arc::new(shared),
+        }
+    }
+}
+
 #[derive(Default)]
 struct Shared {
+    /// The keys whose last operation ended with an error, if the workload tracks them.
+    suspects: Option<Mutex<BTreeSet<i64>>>,
     operations: AtomicI64,
     value: AtomicI64,
     /// The last value that any worker saw, by key. A compare-and-set expects this value, or it would almost never
@@ -40,6 +60,11 @@ impl Shared {
     /// The first key of the window in use.
     fn first_key(&self) -> i64 {
         self.operations.load(Ordering::Relaxed) / OPERATIONS_PER_KEY
+    }
+
+    fn suspects(&self) -> Option<MutexGuard<'_, BTreeSet<i64>>> {
+        let suspects = self.suspects.as_ref()?;
+        Some(suspects.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn seen(&self) -> MutexGuard<'_, BTreeMap<i64, Value>> {
@@ -61,7 +86,11 @@ impl Generator for WorkerGenerator {
         let first = self.shared.first_key();
         let key = first + rng.below(KEYS as u64) as i64;
         let fresh = || Value::Int(self.shared.value.fetch_add(1, Ordering::Relaxed) + 1);
-        match rng.weighted(&[50, 30, 20]) {
+        let weights = match self.shared.suspects() {
+            Some(suspects) if suspects.contains(&key) => WEIGHTS_AFTER_ERROR,
+            _ => WEIGHTS,
+        };
+        match rng.weighted(&weights) {
             0 => Op::keyed("read", key, Value::Nil),
             1 => Op::keyed("write", key, fresh()),
             _ => {
@@ -77,6 +106,12 @@ impl Generator for WorkerGenerator {
         let Some(key) = op.key.as_ref().and_then(Value::as_int) else {
             return;
         };
+        if let Some(mut suspects) = self.shared.suspects() {
+            match done.kind {
+                Type::Ok => suspects.remove(&key),
+                _ => suspects.insert(key),
+            };
+        }
         if done.kind != Type::Ok {
             return;
         }
@@ -109,11 +144,12 @@ impl Workload for Register {
 
     fn write(&self, _attempt: i64) -> Op {
         let value = self.shared.value.fetch_add(1, Ordering::Relaxed) + 1;
-        Op::keyed("write", self.shared.first_key(), Value::Int(value))
+        // The key is beyond the window, so that this write hides no loss from the final reads.
+        Op::keyed("write", self.shared.first_key() + KEYS, Value::Int(value))
     }
 
     fn last(&self) -> Vec<Op> {
-        let end = self.shared.first_key() + KEYS;
+        let end = self.shared.first_key() + KEYS + 1;
         let keys = (end - READ_LAST_MAX).max(0)..end;
         keys.map(|key| Op::keyed("read", key, Value::Nil)).collect()
     }

@@ -68,6 +68,25 @@ impl CheckerReport {
         }
     }
 
+    /// Returns the report for a check that was abandoned. The counts are those of the workers.
+    pub(crate) fn timed_out(
+        workload: &'static str,
+        (ok, fail, info): (u64, u64, u64),
+        limit: std::time::Duration,
+    ) -> CheckerReport {
+        CheckerReport {
+            checker: workload,
+            property: format!("that of the workload {workload}"),
+            verdict: checker::Verdict::Unknown(format!(
+                "the check reached its time limit of {limit:?}"
+            )),
+            operations: (ok + fail + info) as usize,
+            unknown: info as usize,
+            figures: Vec::new(),
+            lines: Vec::new(),
+        }
+    }
+
     /// Names the property, if the checker did not run at its default level.
     pub fn with_property(self, property: impl Into<String>) -> CheckerReport {
         CheckerReport {

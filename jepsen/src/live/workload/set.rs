@@ -20,12 +20,14 @@ pub struct Set {
 }
 
 struct WorkerGenerator {
+    /// The first worker begins with a read. A short run would otherwise be invalid if its few reads all met a fault.
+    must_read: bool,
     next: Arc<AtomicI64>,
 }
 
 impl Generator for WorkerGenerator {
     fn next(&mut self, rng: &mut SeededRng) -> Op {
-        match rng.permille(READ_PERMILLE) {
+        match rng.permille(READ_PERMILLE) | std::mem::take(&mut self.must_read) {
             true => Op::new("read", Value::Nil),
             false => Op::new("add", Value::Int(self.next.fetch_add(1, Ordering::Relaxed))),
         }
@@ -45,9 +47,12 @@ impl Workload for Set {
         Interface::Set
     }
 
-    fn generator(&self, _worker: usize, _workers: usize) -> Box<dyn Generator> {
+    fn generator(&self, worker: usize, _workers: usize) -> Box<dyn Generator> {
         let next = self.next.clone();
-        Box::new(WorkerGenerator { next })
+        Box::new(WorkerGenerator {
+            must_read: worker == 0,
+            next,
+        })
     }
 
     fn write(&self, _attempt: i64) -> Op {

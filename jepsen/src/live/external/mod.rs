@@ -1,0 +1,25 @@
+//! Tests a system that a TOML file describes, with clients that are programs in any language.
+//!
+//! - `cli` combines the flags with the `file`, and `nemesis` selects the faults. `init` writes an example.
+//! - `system` starts the servers in their `environment`. It runs the `trial` and detects `status` before the faults.
+//! - `client` speaks the `protocol` with a `program`, whose standard error goes to a `log`.
+
+pub(super) mod cli;
+mod client;
+mod environment;
+mod file;
+mod init;
+mod log;
+mod nemesis;
+mod program;
+mod protocol;
+mod retry;
+mod status;
+mod system;
+mod trial;
+
+pub use init::Init;
+pub(super) use nemesis::is_supported;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,282 @@
+//! The [`System`] that a system file describes.
+
+use super::client::{ClientSettings, Clients, ProgramClient};
+use super::environment::{Environment, SHELL};
+use super::file::SystemFile;
+use super::protocol::Protocol;
+use super::status::{Status, StatusClient};
+use super::trial::{self, Trial};
+use crate::checker::history::event::Type;
+use crate::live::Lane;
+use crate::live::process::Start;
+use crate::live::system::{
+    Client, Durability, Guarantees, Host, Member, ReadGuarantee, Role, System,
+};
+use crate::live::workload::Workload;
+use anyhow::{Context, bail, ensure};
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::Mutex;
+
+/// Starting hundreds of interpreters at once would make all of them time out.
+const CONCURRENT_STARTS: usize = 8;
+/// The number of consecutive reads that must fail, because a healthy system may refuse one now and then.
+const HEALTH_READS: usize = 5;
+
+/// The settings that result from the file and the flags.
+pub struct Settings {
+    pub environment: Environment,
+    pub protocol: Protocol,
+    pub workload: Arc<dyn Workload>,
+    pub workers: usize,
+    pub timeout: Duration,
+    pub failover: Duration,
+    pub startup: Duration,
+    /// The name of a selected fault that can only target a primary.
+    pub primary_fault: Option<String>,
+}
+
+struct Server {
+    member: Member,
+    /// The position within the group.
+    index: u16,
+    command: String,
+}
+
+pub struct ExternalSystem {
+    settings: Settings,
+    servers: Vec<Server>,
+    client_command: String,
+    /// Set by `prepare`, as is `hosts`.
+    clients: OnceLock<Arc<Clients>>,
+    hosts: OnceLock<Vec<Host>>,
+    /// The clients that have had an `ok`, until their workers take them.
+    ready: Mutex<BTreeMap<usize, ProgramClient>>,
+    /// Set by `set_up` if the client has `status`.
+    status: OnceLock<Mutex<StatusClient>>,
+    /// The client that probes the health of a system without `status`.
+    reader: OnceLock<Mutex<ProgramClient>>,
+}
+
+impl ExternalSystem {
+    pub fn new(file: &SystemFile, settings: Settings) -> ExternalSystem {
+        let servers = file.groups().flat_map(|(name, group)| {
+            // `Member` needs a static name. A process reads only one file.
+            let name: &'static str = name.to_string().leak();
+            (0..group.count.0).map(move |index| Server {
+                member: Member {
+                    name: format!("{name}-{index}"),
+                    group: name,
+                },
+                index,
+                command: group.start.clone(),
+            })
+        });
+        ExternalSystem {
+            settings,
+            servers: servers.collect(),
+            client_command: file.client.clone(),
+            clients: OnceLock::new(),
+            hosts: OnceLock::new(),
+            ready: Mutex::default(),
+            status: OnceLock::new(),
+            reader: OnceLock::new(),
+        }
+    }
+
+    /// Returns the file's environment with the address list of each group.
+    fn environment(&self, hosts: &[Host]) -> Environment {
+        let mut environment = self.settings.environment.clone();
+        for (server, host) in self.servers.iter().zip(hosts) {
+            let list = environment
+                .variables
+                .entry(server.member.group.to_uppercase())
+                .or_default();
+            if !list.is_empty() {
+                list.push(',');
+            }
+            list.push_str(&address(host));
+        }
+        environment
+    }
+
+    fn clients(&self) -> &Arc<Clients> {
+        self.clients.get().expect("`prepare` runs first")
+    }
+
+    async fn start_worker(&self, index: usize) -> anyhow::Result<(usize, ProgramClient)> {
+        let mut client = self.clients().worker(index);
+        trial::first_read(&mut client, &*self.settings.workload, self.settings.startup).await?;
+        Ok((index, client))
+    }
+
+    async fn detect_status(&self) -> anyhow::Result<()> {
+        let hosts = self.hosts.get().expect("`prepare` runs first");
+        let mut members = BTreeMap::new();
+        for (index, (server, host)) in self.servers.iter().zip(hosts).enumerate() {
+            members.extend([(server.member.name.clone(), index), (address(host), index)]);
+        }
+        let client = self.clients().auxiliary("status");
+        let status = StatusClient { client, members };
+        if let Some(status) = status.detect(self.settings.startup).await? {
+            self.status.get_or_init(|| Mutex::new(status));
+        }
+        if let Some(fault) = &self.settings.primary_fault {
+            ensure!(
+                self.status.get().is_some(),
+                "the nemesis '{fault}' needs a client whose `status` names the primaries"
+            );
+        }
+        Ok(())
+    }
+
+    /// Without `status`, a successful read is the only sign of health that leaves the history unchanged.
+    async fn status(&self) -> anyhow::Result<Status> {
+        if let Some(status) = self.status.get() {
+            return status.lock().await.query().await;
+        }
+        let read = trial::any_read(&*self.settings.workload);
+        let reader = self
+            .reader
+            .get_or_init(|| Mutex::new(self.clients().auxiliary("status")));
+        let mut problem = String::new();
+        for _ in 0..HEALTH_READS {
+            let done = reader.lock().await.invoke(&read).await;
+            if done.kind == Type::Ok {
+                return Ok(Status {
+                    healthy: true,
+                    primaries: Vec::new(),
+                });
+            }
+            problem = done.note;
+        }
+        bail!("reads fail: {problem}")
+    }
+}
+
+impl System for ExternalSystem {
+    fn members(&self) -> Vec<Member> {
+        self.servers
+            .iter()
+            .map(|server| server.member.clone())
+            .collect()
+    }
+
+    fn guarantees(&self) -> Guarantees {
+        Guarantees {
+            durability: Durability::Always,
+            reads: ReadGuarantee::Latest,
+        }
+    }
+
+    fn failover_time(&self) -> Option<Duration> {
+        Some(self.settings.failover)
+    }
+
+    fn start_of(&self, member: usize, hosts: &[Host]) -> Start {
+        let (server, host) = (&self.servers[member], &hosts[member]);
+        let environment = self
+            .environment(hosts)
+            .with("NAME", &server.member.name)
+            .with("INDEX", server.index)
+            .with("HOST", host.address)
+            .with("PORT", host.port)
+            .with("DIR", host.folder.display());
+        Start {
+            program: SHELL.into(),
+            arguments: environment.arguments(&server.command),
+            environment: environment.variables.into_iter().collect(),
+            log: host.log.clone(),
+        }
+    }
+
+    fn prepare(self: Arc<Self>, hosts: Vec<Host>) -> BoxFuture<'static, anyhow::Result<()>> {
+        Box::pin(async move {
+            let settings = &self.settings;
+            let clients = Clients::new(ClientSettings {
+                command: self.client_command.clone(),
+                environment: self
+                    .environment(&hosts)
+                    .with("WORKLOAD", settings.workload.name()),
+                protocol: settings.protocol,
+                timeout: settings.timeout,
+                workers: settings.workers,
+                log_dir: hosts[0].log.with_file_name(""),
+            });
+            self.hosts.get_or_init(|| hosts);
+            let mut client = self.clients.get_or_init(|| clients).auxiliary("trial");
+            trial::initialize(&mut client, &*settings.workload, settings.startup).await
+        })
+    }
+
+    fn set_up<'a>(
+        &'a self,
+        workload: &'a dyn Workload,
+        lane: &'a mut Lane,
+    ) -> BoxFuture<'a, anyhow::Result<()>> {
+        Box::pin(async move {
+            let trial = Trial {
+                client: self.clients().auxiliary("trial"),
+                workload,
+                lane,
+                startup: self.settings.startup,
+            };
+            let tried = trial.run(self.settings.protocol).await;
+            self.clients().close().await.and(tried)?;
+            let starts =
+                stream::iter(0..self.settings.workers).map(|index| self.start_worker(index));
+            *self.ready.lock().await = starts
+                .buffer_unordered(CONCURRENT_STARTS)
+                .try_collect()
+                .await?;
+            self.detect_status().await
+        })
+    }
+
+    fn healthy(&self) -> BoxFuture<'_, Result<String, String>> {
+        Box::pin(async {
+            let status = self.status().await.map_err(|error| format!("{error:#}"))?;
+            let names: Vec<&str> = status
+                .primaries
+                .iter()
+                .map(|index| self.servers[*index].member.name.as_str())
+                .collect();
+            match status.healthy {
+                true => Ok(format!("primaries [{}]", names.join(", "))),
+                false => Err("`status` reports that the system is not healthy".to_string()),
+            }
+        })
+    }
+
+    fn client(&self, number: usize) -> BoxFuture<'_, anyhow::Result<Box<dyn Client>>> {
+        Box::pin(async move {
+            let client = self.ready.lock().await.remove(&number);
+            let client = client.with_context(|| format!("client {number} was not started"))?;
+            Ok(Box::new(client) as Box<dyn Client>)
+        })
+    }
+
+    fn final_client(&self, _number: usize) -> BoxFuture<'_, anyhow::Result<Box<dyn Client>>> {
+        Box::pin(async { Ok(Box::new(self.clients().auxiliary("final")) as Box<dyn Client>) })
+    }
+
+    fn holders(&self, role: Role) -> BoxFuture<'_, anyhow::Result<Vec<usize>>> {
+        Box::pin(async move {
+            match role == Role::Primary && self.status.get().is_some() {
+                true => Ok(self.status().await?.primaries),
+                false => Ok(Vec::new()),
+            }
+        })
+    }
+
+    fn close_clients(&self) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(self.clients().close())
+    }
+}
+
+fn address(host: &Host) -> String {
+    format!("{}:{}", host.address, host.port)
+}

@@ -1,0 +1,244 @@
+//! Runs `init` and `test --system` as a user would, with the Python example.
+
+#![cfg(feature = "live")]
+
+use serde_json::Value;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use tempfile::TempDir;
+
+/// A directory name that needs quoting.
+const DIR: &str = "it's $mine";
+
+struct Example {
+    root: TempDir,
+    /// The command that `init` printed.
+    command: String,
+}
+
+impl Example {
+    fn new() -> Example {
+        let mut example = Example {
+            root: tempfile::tempdir().unwrap(),
+            command: String::new(),
+        };
+        let output = example.shell(r#"understudy-jepsen init "$EXAMPLE""#, 0);
+        example.command = output
+            .lines()
+            .find(|line| line.contains("--system"))
+            .unwrap()
+            .to_string();
+        example
+    }
+
+    fn fixed() -> Example {
+        Example::new().edit("server.py", "= 1_000_000", "= 0")
+    }
+
+    fn behind_a_script(self) -> Example {
+        fs::write(self.path("start.sh"), "python3 server.py &\nwait\n").unwrap();
+        self.edit("system.toml", "python3 server.py", "sh start.sh")
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.root.path().join(DIR).join(name)
+    }
+
+    fn edit(self, name: &str, old: &str, new: &str) -> Example {
+        let text = fs::read_to_string(self.path(name)).unwrap();
+        assert!(text.contains(old), "{old}");
+        fs::write(self.path(name), text.replace(old, new)).unwrap();
+        self
+    }
+
+    /// Runs the test on loopback, as a user without root does.
+    fn test(&self, flags: &str, status: i32) -> String {
+        self.shell(
+            &format!("{} --plain --seed 1 {flags}", self.command),
+            status,
+        )
+    }
+
+    fn shell(&self, command: &str, status: i32) -> String {
+        let programs = Path::new(env!("CARGO_BIN_EXE_understudy-jepsen"))
+            .parent()
+            .unwrap();
+        let output = Command::new("sh")
+            .args(["-c", &format!("PATH=$PROGRAMS:$PATH; {command} 2>&1")])
+            .env("PROGRAMS", programs)
+            .env("EXAMPLE", DIR)
+            .current_dir(self.root.path())
+            .output()
+            .unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert_eq!(output.status.code(), Some(status), "{command}\n{text}");
+        text
+    }
+}
+
+/// Reads a file from the directory of the run that printed `output`.
+fn stored(output: &str, name: &str) -> String {
+    let store = output.lines().find_map(|line| line.strip_prefix("store: "));
+    fs::read_to_string(Path::new(store.unwrap()).join(name)).unwrap()
+}
+
+fn results(output: &str) -> Value {
+    serde_json::from_str(&stored(output, "results.json")).unwrap()
+}
+
+/// Runs the cases at the same time, because they mostly wait.
+fn concurrently<T: Send>(cases: impl IntoIterator<Item = T>, test: impl Fn(T) + Sync) {
+    std::thread::scope(|scope| {
+        for case in cases {
+            scope.spawn(|| test(case));
+        }
+    });
+}
+
+#[test]
+fn init_writes_a_short_client_and_never_overwrites() {
+    let example = Example::new();
+    assert!(
+        fs::read_to_string(example.path("client.py"))
+            .unwrap()
+            .lines()
+            .count()
+            <= 60
+    );
+    fs::remove_file(example.path("system.toml")).unwrap();
+    assert!(
+        example
+            .shell(r#"understudy-jepsen init "$EXAMPLE""#, 2)
+            .contains("already exists")
+    );
+    assert!(!example.path("system.toml").exists());
+}
+
+#[test]
+fn flags_that_would_have_no_effect_are_refused() {
+    let example = Example::new();
+    for (flags, problem) in [
+        ("--nodes 3", "--nodes is only for Understudy"),
+        ("--workload lock", "use one of register"),
+        ("--consistency serializable", "only for the workload append"),
+        ("--env TYPO=1", "does not declare 'TYPO'"),
+        ("--nemesis partition", "two servers"),
+    ] {
+        assert!(example.test(flags, 2).contains(problem), "{flags}");
+    }
+    assert!(
+        example
+            .shell("understudy-jepsen test --timeout 1s", 2)
+            .contains("--system")
+    );
+    let list = example.test("--list", 0);
+    assert!(list.contains("kill-one") && !list.contains("drain") && !list.contains("in_sync"));
+}
+
+#[test]
+#[ignore = "starts real processes; `make live` runs it"]
+fn the_planted_bug_is_found() {
+    let cases = [
+        (Example::new(), "", 1),
+        (Example::new().behind_a_script(), "--expect violation", 0),
+        (Example::new(), "--workload set", 1),
+        (Example::new(), "--workload counter", 1),
+        (Example::new(), "--workload append", 1),
+    ];
+    concurrently(cases, |(example, flags, status)| {
+        let output = example.test(flags, status);
+        assert_eq!(
+            results(&output)["checkers"][0]["verdict"],
+            "violated",
+            "{output}"
+        );
+        assert!(output.ends_with("report.html\n"));
+    });
+}
+
+#[test]
+#[ignore = "starts real processes; `make live` runs it"]
+fn the_fixed_server_holds_behind_a_start_script() {
+    concurrently(
+        ["register", "set", "counter", "append", "bank"],
+        |workload| {
+            let example = Example::fixed().behind_a_script();
+            let output = example.test(
+                &format!("--workload {workload} --nemesis kill,pause --time 1s"),
+                0,
+            );
+            assert_eq!(results(&output)["workload"], workload);
+            assert!(
+                stored(&output, "servers-0.log")
+                    .matches("recovered")
+                    .count()
+                    > 1
+            );
+        },
+    );
+}
+
+#[test]
+#[ignore = "starts real processes; `make live` runs it"]
+fn only_a_violation_in_the_history_is_the_expected_one() {
+    let crash = "        if request[:2] == ['put', 40]: os._exit(1)\n        with lock:";
+    let typo = "    if line.endswith(':40}\\n'): response = {'typ': 'ok'}\n    print(";
+    let cases = [
+        (Example::fixed(), 1, "one was expected"),
+        (
+            Example::fixed().edit("server.py", "        with lock:", crash),
+            4,
+            "by itself",
+        ),
+        (
+            Example::fixed().edit("client.py", "    print(", typo),
+            4,
+            r#"< {"typ": "ok"}"#,
+        ),
+        (
+            Example::fixed().edit("client.py", "int(element)", "element"),
+            4,
+            "list of integers",
+        ),
+    ];
+    concurrently(cases, |(example, status, reason)| {
+        let output = example.test(
+            "--workload set --nemesis none --time 4s --expect violation",
+            status,
+        );
+        assert!(output.contains(reason), "{output}");
+    });
+}
+
+#[test]
+#[ignore = "starts real processes; `make live` runs it"]
+fn commands_get_their_variables_and_the_run_can_be_repeated() {
+    let example = Example::new()
+        .edit(
+            "system.toml",
+            "python3 client.py",
+            "echo $WORKLOAD/$INDEX/$MODE/$http_proxy/$PORT. >&2; ./missing",
+        )
+        .edit(
+            "system.toml",
+            "[defaults]",
+            "[env]\nMODE = 'file'\n[defaults]",
+        );
+    let flags = "--plain --env \"MODE=a 'b'\" --workload append --consistency read-committed --nemesis 'kill, pause' --clients 10 --time-limit 9s";
+    let first = example.shell(
+        &format!("http_proxy=proxy PORT=1 {} {flags}", example.command),
+        4,
+    );
+    assert!(stored(&first, "client-trial.log").contains("append/0/a 'b'//."));
+    let repeat = results(&first)["repeat"].as_str().unwrap().to_string();
+    for flag in [
+        "--clients 10",
+        "--rate 100",
+        "read-committed",
+        "--time-limit 9s",
+    ] {
+        assert!(repeat.contains(flag), "{repeat}");
+    }
+    assert_eq!(results(&example.shell(&repeat, 4))["repeat"], repeat);
+}
