@@ -5,10 +5,9 @@
 //! Each of the three has its commands in a `cli` module.
 
 pub mod dice;
-pub mod duration;
 #[cfg(feature = "live")]
 pub mod live;
 pub mod sim;
 
 pub use understudy_checker as checker;
-pub use understudy_checker::{note, say};
+pub use understudy_checker::{duration, note, say};

@@ -16,12 +16,13 @@ pub(crate) fn require_one_key(operations: &Operations) -> Result<(), InputError>
     Err(InputError::at(later.line, what))
 }
 
+/// Returns whether a completion's value says only that the operation succeeded.
+pub(crate) fn confirms(result: &Value) -> bool {
+    matches!(result, Value::Nil | Value::Bool(true)) || matches!(result.name(), Some("ok" | "OK"))
+}
+
 /// Returns the argument of an update that has no result. Its completion may repeat the argument or confirm success.
 pub(crate) fn update_argument(operation: &Operation) -> Result<&Value, InputError> {
-    let confirms = |result: &Value| {
-        matches!(result, Value::Nil | Value::Bool(true))
-            || matches!(result.name(), Some("ok" | "OK"))
-    };
     match (&operation.asked, &operation.answered) {
         (Value::Nil, Value::Nil) => Err(InputError::at(operation.line, "an argument is missing")),
         (Value::Nil, argument) => Ok(argument),

@@ -8,6 +8,7 @@ mod bounds;
 pub mod cli;
 mod convergence;
 mod counter_bounds;
+pub mod duration;
 pub mod elle;
 mod exactly_once;
 mod fields;
@@ -18,6 +19,7 @@ mod invariants_against_brute_force;
 mod leased_locks;
 pub mod linearizable;
 pub mod model;
+mod model_program;
 pub mod models;
 #[cfg(test)]
 mod no_false_alarms;
@@ -29,6 +31,7 @@ mod rollout;
 pub mod say;
 mod sessions;
 mod set_full;
+pub mod time_limit;
 mod unique_ids;
 mod watches;
 

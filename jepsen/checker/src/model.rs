@@ -1,4 +1,6 @@
 //! The interface between a model and the linearizability search: numbered states, and the effect of a call on them.
+//!
+//! To check a model of your own, implement the simpler [`Specification`](crate::linearizable::Specification).
 
 pub type State = u32;
 /// Calls with the same argument and result share a class.
@@ -66,6 +68,11 @@ pub trait Model {
 
     /// Returns whether the call can make a read legal that [`Model::leads_to`] ruled out.
     fn resets(&self, _class: Class) -> bool {
+        false
+    }
+
+    /// Returns whether a step could not be computed. The search then ends without a verdict.
+    fn is_interrupted(&self) -> bool {
         false
     }
 

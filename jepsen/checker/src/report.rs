@@ -45,11 +45,13 @@ impl Report {
         let index = index.expect("a checker lists what it can find");
         self.counts[index] += 1;
         if self.kept[index].len() < KEPT_MAX {
-            self.kept[index].push(Finding {
+            let finding = Finding {
                 name: self.names[index],
                 text: text(),
                 operations: operations.to_vec(),
-            });
+            };
+            crate::time_limit::on_finding(&finding);
+            self.kept[index].push(finding);
         }
     }
 

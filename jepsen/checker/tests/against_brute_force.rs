@@ -461,6 +461,9 @@ fn assert_explanation_is_correct(
         !order(&ops_of(weakened.clone())),
         "with one event more it has none: {ops:#?}"
     );
+    if violation.reason.is_some() {
+        weakened = prefix(NEVER);
+    }
     for (number, one) in &mut weakened {
         if !violation.core.contains(number) {
             (one.known, one.has_result, one.ended) = (false, false, NEVER);

@@ -6,7 +6,7 @@ use crate::history::{InputError, Operations};
 use crate::{CheckResult, bank, note, set_full};
 use anyhow::{bail, ensure};
 
-#[derive(clap::Args)]
+#[derive(Clone, Copy, clap::Args)]
 pub(super) struct Level {
     /// The consistency level that list-append transactions must meet [default: strict-serializable]
     #[arg(long)]

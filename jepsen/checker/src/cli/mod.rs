@@ -1,6 +1,6 @@
 //! The command `check`, which checks a history from any system and prints the anomalies.
 //!
-//! Exit codes: 0 the history is valid, 1 it is invalid, 2 the input is unusable, 3 unknown (out of memory).
+//! Exit codes: 0 the history is valid, 1 it is invalid, 2 the input is unusable, 3 unknown (out of memory or time).
 
 mod bench;
 mod files;
@@ -9,6 +9,7 @@ mod level;
 mod model_name;
 mod output;
 mod property;
+mod search;
 mod verdict;
 
 pub use help::help;
@@ -16,7 +17,7 @@ pub use model_name::ModelName;
 
 use crate::history::{InputError, Operations, Outcome, ReadOptions};
 use crate::{CheckResult, Verdict};
-use crate::{note, say};
+use crate::{note, say, time_limit};
 use clap::Args;
 use files::{ClientLogs, Input, Unusable};
 use output::Output;
@@ -37,8 +38,10 @@ pub struct Check {
     #[arg(required = true)]
     histories: Vec<PathBuf>,
     /// The model that the system claims to implement
-    #[arg(long)]
-    model: ModelName,
+    #[arg(long, required_unless_present = "model_command")]
+    model: Option<ModelName>,
+    #[command(flatten)]
+    search: search::SearchArgs,
     #[command(flatten)]
     level: level::Level,
     #[command(flatten)]
@@ -78,7 +81,8 @@ impl Check {
 
     /// Like [`Check::run`], with `program` as the name in error messages.
     pub fn run_as(&self, program: &str) -> anyhow::Result<u8> {
-        self.level.validate(self.model)?;
+        self.level.validate(self.rules())?;
+        self.search.validate(self.model)?;
         if self.bench {
             return bench::run(self);
         }
@@ -161,30 +165,46 @@ impl Check {
         &self,
         operations: &Operations,
         explain: bool,
+        deadline: Option<Instant>,
         on_violation: &dyn Fn(),
     ) -> Result<CheckResult, InputError> {
-        if let Some(checked) = self.level.check_fresh_reads(self.model, operations) {
-            return checked;
-        }
         let settings = model_name::Settings {
             explain,
             ..self.settings()
         };
-        self.model
-            .check(operations, settings, self.level.consistency(), on_violation)
+        let Some(model) = self.model else {
+            return self.search.check_program(operations, settings, deadline);
+        };
+        if let Some(kind) = model.kind() {
+            return self
+                .search
+                .check(kind, operations, settings, deadline, on_violation);
+        }
+        let level = self.level;
+        time_limit::check_before(deadline, operations, move |operations| {
+            level
+                .check_fresh_reads(model, operations)
+                .unwrap_or_else(|| model.check(operations, settings, level.consistency(), &|| {}))
+        })
     }
 
     fn model_name(&self) -> String {
-        self.model.name()
+        self.model.map_or("command".to_string(), ModelName::name)
+    }
+
+    /// Returns the model whose property, verdict words and flags apply. A model program shares them with all models of
+    /// the linearizability search.
+    fn rules(&self) -> ModelName {
+        self.model.unwrap_or(ModelName::Register)
     }
 
     fn property(&self) -> String {
-        self.level.property(self.model).to_string()
+        self.level.property(self.rules()).to_string()
     }
 
     /// Returns the names of the positive and the negative verdict.
     fn words(&self) -> (&'static str, &'static str) {
-        self.level.words(self.model)
+        self.level.words(self.rules())
     }
 
     fn settings(&self) -> model_name::Settings {

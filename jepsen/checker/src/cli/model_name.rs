@@ -1,9 +1,10 @@
 //! The models by their command-line names.
 
+use super::search::to_check_result;
 use crate::elle::Consistency;
 use crate::history::{InputError, Operations};
-use crate::linearizable::{self, Analysis, ModelKind};
-use crate::{CheckResult, Finding, Verdict, bank};
+use crate::linearizable::{self, ModelKind};
+use crate::{CheckResult, bank};
 use clap::ValueEnum;
 
 pub use crate::linearizable::Settings;
@@ -16,7 +17,7 @@ pub enum ModelName {
     CasRegister,
     /// The same, one for each key: every value is [key value]
     CasRegisterKv,
-    /// Strings by key, "" at first: get, put, append
+    /// Strings by key, absent at first: get (nil or "" if absent), put, append, delete
     Kv,
     /// Registers that begin as 0: txn of steps [:read k v] and [:write k v]
     MultiRegister,
@@ -24,7 +25,7 @@ pub enum ModelName {
     Mutex,
     /// A set, empty at first: add, read
     Set,
-    /// A counter, 0 at first: add, read
+    /// A counter, 0 at first: read; add, inc and dec, which may return the new value
     Counter,
     /// A first-in, first-out queue: enqueue, dequeue (nil: it was empty)
     Queue,
@@ -75,13 +76,8 @@ impl ModelName {
         }
     }
 
-    /// Returns whether a violation is reported before its counterexample is minimized.
-    pub fn tells_early(self) -> bool {
-        self.kind().is_some()
-    }
-
     /// Returns the model's kind if the linearizability search checks it.
-    fn kind(self) -> Option<ModelKind> {
+    pub(super) fn kind(self) -> Option<ModelKind> {
         Some(match self {
             ModelName::Register => ModelKind::Register,
             ModelName::CasRegister => ModelKind::CasRegister,
@@ -107,7 +103,7 @@ impl ModelName {
     ) -> Result<CheckResult, InputError> {
         if let Some(kind) = self.kind() {
             let analysis = linearizable::judge_with(operations, kind, settings, on_violation)?;
-            return Ok(to_check_result(operations, kind, analysis));
+            return Ok(to_check_result(operations, Some(kind), analysis));
         }
         match self {
             ModelName::SetFull => crate::set_full(operations, false),
@@ -123,44 +119,5 @@ impl ModelName {
             // The remaining model, list-append, is checked by cycle detection.
             _ => crate::list_append(operations, consistency),
         }
-    }
-}
-
-fn to_check_result(operations: &Operations, kind: ModelKind, analysis: Analysis) -> CheckResult {
-    let verdict = match analysis.verdict {
-        linearizable::Linearizability::Linearizable => Verdict::Holds,
-        linearizable::Linearizability::Unknown(why) => Verdict::Unknown(why),
-        linearizable::Linearizability::Violation(violation) => {
-            let culprit = &operations.all[violation.breaks as usize];
-            let of_key = match (&culprit.key, culprit.asked.pair()) {
-                (Some(key), _) => format!(" of key {key}"),
-                (None, Some((key, _))) if kind == ModelKind::CasRegisterKv => {
-                    format!(" of key {key}")
-                }
-                _ => String::new(),
-            };
-            let text = match violation.prefix_exact {
-                true => format!(
-                    "the operations{of_key} are linearizable until line {}; with it there is no order of these, whatever the \
-                     others did",
-                    culprit.end_line
-                ),
-                false => format!("there is no order of these operations{of_key}"),
-            };
-            Verdict::Violated(vec![Finding {
-                name: "not-linearizable",
-                text,
-                operations: violation.core,
-            }])
-        }
-    };
-    CheckResult {
-        verdict,
-        operations: analysis.operations,
-        unknown: analysis.unknown,
-        figures: vec![
-            ("parts", analysis.parts as u64),
-            ("places looked at", analysis.looked_at),
-        ],
     }
 }

@@ -5,6 +5,7 @@ use super::{Check, ModelName};
 use crate::history::{History, InputError};
 use crate::{CheckResult, Verdict};
 use std::cell::OnceCell;
+use std::time::Instant;
 
 impl Check {
     /// Calls `on_violation` if a violation is certain before its counterexample is minimized.
@@ -20,13 +21,14 @@ impl Check {
                 "this model needs the process of every operation",
             ));
         }
+        let deadline = self.search.deadline();
         let confirmation = OnceCell::new();
         let confirm = |holds| {
             confirmation
-                .get_or_init(|| self.confirm(history, holds))
+                .get_or_init(|| self.confirm(history, holds, deadline))
                 .clone()
         };
-        let mut result = self.judge(&history.operations, explain, &|| {
+        let mut result = self.judge(&history.operations, explain, deadline, &|| {
             if confirm(false).is_ok() {
                 on_violation();
             }
@@ -45,13 +47,18 @@ impl Check {
     /// Returns whether the model checks what each process sees over time.
     fn needs_processes(&self) -> bool {
         matches!(
-            self.model,
+            self.rules(),
             ModelName::Sessions | ModelName::Watches | ModelName::Rollout
         )
     }
 
     /// Fails if another order gives the opposite verdict. Returns the reason if one gives no verdict.
-    fn confirm(&self, history: &History, holds: bool) -> Result<Option<String>, InputError> {
+    fn confirm(
+        &self,
+        history: &History,
+        holds: bool,
+        deadline: Option<Instant>,
+    ) -> Result<Option<String>, InputError> {
         let mut doubt = None;
         for other in &history.disagreements {
             let line = if holds {
@@ -62,7 +69,7 @@ impl Check {
             let Some(line) = line else { continue };
             let field = other.order.name();
             match self
-                .judge(&other.apply(&history.operations), false, &|| {})?
+                .judge(&other.apply(&history.operations), false, deadline, &|| {})?
                 .verdict
             {
                 Verdict::Unknown(why) => doubt = Some(format!("ordered by {field}, {why}")),

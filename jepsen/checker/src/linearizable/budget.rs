@@ -1,13 +1,15 @@
 //! The resource limits of a check: memory shared by all its threads, and optionally steps and time for one search.
 
+use crate::time_limit::has_passed;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 /// The bytes that a thread reserves from the shared pool at a time.
 const PORTION: u64 = 1 << 20;
-/// The number of steps between two reads of the clock.
-const STEPS_PER_CLOCK_CHECK: u64 = 1_024;
+/// The number of steps between two reads of the clock. A step can take milliseconds if thousands of outcomes are
+/// unknown.
+const STEPS_PER_CLOCK_CHECK: u64 = 64;
 
 pub struct Budget {
     shared: Arc<Shared>,
@@ -40,14 +42,14 @@ impl Budget {
         }
     }
 
-    /// Returns a budget for a concurrent search, with the same memory pool and at most `steps` steps.
+    /// Returns a budget for a concurrent search, with the same memory pool and deadline, and at most `steps` steps.
     pub fn for_search(&self, steps: u64) -> Budget {
         Budget {
             shared: self.shared.clone(),
             unused: 0,
             reserved: 0,
             steps_left: steps,
-            deadline: None,
+            deadline: self.deadline,
             stop: None,
         }
     }
@@ -64,6 +66,10 @@ impl Budget {
         self
     }
 
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.deadline
+    }
+
     /// Consumes steps and bytes. Returns false if the budget is exhausted.
     pub fn take(&mut self, steps: u64, bytes: usize) -> bool {
         let bytes = bytes as u64;
@@ -73,7 +79,7 @@ impl Budget {
         self.steps_left -= steps;
         if steps > 0
             && self.steps_left.is_multiple_of(STEPS_PER_CLOCK_CHECK)
-            && self.deadline.is_some_and(|until| Instant::now() > until)
+            && has_passed(self.deadline)
         {
             return false;
         }

@@ -2,23 +2,30 @@
 //! respects real time.
 //!
 //! The history is split into independent parts (keys), which are checked on several threads. Each part is split further
-//! at points where only one state is possible. If memory runs out, the verdict is unknown and never a guess.
+//! at points where only one state is possible. If memory or time runs out, the verdict is unknown and never a guess.
 
 mod budget;
+mod custom;
 mod cut;
 mod prepared;
 mod search;
 mod shrink;
+mod specification;
 
 pub use budget::Budget;
 pub use prepared::{ModelKind, Prepared};
 pub use search::SearchResult;
 pub use shrink::Violation;
+pub use specification::{Specification, Step};
 
-use crate::history::{InputError, NEVER, Operations};
+use crate::history::{InputError, NEVER, Operations, Value};
 use crate::models::Selected;
+use crate::time_limit;
+use custom::Custom;
+use prepared::{BuiltIn, Prepare};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
@@ -74,50 +81,109 @@ pub fn judge_with(
     settings: Settings,
     on_violation: &dyn Fn(),
 ) -> Result<Analysis, InputError> {
-    let parts = kind.parts(operations)?;
-    let budget = Budget::new(settings.memory_bytes);
-    let done = check_parts(operations, kind, &parts, settings.threads, &budget)?;
-    let mut analysis = Analysis {
-        verdict: Linearizability::Linearizable,
-        operations: 0,
-        unknown: 0,
-        parts: parts.len(),
-        looked_at: 0,
-    };
-    let mut violated = None;
-    for (index, part) in done.iter().enumerate() {
-        analysis.operations += part.operations;
-        analysis.unknown += part.unknown;
-        analysis.looked_at += part.visited;
-        match part.result {
-            SearchResult::Order => {}
-            SearchResult::NoOrder => violated = violated.or(Some(index)),
-            SearchResult::Exhausted
-                if matches!(analysis.verdict, Linearizability::Linearizable) =>
-            {
-                let what = format!(
-                    "the search needs more than {} MiB of memory",
-                    settings.memory_bytes >> 20
-                );
-                analysis.verdict = Linearizability::Unknown(what);
-            }
-            SearchResult::Exhausted => {}
+    Checker::new(kind, settings).judge_with(operations, on_violation)
+}
+
+/// A model with the limits of its search.
+pub struct Checker {
+    model: Box<dyn Prepare>,
+    settings: Settings,
+    deadline: Option<Instant>,
+}
+
+impl Checker {
+    pub fn new(kind: ModelKind, settings: Settings) -> Checker {
+        Checker::with_initial(kind, None, settings)
+    }
+
+    /// Like [`Checker::new`], with another initial value. For a model with keys, a map lists the values by key, and any
+    /// other value applies to all keys.
+    pub fn with_initial(kind: ModelKind, initial: Option<Value>, settings: Settings) -> Checker {
+        Checker::of(BuiltIn { kind, initial }, settings)
+    }
+
+    /// Returns a checker for a user's model. [`Specification`] has an example.
+    pub fn custom(specification: impl Specification, settings: Settings) -> Checker {
+        Checker::of(Custom(Arc::new(specification)), settings)
+    }
+
+    fn of(model: impl Prepare + 'static, settings: Settings) -> Checker {
+        Checker {
+            model: Box::new(model),
+            settings,
+            deadline: None,
         }
     }
-    if let Some(index) = violated {
-        on_violation();
-        let violation =
-            shrink::explain(operations, kind, &parts[index], &budget, settings.explain)?;
-        analysis.verdict = Linearizability::Violation(violation);
+
+    /// Stops the search at this time, with an unknown verdict. A violation that was found by then is still reported,
+    /// but its counterexample may not be minimal.
+    pub fn deadline(self, deadline: Option<Instant>) -> Checker {
+        Checker { deadline, ..self }
     }
-    Ok(analysis)
+
+    /// Sets the [deadline](Checker::deadline) to `limit` from now.
+    pub fn time_limit(self, limit: Option<Duration>) -> Checker {
+        self.deadline(time_limit::deadline_after(limit))
+    }
+
+    pub fn judge(&self, operations: &Operations) -> Result<Analysis, InputError> {
+        self.judge_with(operations, &|| {})
+    }
+
+    /// For `on_violation`, see [`judge_with`].
+    pub fn judge_with(
+        &self,
+        operations: &Operations,
+        on_violation: &dyn Fn(),
+    ) -> Result<Analysis, InputError> {
+        let (model, settings) = (&*self.model, self.settings);
+        let parts = model.parts(operations)?;
+        let mut budget = Budget::new(settings.memory_bytes);
+        if let Some(deadline) = self.deadline {
+            budget = budget.before(deadline);
+        }
+        let done = check_parts(operations, model, &parts, settings.threads, &budget)?;
+        let mut analysis = Analysis {
+            verdict: Linearizability::Linearizable,
+            operations: 0,
+            unknown: 0,
+            parts: parts.len(),
+            looked_at: 0,
+        };
+        let mut violated = None;
+        for (index, part) in done.iter().enumerate() {
+            analysis.operations += part.operations;
+            analysis.unknown += part.unknown;
+            analysis.looked_at += part.visited;
+            match part.result {
+                SearchResult::Order => {}
+                SearchResult::NoOrder => violated = violated.or(Some(index)),
+                SearchResult::Exhausted => analysis.verdict = self.unknown(),
+            }
+        }
+        if let Some(index) = violated {
+            on_violation();
+            let violation =
+                shrink::explain(operations, model, &parts[index], &budget, settings.explain)?;
+            analysis.verdict = Linearizability::Violation(violation);
+        }
+        Ok(analysis)
+    }
+
+    fn unknown(&self) -> Linearizability {
+        let mebibytes = self.settings.memory_bytes >> 20;
+        Linearizability::Unknown(match time_limit::has_passed(self.deadline) {
+            true => time_limit::REACHED.to_string(),
+            false => format!("the search needs more than {mebibytes} MiB of memory"),
+        })
+    }
 }
 
 /// Checks all parts in parallel. After a violation, later parts are only counted, so that the same part is reported
 /// under any thread schedule.
 fn check_parts(
     operations: &Operations,
-    kind: ModelKind,
+    model: &dyn Prepare,
     parts: &[Vec<Selected>],
     threads: usize,
     budget: &Budget,
@@ -137,7 +203,7 @@ fn check_parts(
             stops[thread].store(false, Ordering::SeqCst);
             let budget = budget.for_search(u64::MAX).until(stops[thread].clone());
             let needed = index < violated.load(Ordering::SeqCst);
-            let part = check_part(operations, kind, &parts[index], needed.then_some(budget));
+            let part = check_part(operations, model, &parts[index], needed.then_some(budget));
             if matches!(&part, Ok(part) if part.result == SearchResult::NoOrder) {
                 violated.fetch_min(index, Ordering::SeqCst);
                 for (other, stop) in stops.iter().enumerate() {
@@ -165,15 +231,18 @@ fn check_parts(
 
 fn check_part(
     operations: &Operations,
-    kind: ModelKind,
+    model: &dyn Prepare,
     part: &[Selected],
     budget: Option<Budget>,
 ) -> Result<Part, InputError> {
-    let mut prepared = kind.prepare(operations, part)?;
+    let mut prepared = model.prepare(operations, part)?;
     let (result, visited) = match budget {
         Some(mut budget) => prepared.search(&mut budget),
         None => (SearchResult::Exhausted, 0),
     };
+    if let Some(error) = prepared.error() {
+        return Err(error);
+    }
     let calls = prepared.calls();
     Ok(Part {
         result,

@@ -5,7 +5,8 @@ use super::cut;
 use super::search::SearchResult;
 use crate::history::{InputError, Operations, Value};
 use crate::model::{Call, Model};
-use crate::models::{self, Initial, Kv, Selected};
+use crate::models::{self, DistinctQueue, Initial, Kv, Register, Selected, Witness};
+use crate::time_limit::has_passed;
 use rustc_hash::FxHashMap;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -22,28 +23,77 @@ pub enum ModelKind {
     Transactions,
 }
 
+/// A model that can prepare the parts of a history for the search.
+pub(super) trait Prepare: Send + Sync {
+    /// Splits the operations into parts that can be checked independently.
+    fn parts(&self, operations: &Operations) -> Result<Vec<Vec<Selected>>, InputError>;
+
+    fn prepare(&self, operations: &Operations, part: &[Selected]) -> Result<Prepared, InputError>;
+}
+
 pub struct Prepared {
     calls: Vec<Call>,
     model: Box<dyn Searchable>,
 }
 
 /// Erases a model's type, while its search stays monomorphized.
-trait Searchable {
+pub(super) trait Searchable {
     fn search(&mut self, calls: &[Call], budget: &mut Budget) -> (SearchResult, u64);
+
+    /// Returns the error that ended the search, if the model can fail.
+    fn error(&self) -> Option<InputError> {
+        None
+    }
+
+    /// Explains the violation, if the model can do so without a search.
+    fn witness(&self, _operations: &Operations) -> Option<Witness> {
+        None
+    }
 }
 
-impl<M: Model> Searchable for M {
+/// A model that needs nothing but the general search.
+struct General<M>(M);
+
+impl<M: Model> Searchable for General<M> {
     fn search(&mut self, calls: &[Call], budget: &mut Budget) -> (SearchResult, u64) {
+        cut::search(&mut self.0, calls, budget)
+    }
+}
+
+impl Searchable for Register {
+    fn search(&mut self, calls: &[Call], budget: &mut Budget) -> (SearchResult, u64) {
+        if let Some((mut relaxed, calls)) = self.without_mismatches(calls)
+            && let found @ (SearchResult::NoOrder, _) = cut::search(&mut relaxed, &calls, budget)
+        {
+            return found;
+        }
         cut::search(self, calls, budget)
     }
 }
 
+impl Searchable for DistinctQueue {
+    fn search(&mut self, _: &[Call], _: &mut Budget) -> (SearchResult, u64) {
+        match self.is_linearizable() {
+            true => (SearchResult::Order, 0),
+            false => (SearchResult::NoOrder, 0),
+        }
+    }
+
+    fn witness(&self, operations: &Operations) -> Option<Witness> {
+        Witness::of(self, operations)
+    }
+}
+
 impl Prepared {
-    fn new<M: Model + 'static>((model, calls): (M, Vec<Call>)) -> Prepared {
+    pub(super) fn new((model, calls): (impl Searchable + 'static, Vec<Call>)) -> Prepared {
         Prepared {
             calls,
             model: Box::new(model),
         }
+    }
+
+    fn general((model, calls): (impl Model + 'static, Vec<Call>)) -> Prepared {
+        Prepared::new((General(model), calls))
     }
 
     pub fn calls(&self) -> &[Call] {
@@ -52,65 +102,124 @@ impl Prepared {
 
     /// Searches for an order of the calls. Returns the result and the number of configurations visited.
     pub fn search(&mut self, budget: &mut Budget) -> (SearchResult, u64) {
+        if has_passed(budget.deadline()) {
+            return (SearchResult::Exhausted, 0);
+        }
         self.model.search(&self.calls, budget)
+    }
+
+    pub(super) fn error(&self) -> Option<InputError> {
+        self.model.error()
+    }
+
+    pub(super) fn witness(&self, operations: &Operations) -> Option<Witness> {
+        self.model.witness(operations)
     }
 }
 
 impl ModelKind {
+    pub(crate) fn has_keys(self) -> bool {
+        matches!(self, ModelKind::CasRegisterKv | ModelKind::Kv)
+    }
+
     /// Splits the operations into parts that can be checked independently.
     pub fn parts(self, operations: &Operations) -> Result<Vec<Vec<Selected>>, InputError> {
-        let with_key = operations
-            .all
-            .iter()
-            .find(|operation| operation.key.is_some());
-        if let (false, Some(operation)) = (
-            matches!(self, ModelKind::CasRegisterKv | ModelKind::Kv),
-            with_key,
-        ) {
+        if !self.has_keys()
+            && let Some(operation) = operations.all.iter().find(|it| it.key.is_some())
+        {
             let what = "an operation with a key: this model has none (cas-register-kv and kv do)";
             return Err(InputError::at(operation.line, what));
         }
-        let parts = match self {
-            ModelKind::CasRegisterKv | ModelKind::Kv => by_key(operations)?,
-            ModelKind::MultiRegister | ModelKind::Transactions => models::components(operations),
-            _ => vec![(0..operations.all.len() as u32).collect()],
-        };
-        // A firm operation keeps its recorded outcome. Only the minimization of a counterexample clears the flag.
-        let firm = true;
-        let selected = |operation| Selected { operation, firm };
-        Ok(parts
-            .into_iter()
-            .map(|part| part.into_iter().map(selected).collect())
-            .collect())
+        if matches!(
+            self,
+            ModelKind::Register | ModelKind::CasRegister | ModelKind::CasRegisterKv
+        ) {
+            models::require_written_values(operations, self.has_keys())?;
+        }
+        match self {
+            ModelKind::MultiRegister | ModelKind::Transactions => {
+                Ok(select(models::components(operations)))
+            }
+            _ => split(operations, self.has_keys()),
+        }
     }
 
+    /// Prepares a part, with the model's default initial value.
     pub fn prepare(
         self,
         operations: &Operations,
         part: &[Selected],
     ) -> Result<Prepared, InputError> {
-        Ok(match self {
-            ModelKind::Register => Prepared::new(models::register(operations, part)?),
-            ModelKind::CasRegister => Prepared::new(models::cas_register(operations, part, false)?),
-            ModelKind::CasRegisterKv => {
-                Prepared::new(models::cas_register(operations, part, true)?)
+        let model = BuiltIn {
+            kind: self,
+            initial: None,
+        };
+        model.prepare(operations, part)
+    }
+}
+
+pub(super) struct BuiltIn {
+    pub kind: ModelKind,
+    pub initial: Option<Value>,
+}
+
+impl Prepare for BuiltIn {
+    fn parts(&self, operations: &Operations) -> Result<Vec<Vec<Selected>>, InputError> {
+        self.kind.parts(operations)
+    }
+
+    fn prepare(&self, operations: &Operations, part: &[Selected]) -> Result<Prepared, InputError> {
+        let by_key = self.kind.has_keys();
+        let mut initial = self.initial.as_ref();
+        if by_key && let Some(first) = part.first() {
+            let (key, ..) = models::keyed(&operations.all[first.operation as usize])?;
+            initial = models::initial_of(initial, &key);
+        }
+        let transactions = |default| models::transactions(operations, part, default, initial);
+        Ok(match self.kind {
+            ModelKind::Register => Prepared::new(models::register(operations, part, initial)?),
+            ModelKind::CasRegister | ModelKind::CasRegisterKv => {
+                Prepared::new(models::cas_register(operations, part, by_key, initial)?)
             }
-            ModelKind::Kv => match models::kv(operations, part)? {
+            ModelKind::Kv => match models::kv(operations, part, initial)? {
                 Kv::Register(register, calls) => Prepared::new((register, calls)),
-                Kv::Texts(texts, calls) => Prepared::new((texts, calls)),
+                Kv::Texts(texts, calls) => Prepared::general((texts, calls)),
             },
-            ModelKind::MultiRegister => {
-                Prepared::new(models::transactions(operations, part, Initial::Zero)?)
+            ModelKind::MultiRegister => Prepared::general(transactions(Initial::Zero)?),
+            ModelKind::Mutex => Prepared::new(models::mutex(operations, part, initial)?),
+            ModelKind::Set => Prepared::general(models::set(operations, part, initial)?),
+            ModelKind::Counter => Prepared::general(models::counter(operations, part, initial)?),
+            ModelKind::Queue => {
+                let (queue, calls) = models::queue(operations, part, initial)?;
+                match DistinctQueue::new(&queue, &calls) {
+                    Some(distinct) => Prepared::new((distinct, calls)),
+                    None => Prepared::general((queue, calls)),
+                }
             }
-            ModelKind::Mutex => Prepared::new(models::mutex(operations, part)?),
-            ModelKind::Set => Prepared::new(models::set(operations, part)?),
-            ModelKind::Counter => Prepared::new(models::counter(operations, part)?),
-            ModelKind::Queue => Prepared::new(models::queue(operations, part)?),
-            ModelKind::Transactions => {
-                Prepared::new(models::transactions(operations, part, Initial::Nil)?)
-            }
+            ModelKind::Transactions => Prepared::general(transactions(Initial::Nil)?),
         })
     }
+}
+
+/// Returns one part for each key, or a single part.
+pub(super) fn split(
+    operations: &Operations,
+    has_keys: bool,
+) -> Result<Vec<Vec<Selected>>, InputError> {
+    Ok(select(match has_keys {
+        true => by_key(operations)?,
+        false => vec![(0..operations.all.len() as u32).collect()],
+    }))
+}
+
+fn select(parts: Vec<Vec<u32>>) -> Vec<Vec<Selected>> {
+    // A firm operation keeps its recorded outcome. Only the minimization of a counterexample clears the flag.
+    let firm = true;
+    let selected = |operation| Selected { operation, firm };
+    parts
+        .into_iter()
+        .map(|part| part.into_iter().map(selected).collect())
+        .collect()
 }
 
 fn by_key(operations: &Operations) -> Result<Vec<Vec<u32>>, InputError> {

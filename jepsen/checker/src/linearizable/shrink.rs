@@ -7,7 +7,7 @@
 //! violation by themselves.
 
 use super::budget::Budget;
-use super::prepared::ModelKind;
+use super::prepared::Prepare;
 use super::search::SearchResult;
 use crate::history::{InputError, NEVER, Operation, Operations};
 use crate::models::Selected;
@@ -20,6 +20,8 @@ const STEPS_MAX: u64 = 300_000;
 const BYTES_MAX: u64 = 64 << 20;
 /// The time limit of all attempts for one violation, counted from the verdict.
 const TIME_MAX: Duration = Duration::from_secs(20);
+/// A part of up to this many calls is short enough to show every operation on which its violation depends.
+const SHORT_PART_MAX: usize = 16;
 
 #[derive(Clone, Debug)]
 pub struct Violation {
@@ -33,30 +35,38 @@ pub struct Violation {
     pub breaks: u32,
     /// The operations that show the violation whatever the others did, in order of invocation.
     pub core: Vec<u32>,
+    /// The model's own explanation, if it has one. `core` may then extend beyond `prefix`, and rely on the facts about
+    /// other operations that this sentence states.
+    pub reason: Option<String>,
+    /// The error with which a user's model ended the minimization early.
+    pub minimization_error: Option<InputError>,
 }
 
 struct Shrink<'a> {
     operations: &'a Operations,
-    kind: ModelKind,
+    model: &'a dyn Prepare,
     budget: &'a Budget,
     deadline: Instant,
+    error: Option<InputError>,
 }
 
 /// Builds the counterexample for a part that is known to have no order.
 pub fn explain(
     operations: &Operations,
-    kind: ModelKind,
+    model: &dyn Prepare,
     part: &[Selected],
     budget: &Budget,
     minimize: bool,
 ) -> Result<Violation, InputError> {
+    let latest = Instant::now() + TIME_MAX;
     let mut shrink = Shrink {
         operations,
-        kind,
+        model,
         budget,
-        deadline: Instant::now() + TIME_MAX,
+        deadline: budget.deadline().map_or(latest, |at| at.min(latest)),
+        error: None,
     };
-    let prepared = kind.prepare(operations, part)?;
+    let prepared = model.prepare(operations, part)?;
     let checked: Vec<u32> = prepared.calls().iter().map(|call| call.operation).collect();
     let mut ends: Vec<(u32, u32)> = prepared
         .calls()
@@ -70,22 +80,28 @@ pub fn explain(
         false => (ends.len() - 1, false),
     };
     let (prefix, breaks) = ends[good];
-    let mut kept = shrink.prefix(part, prefix + 1);
-    if minimize {
-        shrink.weaken(&mut kept)?;
-    }
-    let firm =
-        |selected: &&Selected| selected.firm && checked.binary_search(&selected.operation).is_ok();
+    let witness = prepared
+        .witness(operations)
+        .filter(|witness| witness.is_self_contained || checked.len() > SHORT_PART_MAX);
+    let (core, reason) = match witness {
+        Some(witness) => (witness.operations, Some(witness.reason)),
+        None => {
+            let mut kept = shrink.prefix(part, prefix + 1);
+            if minimize {
+                shrink.weaken(&mut kept)?;
+            }
+            kept.retain(|it| it.firm && checked.binary_search(&it.operation).is_ok());
+            (kept.iter().map(|it| it.operation).collect(), None)
+        }
+    };
     Ok(Violation {
+        part: checked,
         prefix,
         prefix_exact,
         breaks,
-        core: kept
-            .iter()
-            .filter(firm)
-            .map(|selected| selected.operation)
-            .collect(),
-        part: checked,
+        core,
+        reason,
+        minimization_error: shrink.error,
     })
 }
 
@@ -111,8 +127,10 @@ impl Shrink<'_> {
         selected: &[Selected],
         mut budget: Budget,
     ) -> Result<SearchResult, InputError> {
-        let mut prepared = self.kind.prepare(self.operations, selected)?;
-        Ok(prepared.search(&mut budget).0)
+        let mut prepared = self.model.prepare(self.operations, selected)?;
+        let (result, _) = prepared.search(&mut budget);
+        self.error = prepared.error();
+        Ok(result)
     }
 
     /// Returns the number of completions in the longest linearizable prefix, and whether that number is exact.
@@ -142,7 +160,7 @@ impl Shrink<'_> {
             let mut weakened = false;
             let firm: Vec<usize> = (0..kept.len()).filter(|i| kept[*i].firm).collect();
             for group in firm.chunks(size) {
-                if Instant::now() > self.deadline {
+                if self.error.is_some() || Instant::now() > self.deadline {
                     return Ok(());
                 }
                 let mut attempt = kept.clone();

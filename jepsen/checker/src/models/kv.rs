@@ -1,4 +1,4 @@
-//! Strings by key with get, put and append, each initially `""` (the model of porcupine's kv tests).
+//! Strings by key with get, put, append and delete. A get of an absent key returns nil, or `""` as in porcupine's tests.
 //!
 //! Usually no written text is a prefix of another, and nearly every text is written once. Then a get's result splits
 //! into pieces in only one way, which reveals each piece's predecessor. The key is then modelled as a register of plain
@@ -7,8 +7,9 @@
 //! Otherwise a state is the chain of pieces that it was built from. Only the chains that are prefixes of a get's result
 //! can still lead to it, unless a put is still to come.
 
+use super::arguments::{confirms, invalid_result, update_argument, without_key};
 use super::register::{Register, Swap};
-use super::{Calls, Interner, Selected, calls_of, keyed, took_effect, unknown_function};
+use super::{Calls, Interner, Selected, calls_of, invalid_initial, took_effect, unknown_function};
 use crate::history::{InputError, NEVER, Operations, Value};
 use crate::model::{Call, Class, Model, State};
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -19,6 +20,9 @@ enum Kind {
     Get(u32),
     Put(u32),
     Append(u32),
+    /// A get that returned nil.
+    GetAbsent,
+    Delete,
 }
 
 /// A text as a chain: the preceding text and the last piece.
@@ -36,6 +40,7 @@ pub enum Kv {
 }
 
 pub struct Texts {
+    start: State,
     classes: Vec<Kind>,
     texts: Vec<Arc<str>>,
     nodes: Vec<Node>,
@@ -46,12 +51,16 @@ pub struct Texts {
 }
 
 /// Builds the model. All operations of the part must have the same key.
-pub fn kv(operations: &Operations, part: &[Selected]) -> Result<Kv, InputError> {
+pub fn kv(
+    operations: &Operations,
+    part: &[Selected],
+    initial: Option<&Value>,
+) -> Result<Kv, InputError> {
     let mut numbers: Interner<Arc<str>> = Interner::default();
     let mut texts = Vec::new();
     let mut number = |value: &Value, line: u64| {
         let Value::Text(text) = value else {
-            return Err(InputError::at(line, format!("'{value}' is no string")));
+            return Err(InputError::at(line, format!("'{value}' is not a string")));
         };
         let text: Arc<str> = Arc::from(&**text);
         let number = numbers.of(text.clone());
@@ -61,33 +70,57 @@ pub fn kv(operations: &Operations, part: &[Selected]) -> Result<Kv, InputError> 
         Ok(number)
     };
     number(&Value::text(""), 0)?;
+    let initial = match initial {
+        None | Some(Value::Nil) => None,
+        Some(text @ Value::Text(_)) => Some(number(text, 0)?),
+        Some(other) => return Err(invalid_initial(other, "a string or nil")),
+    };
     let calls = calls_of(operations, part, |name, operation| {
-        let (_, input, answered) = keyed(operation)?;
-        let (line, end_line) = (operation.line, operation.end_line);
-        match name {
-            "get" if !took_effect(operation) => Ok(None),
-            "get" => Ok(Some(Kind::Get(number(&answered, end_line)?))),
-            "put" => Ok(Some(Kind::Put(number(&input, line)?))),
-            "append" => Ok(Some(Kind::Append(number(&input, line)?))),
-            _ => Err(unknown_function(name, operation, "get, put, append")),
-        }
+        let (_, operation) = &without_key(operation)?;
+        let (line, result) = (operation.line, &operation.answered);
+        Ok(Some(match name {
+            "get" if !took_effect(operation) => return Ok(None),
+            "get" if result.is_nil() => Kind::GetAbsent,
+            "get" => Kind::Get(number(result, operation.end_line)?),
+            "put" => Kind::Put(number(update_argument(operation)?, line)?),
+            "append" => Kind::Append(number(update_argument(operation)?, line)?),
+            "delete" if !operation.asked.is_nil() => {
+                return Err(InputError::at(line, "a delete has a key and no value"));
+            }
+            // Some stores return true for every delete, and others only if the key existed.
+            "delete" if confirms(result) && *result != Value::Bool(true) => Kind::Delete,
+            "delete" => return Err(invalid_result(operation, "\"ok\" or no value")),
+            _ => {
+                return Err(unknown_function(
+                    name,
+                    operation,
+                    "get, put, append, delete",
+                ));
+            }
+        }))
     })?;
-    if let Some(register) = as_register(&calls, &texts) {
+    if let Some(register) = as_register(&calls, &texts, initial) {
         return Ok(Kv::Register(register, calls.calls));
     }
     let mut kv = Texts {
+        start: EMPTY,
         classes: calls.classes,
         texts,
-        nodes: Vec::new(),
+        // The node of an absent key is not in `by_parts`, so a put of "" gets another one.
+        nodes: vec![Node {
+            parent: NEVER,
+            piece: 0,
+            length: 0,
+        }],
         by_parts: FxHashMap::default(),
         is_prefix: FxHashMap::default(),
         new_bytes: 0,
     };
-    kv.node(NEVER, 0);
+    kv.start = initial.map_or(EMPTY, |text| kv.node(NEVER, text));
     Ok(Kv::Texts(kv, calls.calls))
 }
 
-/// The state of a key that was never written.
+/// The state of an absent key.
 const EMPTY: State = 0;
 /// `UNSEEN` is the state for all texts that no get observed. `IMPOSSIBLE` is a state that no key can reach.
 const UNSEEN: State = State::MAX - 1;
@@ -98,8 +131,8 @@ const TRANSITIONS_FOR_A_CALL_MAX: usize = 16;
 
 /// Builds the register model if every get's result splits in only one way. Each observed text and each of its prefixes
 /// of whole pieces is a state. All unobserved texts share one state.
-fn as_register(calls: &Calls<Kind>, texts: &[Arc<str>]) -> Option<Register> {
-    let written = Written::collect(calls, texts)?;
+fn as_register(calls: &Calls<Kind>, texts: &[Arc<str>], initial: Option<u32>) -> Option<Register> {
+    let written = Written::collect(calls, texts, initial)?;
     let mut seen = Seen::default();
     let mut state_of: FxHashMap<u32, State> = FxHashMap::default();
     let mut gets: Vec<&Call> = calls
@@ -123,9 +156,12 @@ fn as_register(calls: &Calls<Kind>, texts: &[Arc<str>]) -> Option<Register> {
     if entries.sum::<usize>() > TRANSITIONS_FOR_A_CALL_MAX * calls.calls.len() {
         return None;
     }
+    let after_put = |text| *seen.after.get(&(EMPTY, text)).unwrap_or(&UNSEEN);
     let swap = |kind: &Kind| match *kind {
         Kind::Get(text) => Swap::read(*state_of.get(&text).unwrap_or(&IMPOSSIBLE)),
-        Kind::Put(text) => Swap::write(*seen.after.get(&(EMPTY, text)).unwrap_or(&UNSEEN)),
+        Kind::Put(text) => Swap::write(after_put(text)),
+        Kind::GetAbsent => Swap::read(EMPTY),
+        Kind::Delete => Swap::write(EMPTY),
         Kind::Append(text) => match seen.transitions.get(&text).map_or(&[][..], Vec::as_slice) {
             [] => Swap::write(UNSEEN),
             // Only this call can have produced the observed text.
@@ -137,7 +173,8 @@ fn as_register(calls: &Calls<Kind>, texts: &[Arc<str>]) -> Option<Register> {
         },
     };
     let swaps = calls.classes.iter().map(swap).collect();
-    Some(Register::with_transitions(swaps, transitions, UNSEEN))
+    let register = Register::new(initial.map_or(EMPTY, after_put), swaps);
+    Some(register.with_transitions(transitions, UNSEEN))
 }
 
 /// The written texts, none of which is a prefix of another.
@@ -150,15 +187,23 @@ struct Written<'a> {
 
 impl<'a> Written<'a> {
     /// Returns `None` if a written text is empty or a prefix of another.
-    fn collect(calls: &Calls<Kind>, texts: &'a [Arc<str>]) -> Option<Written<'a>> {
+    fn collect(
+        calls: &Calls<Kind>,
+        texts: &'a [Arc<str>],
+        initial: Option<u32>,
+    ) -> Option<Written<'a>> {
         let mut written = Written {
             sorted: Vec::new(),
             appends: FxHashMap::default(),
             puts: FxHashSet::default(),
         };
-        for call in &calls.calls {
-            let text = match calls.classes[call.class as usize] {
-                Kind::Get(_) => continue,
+        let kinds = calls
+            .calls
+            .iter()
+            .map(|call| calls.classes[call.class as usize]);
+        for kind in kinds.chain(initial.map(Kind::Put)) {
+            let text = match kind {
+                Kind::Get(_) | Kind::GetAbsent | Kind::Delete => continue,
                 Kind::Put(text) => {
                     written.puts.insert(text);
                     text
@@ -298,7 +343,7 @@ impl Texts {
 
 impl Model for Texts {
     fn start(&self) -> State {
-        0
+        self.start
     }
 
     fn step(&mut self, state: State, class: Class) -> Option<State> {
@@ -307,17 +352,22 @@ impl Model for Texts {
                 let same_len = self.nodes[state as usize].length == self.texts[text as usize].len();
                 (same_len && self.begins_with(text, state)).then_some(state)
             }
+            Kind::GetAbsent => (state == EMPTY).then_some(state),
+            Kind::Delete => Some(EMPTY),
             Kind::Put(piece) => Some(self.node(NEVER, piece)),
             Kind::Append(piece) => Some(self.node(state, piece)),
         }
     }
 
     fn reads(&self, class: Class) -> bool {
-        matches!(self.classes[class as usize], Kind::Get(_))
+        matches!(self.classes[class as usize], Kind::Get(_) | Kind::GetAbsent)
     }
 
     fn left_for_certain(&mut self, class: Class) -> Option<State> {
         match self.classes[class as usize] {
+            Kind::GetAbsent | Kind::Delete => Some(EMPTY),
+            // The key may be absent or hold "".
+            Kind::Get(text) if self.texts[text as usize].is_empty() => None,
             Kind::Get(text) | Kind::Put(text) => Some(self.node(NEVER, text)),
             Kind::Append(_) => None,
         }
@@ -330,12 +380,13 @@ impl Model for Texts {
     fn leads_to(&mut self, state: State, read: Class) -> bool {
         match self.classes[read as usize] {
             Kind::Get(text) => self.begins_with(text, state),
+            Kind::GetAbsent => state == EMPTY,
             _ => true,
         }
     }
 
     fn resets(&self, class: Class) -> bool {
-        matches!(self.classes[class as usize], Kind::Put(_))
+        matches!(self.classes[class as usize], Kind::Put(_) | Kind::Delete)
     }
 
     fn grown(&mut self) -> usize {

@@ -2,8 +2,9 @@
 //!
 //! A *part* is a set of operations that is checked independently, such as those of one key. A *class* groups the calls
 //! with the same argument and result. Each model's file begins with the functions that it supports. An operation with
-//! another function makes the input unusable.
+//! another function, or with a result that the model cannot check, makes the input unusable.
 
+mod arguments;
 mod counter;
 mod kv;
 mod queue;
@@ -11,9 +12,12 @@ mod register;
 mod set;
 mod transactions;
 
+pub(crate) use arguments::{unchecked_values, without_key};
 pub use counter::counter;
 pub use kv::{Kv, Texts, kv};
 pub use queue::queue;
+pub(crate) use queue::{DistinctQueue, Witness};
+pub(crate) use register::require_written_values;
 pub use register::{Register, cas_register, mutex, register};
 pub use set::set;
 pub use transactions::{Initial, components, transactions};
@@ -65,18 +69,16 @@ pub struct Selected {
 }
 
 impl Selected {
+    /// Returns the operation. One that is not firm keeps the value of its completion, which may be its only record of
+    /// the argument. Models therefore use a result only if [`took_effect`] holds.
     fn resolve(self, operations: &Operations) -> Cow<'_, Operation> {
         let operation = &operations.all[self.operation as usize];
         if self.firm || operation.outcome == Outcome::Failed {
             return Cow::Borrowed(operation);
         }
         Cow::Owned(Operation {
-            outcome: Outcome::Unknown,
             ended: NEVER,
-            answered: Value::Nil,
-            key: operation.key.clone(),
-            asked: operation.asked.clone(),
-            ..*operation
+            ..operation.clone()
         })
     }
 }
@@ -125,7 +127,7 @@ pub fn keyed(operation: &Operation) -> Result<(Value, Value, Value), InputError>
         ));
     }
     let Some((key, input)) = operation.asked.pair() else {
-        let what = format!("'{}' is no pair [key value]", operation.asked);
+        let what = format!("'{}' is not a pair [key value]", operation.asked);
         return Err(InputError::at(operation.line, what));
     };
     if operation.outcome != Outcome::Ok {
@@ -135,10 +137,10 @@ pub fn keyed(operation: &Operation) -> Result<(Value, Value, Value), InputError>
         Some((same, answered)) if same == key => Ok((key.clone(), input.clone(), answered.clone())),
         Some(_) => Err(InputError::at(
             operation.end_line,
-            "another key than was asked for",
+            "the key differs from that of the invocation",
         )),
         None => {
-            let what = format!("'{}' is no pair [key value]", operation.answered);
+            let what = format!("'{}' is not a pair [key value]", operation.answered);
             Err(InputError::at(operation.end_line, what))
         }
     }
@@ -161,4 +163,22 @@ pub(crate) fn argument(operation: &Operation) -> Result<&Value, InputError> {
         (Value::Nil, answered) => Ok(answered),
         (input, _) => Ok(input),
     }
+}
+
+/// Returns the initial value of a key. A map lists the values by key, and any other value applies to all keys.
+pub(crate) fn initial_of<'a>(initial: Option<&'a Value>, key: &Value) -> Option<&'a Value> {
+    let Some(Value::Map(pairs)) = initial else {
+        return initial;
+    };
+    let find = |key: &Value| pairs.binary_search_by(|(other, _)| other.cmp(key)).ok();
+    // The keys of a JSON object are strings, whatever their type is in the history.
+    let index = find(key).or_else(|| find(&Value::text(&key.to_plain_string())))?;
+    Some(&pairs[index].1)
+}
+
+fn invalid_initial(initial: &Value, expected: &str) -> InputError {
+    InputError::at(
+        0,
+        format!("the initial value of this model must be {expected}, not {initial}"),
+    )
 }

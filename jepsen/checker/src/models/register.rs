@@ -1,16 +1,23 @@
 //! A register, with or without compare-and-set, and the mutex, which is a register of two values.
 //!
 //! `register`: read, write. `cas-register`: also cas `[old new]`. Both begin as nil. `mutex`: acquire, release.
+//!
+//! A cas, acquire or release that returns `false` changes nothing, and proves that its condition did not hold.
 
-use super::{Calls, Interner, Selected, argument, calls_of, keyed, took_effect, unknown_function};
-use crate::history::{InputError, Operation, Operations, Value};
+use super::arguments::{
+    confirms, invalid_result, read_result, returned_false, update_argument, without_key,
+};
+use super::{Interner, Selected, calls_of, invalid_initial, keyed, took_effect, unknown_function};
+use crate::history::{InputError, Operation, Operations, Outcome, Value};
 use crate::model::{Call, Class, Model, State};
 
 /// The state that a call needs and the state that it writes. `None` means any state, and no change.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct Swap {
     needs: Option<State>,
     leaves: Option<State>,
+    /// The only state in which the call is illegal.
+    excludes: Option<State>,
     /// An index into [`Register::transitions`], if the new state depends on the old one.
     transitions: Option<u32>,
 }
@@ -19,37 +26,45 @@ impl Swap {
     pub fn read(value: State) -> Swap {
         Swap {
             needs: Some(value),
-            leaves: None,
-            transitions: None,
+            ..Swap::default()
         }
     }
 
     pub fn write(value: State) -> Swap {
         Swap {
-            needs: None,
             leaves: Some(value),
-            transitions: None,
+            ..Swap::default()
         }
     }
 
     pub fn cas(old: State, new: State) -> Swap {
         Swap {
             needs: Some(old),
-            leaves: Some(new),
-            transitions: None,
+            ..Swap::write(new)
+        }
+    }
+
+    /// A cas that did not find the value `old`.
+    fn mismatch(old: State) -> Swap {
+        Swap {
+            excludes: Some(old),
+            ..Swap::default()
         }
     }
 
     pub fn at_transitions(index: usize) -> Swap {
         Swap {
-            needs: None,
-            leaves: None,
             transitions: Some(index as u32),
+            ..Swap::default()
         }
     }
 }
 
+#[derive(Clone)]
 pub struct Register {
+    start: State,
+    /// A mismatch is legal in all states but one, which [`Model::plain_values`] does not allow.
+    has_mismatches: bool,
     swaps: Vec<Swap>,
     /// For each call whose new state depends on the old one, its transitions as (state before, state after).
     transitions: Vec<Vec<(State, State)>>,
@@ -58,17 +73,42 @@ pub struct Register {
 }
 
 impl Register {
-    /// Builds a register from one swap per class. The initial state is 0.
+    /// Builds a register from one swap per class.
+    pub(super) fn new(start: State, swaps: Vec<Swap>) -> Register {
+        Register {
+            start,
+            has_mismatches: swaps.iter().any(|swap| swap.excludes.is_some()),
+            swaps,
+            transitions: Vec::new(),
+            fallback: start,
+        }
+    }
+
     pub(super) fn with_transitions(
-        swaps: Vec<Swap>,
+        self,
         transitions: Vec<Vec<(State, State)>>,
         fallback: State,
     ) -> Register {
         Register {
-            swaps,
             transitions,
             fallback,
+            ..self
         }
+    }
+
+    /// Returns the model and calls without mismatches, if there are any. That search is much faster. A violation in it
+    /// is also one of all calls, because mismatches only read.
+    pub(crate) fn without_mismatches(&self, calls: &[Call]) -> Option<(Register, Vec<Call>)> {
+        self.has_mismatches.then(|| {
+            let others = calls
+                .iter()
+                .filter(|call| self.swaps[call.class as usize].excludes.is_none());
+            let register = Register {
+                has_mismatches: false,
+                ..self.clone()
+            };
+            (register, others.copied().collect())
+        })
     }
 }
 
@@ -78,15 +118,17 @@ pub fn cas_register(
     operations: &Operations,
     part: &[Selected],
     by_key: bool,
+    initial: Option<&Value>,
 ) -> Result<(Register, Vec<Call>), InputError> {
-    build(operations, part, by_key, true)
+    build(operations, part, by_key, true, initial)
 }
 
 pub fn register(
     operations: &Operations,
     part: &[Selected],
+    initial: Option<&Value>,
 ) -> Result<(Register, Vec<Call>), InputError> {
-    build(operations, part, false, false)
+    build(operations, part, false, false, initial)
 }
 
 fn build(
@@ -94,30 +136,15 @@ fn build(
     part: &[Selected],
     by_key: bool,
     with_cas: bool,
+    initial: Option<&Value>,
 ) -> Result<(Register, Vec<Call>), InputError> {
     let mut values: Interner<Value> = Interner::default();
-    // Every register begins as nil, which is state 0.
-    values.of(Value::Nil);
-    let calls = calls_of(operations, part, |name, operation| {
-        if !by_key {
-            return swap(name, operation, with_cas, &mut values);
-        }
-        let (_, asked, answered) = keyed(operation)?;
-        let of_key = Operation {
-            asked,
-            answered,
-            ..operation.clone()
-        };
-        swap(name, &of_key, with_cas, &mut values)
+    let start = values.of(initial.cloned().unwrap_or_default());
+    let calls = calls_of(operations, part, |name, operation| match by_key {
+        true => swap(name, &without_key(operation)?.1, with_cas, &mut values),
+        false => swap(name, operation, with_cas, &mut values),
     })?;
-    Ok(into_register(calls))
-}
-
-fn into_register(calls: Calls<Swap>) -> (Register, Vec<Call>) {
-    (
-        Register::with_transitions(calls.classes, vec![], 0),
-        calls.calls,
-    )
+    Ok((Register::new(start, calls.classes), calls.calls))
 }
 
 fn swap(
@@ -126,41 +153,108 @@ fn swap(
     with_cas: bool,
     values: &mut Interner<Value>,
 ) -> Result<Option<Swap>, InputError> {
+    let mut state = |value: &Value| values.of(value.clone());
     match name {
-        "read" if !took_effect(operation) => Ok(None),
-        "read" => Ok(Some(Swap::read(values.of(operation.answered.clone())))),
-        "write" => Ok(Some(Swap::write(values.of(operation.asked.clone())))),
+        "read" => Ok(read_result(operation)?.map(state).map(Swap::read)),
+        "write" if operation.asked.is_nil() && operation.answered.is_nil() => {
+            Ok(Some(Swap::write(state(&Value::Nil))))
+        }
+        "write" => Ok(Some(Swap::write(state(update_argument(operation)?)))),
         "cas" if with_cas => {
-            let Some((old, new)) = argument(operation)?.pair() else {
-                let what = format!("'{}' is no pair [old new]", operation.asked);
+            let argument = match returned_false(operation) {
+                true => &operation.asked,
+                false => update_argument(operation)?,
+            };
+            let Some((old, new)) = argument.pair() else {
+                let what = format!("'{argument}' is not a pair [old new]");
                 return Err(InputError::at(operation.line, what));
             };
-            let (old, new) = (values.of(old.clone()), values.of(new.clone()));
-            Ok(Some(Swap::cas(old, new)))
+            Ok(Some(
+                match returned_false(operation) && took_effect(operation) {
+                    true => Swap::mismatch(state(old)),
+                    false => Swap::cas(state(old), state(new)),
+                },
+            ))
         }
         _ if with_cas => Err(unknown_function(name, operation, "read, write, cas")),
         _ => Err(unknown_function(name, operation, "read, write")),
     }
 }
 
+/// Refuses a write with an unknown outcome and no value, if other writes give their values only on completion. It may
+/// have written anything, and taking it for a write of nil would excuse a lost value.
+pub(crate) fn require_written_values(
+    operations: &Operations,
+    by_key: bool,
+) -> Result<(), InputError> {
+    let (mut late, mut unknown) = (None, None);
+    for operation in operations
+        .all
+        .iter()
+        .filter(|operation| operations.name(operation) == "write")
+    {
+        let are_nil = match by_key {
+            true => keyed(operation)
+                .map(|(_, argument, result)| (argument.is_nil(), result.is_nil()))?,
+            false => (operation.asked.is_nil(), operation.answered.is_nil()),
+        };
+        match (are_nil, operation.outcome) {
+            ((true, false), _) => late = late.or(Some(operation.end_line)),
+            ((true, true), Outcome::Unknown) => unknown = unknown.or(Some(operation.line)),
+            _ => {}
+        }
+    }
+    let Some((late, unknown)) = late.zip(unknown) else {
+        return Ok(());
+    };
+    let what = format!(
+        "the value of this write is unknown; record values on invocation, not only on completion as in line {late}"
+    );
+    Err(InputError::at(unknown, what))
+}
+
 const FREE: State = 0;
 const HELD: State = 1;
 
+/// Builds a mutex. An argument may name the lock, so it has to be the same in all operations.
 pub fn mutex(
     operations: &Operations,
     part: &[Selected],
+    initial: Option<&Value>,
 ) -> Result<(Register, Vec<Call>), InputError> {
-    let calls = calls_of(operations, part, |name, operation| match name {
-        "acquire" => Ok(Some(Swap::cas(FREE, HELD))),
-        "release" => Ok(Some(Swap::cas(HELD, FREE))),
-        _ => Err(unknown_function(name, operation, "acquire, release")),
+    let start = match initial {
+        None | Some(Value::Bool(false)) => FREE,
+        Some(Value::Bool(true)) => HELD,
+        Some(other) => return Err(invalid_initial(other, "true (held) or false (free)")),
+    };
+    let mut first = None;
+    let calls = calls_of(operations, part, |name, operation| {
+        let (before, after) = match name {
+            "acquire" => (FREE, HELD),
+            "release" => (HELD, FREE),
+            _ => return Err(unknown_function(name, operation, "acquire, release")),
+        };
+        let (lock, line) = first.get_or_insert_with(|| (operation.asked.clone(), operation.line));
+        if operation.asked != *lock {
+            let what = format!(
+                "the argument differs from that of line {line}; this model has one lock and no owners"
+            );
+            return Err(InputError::at(operation.line, what));
+        }
+        match &operation.answered {
+            Value::Bool(false) if took_effect(operation) => Ok(Some(Swap::read(after))),
+            result if !took_effect(operation) || confirms(result) || result == lock => {
+                Ok(Some(Swap::cas(before, after)))
+            }
+            _ => Err(invalid_result(operation, "true, false or no value")),
+        }
     })?;
-    Ok(into_register(calls))
+    Ok((Register::new(start, calls.classes), calls.calls))
 }
 
 impl Model for Register {
     fn start(&self) -> State {
-        0
+        self.start
     }
 
     #[inline]
@@ -168,6 +262,7 @@ impl Model for Register {
         let swap = self.swaps[class as usize];
         match swap.needs {
             Some(needed) if needed != state => None,
+            _ if swap.excludes == Some(state) => None,
             _ if swap.transitions.is_some() => {
                 let matching = self
                     .transitions(class)
@@ -186,7 +281,7 @@ impl Model for Register {
     }
 
     fn plain_values(&self) -> bool {
-        true
+        !self.has_mismatches
     }
 
     #[inline]

@@ -1,6 +1,9 @@
 //! A set that is initially empty, with `add` of an element and `read` of all elements.
+//!
+//! An add that returns `true` found the element absent, and one that returns `false` found it present.
 
-use super::{Interner, Selected, argument, calls_of, took_effect, unknown_function};
+use super::arguments::{invalid_result, read_result, update_argument};
+use super::{Interner, Selected, calls_of, invalid_initial, took_effect, unknown_function};
 use crate::history::{InputError, Operations, Value};
 use crate::model::{Call, Class, Model, State};
 use rustc_hash::FxHashMap;
@@ -8,7 +11,8 @@ use std::sync::Arc;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Kind {
-    Add(u32),
+    /// The element, and whether it was absent if the call returned that.
+    Add(u32, Option<bool>),
     /// Sorted.
     Read(Arc<[u32]>),
 }
@@ -16,6 +20,7 @@ enum Kind {
 /// A state is a hash-consed trie of bits: equal sets have the same number, and a set shares all nodes with its
 /// predecessor except the path to the new element.
 pub struct Set {
+    start: State,
     classes: Vec<Kind>,
     /// The number of levels of inner nodes above the leaves.
     levels: u32,
@@ -42,20 +47,41 @@ const INNER_BITS: u32 = 4;
 const EMPTY: State = 0;
 const NOT_A_SET: State = State::MAX - 1;
 
-pub fn set(operations: &Operations, part: &[Selected]) -> Result<(Set, Vec<Call>), InputError> {
+pub fn set(
+    operations: &Operations,
+    part: &[Selected],
+    initial: Option<&Value>,
+) -> Result<(Set, Vec<Call>), InputError> {
     let mut elements: Interner<Value> = Interner::default();
+    let initial = initial.map_or(Ok(&[][..]), |value| {
+        value
+            .elements()
+            .ok_or_else(|| invalid_initial(value, "a list"))
+    })?;
+    let initial: Vec<u32> = initial.iter().map(|e| elements.of(e.clone())).collect();
     let calls = calls_of(operations, part, |name, operation| match name {
-        "read" if !took_effect(operation) => Ok(None),
         "read" => {
-            let Some(seen) = operation.answered.elements() else {
-                let what = format!("'{}' is no set or list", operation.answered);
-                return Err(InputError::at(operation.end_line, what));
+            let Some(result) = read_result(operation)? else {
+                return Ok(None);
             };
+            let seen = result
+                .elements()
+                .ok_or_else(|| invalid_result(operation, "a set or list"))?;
             let mut seen: Vec<u32> = seen.iter().map(|e| elements.of(e.clone())).collect();
             seen.sort_unstable();
             Ok(Some(Kind::Read(seen.into())))
         }
-        "add" => Ok(Some(Kind::Add(elements.of(argument(operation)?.clone())))),
+        "add" => {
+            let (element, was_absent) = match (&operation.asked, &operation.answered) {
+                (element, Value::Bool(was_absent))
+                    if !matches!(element, Value::Nil | Value::Bool(_)) =>
+                {
+                    (element, took_effect(operation).then_some(*was_absent))
+                }
+                _ => (update_argument(operation)?, None),
+            };
+            Ok(Some(Kind::Add(elements.of(element.clone()), was_absent)))
+        }
         _ => Err(unknown_function(name, operation, "add, read")),
     })?;
     let mut levels = 0;
@@ -63,6 +89,7 @@ pub fn set(operations: &Operations, part: &[Selected]) -> Result<(Set, Vec<Call>
         levels += 1;
     }
     let mut set = Set {
+        start: EMPTY,
         classes: calls.classes,
         levels,
         nodes: vec![Node::Leaf(0)],
@@ -71,6 +98,9 @@ pub fn set(operations: &Operations, part: &[Selected]) -> Result<(Set, Vec<Call>
         seen: Vec::new(),
         new_bytes: 0,
     };
+    for element in initial {
+        set.start = set.insert(set.start, levels, element);
+    }
     set.seen = (0..set.classes.len())
         .map(|class| set.tree_of(class))
         .collect();
@@ -142,13 +172,18 @@ impl Set {
 
 impl Model for Set {
     fn start(&self) -> State {
-        EMPTY
+        self.start
     }
 
     fn step(&mut self, state: State, class: Class) -> Option<State> {
         match self.classes[class as usize] {
             Kind::Read(_) => (self.seen[class as usize] == state).then_some(state),
-            Kind::Add(element) => Some(self.insert(state, self.levels, element)),
+            Kind::Add(element, was_absent) => {
+                let after = self.insert(state, self.levels, element);
+                was_absent
+                    .is_none_or(|was_absent| was_absent == (after != state))
+                    .then_some(after)
+            }
         }
     }
 

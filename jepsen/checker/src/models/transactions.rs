@@ -1,16 +1,19 @@
 //! Several registers, read and changed by atomic transactions whose steps run in order.
 //!
-//! The function is `txn`. The steps are `[:r k v]` or `[:read k v]` (where nil means an unknown value, unless registers
-//! start as nil), `[:w k v]` or `[:write k v]`, `[:append k v]` to a list, `[:cas k [old new]]`, and `[:check k v]`,
+//! The function is `txn`. The steps are `[:r k v]` or `[:read k v]` (where nil means an unknown value in
+//! `multi-register`), `[:w k v]` or `[:write k v]`, `[:append k v]` to a list, `[:cas k [old new]]`, and `[:check k v]`,
 //! which must hold for the rest to take effect.
 
-use super::{Interner, Selected, calls_of, took_effect, unknown_function};
+use super::arguments::confirms;
+use super::{
+    Interner, Selected, calls_of, initial_of, invalid_initial, took_effect, unknown_function,
+};
 use crate::history::{InputError, NEVER, Operation, Operations, Value};
 use crate::model::{Call, Class, Model, State};
 use rustc_hash::FxHashMap;
 use std::sync::Arc;
 
-/// The initial value of every register.
+/// The default initial value of every register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Initial {
     /// Nil, which is the empty list for an append.
@@ -52,7 +55,7 @@ impl Contents {
             // equals nil.
             let mut list = self.plain(&Value::Nil);
             for element in elements {
-                let element = self.value(element);
+                let element = self.plain(element);
                 list = self.appended(list, element);
             }
             return list;
@@ -80,17 +83,29 @@ pub fn transactions(
     operations: &Operations,
     part: &[Selected],
     initial: Initial,
+    values: Option<&Value>,
 ) -> Result<(Transactions, Vec<Call>), InputError> {
     let mut keys: Interner<Value> = Interner::default();
     let mut contents = Contents::default();
-    let start = contents.value(&match initial {
-        Initial::Nil => Value::Nil,
-        Initial::Zero => Value::Int(0),
-    });
     let calls = calls_of(operations, part, |name, operation| {
         let steps = steps(name, operation, initial, &mut keys, &mut contents)?;
         Ok((took_effect(operation) || !only_reads(&steps)).then_some(steps))
     })?;
+    let default = match initial {
+        Initial::Nil => Value::Nil,
+        Initial::Zero => Value::Int(0),
+    };
+    let mut start = vec![0; keys.len()];
+    for (key, number) in &keys.by_value {
+        let value = initial_of(values, key).unwrap_or(&default);
+        if value.is_nil() && initial == Initial::Zero {
+            return Err(invalid_initial(
+                value,
+                "readable (the model transactions checks reads of nil)",
+            ));
+        }
+        start[*number as usize] = contents.value(value);
+    }
     let mut transactions = Transactions {
         classes: calls.classes,
         contents,
@@ -98,7 +113,7 @@ pub fn transactions(
         registers: Vec::new(),
         new_bytes: 0,
     };
-    transactions.state(vec![start; keys.len()].into());
+    transactions.state(start.into());
     Ok((transactions, calls.calls))
 }
 
@@ -109,32 +124,39 @@ fn steps(
     keys: &mut Interner<Value>,
     contents: &mut Contents,
 ) -> Result<Steps, InputError> {
-    let known = took_effect(operation) && !operation.answered.is_nil();
-    let txn = if known {
+    if name != "txn" {
+        return Err(unknown_function(name, operation, "txn"));
+    }
+    let (known, has_results) = (took_effect(operation), !confirms(&operation.answered));
+    let txn = if has_results {
         &operation.answered
     } else {
         &operation.asked
     };
-    if known && !operation.asked.is_nil() && !are_alike(&operation.asked, &operation.answered) {
-        let what = "other steps than were asked for";
+    if has_results && !operation.asked.is_nil() && !are_alike(&operation.asked, txn) {
+        let what = format!(
+            "the steps differ from those of the invocation in line {}",
+            operation.line
+        );
         return Err(InputError::at(operation.end_line, what));
     }
-    if name != "txn" {
-        return Err(unknown_function(name, operation, "txn"));
-    }
-    let Some(list) = txn.elements() else {
-        let what = format!("'{txn}' is no list of steps");
+    let Some(list) = txn.elements().filter(|_| !matches!(txn, Value::Set(_))) else {
+        let what = format!("'{txn}' is not a list of steps");
         return Err(InputError::at(operation.line, what));
     };
     let mut steps = Vec::with_capacity(list.len());
     for step in list {
         let parts = step.elements().unwrap_or(&[]);
         let [name, key, value] = parts else {
-            let what = format!("'{step}' is no step [function key value]");
+            let what = format!("'{step}' is not a step [function key value]");
             return Err(InputError::at(operation.line, what));
         };
         let key = keys.of(key.clone());
         match name.name().unwrap_or_default() {
+            "r" | "read" if known && !has_results => {
+                let what = "the completion lacks the results of the transaction's reads";
+                return Err(InputError::at(operation.end_line, what));
+            }
             "r" | "read" => {
                 // An operation with an unknown outcome has no read results, and nil may mean that no value was
                 // reported.
@@ -151,7 +173,7 @@ fn steps(
                     steps.push(Step::Cas(key, old, new));
                 }
                 None => {
-                    let what = format!("'{value}' is no pair [old new]");
+                    let what = format!("'{value}' is not a pair [old new]");
                     return Err(InputError::at(operation.line, what));
                 }
             },
@@ -167,25 +189,34 @@ fn steps(
     Ok(steps.into())
 }
 
-/// Returns whether two lists of steps apply the same functions to the same keys. Values may differ, because the
-/// invocation does not know the results of reads.
+/// Returns whether two lists of steps are equal, apart from the results of reads.
 fn are_alike(invoked: &Value, completed: &Value) -> bool {
     let (Some(invoked), Some(completed)) = (invoked.elements(), completed.elements()) else {
         return false;
     };
-    let alike = |(one, other): (&Value, &Value)| {
-        let (one, other) = (
-            one.elements().unwrap_or(&[]),
-            other.elements().unwrap_or(&[]),
-        );
-        one.len() == other.len()
-            && one
-                .iter()
-                .zip(other)
-                .take(2)
-                .all(|(one, other)| one == other)
+    let alike = |(one, other): (&Value, &Value)| match (one.elements(), other.elements()) {
+        (Some([f, key, value]), Some([other_f, other_key, other_value])) => {
+            f.name() == other_f.name() && key == other_key && (is_read(f) || value == other_value)
+        }
+        _ => one == other,
     };
     invoked.len() == completed.len() && invoked.iter().zip(completed).all(alike)
+}
+
+fn is_read(function: &Value) -> bool {
+    matches!(function.name(), Some("r" | "read"))
+}
+
+/// Counts the completed reads that returned nil.
+pub(super) fn nil_reads(operations: &Operations) -> usize {
+    let results = operations
+        .all
+        .iter()
+        .filter_map(|operation| operation.answered.elements());
+    results
+        .flatten()
+        .filter(|step| matches!(step.elements(), Some([f, _, Value::Nil]) if is_read(f)))
+        .count()
 }
 
 fn only_reads(steps: &[Step]) -> bool {

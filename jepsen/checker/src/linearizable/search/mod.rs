@@ -166,7 +166,7 @@ impl<M: Model> Search<'_, M> {
                         + heap_of(&configuration)
                         + heap(&choices)
                         + heap(&blocked);
-                    if !budget.take(1, bytes + self.model.grown()) {
+                    if !budget.take(1, bytes + self.model.grown()) || self.model.is_interrupted() {
                         return SearchResult::Exhausted;
                     }
                     stack.push(Frame {

@@ -2,8 +2,17 @@
 //! an empty queue.
 //!
 //! A dequeue with an unknown outcome may have removed whichever element was first.
+//!
+//! The search over queue contents is exponential, so it is used only if a value is enqueued more than once.
 
-use super::{Interner, Selected, argument, calls_of, took_effect, unknown_function};
+mod distinct;
+mod witness;
+
+pub(crate) use distinct::DistinctQueue;
+pub(crate) use witness::Witness;
+
+use super::arguments::{read_result, update_argument};
+use super::{Interner, Selected, calls_of, invalid_initial, unknown_function};
 use crate::history::{InputError, Operations, Value};
 use crate::model::{Call, Class, Model, State};
 use std::sync::Arc;
@@ -17,32 +26,56 @@ enum Kind {
 }
 
 pub struct Queue {
+    /// The number of distinct values.
+    values: usize,
     classes: Vec<Kind>,
     states: Interner<Arc<[u32]>>,
     contents: Vec<Arc<[u32]>>,
     new_bytes: usize,
 }
 
-pub fn queue(operations: &Operations, part: &[Selected]) -> Result<(Queue, Vec<Call>), InputError> {
+pub fn queue(
+    operations: &Operations,
+    part: &[Selected],
+    initial: Option<&Value>,
+) -> Result<(Queue, Vec<Call>), InputError> {
     let mut values: Interner<Value> = Interner::default();
+    let start: Arc<[u32]> = match initial {
+        None => Arc::from([]),
+        Some(Value::List(list)) if !list.iter().any(means_empty) => {
+            list.iter().map(|value| values.of(value.clone())).collect()
+        }
+        Some(other) => return Err(invalid_initial(other, "a list without nil or :empty")),
+    };
     let calls = calls_of(operations, part, |name, operation| match name {
-        "enqueue" => Ok(Some(Kind::Enqueue(values.of(argument(operation)?.clone())))),
-        "dequeue" if !took_effect(operation) => Ok(Some(Kind::DequeueAny)),
-        "dequeue" => Ok(Some(match &operation.answered {
-            Value::Nil => Kind::FoundEmpty,
-            Value::Keyword(name) if &**name == "empty" => Kind::FoundEmpty,
-            value => Kind::Dequeue(values.of(value.clone())),
+        "enqueue" => match update_argument(operation)? {
+            value if means_empty(value) => {
+                let what =
+                    format!("{value} cannot be enqueued, because it stands for an empty queue");
+                Err(InputError::at(operation.line, what))
+            }
+            value => Ok(Some(Kind::Enqueue(values.of(value.clone())))),
+        },
+        "dequeue" => Ok(Some(match read_result(operation)? {
+            None => Kind::DequeueAny,
+            Some(value) if means_empty(value) => Kind::FoundEmpty,
+            Some(value) => Kind::Dequeue(values.of(value.clone())),
         })),
         _ => Err(unknown_function(name, operation, "enqueue, dequeue")),
     })?;
     let mut queue = Queue {
+        values: values.len(),
         classes: calls.classes,
         states: Interner::default(),
         contents: Vec::new(),
         new_bytes: 0,
     };
-    queue.state(Arc::from([]));
+    queue.state(start);
     Ok((queue, calls.calls))
+}
+
+fn means_empty(value: &Value) -> bool {
+    value.is_nil() || matches!(value, Value::Keyword(name) if &**name == "empty")
 }
 
 impl Queue {

@@ -1,4 +1,4 @@
-//! Parses a duration from the command line of simulated and live runs: 90s, 5m, 1h.
+//! Parses a duration from the command line: 500ms, 90s, 5m, 1h.
 
 use std::time::Duration;
 
