@@ -166,7 +166,7 @@ fn steps(
             }
             "check" => steps.push(Step::Read(key, contents.value(value))),
             "w" | "write" => steps.push(Step::Write(key, contents.value(value))),
-            "append" => steps.push(Step::Append(key, contents.value(value))),
+            "append" => steps.push(Step::Append(key, contents.plain(value))),
             "cas" => match value.pair() {
                 Some((old, new)) => {
                     let (old, new) = (contents.value(old), contents.value(new));
