@@ -1,12 +1,18 @@
 //! Checks that all replicas have the same content at the end. Each replica has a `final-read`, which returns a map, a
 //! list or any other value.
 //!
-//! The replica is named by the operation's key, else by its argument, else by its process. A result may be a pair
-//! `[copy content]`. Each replica's last result counts, and other functions are ignored. If a replica never responded,
-//! the verdict is unknown.
+//! The replica is named by the operation's key, else by its argument, else by its process. If the argument names it, the
+//! results may be pairs `[replica content]`, either all of them or none. Each replica's last successful read counts.
+//!
+//! Operations of other functions are the workload, and the figure `workload_operations` counts them. Only their times
+//! are checked: one that is invoked or acknowledged during the final reads is refused, because the reads are then not
+//! final. Operations with unknown outcomes must have settled before the final reads.
+//!
+//! The verdict is unknown if fewer than two replicas were read, if one never responded, or if all are empty.
 
 use super::CheckResult;
 use super::report::Report;
+use crate::fields::{as_list, replica};
 use crate::history::{InputError, Operation, Operations, Outcome, Value};
 use rustc_hash::FxHashMap;
 use std::collections::BTreeMap;
@@ -24,17 +30,22 @@ struct FinalRead<'a> {
 pub fn convergence(operations: &Operations) -> Result<CheckResult, InputError> {
     let mut report = Report::new(&[DIVERGED]);
     let mut copies: BTreeMap<Value, Option<FinalRead>> = BTreeMap::new();
-    for (index, operation) in operations.all.iter().enumerate() {
-        if operations.name(operation) != "final-read" {
-            continue;
-        }
-        let (name, content) = name_and_content(operation);
+    let (reads, workload): (Vec<_>, Vec<_>) = (0..)
+        .zip(&operations.all)
+        .partition(|(_, operation)| operations.name(operation) == "final-read");
+    // A content can look like a pair by chance, as `[1 2]` does at replica 1. So one decision covers all reads.
+    let mut successful = reads.iter().filter(|(_, read)| read.outcome == Outcome::Ok);
+    let all_paired = successful.all(|(_, read)| paired_content(read).is_some());
+    for (index, operation) in reads {
+        let name = replica(operation)?
+            .cloned()
+            .unwrap_or(Value::Int(operation.process));
         let copy = copies.entry(name).or_default();
         if operation.outcome == Outcome::Ok {
             report.count(operation);
             *copy = Some(FinalRead {
-                index: index as u32,
-                content,
+                index,
+                content: content(operation, all_paired)?,
             });
         }
     }
@@ -43,31 +54,68 @@ pub fn convergence(operations: &Operations) -> Result<CheckResult, InputError> {
         .iter()
         .filter_map(|(name, copy)| copy.as_ref().map(|copy| (name, copy)))
         .collect();
+    if let Some(first) = responded.iter().map(|(_, read)| read.index).min() {
+        require_finished(&workload, &operations.all[first as usize], operations)?;
+    }
+    report.figure("workload_operations", workload.len() as u64);
     let contents = compare(&responded, operations, &mut report);
     report.figure("copies", copies.len() as u64);
     report.figure("contents", contents as u64);
     let unknown_reason = match (responded.len(), silent) {
         (0 | 1, _) => Some("fewer than two copies were read at the end".to_string()),
-        (_, 0) => None,
+        (_, 0) => is_empty(responded[0].1.content).then(|| "all copies are empty".to_string()),
         _ => Some(format!("copies that were not read at the end: {silent}")),
     };
     Ok(report.result_unless(unknown_reason))
 }
 
-fn name_and_content(operation: &Operation) -> (Value, &Value) {
-    let answered = &operation.answered;
-    if let Some(key) = &operation.key {
-        return (key.clone(), answered);
+/// Returns the content of a result `[replica content]` that repeats the replica of the argument.
+fn paired_content(read: &Operation) -> Option<&Value> {
+    match (replica(read), as_list(&read.answered)?) {
+        (Ok(Some(name)), [same, content]) if read.key.is_none() && same == name => Some(content),
+        _ => None,
     }
-    // A harness without a key field writes a pair, whose second element is nil in the invocation.
-    let (name, is_paired) = match (&operation.asked, operation.asked.pair()) {
-        (_, Some((name, Value::Nil))) => (name.clone(), true),
-        (Value::Nil, _) => (Value::Int(operation.process), false),
-        (name, _) => (name.clone(), true),
-    };
-    match answered.pair() {
-        Some((same, content)) if is_paired && *same == name => (name, content),
-        _ => (name, answered),
+}
+
+fn content(read: &Operation, all_paired: bool) -> Result<&Value, InputError> {
+    if !all_paired && !matches!(as_list(&read.asked), Some([_, Value::Nil])) {
+        return Ok(&read.answered);
+    }
+    paired_content(read).ok_or_else(|| {
+        InputError::at(
+            read.end_line,
+            "the result is not [replica content] with the replica of the invocation",
+        )
+    })
+}
+
+/// Refuses workload operations that are invoked or acknowledged after the first final read began.
+fn require_finished(
+    workload: &[(u32, &Operation)],
+    first_read: &Operation,
+    operations: &Operations,
+) -> Result<(), InputError> {
+    let late = workload
+        .iter()
+        .find(|(_, operation)| match operation.outcome {
+            Outcome::Ok => operation.ended > first_read.invoked,
+            Outcome::Unknown => operation.invoked > first_read.invoked,
+            Outcome::Failed => false,
+        });
+    let Some((_, late)) = late else { return Ok(()) };
+    let what = format!(
+        "the function '{}' must end before the final-read of line {} begins",
+        operations.name(late),
+        first_read.line
+    );
+    Err(InputError::at(late.line, what))
+}
+
+fn is_empty(content: &Value) -> bool {
+    match content {
+        Value::Nil => true,
+        Value::Map(entries) => entries.is_empty(),
+        other => other.elements().is_some_and(<[Value]>::is_empty),
     }
 }
 

@@ -2,21 +2,27 @@
 //! `request` of an id, where ok means acknowledged, and `seen` or `read`, which return the ids in the order of the log
 //! or of a replica.
 //!
-//! The replica is the operation's key, in its own field or as the first element of a pair `[copy ids]`. A request may
-//! be retried under its id. The findings are: an id *twice* in one read; an *unexpected* id, which had not been sent
-//! yet or whose attempts all failed; an id *missing* from a final read although it was acknowledged before; and
-//! *reordered* ids, whose orders in the reads are incompatible. A set has no order, so only the other checks apply to
-//! it.
+//! The replica is the read's key, its argument, or the first element of a result `[replica ids]`. A result of nil is an
+//! empty log. A request may be retried under its id. A replica may lag until the end: its last read is *final* if it
+//! began after the last id was acknowledged.
 //!
-//! A replica may lag until the end. Its last read is final if it began after the last acknowledgement. If no read is
-//! that late, the very last read is used, and requests acknowledged after it began are not checked.
+//! The property holds if there is one log of distinct ids such that:
+//!
+//! - every read is a subsequence of the log (otherwise *twice* or *reordered*);
+//! - each id in a read has an attempt that began before the read ended and did not fail (*unexpected*);
+//! - every final read is a prefix of the log, and has all acknowledged ids (*missing*).
+//!
+//! A read that returns a set has no order, and need not be a prefix. The log's order may differ from the order of the
+//! requests. The verdict is unknown if no request was acknowledged, or if a replica has no final read.
 
 use super::CheckResult;
 use super::graph::{Edge, Graph, Paths};
-use super::models::{argument, unknown_function};
+use super::models::unknown_function;
 use super::report::{Report, elements};
+use crate::fields::{as_list, replica, require_no_key, update_argument};
 use crate::history::{InputError, NEVER, Operation, Operations, Outcome, Value};
 use rustc_hash::{FxHashMap, FxHashSet};
+use std::collections::BTreeMap;
 
 const MISSING: &str = "missing";
 const TWICE: &str = "twice";
@@ -46,6 +52,8 @@ struct Log<'a> {
     ids: Vec<&'a Value>,
     requests: Vec<Request>,
     reads: Vec<Read<'a>>,
+    /// The index in `reads` of each replica's last read, or `None` if the replica never responded.
+    last_reads: BTreeMap<Option<&'a Value>, Option<usize>>,
 }
 
 pub fn exactly_once(operations: &Operations) -> Result<CheckResult, InputError> {
@@ -55,11 +63,17 @@ pub fn exactly_once(operations: &Operations) -> Result<CheckResult, InputError> 
         log.find_impossible(read, operations, &mut report);
     }
     let finals = log.final_reads(operations);
-    let mut unchecked = 0;
+    let order = log.order();
     for read in &finals {
-        unchecked += log.find_missing(read, operations, &mut report);
+        log.find_missing(read, operations, &mut report);
     }
-    log.find_reordered(operations, &mut report);
+    log.find_skipped(&finals, &order, operations, &mut report);
+    log.find_reordered(&order, operations, &mut report);
+    let last_read = log
+        .reads
+        .last()
+        .map_or(NEVER, |read| operations.all[read.index as usize].invoked);
+    let unchecked = log.acknowledgements().filter(|at| *at > last_read).count() as u64;
     report.figure(
         "requests",
         log.requests.iter().filter(|r| r.was_requested).count() as u64,
@@ -67,7 +81,16 @@ pub fn exactly_once(operations: &Operations) -> Result<CheckResult, InputError> 
     report.figure("reads", log.reads.len() as u64);
     report.figure("final_reads", finals.len() as u64);
     report.figure("acknowledged_after_the_final_read", unchecked);
-    let unknown_reason = log.reads.is_empty().then(|| "no log was read".to_string());
+    let unknown_reason = match log.last_reads.len() - finals.len() {
+        _ if log.reads.is_empty() => Some("no log was read".to_string()),
+        _ if log.acknowledgements().next().is_none() => {
+            Some("no request was acknowledged".to_string())
+        }
+        0 => None,
+        unread => Some(format!(
+            "replicas that were not read after the last acknowledgement: {unread}"
+        )),
+    };
     Ok(report.result_unless(unknown_reason))
 }
 
@@ -77,13 +100,17 @@ impl<'a> Log<'a> {
         for (index, operation) in operations.all.iter().enumerate() {
             match operations.name(operation) {
                 "request" => {
-                    log.on_request(index as u32, argument(operation)?, operation);
+                    require_no_key(operation)?;
+                    log.on_request(index as u32, update_argument(operation)?, operation);
                     if operation.outcome == Outcome::Failed {
                         continue;
                     }
                 }
                 "seen" | "read" => {
-                    if operation.outcome != Outcome::Ok || operation.answered.is_nil() {
+                    if let Some(copy) = replica(operation)? {
+                        log.last_reads.entry(Some(copy)).or_default();
+                    }
+                    if operation.outcome != Outcome::Ok {
                         continue;
                     }
                     log.on_read(index as u32, operation)?;
@@ -121,16 +148,31 @@ impl<'a> Log<'a> {
 
     fn on_read(&mut self, index: u32, operation: &'a Operation) -> Result<(), InputError> {
         let answered = &operation.answered;
-        let (copy, ids) = match (&operation.key, answered.pair()) {
-            (Some(key), _) => (Some(key), answered),
-            // This is a `[copy ids]` pair and not a list of two ids, because only the second element is a list.
-            (None, Some((copy, ids))) if ids.elements().is_some() && copy.elements().is_none() => {
+        let named = replica(operation)?;
+        let (copy, ids) = match as_list(answered) {
+            // This is a `[replica ids]` pair and not a list of two ids, because only the second element is a list.
+            Some([copy, ids])
+                if (ids.is_nil() || ids.elements().is_some())
+                    && copy.elements().is_none()
+                    && operation.key.is_none() =>
+            {
                 (Some(copy), ids)
             }
-            _ => (None, answered),
+            _ => (named, answered),
         };
-        let in_order = !matches!(ids, Value::Set(_));
-        let ids = elements(ids, operation)?;
+        if named.is_some() && named != copy {
+            return Err(InputError::at(
+                operation.end_line,
+                "the result names a different replica than the invocation",
+            ));
+        }
+        self.last_reads.insert(copy, Some(self.reads.len()));
+        let in_order = as_list(ids).is_some();
+        let ids = if ids.is_nil() {
+            &[]
+        } else {
+            elements(ids, operation)?
+        };
         let ids = ids.iter().map(|id| self.number(id)).collect();
         self.reads.push(Read {
             index,
@@ -170,37 +212,34 @@ impl<'a> Log<'a> {
         }
     }
 
-    fn final_reads(&self, operations: &Operations) -> Vec<&Read<'a>> {
-        let acknowledged = self.requests.iter().filter_map(|r| r.acknowledged);
-        let last = acknowledged.map(|(_, at)| at).max();
-        let late = |read: &Read| {
-            let began = operations.all[read.index as usize].invoked;
-            last.is_none_or(|last| last < began)
-        };
-        let mut of_copies: FxHashMap<Option<&Value>, &Read> = FxHashMap::default();
-        for read in self.reads.iter().filter(|read| late(read)) {
-            of_copies.insert(read.copy, read);
-        }
-        let mut finals: Vec<&Read> = of_copies.into_values().collect();
-        finals.sort_by_key(|read| read.index);
-        if finals.is_empty() {
-            finals.extend(self.reads.last());
-        }
-        finals
+    /// Returns the event index of each id's first acknowledgement.
+    fn acknowledgements(&self) -> impl Iterator<Item = u32> {
+        self.requests
+            .iter()
+            .filter_map(|request| Some(request.acknowledged?.1))
     }
 
-    /// Reports missing requests. Returns how many were acknowledged too late for this read to cover them.
-    fn find_missing(&self, read: &Read, operations: &Operations, report: &mut Report) -> u64 {
+    fn final_reads(&self, operations: &Operations) -> Vec<&Read<'a>> {
+        let last = self.acknowledgements().max();
+        let reads = self
+            .last_reads
+            .values()
+            .flatten()
+            .map(|read| &self.reads[*read]);
+        reads
+            .filter(|read| last < Some(operations.all[read.index as usize].invoked))
+            .collect()
+    }
+
+    /// Reports the acknowledged requests that a final read lacks.
+    fn find_missing(&self, read: &Read, operations: &Operations, report: &mut Report) {
         let operation = &operations.all[read.index as usize];
         let present: FxHashSet<u32> = read.ids.iter().copied().collect();
-        let mut too_late = 0;
         for (number, request) in self.requests.iter().enumerate() {
-            let Some((by, at)) = request.acknowledged else {
+            let Some((by, _)) = request.acknowledged else {
                 continue;
             };
-            if at > operation.invoked {
-                too_late += 1;
-            } else if !present.contains(&(number as u32)) {
+            if !present.contains(&(number as u32)) {
                 report.found(MISSING, &[by, read.index], || {
                     format!(
                         "{} was acknowledged in line {} and is missing from {}",
@@ -211,12 +250,50 @@ impl<'a> Log<'a> {
                 });
             }
         }
-        too_late
     }
 
-    /// Reports cycles in the order of ids. All reads are checked together, because three reads can be incompatible
-    /// although any two are compatible.
-    fn find_reordered(&self, operations: &Operations, report: &mut Report) {
+    /// Reports unacknowledged requests that are in the log, and that a final read skips. A read may end before them.
+    fn find_skipped(
+        &self,
+        finals: &[&Read],
+        order: &[Edge],
+        operations: &Operations,
+        report: &mut Report,
+    ) {
+        let lists = || finals.iter().filter(|read| read.in_order);
+        let Some(longest) = lists().max_by_key(|read| read.ids.len()) else {
+            return;
+        };
+        let describe = |read: &Read| describe(read, &operations.all[read.index as usize]);
+        for read in lists() {
+            let present: FxHashSet<u32> = read.ids.iter().copied().collect();
+            let predecessors = order.iter().filter(|edge| present.contains(&edge.to));
+            let mut due: BTreeMap<u32, &Read> = predecessors
+                .map(|edge| (edge.from, &self.reads[edge.about as usize]))
+                .collect();
+            // The longest prefix of a log contains all other prefixes.
+            if read.index == longest.index {
+                due.extend(lists().flat_map(|other| other.ids.iter().map(|id| (*id, *other))));
+            }
+            for (number, other) in due {
+                if !present.contains(&number)
+                    && self.requests[number as usize].acknowledged.is_none()
+                {
+                    report.found(MISSING, &[other.index, read.index], || {
+                        let id = self.ids[number as usize];
+                        format!(
+                            "{} skips {id}, which {} shows",
+                            describe(read),
+                            describe(other)
+                        )
+                    });
+                }
+            }
+        }
+    }
+
+    /// Returns an edge for each pair of ids that are adjacent in a read, labelled with the first such read.
+    fn order(&self) -> Vec<Edge> {
         let mut edges = Vec::new();
         let mut known: FxHashSet<(u32, u32)> = FxHashSet::default();
         let mut last_read = vec![0_u32; self.ids.len()];
@@ -241,7 +318,13 @@ impl<'a> Log<'a> {
                 }
             }
         }
-        let graph = Graph::new(self.ids.len(), &edges);
+        edges
+    }
+
+    /// Reports cycles in the order of ids. All reads are checked together, because three reads can be incompatible
+    /// although any two are compatible.
+    fn find_reordered(&self, order: &[Edge], operations: &Operations, report: &mut Report) {
+        let graph = Graph::new(self.ids.len(), order);
         for cycle in Paths::default().cycles(&graph, 1) {
             let mut reads: Vec<u32> = cycle.iter().map(|edge| edge.about).collect();
             reads.sort_unstable();
@@ -339,7 +422,7 @@ mod tests {
 
     #[test]
     fn answers_must_agree_on_one_order() {
-        assert_eq!(then_seen(&["[:a [1 2 4]]", "[:b [4 1]]"]), ["reordered"]);
+        assert_eq!(then_seen(&["[:a [1 2 4]]", "[:b [4 1 2]]"]), ["reordered"]);
         assert_eq!(then_seen(&["[:a [1 4]]", "[:b #{4 1}]"]), [""; 0]);
         // Any two of these reads are compatible.
         let three = history(
@@ -351,7 +434,8 @@ mod tests {
              {:process 3 :type :invoke :f :seen :key :b}
              {:process 3 :type :ok :f :seen :key :b :value [2 3]}
              {:process 3 :type :invoke :f :seen :key :c}
-             {:process 3 :type :ok :f :seen :key :c :value [3 1]}",
+             {:process 3 :type :ok :f :seen :key :c :value [3 1]}
+             {:process 0 :type :ok :f :request}",
         );
         let checked = exactly_once(&three).unwrap();
         assert_eq!(names(&checked), ["reordered"]);
@@ -366,13 +450,13 @@ mod tests {
     }
 
     #[test]
-    fn a_request_acknowledged_after_the_last_read_began_is_not_checked() {
+    fn a_request_acknowledged_after_the_last_read_began_makes_the_verdict_unknown() {
         let text = "0 invoke read nil
                     1 invoke request 1
                     1 ok request 1
                     0 ok read []";
         let checked = check(text);
-        assert_eq!(names(&checked), [""; 0]);
+        assert!(matches!(checked.verdict, Verdict::Unknown(_)));
         assert_eq!(figure(&checked, "acknowledged_after_the_final_read"), 1);
         assert!(matches!(check(REQUESTS).verdict, Verdict::Unknown(_)));
     }

@@ -1,4 +1,4 @@
-//! Validates the fields of operations for the checkers of lists, sets, counters and accounts, so that a field that
+//! Validates the fields of operations for the checkers that do not search for a linearization, so that a field that
 //! could change the verdict is never ignored.
 
 use crate::history::{InputError, Operation, Operations, Outcome, Value};
@@ -65,6 +65,53 @@ pub(crate) fn read_result(operation: &Operation) -> Result<Option<&Value>, Input
         return Err(InputError::at(operation.line, what));
     }
     Ok((operation.outcome == Outcome::Ok).then_some(&operation.answered))
+}
+
+/// Refuses a key on a function that has none.
+pub(crate) fn require_no_key(operation: &Operation) -> Result<(), InputError> {
+    let Some(key) = &operation.key else {
+        return Ok(());
+    };
+    Err(InputError::at(
+        operation.line,
+        format!("this function takes no key, but has the key {key}"),
+    ))
+}
+
+/// Refuses an argument of a function that has none. Some recorders copy the result into the invocation.
+pub(crate) fn require_no_argument(operation: &Operation) -> Result<(), InputError> {
+    let argument = &operation.asked;
+    if argument.is_nil() || *argument == operation.answered {
+        return Ok(());
+    }
+    Err(InputError::at(
+        operation.line,
+        format!("this function takes no argument, but has the argument {argument}"),
+    ))
+}
+
+/// Returns the elements of a list. Unlike [`Value::elements`] it rejects a set, whose order is the parser's.
+pub(crate) fn as_list(value: &Value) -> Option<&[Value]> {
+    match value {
+        Value::List(elements) => Some(elements),
+        Value::Tagged(tagged) => as_list(&tagged.1),
+        _ => None,
+    }
+}
+
+/// Returns the replica that a read's invocation names: by its key, its argument, or the argument `[replica nil]`.
+pub(crate) fn replica(operation: &Operation) -> Result<Option<&Value>, InputError> {
+    if let Some(key) = &operation.key {
+        if operation.asked != *key {
+            require_no_argument(operation)?;
+        }
+        return Ok(Some(key));
+    }
+    match as_list(&operation.asked) {
+        Some([name, Value::Nil]) => Ok(Some(name)),
+        Some(_) => require_no_argument(operation).map(|()| None),
+        None => Ok(Some(&operation.asked).filter(|name| !name.is_nil())),
+    }
 }
 
 #[cfg(test)]

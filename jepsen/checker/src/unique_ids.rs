@@ -1,11 +1,14 @@
 //! Checks that no id is issued twice. The only operation is `generate`, which returns an id.
 //!
-//! Only successful responses count: an id that reached no client may be issued again. Source:
-//! jepsen.checker/unique-ids, github.com/jepsen-io/jepsen.
+//! Only successful responses count: an id that reached no client may be issued again. With fewer than two ids the
+//! verdict is unknown.
+//!
+//! Source: jepsen.checker/unique-ids, github.com/jepsen-io/jepsen.
 
 use super::CheckResult;
 use super::models::unknown_function;
 use super::report::Report;
+use crate::fields::{require_no_argument, require_one_key};
 use crate::history::{InputError, Operations, Outcome, Value};
 use rustc_hash::FxHashMap;
 use std::collections::hash_map::Entry;
@@ -13,6 +16,7 @@ use std::collections::hash_map::Entry;
 const DUPLICATED: &str = "duplicated";
 
 pub fn unique_ids(operations: &Operations) -> Result<CheckResult, InputError> {
+    require_one_key(operations)?;
     let mut report = Report::new(&[DUPLICATED]);
     let mut issued: FxHashMap<&Value, u32> = FxHashMap::default();
     let mut attempts = 0;
@@ -21,6 +25,7 @@ pub fn unique_ids(operations: &Operations) -> Result<CheckResult, InputError> {
         if name != "generate" {
             return Err(unknown_function(name, operation, "generate"));
         }
+        require_no_argument(operation)?;
         attempts += 1;
         if operation.outcome != Outcome::Ok {
             continue;
@@ -46,7 +51,8 @@ pub fn unique_ids(operations: &Operations) -> Result<CheckResult, InputError> {
     }
     report.figure("attempts", attempts);
     report.figure("ids", issued.len() as u64);
-    Ok(report.result())
+    Ok(report
+        .result_unless((issued.len() < 2).then(|| "fewer than two ids were issued".to_string())))
 }
 
 #[cfg(test)]
@@ -57,13 +63,15 @@ mod tests {
     const ONE: &str = "0 invoke generate nil
                        0 ok generate 5
                        1 invoke generate nil
-                       1 info generate 5\n";
+                       1 info generate 5
+                       0 invoke generate nil
+                       0 ok generate 6\n";
 
     #[test]
     fn an_id_may_be_given_once() {
         let checked = unique_ids(&operations_of(ONE)).unwrap();
         assert_eq!(names(&checked), [""; 0]);
-        assert_eq!(figure(&checked, "attempts"), 2);
+        assert_eq!(figure(&checked, "attempts"), 3);
         let again = ONE.to_string() + "2 invoke generate nil\n2 ok generate 5";
         assert_eq!(
             names(&unique_ids(&operations_of(&again)).unwrap()),
