@@ -3,18 +3,27 @@
 //!
 //! | function | argument | response |
 //! |---|---|---|
-//! | `write` of a key | a unique number | its revision |
+//! | `write` of a key | a value other than nil | its revision |
 //! | `delete` of a key | | its revision, or nil if the key did not exist |
-//! | `watch`, `follow` | | `[from to changes]`: the changes in this range in delivery order, each `[revision key value]`, with nil for a deletion |
+//! | `watch`, `follow` | optionally `[from to]` | `[from to changes]`: the changes in this range in delivery order, each `[revision key value]`, with nil for a deletion |
 //!
-//! A change is known from its response or from any watch that delivered it. So watches must also agree on writes with
-//! unknown outcomes.
+//! A watch covers all keys. The key of a `follow` is only the watcher's name.
+//!
+//! The property holds if there is one log such that:
+//!
+//! - it has each acknowledged change at its revision, each change with an unknown outcome at most once, and no others;
+//! - each change was invoked before any response reported it or a later change;
+//! - each watch delivers exactly the log from `from` to `to`, or to its last change if that is later.
+//!
+//! A `delete` that returns nil made no change. Whether its key existed is a property of the store, and is not checked.
+//! The verdict is unknown if no watch delivered a change.
 
 use super::CheckResult;
 use super::models::unknown_function;
 use super::report::Report;
+use crate::fields::{as_list, require_no_argument, require_no_key};
 use crate::history::{InputError, Operation, Operations, Outcome, Value};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 const MISSED: &str = "missed";
 const REPEATED: &str = "repeated";
@@ -36,27 +45,33 @@ struct WatchResult<'a> {
 
 struct KnownChanges<'a> {
     report: Report,
-    /// The writes and deletes that may have taken effect.
-    attempted: BTreeSet<Change<'a>>,
-    /// The changes by revision, each with the first operation that reported it.
+    operations: &'a [Operation],
+    /// The writes and deletes with unknown outcomes that have no revision yet, in invocation order.
+    pending: BTreeMap<Change<'a>, VecDeque<u32>>,
+    /// The operation that was acknowledged with each revision.
+    acknowledged: BTreeMap<i64, u32>,
+    /// The changes by revision, each with the operation whose response reported it first.
     changes: BTreeMap<i64, (Change<'a>, u32)>,
-    /// The revision of each write, with the first operation that reported it.
-    revisions: BTreeMap<Change<'a>, (i64, u32)>,
 }
 
 pub fn watches(operations: &Operations) -> Result<CheckResult, InputError> {
     let mut known = KnownChanges {
         report: Report::new(&[MISSED, REPEATED, REORDERED, DIFFERENT, INVENTED, RAN_TWICE]),
-        attempted: BTreeSet::new(),
+        operations: &operations.all,
+        pending: BTreeMap::new(),
+        acknowledged: BTreeMap::new(),
         changes: BTreeMap::new(),
-        revisions: BTreeMap::new(),
     };
     let mut results = Vec::new();
     for (number, operation) in (0..).zip(&operations.all) {
         match (operations.name(operation), operation.outcome) {
             ("write" | "delete", Outcome::Failed) => continue,
-            ("write" | "delete", _) => known.on_attempt(number, operation),
-            ("watch" | "follow", Outcome::Ok) => results.push(parse_watch(number, operation)?),
+            (name @ ("write" | "delete"), _) => known.on_attempt(number, name == "delete")?,
+            ("watch", Outcome::Ok) => {
+                require_no_key(operation)?;
+                results.push(parse_watch(number, operation)?);
+            }
+            ("follow", Outcome::Ok) => results.push(parse_watch(number, operation)?),
             ("watch" | "follow", _) => continue,
             (name, _) => {
                 return Err(unknown_function(
@@ -73,6 +88,7 @@ pub fn watches(operations: &Operations) -> Result<CheckResult, InputError> {
             known.on_reported(*revision, *change, watched.number);
         }
     }
+    known.check_origins();
     results
         .iter()
         .for_each(|watched| known.check_watch(watched));
@@ -85,36 +101,92 @@ pub fn watches(operations: &Operations) -> Result<CheckResult, InputError> {
 }
 
 impl<'a> KnownChanges<'a> {
-    fn on_attempt(&mut self, number: u32, operation: &'a Operation) {
-        let key = operation.key.as_ref().unwrap_or(&Value::Nil);
-        self.attempted.insert((key, &operation.asked));
-        if let Some(revision) = operation.answered.as_int() {
-            self.on_reported(revision, (key, &operation.asked), number);
+    fn on_attempt(&mut self, number: u32, is_delete: bool) -> Result<(), InputError> {
+        let operation = &self.operations[number as usize];
+        if operation.asked.is_nil() != is_delete {
+            return Err(InputError::at(
+                operation.line,
+                "a write needs a value, and a delete takes none",
+            ));
         }
+        let change = (
+            operation.key.as_ref().unwrap_or(&Value::Nil),
+            &operation.asked,
+        );
+        match (operation.outcome, &operation.answered) {
+            (Outcome::Unknown, _) => self.pending.entry(change).or_default().push_back(number),
+            (_, Value::Nil) if is_delete => {}
+            (_, &Value::Int(revision)) => {
+                match *self.acknowledged.entry(revision).or_insert(number) {
+                    first if first == number => self.on_reported(revision, change, number),
+                    first => self.report.found(DIFFERENT, &[first, number], || {
+                        format!("two changes were acknowledged with revision {revision}")
+                    }),
+                }
+            }
+            (_, other) => {
+                return Err(InputError::at(
+                    operation.end_line,
+                    format!("the result {other} is not a revision"),
+                ));
+            }
+        }
+        Ok(())
     }
 
     fn on_reported(&mut self, revision: i64, change: Change<'a>, number: u32) {
         let (key, value) = change;
-        if !self.attempted.contains(&change) {
-            self.report.found(INVENTED, &[number], || {
-                format!("revision {revision} sets key {key} to {value}, which no client wrote")
-            });
-        }
-        let (first, by) = *self.changes.entry(revision).or_insert((change, number));
-        if first != change {
-            self.report.found(DIFFERENT, &[by, number], || {
+        let (first, by) = self.changes.entry(revision).or_insert((change, number));
+        if *first != change {
+            self.report.found(DIFFERENT, &[*by, number], || {
                 let (first_key, first) = first;
                 format!("revision {revision} sets both key {first_key} to {first} and key {key} to {value}")
             });
+        } else if self.operations[number as usize].ended < self.operations[*by as usize].ended {
+            *by = number;
         }
-        if value.is_nil() {
-            return;
-        }
-        let (first, by) = *self.revisions.entry(change).or_insert((revision, number));
-        if first != revision {
-            self.report.found(RAN_TWICE, &[by, number], || {
-                format!("{value} was written once, and has the revisions {first} and {revision}")
-            });
+    }
+
+    /// Matches each revision to an operation that began in time to cause it. Of equal pending changes, the earliest
+    /// gets the lowest revision, whose deadline is the tightest.
+    fn check_origins(&mut self) {
+        let operation = |number: u32| &self.operations[number as usize];
+        let mut used: BTreeMap<Change, (i64, u32)> = self
+            .acknowledged
+            .iter()
+            .map(|(revision, by)| (self.changes[revision].0, (*revision, *by)))
+            .collect();
+        // The origin that was invoked last among the revisions so far.
+        let mut latest: Option<(u32, i64)> = None;
+        for (&revision, &(change, reporter)) in &self.changes {
+            let (key, value) = change;
+            let subject = || format!("revision {revision} sets key {key} to {value}");
+            let origin = self.acknowledged.get(&revision).copied();
+            let Some(origin) = origin.or_else(|| self.pending.get_mut(&change)?.pop_front()) else {
+                match used.get(&change) {
+                    Some((other, by)) => self.report.found(RAN_TWICE, &[*by, reporter], || {
+                        format!(
+                            "{}, which repeats the request of revision {other}",
+                            subject()
+                        )
+                    }),
+                    None => self.report.found(INVENTED, &[reporter], || {
+                        subject() + ", which no client wrote"
+                    }),
+                }
+                continue;
+            };
+            used.insert(change, (revision, origin));
+            latest = latest.max(Some((origin, revision)));
+            if let Some((late, lower)) = latest
+                && operation(late).invoked > operation(reporter).ended
+            {
+                let name = if late == origin { INVENTED } else { REORDERED };
+                self.report.found(name, &[reporter, late], || {
+                    let (reported, requested) = (operation(reporter).end_line, operation(late).line);
+                    format!("line {reported} reports revision {revision} before line {requested} requests the change of revision {lower}")
+                });
+            }
         }
     }
 
@@ -154,11 +226,21 @@ fn parse_watch(number: u32, operation: &Operation) -> Result<WatchResult<'_>, In
             "a watch must return [from to [[revision key value] ...]]",
         )
     };
-    let Some([Value::Int(from), Value::Int(to), changes]) = operation.answered.elements() else {
+    let Some([Value::Int(from), Value::Int(to), changes]) = as_list(&operation.answered) else {
         return Err(malformed());
     };
-    let changes = changes.elements().ok_or_else(malformed)?.iter();
-    let changes = changes.map(|change| match change.elements() {
+    match as_list(&operation.asked) {
+        Some([Value::Int(first), Value::Int(last)]) if first == from && last <= to => {}
+        Some([first, last]) => {
+            let what = format!(
+                "the watch requested revisions {first} to {last}, but returns {from} to {to}"
+            );
+            return Err(InputError::at(line, what));
+        }
+        _ => require_no_argument(operation)?,
+    }
+    let changes = as_list(changes).ok_or_else(malformed)?.iter();
+    let changes = changes.map(|change| match as_list(change) {
         Some([Value::Int(revision), key, value]) => Ok((*revision, (key, value))),
         _ => Err(malformed()),
     });

@@ -87,6 +87,7 @@ fn ordering_edges(key: &Key) -> Vec<Edge> {
             edge(seen, observed.value, after_read, observed.index);
         }
         match observed.is_write {
+            _ if !observed.acknowledged => {}
             true => *written = Some(observed.value),
             false => *seen = Some(observed.value),
         }

@@ -20,19 +20,25 @@
 //! `monotonic-reads` if reads of that one kind contradict them, and `session-order` if the cycle needs both kinds. Each
 //! contradiction is reported once, however many operations it involves.
 //!
-//! A value that no operation wrote is allowed, because it may be the initial state. A write with an unknown outcome
-//! gives its session no guarantee.
+//! A read is `unexpected` if the write of its value failed, or began after the read ended. A write with an unknown
+//! outcome gives its session no guarantee. But if it is read, it must be newer than what its session observed before.
+//!
+//! The verdict is unknown if a read returns a value that no operation wrote, which may be corrupt or older than the
+//! history. It is also unknown if no session reads a key after observing a value of it, since no read can be stale then.
 //!
 //! Source: Terry et al., "Session Guarantees for Weakly Consistent Replicated Data" (PDIS 1994).
 
 mod by_order;
+mod by_version;
 
 use super::CheckResult;
 use super::models::{keyed, unknown_function};
 use super::report::Report;
+use crate::fields::confirms;
 use crate::history::{InputError, Operation, Operations, Outcome, Value};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use std::collections::BTreeMap;
+use std::mem::discriminant;
 
 const READ_YOUR_WRITES: &str = "read-your-writes";
 const MONOTONIC_READS: &str = "monotonic-reads";
@@ -40,8 +46,10 @@ const MONOTONIC_WRITES: &str = "monotonic-writes";
 const WRITES_FOLLOW_READS: &str = "writes-follow-reads";
 const SESSION_ORDER: &str = "session-order";
 const ONE_VERSION_TWICE: &str = "one-version-twice";
+const UNEXPECTED: &str = "unexpected";
 
 const FINDINGS: &[&str] = &[
+    UNEXPECTED,
     ONE_VERSION_TWICE,
     READ_YOUR_WRITES,
     MONOTONIC_READS,
@@ -50,11 +58,13 @@ const FINDINGS: &[&str] = &[
     SESSION_ORDER,
 ];
 
-/// An operation from which its session learned a value.
+/// A read or write that took effect.
 struct Observation {
     index: u32,
     process: i64,
     is_write: bool,
+    /// Whether the session got the response. Only then does the operation constrain the session's later ones.
+    acknowledged: bool,
     /// Index into `Key::values`; 0 is nil.
     value: usize,
 }
@@ -67,8 +77,10 @@ struct Key {
     values: Vec<Value>,
     /// The version of each value, if known. Nil has none.
     versions: Vec<Option<Value>>,
-    /// The history line of each write, by value index.
-    write_lines: FxHashMap<usize, u64>,
+    /// The index of each value's write. A failed write gives way to its retry.
+    writes: FxHashMap<usize, u32>,
+    /// The first version seen. All others must be comparable with it.
+    first_version: Option<Value>,
 }
 
 pub fn sessions(operations: &Operations) -> Result<CheckResult, InputError> {
@@ -82,60 +94,94 @@ pub fn sessions(operations: &Operations) -> Result<CheckResult, InputError> {
         };
         let (key, argument, response) = keyed(operation)?;
         let key = keys.entry(key).or_default();
-        if operation.outcome == Outcome::Failed {
-            continue;
-        }
         if is_write {
-            report.count(operation);
-            key.on_write(index as u32, operation, argument, response, &mut report)?;
+            key.on_write(index as u32, operations, argument, response, &mut report)?;
+        } else if !argument.is_nil() && argument != response {
+            return Err(InputError::at(
+                operation.line,
+                "a read takes no argument besides its key",
+            ));
         } else if operation.outcome == Outcome::Ok {
-            report.count(operation);
-            key.on_read(index as u32, operation, response, &mut report);
+            let (value, version) = with_version(response);
+            let value = key.intern(value);
+            key.observe(index as u32, operation, false, value, version, &mut report)?;
         }
     }
-    let mut by_version = 0;
-    for (name, key) in &keys {
-        find_shared_versions(name, key, &mut report);
+    let (mut by_version, mut unknown_reason) = (0, None);
+    for (name, key) in &mut keys {
+        key.drop_unseen_writes();
+        unknown_reason = unknown_reason.or(check_origins(name, key, operations, &mut report));
+        by_version::find_shared_versions(name, key, &mut report);
         if key.has_versions() {
             by_version += 1;
-            check_by_version(name, key, operations, &mut report);
+            by_version::check(name, key, operations, &mut report);
         } else {
             by_order::check(name, key, operations, &mut report);
         }
     }
     report.figure("keys", keys.len() as u64);
     report.figure("keys_by_version", by_version);
-    Ok(report.result())
+    if !keys.values().any(Key::has_constrained_read) {
+        unknown_reason.get_or_insert(
+            "no session read a key after it had observed a value of that key".to_string(),
+        );
+    }
+    Ok(report.result_unless(unknown_reason))
 }
 
 impl Key {
     fn on_write(
         &mut self,
         index: u32,
-        operation: &Operation,
+        operations: &Operations,
         argument: Value,
         response: Value,
         report: &mut Report,
     ) -> Result<(), InputError> {
-        let (_, version) = with_version(response);
-        let value = self.intern(with_version(argument).0);
-        if let Some(before) = self.write_lines.insert(value, operation.line) {
+        let operation = &operations.all[index as usize];
+        let (value, version) = written_value(operation, argument, response)?;
+        let value = self.intern(value);
+        if operation.outcome == Outcome::Failed {
+            self.writes.entry(value).or_insert(index);
+            return Ok(());
+        }
+        let before = self
+            .writes
+            .insert(value, index)
+            .map(|before| &operations.all[before as usize]);
+        if let Some(before) = before.filter(|before| before.outcome != Outcome::Failed) {
             let message = format!(
-                "{} was already written in line {before}: written values must be unique",
-                self.values[value]
+                "{} was already written in line {}: written values must be unique",
+                self.values[value], before.line
             );
             return Err(InputError::at(operation.line, message));
         }
-        if operation.outcome == Outcome::Ok {
-            self.observe(index, operation, true, value, version, report);
-        }
-        Ok(())
+        self.observe(index, operation, true, value, version, report)
     }
 
-    fn on_read(&mut self, index: u32, operation: &Operation, response: Value, report: &mut Report) {
-        let (value, version) = with_version(response);
-        let value = self.intern(value);
-        self.observe(index, operation, false, value, version, report);
+    /// Removes the writes with unknown outcomes that no read returned. They may never have taken effect.
+    fn drop_unseen_writes(&mut self) {
+        let acknowledged = self
+            .observations
+            .iter()
+            .filter(|observed| observed.acknowledged);
+        let seen: FxHashSet<usize> = acknowledged.map(|observed| observed.value).collect();
+        self.observations
+            .retain(|observed| seen.contains(&observed.value));
+    }
+
+    /// Whether some session read the key after it had observed a value.
+    fn has_constrained_read(&self) -> bool {
+        let mut sessions = FxHashSet::default();
+        for observed in &self.observations {
+            if !observed.is_write && sessions.contains(&observed.process) {
+                return true;
+            }
+            if observed.acknowledged && observed.value != 0 {
+                sessions.insert(observed.process);
+            }
+        }
+        false
     }
 
     /// Whether every observed value has a version. Unobserved values need none: a write whose response was lost has no
@@ -171,17 +217,27 @@ impl Key {
         value: usize,
         version: Option<Value>,
         report: &mut Report,
-    ) {
+    ) -> Result<(), InputError> {
+        report.count(operation);
+        let acknowledged = operation.outcome == Outcome::Ok;
         self.observations.push(Observation {
             index,
             process: operation.process,
             is_write,
+            acknowledged,
             value,
         });
         // The version of a missing value (nil) carries no information.
-        let Some(version) = version.filter(|_| value != 0) else {
-            return;
+        let Some(version) = version.filter(|_| value != 0 && acknowledged) else {
+            return Ok(());
         };
+        let first = self.first_version.get_or_insert_with(|| version.clone());
+        if discriminant(first) != discriminant(&version) {
+            return Err(InputError::at(
+                operation.end_line,
+                format!("the versions {first} and {version} cannot be compared"),
+            ));
+        }
         match &self.versions[value] {
             None => self.versions[value] = Some(version),
             Some(known) if *known == version => {}
@@ -192,7 +248,77 @@ impl Key {
                 )
             }),
         }
+        Ok(())
     }
+}
+
+/// Returns a write's value and version. The argument and the response may each have them, and must then agree.
+fn written_value(
+    operation: &Operation,
+    argument: Value,
+    response: Value,
+) -> Result<(Value, Option<Value>), InputError> {
+    let ((sent, sent_version), (returned, version)) =
+        (with_version(argument), with_version(response));
+    let value = if sent.is_nil() {
+        returned.clone()
+    } else {
+        sent
+    };
+    if value.is_nil() && operation.outcome != Outcome::Failed {
+        return Err(InputError::at(
+            operation.line,
+            "a write needs a value other than nil",
+        ));
+    }
+    let version = version.or(sent_version.clone());
+    if (returned != value && !confirms(&returned))
+        || (sent_version.is_some() && sent_version != version)
+    {
+        let what = format!(
+            "the result {} does not match the argument {}: a write returns its value or [value version]",
+            operation.answered, operation.asked
+        );
+        return Err(InputError::at(operation.end_line, what));
+    }
+    Ok((value, version))
+}
+
+/// Reports reads of failed and future writes. Returns a description of the first read whose value has no write.
+fn check_origins(
+    name: &Value,
+    key: &Key,
+    operations: &Operations,
+    report: &mut Report,
+) -> Option<String> {
+    let mut unwritten = None;
+    for observed in key
+        .observations
+        .iter()
+        .filter(|observed| !observed.is_write && observed.value != 0)
+    {
+        let (read, value) = (
+            &operations.all[observed.index as usize],
+            &key.values[observed.value],
+        );
+        let subject = || format!("line {} reads {value} from key {name}", read.end_line);
+        let Some(&index) = key.writes.get(&observed.value) else {
+            unwritten.get_or_insert_with(|| {
+                subject() + ", which no operation wrote; record initial values as writes"
+            });
+            continue;
+        };
+        let write = &operations.all[index as usize];
+        let why = match write.outcome {
+            Outcome::Failed => "failed",
+            _ if write.invoked > read.ended => "began later",
+            _ => continue,
+        };
+        report.found(UNEXPECTED, &[index, observed.index], || {
+            format!("{}, but its write in line {} {why}", subject(), write.line)
+        });
+    }
+    unwritten
 }
 
 /// Splits `[value version]`. The second element counts as a version if it is a number or a list of numbers.
@@ -208,82 +334,6 @@ fn with_version(response: Value) -> (Value, Option<Value>) {
             (parts.next().unwrap_or_default(), parts.next())
         }
         response => (response, None),
-    }
-}
-
-/// The newest versions of a key that a session has written and read, each with the index of the operation.
-#[derive(Clone, Copy, Default)]
-struct Newest<'a> {
-    written: Option<(&'a Value, u32)>,
-    seen: Option<(&'a Value, u32)>,
-}
-
-fn check_by_version(name: &Value, key: &Key, operations: &Operations, report: &mut Report) {
-    let mut newest: FxHashMap<i64, Newest> = FxHashMap::default();
-    for observed in &key.observations {
-        let newest = newest.entry(observed.process).or_default();
-        // Nil is older than all versions.
-        let version = key.versions[observed.value].as_ref();
-        let guarantees = match observed.is_write {
-            true => [
-                (MONOTONIC_WRITES, newest.written, "had written"),
-                (WRITES_FOLLOW_READS, newest.seen, "had seen"),
-            ],
-            false => [
-                (READ_YOUR_WRITES, newest.written, "had written"),
-                (MONOTONIC_READS, newest.seen, "had seen"),
-            ],
-        };
-        for (guarantee, earlier, did) in guarantees {
-            let Some((older, by)) = earlier else {
-                continue;
-            };
-            // A read may return the same version again, but a write must produce a newer one.
-            let holds = match observed.is_write {
-                true => version > Some(older),
-                false => version >= Some(older),
-            };
-            if !holds {
-                report.found(guarantee, &[by, observed.index], || {
-                    let line = |index: u32| operations.all[index as usize].line;
-                    let verb = if observed.is_write { "wrote" } else { "saw" };
-                    let version = version.unwrap_or(&Value::Nil);
-                    format!(
-                        "process {} {did} version {older} of key {name} (line {}) and then {verb} {} of version {version} \
-                         (line {})",
-                        observed.process,
-                        line(by),
-                        key.values[observed.value],
-                        line(observed.index)
-                    )
-                });
-            }
-        }
-        let slot = match observed.is_write {
-            true => &mut newest.written,
-            false => &mut newest.seen,
-        };
-        if version > slot.map(|(version, _)| version) {
-            *slot = version.map(|version| (version, observed.index));
-        }
-    }
-}
-
-fn find_shared_versions(name: &Value, key: &Key, report: &mut Report) {
-    let mut value_by_version: FxHashMap<&Value, usize> = FxHashMap::default();
-    for (number, version) in key.versions.iter().enumerate() {
-        let Some(version) = version else { continue };
-        let first = *value_by_version.entry(version).or_insert(number);
-        if first != number {
-            let observed = key.observations.iter();
-            let involved =
-                observed.filter(|observed| observed.value == first || observed.value == number);
-            let involved: Vec<u32> = involved.map(|observed| observed.index).take(4).collect();
-            report.found(ONE_VERSION_TWICE, &involved, || {
-                let (one, other) = (&key.values[first], &key.values[number]);
-                format!("{one} and {other} of key {name} both have version {version}")
-            });
-        }
     }
 }
 
@@ -352,7 +402,7 @@ mod tests {
             assert_eq!(names(&checked), [expected], "{text}");
             assert_eq!(figure(&checked, "keys_by_version"), 1);
         }
-        let fine = "0 write x 1 [1 [1 5]]\n0 read x nil [1 [1 5]]\n0 read x nil [2 [2 0]]\n0 write x 3 [3 [2 1]]";
+        let fine = "1 write x 2 2\n0 write x 1 [1 [1 5]]\n0 read x nil [1 [1 5]]\n0 read x nil [2 [2 0]]\n0 write x 3 [3 [2 1]]";
         assert_eq!(names(&check(fine)), [""; 0]);
     }
 
@@ -390,11 +440,7 @@ mod tests {
                 "monotonic-reads",
             ),
             (
-                "0 read x nil 2\n0 write x 1 1\n1 read x nil 1\n1 write x 2 2",
-                "writes-follow-reads",
-            ),
-            (
-                "0 write x 1 1\n0 read x nil 2\n1 write x 2 2\n1 read x nil 1",
+                "0 write x 1 1\n1 write x 2 2\n0 read x nil 2\n1 read x nil 1",
                 "read-your-writes",
             ),
             (
@@ -413,6 +459,8 @@ mod tests {
                     0 write x 1 [1 5]
                     0 write x 2 [2 4]";
         assert_eq!(names(&check(text)), ["monotonic-writes"]);
+        let text = "1 read x nil 3\n0 read x nil [1 5]\n0 write x 2 [2 4]";
+        assert_eq!(names(&check(text)), ["writes-follow-reads"]);
     }
 
     #[test]
@@ -437,10 +485,12 @@ mod tests {
                     0 invoke write [x 2]
                     0 fail write [x 2]
                     0 invoke read [x nil]
+                    0 ok read [x 1]
+                    0 invoke read [x nil]
                     0 ok read [x 1]";
         let checked = sessions(&operations_of(text)).unwrap();
         assert_eq!(names(&checked), [""; 0]);
-        assert_eq!((checked.operations, checked.unknown), (3, 1));
+        assert_eq!((checked.operations, checked.unknown), (4, 1));
     }
 
     #[test]
