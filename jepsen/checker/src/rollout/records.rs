@@ -2,6 +2,7 @@
 //! *note* records a state that a subscriber passed to its application, or that the application accepted or refused. A
 //! subscriber's *scope* is the set of key prefixes that it mirrors.
 
+use crate::fields::as_list;
 use crate::history::{InputError, Operation, Value};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,6 +31,7 @@ pub struct Subscriber<'a> {
     pub notifications: Vec<Notification<'a>>,
 }
 
+#[derive(PartialEq)]
 pub struct Notification<'a> {
     pub kind: NotificationKind,
     /// The version of the subscriber's newest committed state at that time.
@@ -65,7 +67,12 @@ pub fn changes<'a>(value: &'a Value, operation: &Operation) -> Result<Changes<'a
             value => Ok((key, Some(value.as_int().ok_or_else(unusable)?))),
         }
     });
-    changes.collect()
+    let changes: Changes = changes.collect::<Result<_, _>>()?;
+    // A keyword and a string can name the same key.
+    if changes.len() < pairs.len() {
+        return Err(unusable());
+    }
+    Ok(changes)
 }
 
 impl<'a> Log<'a> {
@@ -91,6 +98,13 @@ impl<'a> Log<'a> {
         Ok(log)
     }
 
+    /// Returns whether the key existed just before `version`.
+    pub fn existed_before(&self, key: &str, version: Version) -> bool {
+        let values = self.keys.get(key).map_or(&[][..], Vec::as_slice);
+        let before = &values[..values.partition_point(|(at, _)| *at < version)];
+        before.last().is_some_and(|(_, value)| value.is_some())
+    }
+
     /// Returns the state of the keys in `scope` after the log up to `version`.
     pub fn state(&self, scope: &[&str], version: Version) -> State<'a> {
         let within = self.keys.iter().filter(|(key, _)| in_scope(scope, key));
@@ -105,27 +119,37 @@ impl<'a> Log<'a> {
 
 impl<'a> Subscriber<'a> {
     /// Parses `{:scope [prefix ...] :told [[what version state] ...]}`.
-    pub fn of(operation: &'a Operation) -> Result<Subscriber<'a>, InputError> {
+    pub fn of(name: &'a Value, operation: &'a Operation) -> Result<Subscriber<'a>, InputError> {
         let answered = &operation.answered;
-        let field = |name| {
-            let missing = || unusable(answered, "a map with :scope and :told", operation);
-            elements(answered.get(name).ok_or_else(missing)?, operation)
-        };
+        let malformed = || unusable(answered, "a map of exactly :scope and :told", operation);
+        if !matches!(answered, Value::Map(fields) if fields.len() == 2) {
+            return Err(malformed());
+        }
+        let field = |name| answered.get(name).ok_or_else(malformed);
         let prefix = |prefix: &'a Value| {
             let name = prefix.name();
             name.ok_or_else(|| unusable(prefix, "a prefix", operation))
         };
-        let notifications = field("told")?
+        let notifications = elements(field("told")?, operation)?
             .iter()
             .map(|note| Notification::parse(note, operation));
         Ok(Subscriber {
-            name: operation.key.as_ref().unwrap_or(&operation.asked),
+            name,
             scope: field("scope")?
+                .elements()
+                .ok_or_else(malformed)?
                 .iter()
                 .map(prefix)
                 .collect::<Result<_, _>>()?,
             notifications: notifications.collect::<Result<_, _>>()?,
         })
+    }
+
+    /// Returns the notes of the states that the subscriber showed.
+    pub fn shown(&self) -> impl Iterator<Item = &Notification<'a>> {
+        self.notifications
+            .iter()
+            .filter(|note| note.kind == NotificationKind::Shows)
     }
 
     /// Returns whether any of the keys is in the subscriber's scope.
@@ -163,7 +187,7 @@ impl<'a> Notification<'a> {
     }
 }
 
-fn in_scope(scope: &[&str], key: &str) -> bool {
+pub fn in_scope(scope: &[&str], key: &str) -> bool {
     scope.iter().any(|prefix| key.starts_with(prefix))
 }
 
@@ -175,8 +199,7 @@ fn version(value: &Value, operation: &Operation) -> Result<Version, InputError> 
 }
 
 fn elements<'a>(value: &'a Value, operation: &Operation) -> Result<&'a [Value], InputError> {
-    let elements = value.elements();
-    elements.ok_or_else(|| unusable(value, "a list", operation))
+    as_list(value).ok_or_else(|| unusable(value, "a list", operation))
 }
 
 fn unusable(value: &Value, expected: &str, operation: &Operation) -> InputError {
