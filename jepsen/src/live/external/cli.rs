@@ -34,7 +34,7 @@ pub struct SystemFlags {
     /// The time that a client has to respond. After it, the outcome is unknown and the client restarts [default: 5s]
     #[arg(long, value_name = "TIME", requires = "system", value_parser = parse_timeout)]
     timeout: Option<Duration>,
-    /// The time that the system needs to replace a failed server. Faults last up to twice as long, and --time grows to fit [default: 3s]
+    /// The time that the system needs to replace a failed server. The length of faults follows it, and --time grows to fit [default: 3s]
     #[arg(long, value_name = "TIME", requires = "system", value_parser = parse_timeout)]
     failover: Option<Duration>,
     /// Override a variable in the file's `env` table; may be repeated
