@@ -16,7 +16,7 @@ use rustc_hash::FxHashMap;
 use std::hash::{Hash, Hasher};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The estimated overhead of a table entry, including its share of the unused capacity.
 const ENTRY_BYTES: usize = 64;
@@ -59,6 +59,11 @@ impl<S: Specification> Prepare for Custom<S> {
         }
         let model = StateSets::new(self.0.clone(), calls.classes, lines);
         Ok(Prepared::new((model, calls.calls)))
+    }
+
+    /// The search cannot prune the unknown outcomes of a user's model, so weakening succeeds quickly or not at all.
+    fn weakening_time_max(&self) -> Option<Duration> {
+        Some(Duration::from_secs(3))
     }
 }
 

@@ -4,10 +4,11 @@ use super::budget::Budget;
 use super::cut;
 use super::search::SearchResult;
 use crate::history::{InputError, Operations, Value};
-use crate::model::{Call, Model};
+use crate::model::{Call, Class, Model};
 use crate::models::{self, DistinctQueue, Initial, Kv, Register, Selected, Witness};
 use crate::time_limit::has_passed;
 use rustc_hash::FxHashMap;
+use std::time::Duration;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ModelKind {
@@ -29,6 +30,11 @@ pub(super) trait Prepare: Send + Sync {
     fn parts(&self, operations: &Operations) -> Result<Vec<Vec<Selected>>, InputError>;
 
     fn prepare(&self, operations: &Operations, part: &[Selected]) -> Result<Prepared, InputError>;
+
+    /// Returns the model's own time limit for removing operations from a counterexample.
+    fn weakening_time_max(&self) -> Option<Duration> {
+        None
+    }
 }
 
 pub struct Prepared {
@@ -43,6 +49,11 @@ pub(super) trait Searchable {
     /// Returns the error that ended the search, if the model can fail.
     fn error(&self) -> Option<InputError> {
         None
+    }
+
+    /// Returns whether the result of such a call slows the whole search down.
+    fn is_costly(&self, _class: Class) -> bool {
+        false
     }
 
     /// Explains the violation, if the model can do so without a search.
@@ -68,6 +79,10 @@ impl Searchable for Register {
             return found;
         }
         cut::search(self, calls, budget)
+    }
+
+    fn is_costly(&self, class: Class) -> bool {
+        self.is_mismatch(class)
     }
 }
 
@@ -106,6 +121,15 @@ impl Prepared {
             return (SearchResult::Exhausted, 0);
         }
         self.model.search(&self.calls, budget)
+    }
+
+    /// Returns the operations whose results slow the search down, in ascending order.
+    pub(super) fn costly_operations(&self) -> Vec<u32> {
+        let costly = self
+            .calls
+            .iter()
+            .filter(|call| self.model.is_costly(call.class));
+        costly.map(|call| call.operation).collect()
     }
 
     pub(super) fn error(&self) -> Option<InputError> {

@@ -88,7 +88,7 @@ pub fn explain(
         None => {
             let mut kept = shrink.prefix(part, prefix + 1);
             if minimize {
-                shrink.weaken(&mut kept)?;
+                shrink.weaken(&mut kept, &prepared.costly_operations())?;
             }
             kept.retain(|it| it.firm && checked.binary_search(&it.operation).is_ok());
             (kept.iter().map(|it| it.operation).collect(), None)
@@ -153,8 +153,16 @@ impl Shrink<'_> {
         Ok((good, true))
     }
 
-    /// Weakens ever smaller groups of operations, as long as no order exists.
-    fn weaken(&mut self, kept: &mut Vec<Selected>) -> Result<(), InputError> {
+    /// Weakens the costly operations and then ever smaller groups, as long as no order exists.
+    fn weaken(&mut self, kept: &mut Vec<Selected>, costly: &[u32]) -> Result<(), InputError> {
+        if let Some(time) = self.model.weakening_time_max() {
+            self.deadline = self.deadline.min(Instant::now() + time);
+        }
+        let is_costly = |index: &usize| costly.binary_search(&kept[*index].operation).is_ok();
+        let group: Vec<usize> = (0..kept.len()).filter(is_costly).collect();
+        if !group.is_empty() {
+            self.try_weakening(kept, &group)?;
+        }
         let mut size = kept.len().div_ceil(2);
         loop {
             let mut weakened = false;
@@ -163,20 +171,30 @@ impl Shrink<'_> {
                 if self.error.is_some() || Instant::now() > self.deadline {
                     return Ok(());
                 }
-                let mut attempt = kept.clone();
-                group.iter().for_each(|index| attempt[*index].firm = false);
-                let budget = Budget::new(BYTES_MAX)
-                    .for_search(STEPS_MAX)
-                    .before(self.deadline);
-                if self.search(&attempt, budget)? == SearchResult::NoOrder {
-                    *kept = attempt;
-                    weakened = true;
-                }
+                weakened |= self.try_weakening(kept, group)?;
             }
             if size == 1 && !weakened {
                 return Ok(());
             }
             size = size.div_ceil(2);
         }
+    }
+
+    /// Weakens a group of operations if there is still no order then. Returns whether it did.
+    fn try_weakening(
+        &mut self,
+        kept: &mut Vec<Selected>,
+        group: &[usize],
+    ) -> Result<bool, InputError> {
+        let mut attempt = kept.clone();
+        group.iter().for_each(|index| attempt[*index].firm = false);
+        let budget = Budget::new(BYTES_MAX)
+            .for_search(STEPS_MAX)
+            .before(self.deadline);
+        let still_violated = self.search(&attempt, budget)? == SearchResult::NoOrder;
+        if still_violated {
+            *kept = attempt;
+        }
+        Ok(still_violated)
     }
 }

@@ -96,13 +96,15 @@ impl Register {
         }
     }
 
+    pub(crate) fn is_mismatch(&self, class: Class) -> bool {
+        self.swaps[class as usize].excludes.is_some()
+    }
+
     /// Returns the model and calls without mismatches, if there are any. That search is much faster. A violation in it
     /// is also one of all calls, because mismatches only read.
     pub(crate) fn without_mismatches(&self, calls: &[Call]) -> Option<(Register, Vec<Call>)> {
         self.has_mismatches.then(|| {
-            let others = calls
-                .iter()
-                .filter(|call| self.swaps[call.class as usize].excludes.is_none());
+            let others = calls.iter().filter(|call| !self.is_mismatch(call.class));
             let register = Register {
                 has_mismatches: false,
                 ..self.clone()
