@@ -7,6 +7,7 @@ use anyhow::{Context, bail};
 use rustix::fs::inotify;
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -66,6 +67,8 @@ impl Clock {
         // Write and rename, so that the process never reads a partial file.
         let new = self.file.with_extension("new");
         std::fs::write(&new, format!("{seconds:+}\n"))?;
+        // A server that has dropped root must be able to read the file, whatever the umask.
+        std::fs::set_permissions(&new, PermissionsExt::from_mode(0o644))?;
         std::fs::rename(&new, &self.file).context("cannot replace the clock offset file")
     }
 

@@ -27,6 +27,14 @@ pub fn own_mounts() -> io::Result<()> {
     Ok(mount_change("/", private)?)
 }
 
+/// Gives this thread, and the processes that it starts, System V IPC objects that disappear with their last user.
+#[allow(unsafe_code)] // as above
+pub fn own_ipc() -> io::Result<()> {
+    // SAFETY: a new IPC namespace changes no memory and no file descriptor of this process.
+    unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWIPC) }?;
+    Ok(())
+}
+
 /// Opens a non-blocking TUN device in the calling thread's network namespace. Each read returns one packet that the
 /// namespace sent, and each write delivers one to it. Closing the descriptor removes the device.
 #[allow(unsafe_code)] // no dependency wraps this ioctl

@@ -33,7 +33,11 @@ impl Sandbox {
 
     /// Creates a sandbox with its own network namespace. All its packets pass through the returned TUN device.
     pub fn isolated(name: &str, address: Ipv4Addr) -> anyhow::Result<(Sandbox, OwnedFd)> {
-        Sandbox::start(name, move || own_network(address))
+        Sandbox::start(name, move || {
+            // A killed PostgreSQL leaks a shared memory segment. The run also works without this namespace.
+            let _ = kernel::own_ipc();
+            own_network(address)
+        })
     }
 
     fn start<T: Send + 'static>(

@@ -21,7 +21,7 @@ use anyhow::Context;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Mutex, OwnedMutexGuard, watch};
+use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -49,6 +49,8 @@ pub(super) struct FaultInjector {
     pub(super) system: Arc<dyn System>,
     recorder: Recorder,
     stop: watch::Receiver<bool>,
+    /// Whether the system reported a primary before the first fault.
+    has_primaries: Arc<OnceCell<bool>>,
     /// Locked while a member is being replaced or has lost data, so that only one member loses data at a time.
     pub(super) data_loss: Arc<Mutex<DataLoss>>,
 }
@@ -126,6 +128,7 @@ impl Nemesis {
             system,
             recorder,
             stop: stopped,
+            has_primaries: Arc::default(),
             data_loss: Arc::default(),
         };
         let began = Instant::now();
@@ -161,11 +164,16 @@ impl FaultInjector {
         selection: FaultSelection,
         began: Instant,
     ) -> anyhow::Result<AppliedFault> {
-        self.sleep_until(began + fault.at).await;
         let Some(failover) = self.system.failover_time() else {
+            self.sleep_until(began + fault.at).await;
             return self.inject(&fault, &selection.name).await;
         };
-        if fault.kind.targets_primary() {
+        let has_primaries = *self
+            .has_primaries
+            .get_or_init(|| self.reports_primary())
+            .await;
+        self.sleep_until(began + fault.at).await;
+        if has_primaries && fault.kind.targets_primary() {
             // Half of the gap, so that the fault still ends before the next one begins.
             self.wait_for_primary(gap(failover) / 2).await;
         }
@@ -185,12 +193,14 @@ impl FaultInjector {
     /// Waits until the system reports a primary, which it may still be electing after the previous fault.
     async fn wait_for_primary(&mut self, timeout: Duration) {
         let until = Instant::now() + timeout;
-        while Instant::now() < until && !self.is_over() {
-            match self.system.holders(Role::Primary).await {
-                Ok(primaries) if !primaries.is_empty() => return,
-                _ => self.sleep_until(Instant::now() + POLL_INTERVAL).await,
-            }
+        while Instant::now() < until && !self.is_over() && !self.reports_primary().await {
+            self.sleep_until(Instant::now() + POLL_INTERVAL).await;
         }
+    }
+
+    async fn reports_primary(&self) -> bool {
+        let primaries = self.system.holders(Role::Primary).await;
+        primaries.is_ok_and(|primaries| !primaries.is_empty())
     }
 
     async fn inject(
