@@ -2,7 +2,7 @@
 
 use crate::compare::{Unknown, assert_cases, compare};
 use crate::histories::{Call, Recorder, STEP_MS, int, items, list, operations};
-use std::collections::HashSet;
+use rustc_hash::FxHashSet;
 use understudy_checker::history::Value;
 use understudy_checker::history::event::Type;
 use understudy_checker::{Verdict, leased_locks};
@@ -84,7 +84,7 @@ fn is_legal(calls: &[Call]) -> bool {
             spare_ids,
             ..Lock::default()
         }],
-        HashSet::new(),
+        FxHashSet::default(),
     );
     while let Some(lock) = stack.pop() {
         let left = || {
