@@ -22,11 +22,13 @@ class Case:
 
 
 REPEATABLE_READ = "--env 'ISOLATION=repeatable read'"
+LIKE_REDIS = "--workload set --nemesis partition-primary --failover 30s --clients 5 --rate 30"
 CASES = [
     Case("redis", "Redis with Sentinel, default settings", finding="lost"),
     Case("understudy", "Understudy, in_sync, under the same faults"),
+    Case("etcd", "etcd, under the same faults", LIKE_REDIS),
     Case("etcd", "etcd, linearizable reads"),
-    Case("etcd", "etcd, serializable reads", "--env READS=serializable", "not-linearizable"),
+    Case("etcd", "etcd, serializable reads", "--env READS=serializable", "not linearizable"),
     Case("postgresql", "PostgreSQL, serializable"),
     Case("postgresql", "PostgreSQL, repeatable read", REPEATABLE_READ, "G2-item"),
     Case(

@@ -1,4 +1,4 @@
-"""An etcd client for the workload `register`. It uses etcd's JSON gateway."""
+"""An etcd client for the workloads `register` and `set`. It uses etcd's JSON gateway."""
 
 import json
 import os
@@ -39,11 +39,15 @@ def status() -> dict[str, Any]:
 def execute(f: str, key: int | None = None, value: Any = None) -> dict[str, Any]:
     if f == "status":
         return status()
+    if f == "read" and key is None:
+        # A range from one zero byte to one zero byte means all keys.
+        found = call("kv/range", {"key": "AA==", "range_end": "AA==", "serializable": SERIALIZABLE})
+        return {"type": "ok", "value": [int(b64decode(it["value"])) for it in found.get("kvs", [])]}
     if f == "read":
         found = call("kv/range", {"key": encode(key), "serializable": SERIALIZABLE}).get("kvs")
         return {"type": "ok", "value": json.loads(b64decode(found[0]["value"])) if found else None}
-    if f == "write":
-        call("kv/put", {"key": encode(key), "value": encode(value)})
+    if f in ("write", "add"):
+        call("kv/put", {"key": encode(value if f == "add" else key), "value": encode(value)})
         return {"type": "ok"}
     old, new = value
     test = {"target": "VERSION", "version": "0"} if old is None else {"target": "VALUE", "value": encode(old)}
