@@ -242,3 +242,40 @@ fn commands_get_their_variables_and_the_run_can_be_repeated() {
     }
     assert_eq!(results(&example.shell(&repeat, 4))["repeat"], repeat);
 }
+
+#[test]
+#[ignore = "starts real processes; `make live` runs it"]
+fn a_client_that_never_reconnects_hides_no_loss() {
+    let disconnect =
+        "    if response.get('error', '').startswith('[Errno'): PORT = '0'\n    print(";
+    let buffer_after_restart = "= 1_000_000 * Path(os.environ['DIR'], 'log').exists()";
+    let cases = [
+        ("--timeout 1s --time 25s", 1, "are lost"),
+        ("--timeout 1h", 4, "no write succeeded"),
+    ];
+    concurrently(cases, |(flags, status, reason)| {
+        let example = Example::new()
+            .edit("server.py", "= 1_000_000", buffer_after_restart)
+            .edit("client.py", "    print(", disconnect);
+        let flags = format!("--workload set --nemesis kill-one,kill-all {flags}");
+        let output = example.test(&flags, status);
+        assert!(output.contains(reason), "{output}");
+    });
+}
+
+#[test]
+#[ignore = "starts real processes; `make live` runs it"]
+fn the_final_reads_reach_every_server() {
+    // The servers do not replicate, and all writes go to the first one.
+    let own_server = "int(os.environ['INDEX']) if command == ('all',) else 0";
+    concurrently([("0", 0), (own_server, 1)], |(server, status)| {
+        let port = format!("int(os.environ['SERVERS'].split(',')[{server}].split(':')[1])");
+        Example::fixed()
+            .edit("system.toml", "count = 1", "count = 2")
+            .edit("client.py", "int(PORT)", &port)
+            .test(
+                "--workload set --nemesis none --clients 2 --rate 30 --time 5s",
+                status,
+            );
+    });
+}

@@ -1,6 +1,6 @@
 //! Runs the servers of Redis or etcd, with their data in a temporary directory.
 //!
-//! These programs have no `--exit-with-parent`, so they run as processes of the live harness, which the kernel kills when this process
+//! These programs have no `--exit-with-parent`, so they run as processes of the live harness, which are killed when this process
 //! dies. Understudy's servers run as a `LocalCluster` instead.
 
 use anyhow::bail;

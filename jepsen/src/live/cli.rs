@@ -36,7 +36,7 @@ pub struct Test {
     explicit: ExplicitFlags,
     #[command(flatten)]
     run: Options,
-    /// The time limit for checking the history after the run; then the verdict is unknown [default: none]
+    /// The time limit for checking the history after the run. The verdict is then unknown, unless a violation was found [default: none]
     #[arg(long, value_name = "TIME", value_parser = parse_time_limit)]
     time_limit: Option<Duration>,
     #[command(flatten)]

@@ -365,7 +365,7 @@ async fn run_and_report(
         time_limit,
         ..
     } = prepared;
-    std::fs::create_dir_all(&store).with_context(|| store.display().to_string())?;
+    let store = create_run_dir(&store).with_context(|| store.display().to_string())?;
     let plan = run::RunPlan {
         system,
         workload,
@@ -389,6 +389,20 @@ async fn run_and_report(
     warn_on_error(keep_logs(&scratch, &store));
     report::publish(&description, &result, &conclusion, &store, load.workers);
     Ok(description.exit_code(&conclusion))
+}
+
+/// Creates the directory, with a suffix if it exists. Runs that start together with one seed must not share a history.
+fn create_run_dir(path: &Path) -> std::io::Result<PathBuf> {
+    std::fs::create_dir_all(path.with_file_name(""))?;
+    let (mut dir, mut number) = (path.as_os_str().to_owned(), 1);
+    loop {
+        match std::fs::create_dir(&dir) {
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => number += 1,
+            created => return created.map(|()| dir.into()),
+        }
+        dir = path.into();
+        dir.push(format!("-{number}"));
+    }
 }
 
 /// Logs a failure to save the results. A full disk must not change the verdict.
@@ -481,6 +495,15 @@ mod tests {
                 && parse_run_time("s").is_err()
         );
         assert_eq!(parse_run_time("1.5m"), Ok(Duration::from_secs(90)));
+    }
+
+    #[test]
+    fn runs_with_the_same_name_get_separate_directories() {
+        let root = tempfile::tempdir().unwrap();
+        for expected in ["store/run", "store/run-2", "store/run-3"] {
+            let dir = create_run_dir(&root.path().join("store/run")).unwrap();
+            assert_eq!(dir, root.path().join(expected));
+        }
     }
 
     #[test]

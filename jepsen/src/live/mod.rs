@@ -10,6 +10,7 @@
 
 #![allow(clippy::disallowed_types)] // Real processes are not deterministic anyway.
 
+mod check;
 pub mod cli;
 mod clock;
 mod disk;

@@ -3,17 +3,17 @@
 //!
 //! An error in the harness makes the run invalid, never successful, because such a run proves nothing.
 
+use super::check::check_history;
 use super::failovers::{Failovers, PrimaryChange, PrimarySampler};
 use super::faults::{self, AppliedFault, FaultOutcome, FaultSelection, Nemesis};
 use super::lane::Lane;
 use super::machines::{HarnessDevice, Isolation, Machines};
 use super::network::Traffic;
 use super::recorder::{self, Recorder};
-use super::system::{Guarantees, System};
+use super::system::System;
 use super::worker::{Counts, FINAL_WRITE_TIMEOUT, Load, Workers, run_final_operations};
 use super::workload::{CheckerReport, Expectation, Workload};
 use crate::checker::Verdict;
-use crate::checker::history::{Operations, read};
 use crate::note;
 use anyhow::{Context, anyhow, bail};
 use std::path::PathBuf;
@@ -136,7 +136,7 @@ pub async fn run(plan: RunPlan) -> RunResult {
     run_with_time_limit(plan, None).await
 }
 
-/// Like [`run`], but the verdict is unknown if checking the history takes longer than `time_limit`.
+/// Like [`run`], with a time limit for checking the history.
 pub(super) async fn run_with_time_limit(plan: RunPlan, time_limit: Option<Duration>) -> RunResult {
     let mut result = RunResult {
         expectation: Some(plan.workload.expectation(plan.system.guarantees())),
@@ -209,6 +209,12 @@ async fn run_phases(
         }
         Err(error) => Err(error),
     };
+    if system.failover_time().is_some()
+        && let Some(last_write) = result.counts.last_write()
+    {
+        let last_write = last_write.duration_since(recorder.began().into());
+        discount_idle_faults(&mut result.faults, last_write.as_nanos() as i64);
+    }
     result.primaries = sampler.end().await;
     result.failovers = Failovers::assess(
         machines.members(),
@@ -235,19 +241,11 @@ async fn run_phases(
     let errors = [finale.err(), finished.err()];
     let began = Instant::now();
     let guarantees = system.guarantees();
-    let name = workload.name();
-    let checking =
-        tokio::task::spawn_blocking(move || check_history(&history, guarantees, &*workload));
-    let limit = time_limit.unwrap_or(Duration::MAX);
-    let reports = match tokio::time::timeout(limit, checking).await {
-        Ok(reports) => reports.context("the checker panicked")?,
-        // The checker's thread ends with the process.
-        Err(_) => Ok(vec![CheckerReport::timed_out(
-            name,
-            result.counts.sums(),
-            limit,
-        )]),
-    };
+    let totals = result.counts.sums();
+    let check = move || check_history(history, guarantees, workload, time_limit, totals);
+    let reports = tokio::task::spawn_blocking(check)
+        .await
+        .context("the checker panicked")?;
     result.judging = began.elapsed();
     let errors = errors.into_iter().flatten();
     result
@@ -289,6 +287,21 @@ async fn run_workload(
         .extend(errors.iter().map(|error| format!("{error:#}")));
     result.counts = counts?;
     Ok(())
+}
+
+/// Marks the faults that tested nothing, because the servers or the clients never recovered from an earlier one. The
+/// faults must be in order and must not overlap.
+fn discount_idle_faults(faults: &mut [AppliedFault], last_write_ns: i64) {
+    const WHY: &str = "no write succeeded after an earlier fault; raise the failover time, or make the client reconnect";
+    let installed = faults
+        .iter_mut()
+        .filter(|fault| fault.outcome == FaultOutcome::Installed);
+    for fault in installed
+        .skip_while(|fault| fault.ended_ns <= last_write_ns)
+        .skip(1)
+    {
+        fault.outcome = FaultOutcome::Indeterminate(WHY.to_string());
+    }
 }
 
 /// The phase after the workload: healing, waiting for recovery, final operations and inspection.
@@ -397,18 +410,6 @@ impl FinalPhase<'_> {
             sleep(POLL_INTERVAL).await;
         }
     }
-}
-
-fn check_history(
-    history: &std::path::Path,
-    guarantees: Guarantees,
-    workload: &dyn Workload,
-) -> anyhow::Result<Vec<CheckerReport>> {
-    let (_, events) = read(history, Some(crate::checker::history::Format::Jsonl))?;
-    let operations = Operations::collect(events).context("the history that was written")?;
-    workload
-        .judge(&operations, guarantees)
-        .context("judging the history")
 }
 
 /// Detects processes that exit by themselves, and restarts them.

@@ -318,6 +318,11 @@ pub trait System: Send + Sync + 'static {
         self.client(number)
     }
 
+    /// Returns further clients that repeat the final reads, for a system whose clients may each use one server.
+    fn final_readers(&self) -> Vec<Box<dyn Client>> {
+        Vec::new()
+    }
+
     /// Called after the last operation. An error means that the responses cannot be trusted: the run is invalid, and
     /// its history is not checked.
     fn close_clients(&self) -> BoxFuture<'_, anyhow::Result<()>> {

@@ -2,9 +2,12 @@
 //!
 //! The tests show how the verdict depends on the history, on process exits, and on faults that were not installed.
 
+use super::check::check_history;
 use super::faults::{self, AppliedFault, FaultKind, FaultOutcome, Partition};
 use super::machines::Isolation;
 use super::process::Start;
+use super::recorder::record;
+use super::report::{RunDescription, publish};
 use super::run::{self, Conclusion, RunResult};
 use super::system::{
     Change, ChangeError, Client, Completion, Durability, Guarantees, Host, Member, Op,
@@ -236,11 +239,59 @@ impl Workload for BlockingChecker {
         operations: &Operations,
         guarantees: Guarantees,
     ) -> Result<Vec<CheckerReport>, InputError> {
+        let reports = self.inner.judge(operations, guarantees);
         self.judging.notify_one();
         let release = self.release.lock().unwrap();
         // If this ran on the runtime's only thread, the test could not release it.
         let _ = release.recv_timeout(Duration::from_secs(30));
-        self.inner.judge(operations, guarantees)
+        reports
+    }
+}
+
+#[test]
+fn the_time_limit_keeps_a_violation_unless_the_guarantees_may_allow_it() {
+    let store = tempfile::tempdir().unwrap();
+    let (recorder, writer) = record(store.path()).unwrap();
+    for (op, result) in [
+        (Op::new("add", Value::Int(1)), 1),
+        (Op::new("read", Value::Nil), 0),
+    ] {
+        recorder.invoked(0, &op).unwrap();
+        recorder
+            .ended(0, &op, &Completion::ok(Value::Int(result)))
+            .unwrap();
+    }
+    drop(recorder);
+    let history = writer.finish().unwrap();
+    for (reads, is_violated) in [(ReadGuarantee::Latest, true), (ReadGuarantee::Stale, false)] {
+        let (_release, blocked) = mpsc::channel();
+        let workload = Arc::new(BlockingChecker {
+            inner: workload::named("counter").unwrap(),
+            judging: Arc::default(),
+            release: Mutex::new(blocked),
+        });
+        let (guarantees, limit) = (
+            Guarantees {
+                reads,
+                ..LINEARIZABLE
+            },
+            Some(Duration::from_secs(2)),
+        );
+        let result = RunResult {
+            found: check_history(history.clone(), guarantees, workload, limit, (2, 0, 0)).unwrap(),
+            expectation: Some(Expectation::Holds),
+            ..RunResult::default()
+        };
+        assert_eq!(result.found[0].is_violated(), is_violated);
+        publish(
+            &RunDescription::default(),
+            &result,
+            &result.conclusion(&[]),
+            store.path(),
+            1,
+        );
+        let page = std::fs::read_to_string(store.path().join("report.html")).unwrap();
+        assert_eq!(page.contains("the counter was at least 1"), is_violated);
     }
 }
 

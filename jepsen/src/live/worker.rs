@@ -27,6 +27,7 @@ pub struct FunctionCounts {
     pub info: u64,
     /// The latencies of the successful operations, in microseconds.
     pub took: Histogram<u64>,
+    last_ok: Option<Instant>,
 }
 
 #[derive(Clone, Default, Debug)]
@@ -38,12 +39,14 @@ impl Counts {
             ok: 0,
             fail: 0,
             info: 0,
+            last_ok: None,
             took: Histogram::new_with_max(MICROSECONDS_MAX, 2)
                 .expect("two digits and such a range are allowed"),
         });
         match kind {
             Type::Ok => {
                 counted.ok += 1;
+                counted.last_ok = Some(Instant::now());
                 counted.took.saturating_record(took.as_micros() as u64);
             }
             Type::Fail => counted.fail += 1,
@@ -60,9 +63,16 @@ impl Counts {
                     counted.fail += more.fail;
                     counted.info += more.info;
                     counted.took += more.took;
+                    counted.last_ok = counted.last_ok.max(more.last_ok);
                 }
             }
         }
+    }
+
+    /// Returns the time of the last successful operation other than `read`.
+    pub(super) fn last_write(&self) -> Option<Instant> {
+        let writes = self.0.iter().filter(|(f, _)| **f != "read");
+        writes.filter_map(|(_, counted)| counted.last_ok).max()
     }
 
     /// Returns the totals (ok, fail, info) over all functions.
@@ -190,14 +200,18 @@ pub async fn run_final_operations(
         return Ok(Err(why));
     }
     let mut count = 0;
-    for op in workload.last() {
-        if let Err(why) = client
-            .repeat_until_ok(PHASE_TIMEOUT, |_| op.clone())
-            .await?
-        {
-            return Ok(Err(why));
+    let reads = workload.last();
+    for client in std::iter::once(client.client).chain(system.final_readers()) {
+        let mut client = FinalClient { client, lane };
+        for op in &reads {
+            if let Err(why) = client
+                .repeat_until_ok(PHASE_TIMEOUT, |_| op.clone())
+                .await?
+            {
+                return Ok(Err(why));
+            }
+            count += 1;
         }
-        count += 1;
     }
     Ok(Ok(count))
 }

@@ -1,4 +1,5 @@
-//! A [`Client`] that sends its operations to a program, and restarts the program after a timeout or an exit.
+//! A [`Client`] that sends its operations to a program, and restarts the program after a timeout, an exit or
+//! lasting errors.
 //!
 //! The first protocol error of any client ends the run as invalid, because earlier responses may be wrong too.
 
@@ -133,7 +134,7 @@ impl ProgramClient {
                 return Err(problem);
             }
         };
-        self.rotate_if_failing(done.kind);
+        self.restart_if_failing(done.kind);
         Ok(done)
     }
 
@@ -187,19 +188,41 @@ impl ProgramClient {
         })
     }
 
-    fn rotate_if_failing(&mut self, outcome: Type) {
-        if outcome == Type::Ok || !self.rotates {
+    /// A program that connects only at its start would otherwise fail from the first fault on.
+    fn restart_if_failing(&mut self, outcome: Type) {
+        if outcome == Type::Ok {
             self.failing_since = None;
-        } else if self
+            return;
+        }
+        let failing = self
             .failing_since
             .get_or_insert_with(Instant::now)
-            .elapsed()
-            >= ROTATE_AFTER
-        {
+            .elapsed();
+        if self.rotates && failing >= ROTATE_AFTER {
             self.index = (self.index + 1) % self.clients.settings.workers;
             self.failing_since = None;
             self.kill();
+        } else if !self.rotates && failing >= self.clients.settings.timeout {
+            self.failing_since = None;
+            self.retire();
         }
+    }
+
+    /// Ends the process in the background, and checks its remaining output.
+    fn retire(&mut self) {
+        let (Some(program), Ok(runtime)) =
+            (self.program.take(), tokio::runtime::Handle::try_current())
+        else {
+            return;
+        };
+        let mistake = self.describe_mistake(EXTRA_LINE);
+        let close = async move { Some(mistake + &response_line(&program.close().await?)) };
+        let mut closing = self
+            .clients
+            .closing
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        closing.spawn_on(close, &runtime);
     }
 }
 
@@ -224,19 +247,7 @@ impl Client for ProgramClient {
 
 impl Drop for ProgramClient {
     fn drop(&mut self) {
-        let (Some(program), Ok(runtime)) =
-            (self.program.take(), tokio::runtime::Handle::try_current())
-        else {
-            return;
-        };
-        let mistake = self.describe_mistake(EXTRA_LINE);
-        let close = async move { Some(mistake + &response_line(&program.close().await?)) };
-        let mut closing = self
-            .clients
-            .closing
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        closing.spawn_on(close, &runtime);
+        self.retire();
     }
 }
 

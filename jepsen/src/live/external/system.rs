@@ -263,6 +263,15 @@ impl System for ExternalSystem {
         Box::pin(async { Ok(Box::new(self.clients().auxiliary("final")) as Box<dyn Client>) })
     }
 
+    /// A client may select its server by INDEX. One client would then miss a server that lost data or did not recover.
+    fn final_readers(&self) -> Vec<Box<dyn Client>> {
+        let reader = |index| Box::new(self.clients().worker(index)) as Box<dyn Client>;
+        match self.servers.len().min(self.settings.workers) {
+            1 => Vec::new(),
+            count => (0..count).map(reader).collect(),
+        }
+    }
+
     fn holders(&self, role: Role) -> BoxFuture<'_, anyhow::Result<Vec<usize>>> {
         Box::pin(async move {
             match role == Role::Primary && self.status.get().is_some() {

@@ -188,6 +188,20 @@ async fn no_server_survives_sigkill_of_the_harness() {
 }
 
 #[tokio::test]
+async fn the_id_and_the_clean_stop_are_those_of_the_server() {
+    for code in [0, 3] {
+        let dir = tempfile::tempdir().unwrap();
+        let script = format!("trap 'exit {code}' TERM; echo $$; while :; do sleep 0.1; done");
+        let (process, server) = start_script(&script, dir.path()).await;
+        assert_eq!(
+            Pid::from_raw(process.pid().unwrap().cast_signed()),
+            Some(server)
+        );
+        assert_eq!(process.stop().await.unwrap(), code == 0);
+    }
+}
+
+#[tokio::test]
 async fn the_crash_of_a_daemon_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (process, server) = start_script(&format!("setsid {SERVER} &"), dir.path()).await;

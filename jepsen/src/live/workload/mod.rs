@@ -32,6 +32,7 @@ pub use watch::WATCHED_PREFIX;
 use super::system::{Completion, Guarantees, Op};
 use crate::checker::history::{InputError, Operations};
 use crate::dice::SeededRng;
+use std::time::Instant;
 
 /// The set of functions that a workload requires from a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -129,6 +130,16 @@ pub trait Workload: Send + Sync {
         operations: &Operations,
         guarantees: Guarantees,
     ) -> Result<Vec<CheckerReport>, InputError>;
+
+    /// Like `judge`. A checker that can stop at the deadline does so, and reports the violations found by then.
+    fn judge_before(
+        &self,
+        operations: &Operations,
+        guarantees: Guarantees,
+        _deadline: Option<Instant>,
+    ) -> Result<Vec<CheckerReport>, InputError> {
+        self.judge(operations, guarantees)
+    }
 }
 
 /// Returns all workloads in the order of `--list`.

@@ -14,6 +14,7 @@ use crate::live::system::{Completion, Guarantees, Op};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 /// Keys in use at a time.
 const KEYS: i64 = 8;
@@ -164,10 +165,20 @@ impl Workload for Register {
     fn judge(
         &self,
         operations: &Operations,
-        _guarantees: Guarantees,
+        guarantees: Guarantees,
     ) -> Result<Vec<CheckerReport>, InputError> {
+        self.judge_before(operations, guarantees, None)
+    }
+
+    fn judge_before(
+        &self,
+        operations: &Operations,
+        _guarantees: Guarantees,
+        deadline: Option<Instant>,
+    ) -> Result<Vec<CheckerReport>, InputError> {
+        let kind = ModelKind::CasRegisterKv;
         let report =
-            CheckerReport::linearizable("cas-register-kv", operations, ModelKind::CasRegisterKv)?;
+            CheckerReport::linearizable_before("cas-register-kv", operations, kind, deadline)?;
         Ok(vec![report])
     }
 }

@@ -3,6 +3,7 @@
 use crate::checker::cli::ModelName;
 use crate::checker::history::{InputError, Operations};
 use crate::checker::{self, CheckResult, linearizable};
+use std::time::Instant;
 
 /// The expected verdict of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -68,25 +69,6 @@ impl CheckerReport {
         }
     }
 
-    /// Returns the report for a check that was abandoned. The counts are those of the workers.
-    pub(crate) fn timed_out(
-        workload: &'static str,
-        (ok, fail, info): (u64, u64, u64),
-        limit: std::time::Duration,
-    ) -> CheckerReport {
-        CheckerReport {
-            checker: workload,
-            property: format!("that of the workload {workload}"),
-            verdict: checker::Verdict::Unknown(format!(
-                "the check reached its time limit of {limit:?}"
-            )),
-            operations: (ok + fail + info) as usize,
-            unknown: info as usize,
-            figures: Vec::new(),
-            lines: Vec::new(),
-        }
-    }
-
     /// Names the property, if the checker did not run at its default level.
     pub fn with_property(self, property: impl Into<String>) -> CheckerReport {
         CheckerReport {
@@ -134,12 +116,23 @@ impl CheckerReport {
         operations: &Operations,
         kind: linearizable::ModelKind,
     ) -> Result<CheckerReport, InputError> {
+        CheckerReport::linearizable_before(checker, operations, kind, None)
+    }
+
+    pub(super) fn linearizable_before(
+        checker: &'static str,
+        operations: &Operations,
+        kind: linearizable::ModelKind,
+        deadline: Option<Instant>,
+    ) -> Result<CheckerReport, InputError> {
         let settings = linearizable::Settings {
             threads: std::thread::available_parallelism().map_or(1, usize::from),
             memory_bytes: MEMORY_BYTES,
             explain: true,
         };
-        let judged = linearizable::judge(operations, kind, settings)?;
+        let judged = linearizable::Checker::new(kind, settings)
+            .deadline(deadline)
+            .judge(operations)?;
         let mut lines = Vec::new();
         let verdict = match judged.verdict {
             linearizable::Linearizability::Linearizable => checker::Verdict::Holds,
