@@ -76,6 +76,11 @@ impl ModelName {
         }
     }
 
+    /// Returns whether [`ModelName::check`] calls `on_violation` before it minimizes a counterexample.
+    pub fn tells_early(self) -> bool {
+        self.kind().is_some()
+    }
+
     /// Returns the model's kind if the linearizability search checks it.
     pub(super) fn kind(self) -> Option<ModelKind> {
         Some(match self {

@@ -10,6 +10,8 @@ use super::text::{DEPTH_MAX, TOKEN_BYTES_MAX, Text};
 use super::value::Value;
 use std::io::Read;
 
+pub use super::readers::EdnEvents;
+
 /// Returns the first value of `text`, if there is one, and the text after it.
 pub(super) fn split_value(text: &str) -> Result<(Option<Value>, &str), InputError> {
     let mut edn = Edn::of_text(Text::of_slice(text.as_bytes()));

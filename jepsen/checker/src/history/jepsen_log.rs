@@ -18,24 +18,28 @@ use super::text::Text;
 use super::value::Value;
 use std::io::Read;
 
-/// The loggers that print operations. The name depends on Jepsen's version.
-const LOGGERS: [&str; 2] = ["jepsen.util", "jepsen.print"];
+pub use super::readers::JepsenLog;
 
-pub(super) struct JepsenLog<R> {
+/// The logger that prints operations in old versions of Jepsen.
+pub const LOGGER: &str = "jepsen.util";
+/// The loggers that print operations. The name depends on Jepsen's version.
+const LOGGERS: [&str; 2] = [LOGGER, "jepsen.print"];
+
+pub(super) struct LogRecords<R> {
     text: Text<R>,
     line: Vec<u8>,
 }
 
-impl<R: Read> JepsenLog<R> {
-    pub fn new(input: R) -> JepsenLog<R> {
-        JepsenLog {
+impl<R: Read> LogRecords<R> {
+    pub fn new(input: R) -> LogRecords<R> {
+        LogRecords {
             text: Text::new(input),
             line: Vec::new(),
         }
     }
 }
 
-impl<R: Read> Records for JepsenLog<R> {
+impl<R: Read> Records for LogRecords<R> {
     fn next_record(&mut self, source: &mut Source) -> Result<Option<Record>, InputError> {
         while let Some(number) = self.text.next_line(&mut self.line)? {
             let refuse = |what: &str| InputError::at(number, what);

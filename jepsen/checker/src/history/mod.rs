@@ -7,13 +7,15 @@
 mod decode;
 pub mod edn;
 pub mod event;
-mod jepsen_log;
+pub mod jepsen_log;
 pub mod json;
+pub mod json_lines;
 mod load;
 mod number;
 pub mod operation;
 mod order;
 pub mod read;
+mod readers;
 mod record;
 mod source;
 pub mod text;

@@ -4,7 +4,7 @@
 use super::decode::Decoder;
 use super::edn::EdnRecords;
 use super::event::{Event, InputError};
-use super::jepsen_log::JepsenLog;
+use super::jepsen_log::LogRecords;
 use super::json::Json;
 use super::load::ReadOptions;
 use super::record::Records;
@@ -112,7 +112,7 @@ fn read_plain(
     let format = format.unwrap_or_else(|| detect(head));
     let records: Box<dyn Records> = match format {
         Format::Edn => Box::new(EdnRecords::new(input)),
-        Format::JepsenLog => Box::new(JepsenLog::new(input)),
+        Format::JepsenLog => Box::new(LogRecords::new(input)),
         Format::KvTxt => Box::new(EdnRecords::kv_txt(input)),
         Format::Jsonl => Box::new(Json::new(Text::new(input))),
     };

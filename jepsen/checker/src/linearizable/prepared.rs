@@ -6,6 +6,7 @@ use super::search::SearchResult;
 use crate::history::{InputError, Operations, Value};
 use crate::model::{Call, Class, Model};
 use crate::models::{self, DistinctQueue, Initial, Kv, Register, Selected, Witness};
+use crate::models::{counter, kv, queue, register, set, transactions};
 use crate::time_limit::has_passed;
 use rustc_hash::FxHashMap;
 use std::time::Duration;
@@ -199,22 +200,22 @@ impl Prepare for BuiltIn {
             let (key, ..) = models::keyed(&operations.all[first.operation as usize])?;
             initial = models::initial_of(initial, &key);
         }
-        let transactions = |default| models::transactions(operations, part, default, initial);
+        let transactions = |default| transactions::transactions(operations, part, default, initial);
         Ok(match self.kind {
-            ModelKind::Register => Prepared::new(models::register(operations, part, initial)?),
+            ModelKind::Register => Prepared::new(register::register(operations, part, initial)?),
             ModelKind::CasRegister | ModelKind::CasRegisterKv => {
-                Prepared::new(models::cas_register(operations, part, by_key, initial)?)
+                Prepared::new(register::cas_register(operations, part, by_key, initial)?)
             }
-            ModelKind::Kv => match models::kv(operations, part, initial)? {
+            ModelKind::Kv => match kv::kv(operations, part, initial)? {
                 Kv::Register(register, calls) => Prepared::new((register, calls)),
                 Kv::Texts(texts, calls) => Prepared::general((texts, calls)),
             },
             ModelKind::MultiRegister => Prepared::general(transactions(Initial::Zero)?),
-            ModelKind::Mutex => Prepared::new(models::mutex(operations, part, initial)?),
-            ModelKind::Set => Prepared::general(models::set(operations, part, initial)?),
-            ModelKind::Counter => Prepared::general(models::counter(operations, part, initial)?),
+            ModelKind::Mutex => Prepared::new(register::mutex(operations, part, initial)?),
+            ModelKind::Set => Prepared::general(set::set(operations, part, initial)?),
+            ModelKind::Counter => Prepared::general(counter::counter(operations, part, initial)?),
             ModelKind::Queue => {
-                let (queue, calls) = models::queue(operations, part, initial)?;
+                let (queue, calls) = queue::queue(operations, part, initial)?;
                 match DistinctQueue::new(&queue, &calls) {
                     Some(distinct) => Prepared::new((distinct, calls)),
                     None => Prepared::general((queue, calls)),

@@ -5,22 +5,21 @@
 //! another function, or with a result that the model cannot check, makes the input unusable.
 
 mod arguments;
-mod counter;
-mod kv;
-mod queue;
-mod register;
-mod set;
-mod transactions;
+pub(crate) mod counter;
+mod defaults;
+pub(crate) mod kv;
+pub(crate) mod queue;
+pub(crate) mod register;
+pub(crate) mod set;
+pub(crate) mod transactions;
 
 pub(crate) use arguments::{unchecked_values, without_key};
-pub use counter::counter;
-pub use kv::{Kv, Texts, kv};
-pub use queue::queue;
+pub use defaults::{cas_register, counter, kv, mutex, queue, register, set, transactions};
+pub use kv::{Kv, Texts};
 pub(crate) use queue::{DistinctQueue, Witness};
+pub use register::Register;
 pub(crate) use register::require_written_values;
-pub use register::{Register, cas_register, mutex, register};
-pub use set::set;
-pub use transactions::{Initial, components, transactions};
+pub use transactions::{Initial, components};
 
 use super::model::{Call, Class};
 use crate::history::{InputError, NEVER, Operation, Operations, Outcome, Value};

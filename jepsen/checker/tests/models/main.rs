@@ -2,6 +2,7 @@
 
 mod model_program;
 mod queue;
+mod released_api;
 mod results;
 mod time_limit;
 

@@ -1,0 +1,3 @@
+//! Reads events from JSON lines.
+
+pub use super::readers::JsonLines;
