@@ -15,8 +15,8 @@ pub(super) struct SearchArgs {
     /// The program reads one JSON object per line, with the fields state, f, key, value, result and unknown. For each,
     /// it prints and flushes one line: a JSON array of the possible next states, which is empty if the result is
     /// impossible. If unknown is true, any result is allowed. The first state is null, or --initial. Each key is
-    /// checked alone.
-    #[arg(long, value_name = "PROGRAM", conflicts_with = "model")]
+    /// checked alone. The property is always linearizability.
+    #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["model", "consistency", "fresh_reads"])]
     model_command: Option<String>,
     /// With --model-command: every value is [key value], as in Jepsen's tests of independent keys
     #[arg(long, conflicts_with = "model")]

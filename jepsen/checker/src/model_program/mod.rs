@@ -15,7 +15,7 @@ mod protocol;
 
 use crate::history::{InputError, Operations, Value};
 use crate::linearizable::{Analysis, Checker, Settings, Specification, Step};
-use process::Process;
+use process::{Process, SURPLUS};
 use rustc_hash::FxHashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -77,11 +77,14 @@ impl ModelProgram {
             .deadline(self.deadline)
             .judge(operations)?;
         let mut session = self.session.lock().expect("the mutex is not poisoned");
-        if let Ok(process) = &mut session.process {
-            process
-                .finish()
-                .map_err(|what| InputError::at(0, format!("the model program {what}")))?;
-        }
+        let ending = match &mut session.process {
+            Ok(process) => process.finish(),
+            // Unlike other failures during minimization, an extra line discredits the responses behind the verdict:
+            // they may have been matched with the wrong requests.
+            Err(failure) if failure.contains(SURPLUS) => Err(SURPLUS.to_string()),
+            Err(_) => Ok(()),
+        };
+        ending.map_err(|what| InputError::at(0, format!("the model program {what}")))?;
         Ok(analysis)
     }
 }

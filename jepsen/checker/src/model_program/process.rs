@@ -16,7 +16,8 @@ const HINT_AFTER: Duration = Duration::from_secs(5);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest response. It bounds the memory for a program that never ends its line.
 const LINE_BYTES_MAX: u64 = 16 << 20;
-const SURPLUS: &str = "printed more than one line for a request (use standard error for logs)";
+pub(super) const SURPLUS: &str =
+    "printed more than one line for a request (use standard error for logs)";
 
 type Response = Result<Vec<u8>, String>;
 

@@ -82,13 +82,16 @@ fn a_hanging_program_is_killed_with_its_children() {
 }
 
 #[test]
-fn a_violation_stands_if_the_program_fails_during_minimization() {
+fn only_an_extra_line_during_minimization_withdraws_a_violation() {
     // Only the minimization sends a request with an unknown outcome, for `b`.
     let history = [
         crate::event(1, "invoke", "b", 1),
         sequential("a 1 -> 1"),
         crate::event(1, "ok", "b", 1),
     ];
+    let extra = r"while read l; do case $l in *true*) printf '[]\n[]\n';; *) echo [];; esac; done";
+    let run = check(&history.concat(), &["--model-command", extra]);
+    assert_eq!(run.status, 2, "{run:?}");
     for failure in ["exit 1", "sleep 60"] {
         let program = format!(
             "while read l; do case $l in *true*) echo reached >&2; {failure};; esac; echo []; done"
@@ -102,5 +105,20 @@ fn a_violation_stands_if_the_program_fails_during_minimization() {
             (1, "reached\n"),
             "{run:?}"
         );
+    }
+}
+
+#[test]
+fn a_program_takes_no_consistency_level() {
+    for flag in [
+        "--consistency=read-committed",
+        "--consistency=snapshot-isolation",
+        "--consistency=serializable",
+        "--consistency=strict-serializable",
+        "--fresh-reads",
+    ] {
+        let run = run(COIN, "read nil -> nil", &[flag]);
+        assert_eq!(run.status, 2, "{flag}: {run:?}");
+        assert!(run.stderr.contains("cannot be used with"), "{run:?}");
     }
 }
