@@ -53,6 +53,7 @@ pub fn counter_bounds(operations: &Operations) -> Result<CheckResult, InputError
     }
     report.figure("reads", reads.len() as u64);
     report.figure("widest_bounds", u64::try_from(widest).unwrap_or(u64::MAX));
+    report.count_updates_after_last_read(operations);
     let inconclusive = reads
         .is_empty()
         .then(|| "the counter was never read".to_string());

@@ -182,10 +182,9 @@ fn bank_is_valid(reads: &[&Call], transfers: &[&Call], real_time: bool) -> Optio
             .chain(-20..0)
             .any(|opening| explains(account, opening))
     };
-    Some(
-        reads.iter().all(|read| total(read) == total(reads[0]))
-            && (0..ACCOUNTS).all(has_opening_balance),
-    )
+    let valid = reads.iter().all(|read| total(read) == total(reads[0]))
+        && (0..ACCOUNTS).all(has_opening_balance);
+    (!valid || reads.len() > 1 || transfers.is_empty()).then_some(valid)
 }
 
 #[test]

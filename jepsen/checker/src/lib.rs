@@ -5,6 +5,7 @@
 
 pub mod bank;
 mod bounds;
+mod caveats;
 pub mod cli;
 mod convergence;
 mod counter_bounds;

@@ -3,8 +3,8 @@
 //! A broken system can have as many findings as operations. All are counted, but only the first few of each name are
 //! kept with their text.
 
-use super::{CheckResult, Finding, Verdict};
-use crate::history::{InputError, Operation, Outcome, Value};
+use super::{CheckResult, Finding, Verdict, caveats};
+use crate::history::{InputError, Operation, Operations, Outcome, Value};
 
 /// The number of findings kept per name: enough to see a pattern, and few enough to read.
 pub(super) const KEPT_MAX: usize = 20;
@@ -61,6 +61,22 @@ impl Report {
 
     pub fn figure(&mut self, name: &'static str, figure: u64) {
         self.figures.push((name, figure));
+    }
+
+    /// Adds one of the figures in [`caveats`], unless it is 0.
+    pub fn caveat(&mut self, name: &'static str, count: usize) {
+        if count > 0 {
+            self.figure(name, count as u64);
+        }
+    }
+
+    /// Counts the acknowledged updates that no read had to see, in a history of one object.
+    pub fn count_updates_after_last_read(&mut self, operations: &Operations) {
+        let is_read = |operation: &&Operation| operations.name(operation) == "read";
+        let successful = operations.all.iter().filter(|it| it.outcome == Outcome::Ok);
+        let last_read = successful.clone().rfind(is_read).map(|read| read.invoked);
+        let later = successful.filter(|it| !is_read(it) && Some(it.ended) > last_read);
+        self.caveat(caveats::AFTER_LAST_READ, later.count());
     }
 
     /// Returns the result of a check that always reaches a verdict.

@@ -11,6 +11,7 @@
 //! added.
 
 use super::CheckResult;
+use super::caveats::STALE;
 use super::fields::{read_result, require_one_key, update_argument};
 use super::models::unknown_function;
 use super::report::{Report, elements};
@@ -20,7 +21,6 @@ use rustc_hash::FxHashMap;
 const LOST: &str = "lost";
 const UNEXPECTED: &str = "unexpected";
 const DUPLICATED: &str = "duplicated";
-const STALE: &str = "stale";
 
 #[derive(Default)]
 struct Element {
@@ -94,10 +94,11 @@ pub fn set_full(operations: &Operations, linearizable: bool) -> Result<CheckResu
     report.figure("acknowledged_lost", acknowledged_lost);
     report.figure("stable", stable);
     if !linearizable {
-        report.figure("stale", stale);
+        report.figure(STALE, stale);
     }
     report.figure("stale_ms_max", stale_ns_max / 1_000_000);
     report.figure("never_read", never_read);
+    report.count_updates_after_last_read(operations);
     let inconclusive = (stable == 0).then(|| "no element was read".to_string());
     Ok(report.result_unless(inconclusive))
 }

@@ -10,6 +10,7 @@
 mod transfers;
 
 use super::CheckResult;
+use super::caveats::BEFORE_FIRST_READ;
 use super::fields::{read_result, require_one_key};
 use super::models::unknown_function;
 use super::report::Report;
@@ -103,7 +104,35 @@ fn check(
     if !report.has_findings() {
         transfers::check(operations, &transfers, &reads, fresh_reads, &mut report);
     }
-    Ok(report.result())
+    report.count_updates_after_last_read(operations);
+    let inconclusive = match rules.total {
+        Some(_) => None,
+        None => assess_inferred_total(operations, &reads, &mut report),
+    };
+    Ok(report.result_unless(inconclusive))
+}
+
+/// Counts the transfers that can have corrupted a total that is known only from the reads. Returns a reason if the
+/// total was compared with nothing.
+fn assess_inferred_total(
+    operations: &Operations,
+    reads: &[BalancesRead],
+    report: &mut Report,
+) -> Option<String> {
+    let mut transfers = operations
+        .all
+        .iter()
+        .filter(|it| operations.name(it) == "transfer" && it.outcome != Outcome::Failed);
+    let ends = reads
+        .iter()
+        .map(|read| operations.all[read.index as usize].ended);
+    let first_end = ends.min()?;
+    let earlier = transfers.clone().filter(|it| it.invoked < first_end);
+    report.caveat(BEFORE_FIRST_READ, earlier.count());
+    (reads.len() == 1 && transfers.next().is_some()).then(|| {
+        "one read cannot show that the total is constant; read before and after the transfers"
+            .to_string()
+    })
 }
 
 /// Accounts are compared as text, because the keys of a JSON object are strings even if transfers use numbers.

@@ -6,6 +6,7 @@
 
 use super::{BalancesRead, MISSING_ACCOUNT, account_name};
 use crate::bounds::Bounds;
+use crate::caveats::LAGGING_ACCOUNTS;
 use crate::fields::update_argument;
 use crate::history::{InputError, Operation, Operations, Outcome};
 use crate::report::Report;
@@ -73,6 +74,7 @@ pub(super) fn check(
     report: &mut Report,
 ) {
     let operation = |index: u32| &operations.all[index as usize];
+    let mut lagging = 0;
     for (name, account) in accounts(transfers, reads) {
         let changes = account.changes.iter().map(|(index, _)| *index);
         if account.balances.is_empty()
@@ -88,6 +90,8 @@ pub(super) fn check(
             });
         }
         let Some((earlier, later)) = account.contradiction(operations, fresh_reads) else {
+            lagging +=
+                usize::from(!fresh_reads && account.contradiction(operations, true).is_some());
             continue;
         };
         let (first, second) = (operation(earlier.read), operation(later.read));
@@ -114,6 +118,7 @@ pub(super) fn check(
             )
         });
     }
+    report.caveat(LAGGING_ACCOUNTS, lagging);
 }
 
 fn accounts<'a>(

@@ -47,6 +47,9 @@ impl Output<'_> {
             );
         }
         self.notes().for_each(|note| say!("{note}"));
+        for caveat in self.result.caveats() {
+            say!("warning: {caveat}");
+        }
         for finding in self.findings() {
             say!("\n{}: {}", finding.name, self.source.resolve(&finding.text));
             for operation in self.operations_of(finding).take(SHOWN_MAX) {
@@ -103,6 +106,7 @@ impl Output<'_> {
             "left_out": self.left_out(),
             "notices": self.source.notices.iter().map(notice).collect::<Vec<_>>(),
             "warning": self.warning,
+            "caveats": self.result.caveats(),
             "figures": figures,
             "findings": self.findings().iter().map(finding).collect::<Vec<_>>(),
         })

@@ -30,6 +30,7 @@ mod tests;
 pub use explain::{CycleEdge, explain_cycle, meaning};
 
 use super::CheckResult;
+use super::caveats::MISSED_APPENDS;
 use super::report::Report;
 use crate::history::{InputError, Operations};
 use dependencies::Dependencies;
@@ -149,6 +150,7 @@ fn check(
     let unread =
         elements.filter(|(element, seen)| !**seen && versions.committed[element.writer as usize]);
     report.figure("unread_appends", unread.count() as u64);
+    report.caveat(MISSED_APPENDS, versions.missed_appends(&transactions));
     report.figure("keys", transactions.keys.len() as u64);
     report.figure("reads", versions.reads.len() as u64);
     report.figure("dependencies", dependencies.graph.edges().len() as u64);

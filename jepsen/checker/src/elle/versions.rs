@@ -83,6 +83,21 @@ impl<'a> Versions<'a> {
         }
     }
 
+    /// Counts the appends that no read saw, although one of their key began after they were acknowledged.
+    pub fn missed_appends(&self, transactions: &Transactions) -> usize {
+        let operation = |number: u32| &transactions.operations.all[number as usize];
+        let mut last_reads = vec![0; self.orders.len()];
+        // The reads are in order of invocation.
+        for read in &self.reads {
+            last_reads[read.key as usize] = operation(read.reader).invoked;
+        }
+        let elements = transactions.elements.iter().zip(&self.seen);
+        let missed = elements.filter(|(element, seen)| {
+            !**seen && operation(element.writer).ended < last_reads[element.key as usize]
+        });
+        missed.count()
+    }
+
     fn build_orders(&mut self, transactions: &Transactions<'a>, report: &mut Report) {
         let mut unwritten: FxHashSet<&Value> = FxHashSet::default();
         for (key, order) in self.orders.iter_mut().enumerate() {

@@ -1,9 +1,9 @@
 //! The rules for arguments and results that the models share. A value is checked, refused, or counted as unchecked.
 
 use super::{counter, keyed, took_effect, transactions};
-use crate::fields;
 use crate::history::{InputError, Operation, Operations, Value};
 use crate::linearizable::ModelKind;
+use crate::{caveats, fields};
 
 pub(super) use crate::fields::confirms;
 
@@ -47,7 +47,16 @@ pub(crate) fn without_key(operation: &Operation) -> Result<(Value, Operation), I
     ))
 }
 
-/// Counts the values that have no meaning by Jepsen's conventions, so that the verdict can report them.
+/// Returns whether a completed operation is legal in every state.
+fn is_blind_update(kind: ModelKind, name: &str, operation: &Operation) -> bool {
+    match kind {
+        ModelKind::Set => name == "add" && !matches!(operation.answered, Value::Bool(_)),
+        ModelKind::Counter => confirms(&operation.answered),
+        _ => matches!(name, "write" | "put" | "append" | "delete" | "enqueue"),
+    }
+}
+
+/// Counts the values that the model cannot check, so that the verdict can report them.
 pub(crate) fn unchecked_values(
     kind: ModelKind,
     operations: &Operations,
@@ -65,13 +74,21 @@ pub(crate) fn unchecked_values(
     };
     let placeholders = operations.all.iter().filter(has_placeholder).count();
     let mut counts = vec![("ignored arguments of reads", placeholders)];
+    let completed = || {
+        operations
+            .all
+            .iter()
+            .filter(|operation| took_effect(operation))
+    };
+    if completed().all(|operation| is_blind_update(kind, operations.name(operation), operation)) {
+        counts.push((caveats::ONLY_UPDATES, completed().count()));
+    }
     match kind {
-        ModelKind::MultiRegister => counts.push((
-            "unchecked reads of nil",
-            transactions::nil_reads(operations),
-        )),
+        ModelKind::MultiRegister => {
+            counts.push((caveats::NIL_READS, transactions::nil_reads(operations)))
+        }
         ModelKind::Counter => counts.push((
-            "results taken as repeated arguments",
+            caveats::REPEATED_ARGUMENTS,
             counter::repeated_arguments(operations),
         )),
         _ => {}

@@ -155,7 +155,10 @@ impl<'a> Page<'a> {
             header class=(class) {
                 p { strong.badge { (symbol) " " (self.verdict) } " " (cut(&self.title, 200)) }
                 h1.long[self.summary.chars().count() > HEADLINE_CHARACTERS] { (self.summary) }
-                @if let Some(checked) = &self.checked { p { (checked.scope()) } }
+                @if let Some(checked) = &self.checked {
+                    p { (checked.scope()) }
+                    @for caveat in checked.result.caveats() { p { strong { "Warning: " } (caveat) "." } }
+                }
             }
         }
     }

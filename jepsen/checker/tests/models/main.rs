@@ -1,5 +1,6 @@
 //! Tests the models of the linearizability search, model programs and the time limit through `understudy-check`.
 
+mod caveats;
 mod model_program;
 mod queue;
 mod released_api;
@@ -30,6 +31,20 @@ fn check(history: &str, flags: &[&str]) -> Run {
         json: serde_json::from_slice(&output.stdout).unwrap_or_default(),
         stderr: String::from_utf8(output.stderr).unwrap(),
     }
+}
+
+/// Checks an EDN history. Returns the text that the checker prints, and its page.
+fn text_and_page(history: &str, flags: &[&str]) -> (String, String) {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("history.edn"), history).unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_understudy-check"))
+        .current_dir(&directory)
+        .args(["history.edn", "--timeline", "page.html"])
+        .args(flags)
+        .output()
+        .unwrap();
+    let page = std::fs::read_to_string(directory.path().join("page.html")).unwrap();
+    (String::from_utf8(output.stdout).unwrap(), page)
 }
 
 fn event(process: usize, kind: &str, f: &str, value: impl std::fmt::Display) -> String {

@@ -1,0 +1,109 @@
+//! A pass that a broken system can get says what it leaves unchecked.
+
+use crate::{check, sequential, text_and_page};
+use serde_json::json;
+
+#[test]
+fn a_weak_pass_has_a_warning_in_every_output() {
+    // `_` stands for the result that makes the pass weak or strong.
+    for (model, operations, weak, strong, warning) in [
+        (
+            "counter",
+            "add 1 -> 1; add 1 -> _",
+            "1",
+            "2",
+            "2 results went unchecked",
+        ),
+        (
+            "multi-register",
+            "txn nil -> [[:r 1 _]]",
+            "nil",
+            "0",
+            "1 read of nil",
+        ),
+        (
+            "register",
+            "write 1 -> 1; read nil -> _",
+            "?",
+            "1",
+            "no read succeeded",
+        ),
+        (
+            "queue",
+            "enqueue 1 -> 1; dequeue nil -> _",
+            "?",
+            "1",
+            "no read succeeded",
+        ),
+        ("set", "add 1 -> _", "1", "true", "no read succeeded"),
+        ("counter", "inc nil -> _", "nil", "1", "no read succeeded"),
+        (
+            "set-full",
+            "add 1 -> 1; read nil -> [1]; add 2 -> 2; read nil -> _",
+            "?",
+            "[1 2]",
+            "loss of 1 acknowledged update",
+        ),
+        (
+            "set-full",
+            "add 1 -> 1; read nil -> _; read nil -> [1]",
+            "[]",
+            "[1]",
+            "stale reads missed 1 element",
+        ),
+        (
+            "counter-bounds",
+            "read nil -> 0; add 2 -> 2; read nil -> _",
+            "?",
+            "2",
+            "loss of 1 acknowledged update",
+        ),
+        (
+            "bank",
+            "read nil -> {0 5 1 5}; transfer [0 1 2] -> nil; read nil -> _",
+            "{0 5 1 5}",
+            "{0 3 1 7}",
+            "the reads of 2 accounts",
+        ),
+        (
+            "bank",
+            "read nil -> _; transfer [0 1 2] -> nil; read nil -> {0 3 1 7}; read nil -> {0 3 1 7}",
+            "?",
+            "{0 5 1 5}",
+            "1 transfer may have changed",
+        ),
+        (
+            "list-append --consistency snapshot-isolation",
+            "txn [[:append 1 1]] -> nil; txn [[:r 1 nil]] -> [[:r 1 _]]; txn [[:append 1 2]] -> nil",
+            "[]",
+            "[1]",
+            "missed 1 acknowledged append",
+        ),
+    ] {
+        let flags: Vec<_> = ["--model"].into_iter().chain(model.split(' ')).collect();
+        let [weak, strong] =
+            [weak, strong].map(|result| sequential(&operations.replace('_', result)));
+        let run = check(&strong, &flags);
+        assert_eq!(
+            (run.status, &run.json["caveats"]),
+            (0, &json!([])),
+            "{run:?}"
+        );
+        let (text, page) = text_and_page(&weak, &flags);
+        for output in [text, page, check(&weak, &flags).json["caveats"].to_string()] {
+            assert!(output.contains(warning), "{operations}: {output}");
+        }
+    }
+}
+
+#[test]
+fn one_read_does_not_prove_a_constant_total() {
+    for (operations, status) in [
+        ("transfer [0 1 2] -> nil; read nil -> {0 0 1 0}", 3),
+        ("read nil -> {0 5 1 5}; transfer [0 1 2] -> nil", 3),
+        ("transfer [0 1 2] -> nil; read nil -> {0 -1 1 3}", 1),
+    ] {
+        let run = check(&sequential(operations), &["--model", "bank"]);
+        assert_eq!(run.status, status, "{run:?}");
+    }
+}
