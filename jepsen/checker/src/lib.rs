@@ -12,6 +12,7 @@ mod counter_bounds;
 pub mod duration;
 pub mod elle;
 mod exactly_once;
+mod excerpt;
 mod fields;
 mod graph;
 pub mod history;

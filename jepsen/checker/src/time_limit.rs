@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use std::{fmt, panic, thread};
 
 pub(crate) const REACHED: &str = "the time limit was reached before a verdict";
+/// The figure of a check that did not finish.
+pub(crate) const FINDINGS_IN_TIME: &str = "findings before the time limit";
 /// The usual stack of a main thread, on which a check runs if it has no limit.
 const STACK_BYTES: usize = 8 << 20;
 
@@ -28,7 +30,7 @@ pub struct TimedOut {
 impl TimedOut {
     /// Returns a violation if the check had found one, and otherwise an unknown verdict.
     pub fn into_result(self) -> CheckResult {
-        let figures = vec![("findings before the time limit", self.findings.len() as u64)];
+        let figures = vec![(FINDINGS_IN_TIME, self.findings.len() as u64)];
         let verdict = match self.findings.is_empty() {
             true => Verdict::Unknown(REACHED.to_string()),
             false => Verdict::Violated(self.findings),

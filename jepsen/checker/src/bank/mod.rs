@@ -16,7 +16,8 @@ use super::models::unknown_function;
 use super::report::Report;
 use crate::history::{InputError, Operation, Operations, Outcome, Value};
 use std::borrow::Cow;
-use transfers::{Transfer, WRONG_BALANCE};
+use transfers::Transfer;
+pub(crate) use transfers::WRONG_BALANCE;
 
 const WRONG_TOTAL: &str = "wrong-total";
 const MISSING_ACCOUNT: &str = "missing-account";

@@ -13,7 +13,8 @@ use crate::report::Report;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-pub(super) const WRONG_BALANCE: &str = "wrong-balance";
+/// The finding lists the earlier read, the read that contradicts it, and then the transfers.
+pub(crate) const WRONG_BALANCE: &str = "wrong-balance";
 
 pub(super) struct Transfer<'a> {
     index: u32,

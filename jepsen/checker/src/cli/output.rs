@@ -52,11 +52,19 @@ impl Output<'_> {
         }
         for finding in self.findings() {
             say!("\n{}: {}", finding.name, self.source.resolve(&finding.text));
-            for operation in self.operations_of(finding).take(SHOWN_MAX) {
-                say!("  {}", self.describe(operation));
+            for index in finding.excerpt(self.operations, SHOWN_MAX) {
+                say!("  {}", self.describe(&self.operations.all[index as usize]));
             }
             if finding.operations.len() > SHOWN_MAX {
-                say!("  and {} more", finding.operations.len() - SHOWN_MAX);
+                let which = if finding.is_from_search() {
+                    " that ended earlier"
+                } else {
+                    ""
+                };
+                say!(
+                    "  and {} more{which}; --json lists all",
+                    finding.operations.len() - SHOWN_MAX
+                );
             }
         }
     }

@@ -1,6 +1,7 @@
 //! The flags for initial values, model programs and the time limit, and the linearizability search that they configure.
 
 use super::ModelName;
+use crate::excerpt::NOT_LOCATED;
 use crate::history::edn::Edn;
 use crate::history::{InputError, Operations, Value, json};
 use crate::linearizable::{Analysis, Checker, Linearizability, ModelKind, Settings, Violation};
@@ -104,6 +105,16 @@ pub(super) fn to_check_result(
     kind: Option<ModelKind>,
     analysis: Analysis,
 ) -> CheckResult {
+    let mut figures = vec![
+        ("parts", analysis.parts as u64),
+        ("places looked at", analysis.looked_at),
+    ];
+    if let Linearizability::Violation(violation) = &analysis.verdict
+        && !violation.prefix_exact
+        && violation.reason.is_none()
+    {
+        figures.push((NOT_LOCATED, 1));
+    }
     let verdict = match analysis.verdict {
         Linearizability::Linearizable => Verdict::Holds,
         Linearizability::Unknown(why) => Verdict::Unknown(why),
@@ -113,10 +124,6 @@ pub(super) fn to_check_result(
             operations: violation.core,
         }]),
     };
-    let mut figures = vec![
-        ("parts", analysis.parts as u64),
-        ("places looked at", analysis.looked_at),
-    ];
     if let Some(kind) = kind {
         figures.extend(models::unchecked_values(kind, operations));
     }

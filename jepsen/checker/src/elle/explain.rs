@@ -72,9 +72,10 @@ fn common_name(kinds: &[&str]) -> &'static str {
     ) {
         (0, false) if kinds.contains(&"wr") => "circular information flow",
         (0, false) => "write cycle",
-        (0, true) => "order against real time",
         (1, false) => "read skew",
         (1, true) => "stale read",
+        // Write skew and long forks are not serializable, but such a history may be.
+        (_, true) => "order against real time",
         _ if neighbours.any(|pair| pair == (&"rw", &"rw")) => "write skew",
         _ => "long fork",
     }

@@ -4,6 +4,7 @@ use super::clock::Clock;
 use super::proof::Proof;
 use super::text::{cut, grouped, plural, sentence, short};
 use crate::history::{History, Operation, Operations, Outcome, Source, Value};
+use crate::time_limit::FINDINGS_IN_TIME;
 use crate::{CheckResult, Finding, Verdict};
 
 /// A checked history, with the explanation of its first finding.
@@ -93,6 +94,7 @@ impl<'a> Checked<'a> {
     pub(super) fn scope(&self) -> String {
         let judged = match self.result.verdict {
             Verdict::Unknown(_) => "No verdict on",
+            _ if self.figure(FINDINGS_IN_TIME).is_some() => "The time limit ended the check of",
             _ => "Judged",
         };
         format!(

@@ -62,13 +62,14 @@ pub(super) fn draw(checked: &Checked, proof: &Proof) -> Markup {
                         div.fold style={ "grid-area:1/" (line(bar.from) - 1) "/span " (lanes.len()) } { span { (gap) " later" } }
                     }
                     div.shown style={ "grid-area:" (bar.lane + 1) "/" (line(bar.from)) "/auto/" (line(bar.to)) } {
-                        (draw_bar(checked, bar, proof.is_short() && proof.culprit == Some(bar.bar.operation)))
+                        (draw_bar(checked, bar, proof.is_located && proof.culprit == Some(bar.bar.operation)))
                     }
                 }
             }
             @if let Some(caption) = &proof.caption { p.caption { (caption) } }
             @if proof.omitted > 0 {
-                p.caption { "The proof begins with " a href="#findings" { (plural(proof.omitted, "earlier operation")) } "." }
+                @let noun = if proof.omits_earlier { "earlier operation" } else { "more operation" };
+                p.caption { "The proof includes " a href="#findings" { (plural(proof.omitted, noun)) } "." }
             }
         }
     }

@@ -227,7 +227,7 @@ fn violation(checked: &Checked, axis: Axis) -> Markup {
     html! {
         div.row {}
         div.mark.late[left > 40.0] style=(format!("left:{left:.2}%")) {
-            a href="#proof" { "✕ violation" span { @if proof.is_short() { " at " } @else { " by " } (cut(checked.resolve(&checked.clock.moment(culprit)), 24)) } }
+            a href="#proof" { "✕ violation" span { @if proof.is_located { " at " } @else { " by " } (cut(checked.resolve(&checked.clock.moment(culprit)), 24)) } }
         }
     }
 }

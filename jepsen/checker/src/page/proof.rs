@@ -7,8 +7,9 @@ use super::checked::Checked;
 use super::text::{grouped, plural, sentence};
 use super::{lists, registers, sets};
 use crate::Finding;
+use crate::bank::WRONG_BALANCE;
 use crate::elle::{CycleEdge, explain_cycle, meaning};
-use crate::history::NEVER;
+use crate::excerpt::{NOT_LOCATED, last_event};
 
 /// The characters of a value in a bar.
 const VALUE_CHARACTERS: usize = 36;
@@ -23,8 +24,12 @@ pub(super) struct Proof {
     pub bars: Vec<Bar>,
     /// The number of the finding's operations that have no bar.
     pub omitted: usize,
-    /// The operation that completed last, and so exposed the violation.
+    /// Whether those operations ended before the ones that have a bar.
+    pub omits_earlier: bool,
+    /// The operation by whose completion the violation was certain.
     pub culprit: Option<u32>,
+    /// Whether that operation itself exposed the violation. Otherwise its result may be correct.
+    pub is_located: bool,
     /// A sentence below the drawing.
     pub caption: Option<String>,
     /// The acknowledged writes that were lost.
@@ -41,29 +46,39 @@ pub(super) struct Bar {
 
 impl Proof {
     pub fn of(checked: &Checked, finding: &Finding) -> Proof {
-        let mut indexes = finding.operations.clone();
-        indexes.sort_by_key(|index| {
-            let operation = checked.operation(*index);
-            if operation.ended == NEVER {
-                operation.invoked
-            } else {
-                operation.ended
-            }
-        });
-        indexes.dedup();
+        let time = |index: &u32| last_event(checked.operation(*index));
+        let mut indexes = finding.excerpt(checked.operations, BARS_MAX);
+        indexes.sort_by_key(time);
+        let omitted = finding.operations.len() - indexes.len();
+        let (culprit, is_located) = match (finding.name, &finding.operations[..]) {
+            (WRONG_BALANCE, [_, read, ..]) => (Some(*read), true),
+            // A long proof may not have been minimized. That of a queue can end with the correct dequeue of a value
+            // that was overtaken.
+            (_, all) => (
+                all.iter().copied().max_by_key(time),
+                omitted == 0 && checked.figure(NOT_LOCATED).is_none() && checked.model != "queue",
+            ),
+        };
         let mut proof = Proof {
-            omitted: indexes.len().saturating_sub(BARS_MAX),
-            culprit: indexes.last().copied(),
+            omitted,
+            omits_earlier: finding.is_from_search(),
+            culprit,
+            is_located,
             cycle: explain_cycle(checked.operations, finding),
             ..Proof::default()
         };
-        for index in &indexes[proof.omitted..] {
-            proof.bar(checked, *index);
+        for index in indexes {
+            proof.bar(checked, index);
         }
         let specific = match checked.model.as_str() {
             "register" | "cas-register" | "cas-register-kv" | "kv" => {
                 registers::explain(checked, finding, &mut proof)
             }
+            // The finding's operations alone may have an order. Its text adds that no other dequeue removed a value.
+            "queue" => Some(sentence(&format!(
+                "The queue is not linearizable: {}",
+                checked.resolve(&finding.text)
+            ))),
             "set-full" => sets::explain(checked, finding, &mut proof),
             "list-append" => {
                 lists::annotate(checked, &mut proof);
@@ -74,11 +89,6 @@ impl Proof {
         proof.sentence =
             checked.resolve(&specific.unwrap_or_else(|| proof.general_sentence(checked, finding)));
         proof
-    }
-
-    /// A long proof may not have been minimized, and then its last operation need not be a wrong one.
-    pub fn is_short(&self) -> bool {
-        self.omitted == 0
     }
 
     /// Returns the bar of an operation, and adds it if there is none.
@@ -113,7 +123,7 @@ impl Proof {
                 plural(count, "transaction")
             );
         }
-        if matches!(name, "not-linearizable" | "not linearizable") {
+        if finding.is_from_search() {
             let key = self
                 .key
                 .as_ref()

@@ -41,7 +41,9 @@ pub(super) fn explain(checked: &Checked, finding: &Finding, proof: &mut Proof) -
         .map(|index| find(*index))
         .collect::<Option<_>>()?;
     proof.key = key.map(short);
-    let sentence = explain_read(checked, &accesses, &core, find(proof.culprit?)?, proof);
+    // The explanation trusts the earlier results, which is safe only if this read is the first wrong one.
+    let read = find(proof.culprit?).filter(|_| proof.is_located);
+    let sentence = read.and_then(|read| explain_read(checked, &accesses, &core, read, proof));
     for bar in &mut proof.bars {
         bar.label = find(bar.operation)?.label(checked);
     }

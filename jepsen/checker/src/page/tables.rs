@@ -49,8 +49,8 @@ pub(super) fn findings(checked: &Checked) -> Markup {
             @if !first.operations.is_empty() {
                 table {
                     tr { th { "History" } th { "Client" } th { "Operations of the first finding" } }
-                    @for index in first.operations.iter().take(OPERATIONS_MAX) {
-                        @let operation = checked.operation(*index);
+                    @for index in first.excerpt(checked.operations, OPERATIONS_MAX) {
+                        @let operation = checked.operation(index);
                         tr {
                             td { (checked.resolve(&lines(operation))) }
                             td { (checked.client(operation)) }

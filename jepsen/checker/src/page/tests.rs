@@ -250,3 +250,14 @@ fn incompatible_lists_are_shown_where_they_differ() {
     let (_, page) = report("list-append", &sequence(history));
     assert!(page.contains("Element 1 of key 0 is 1 in T2, and 2 in T3."));
 }
+
+#[test]
+fn a_check_that_timed_out_does_not_claim_to_have_judged_everything() {
+    let operations = sequence("ok add 1; ok read []");
+    let result = CheckResult {
+        verdict: check("set-full", &operations).verdict,
+        ..crate::time_limit::TimedOut::default().into_result()
+    };
+    let scope = Checked::new(&operations, &result, "set-full", "", None).scope();
+    assert!(scope.contains("The time limit ended"), "{scope}");
+}

@@ -1,6 +1,7 @@
 //! Tests the models of the linearizability search, model programs and the time limit through `understudy-check`.
 
 mod caveats;
+mod counterexamples;
 mod model_program;
 mod queue;
 mod released_api;
