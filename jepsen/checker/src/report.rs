@@ -79,11 +79,6 @@ impl Report {
         self.caveat(caveats::AFTER_LAST_READ, later.count());
     }
 
-    /// Returns the result of a check that always reaches a verdict.
-    pub fn result(self) -> CheckResult {
-        self.result_unless(None)
-    }
-
     /// Returns the result. If nothing was found and `inconclusive` gives a reason, the verdict is unknown.
     pub fn result_unless(self, inconclusive: Option<String>) -> CheckResult {
         let findings: Vec<Finding> = self.kept.into_iter().flatten().collect();
@@ -164,7 +159,7 @@ mod tests {
             report.found("light", &[number], || number.to_string());
         }
         report.found("grave", &[7], || "this".to_string());
-        let checked = report.result();
+        let checked = report.result_unless(None);
         assert_eq!(testing::figure(&checked, "light"), 30);
         let names = testing::names(&checked);
         assert_eq!((names[0], names.len()), ("grave", 1 + KEPT_MAX));

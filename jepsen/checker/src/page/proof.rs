@@ -10,6 +10,7 @@ use crate::Finding;
 use crate::bank::WRONG_BALANCE;
 use crate::elle::{CycleEdge, explain_cycle, meaning};
 use crate::excerpt::{NOT_LOCATED, last_event};
+use crate::models::Witness;
 
 /// The characters of a value in a bar.
 const VALUE_CHARACTERS: usize = 36;
@@ -50,13 +51,14 @@ impl Proof {
         let mut indexes = finding.excerpt(checked.operations, BARS_MAX);
         indexes.sort_by_key(time);
         let omitted = finding.operations.len() - indexes.len();
+        let is_witness = Witness::is_reason(&finding.text);
         let (culprit, is_located) = match (finding.name, &finding.operations[..]) {
             (WRONG_BALANCE, [_, read, ..]) => (Some(*read), true),
             // A long proof may not have been minimized. That of a queue can end with the correct dequeue of a value
             // that was overtaken.
             (_, all) => (
                 all.iter().copied().max_by_key(time),
-                omitted == 0 && checked.figure(NOT_LOCATED).is_none() && checked.model != "queue",
+                omitted == 0 && checked.figure(NOT_LOCATED).is_none() && !is_witness,
             ),
         };
         let mut proof = Proof {
@@ -75,7 +77,7 @@ impl Proof {
                 registers::explain(checked, finding, &mut proof)
             }
             // The finding's operations alone may have an order. Its text adds that no other dequeue removed a value.
-            "queue" => Some(sentence(&format!(
+            _ if is_witness => Some(sentence(&format!(
                 "The queue is not linearizable: {}",
                 checked.resolve(&finding.text)
             ))),

@@ -7,6 +7,8 @@ use super::distinct::{Anomaly, DistinctQueue, Exit, Stay};
 use crate::history::Operations;
 use crate::models::argument;
 
+const REASON_START: &str = "the dequeue that ends in line";
+
 pub(crate) struct Witness {
     /// In order of invocation.
     pub operations: Vec<u32>,
@@ -16,6 +18,11 @@ pub(crate) struct Witness {
 }
 
 impl Witness {
+    /// Returns whether a finding's text is the reason of a witness.
+    pub fn is_reason(text: &str) -> bool {
+        text.starts_with(REASON_START)
+    }
+
     /// Explains the first anomaly, if there is one.
     pub fn of(queue: &DistinctQueue, history: &Operations) -> Option<Witness> {
         let (call, anomaly) = queue.first_anomaly()?;
@@ -55,7 +62,7 @@ impl Witness {
             operations,
             is_self_contained: loss.is_none(),
             reason: format!(
-                "the dequeue that ends in line {} {claim}{}",
+                "{REASON_START} {} {claim}{}",
                 dequeue.end_line,
                 loss.unwrap_or_default()
             ),
