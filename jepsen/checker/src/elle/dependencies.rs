@@ -217,7 +217,10 @@ impl Builder<'_> {
             if !self.versions.committed[number as usize] {
                 continue;
             }
-            if let Some(previous) = last_txn.get(&operation.process) {
+            // Transactions of one process overlap if their recorded times are equal, and may then be in the wrong order.
+            if let Some(previous) = last_txn.get(&operation.process)
+                && self.transactions.operations.all[*previous as usize].ended < operation.invoked
+            {
                 self.edge(*previous, number, PROCESS, NONE);
             }
             // A transaction with an unknown outcome may take effect after its process's later ones.

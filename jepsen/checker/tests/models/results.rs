@@ -119,3 +119,20 @@ fn an_initial_value_is_used_or_refused() {
         assert_eq!(run.status, status, "{model} from {initial}: {run:?}");
     }
 }
+
+#[test]
+fn transactions_of_one_process_with_equal_times_have_no_order() {
+    let record = |step, time| {
+        format!(
+            "{{:process 0 :f :txn :input [{step}] :output [{step}] :call {time} :return {time}}}\n"
+        )
+    };
+    for (time, status) in [(1, 0), (2, 1)] {
+        let mut lines = [record("[:r 1 [1]]", 1), record("[:append 1 1]", time)];
+        for _ in 0..2 {
+            let run = check(&lines.concat(), &["--model", "list-append"]);
+            assert_eq!(run.status, status, "{run:?}");
+            lines.reverse();
+        }
+    }
+}
