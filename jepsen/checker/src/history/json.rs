@@ -11,6 +11,9 @@ use super::text::{DEPTH_MAX, TOKEN_BYTES_MAX, Text};
 use super::value::Value;
 use std::io::Read;
 
+/// The number of fields that a record has space for without reallocation.
+const FIELDS_USUAL: usize = 8;
+
 /// Parses exactly one JSON value. Numbers are kept exactly, and duplicate keys are refused.
 pub fn parse(bytes: &[u8]) -> Result<Value, InputError> {
     let mut json = Json::new(Text::of_slice(bytes));
@@ -68,7 +71,7 @@ impl<R: Read> Json<R> {
         if !self.accept(b'{')? {
             return self.expected("a JSON object");
         }
-        let mut pairs = Vec::new();
+        let mut pairs = Vec::with_capacity(if depth == 0 { FIELDS_USUAL } else { 0 });
         while self.has_element(b'}', pairs.is_empty())? {
             if self.skip_space()? != Some(b'"') {
                 return self.expected("a field name in double quotes");
@@ -107,7 +110,7 @@ impl<R: Read> Json<R> {
 
     fn atom(&mut self) -> Result<Value, InputError> {
         self.token.clear();
-        let stop = |byte: u8| !(byte.is_ascii_alphanumeric() || b"+-.".contains(&byte));
+        let stop = |byte: u8| !(byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.'));
         self.text
             .take_until(stop, &mut self.token, TOKEN_BYTES_MAX)?;
         match self.text.utf8(&self.token)? {

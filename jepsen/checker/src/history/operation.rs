@@ -149,7 +149,11 @@ impl Operations {
     }
 
     pub(super) fn number_of(&mut self, f: &Arc<str>, line: u64) -> Result<u16, InputError> {
-        if let Some(index) = self.names.iter().position(|name| name == f) {
+        if let Some(index) = self
+            .names
+            .iter()
+            .position(|name| Arc::ptr_eq(name, f) || name == f)
+        {
             return Ok(index as u16);
         }
         if self.names.len() >= 1_000 {

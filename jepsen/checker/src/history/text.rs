@@ -137,15 +137,19 @@ impl<R: Read> Text<R> {
     ) -> Result<(), InputError> {
         while self.peek()?.is_some() {
             let ready = &self.buffer[self.at..self.end];
-            let length = ready.iter().position(|byte| stop(*byte));
-            let taken = &ready[..length.unwrap_or(ready.len())];
+            let (mut length, mut newlines) = (0, 0);
+            while length < ready.len() && !stop(ready[length]) {
+                newlines += (ready[length] == b'\n') as u64;
+                length += 1;
+            }
+            let taken = &ready[..length];
             if into.len() + taken.len() > limit {
                 return self.wrong(format!("a text of more than {limit} bytes"));
             }
             into.extend_from_slice(taken);
-            self.line += taken.iter().filter(|byte| **byte == b'\n').count() as u64;
-            self.at += taken.len();
-            if length.is_some() {
+            self.line += newlines;
+            self.at += length;
+            if self.at < self.end {
                 return Ok(());
             }
         }

@@ -69,7 +69,7 @@ impl Value {
     }
 
     pub fn is_nil(&self) -> bool {
-        *self == Value::Nil
+        matches!(self, Value::Nil)
     }
 
     pub fn as_int(&self) -> Option<i64> {
