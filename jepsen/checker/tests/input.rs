@@ -330,6 +330,175 @@ fn event_files_of_single_clients_get_a_warning_unless_they_are_merged() {
     assert!(!check(&[&history, &history], "").1.contains("--merge"));
 }
 
+/// Expands operations of the form `process f value call return`, separated by semicolons.
+fn intervals(operations: &str) -> String {
+    let line = |operation: &str| {
+        let names = ["process", "f", "value", "call", "return"].iter();
+        let fields = names.zip(operation.split_whitespace());
+        let fields: Vec<_> = fields
+            .map(|(name, value)| format!(":{name} {value}"))
+            .collect();
+        format!("{{{}}}\n", fields.join(" "))
+    };
+    operations.split(';').map(line).collect()
+}
+
+#[test]
+fn a_process_keeps_its_sequence_at_equal_times() {
+    for (operations, status, part) in [
+        ("0 write 1 1 5; 0 read nil 5 6", 1, "line 2: process 0 read"),
+        ("0 read nil 5 6; 0 write 1 1 5", 1, "line 1: process 0 read"),
+        ("0 write 1 5 5; 0 read nil 5 5", 1, ""),
+        ("0 write 1 5 5; 1 read nil 5 5", 0, ""),
+        ("0 read 1 9 9; 0 write 1 5 5; 0 read nil 5 5", 0, ""),
+        (
+            "0 read nil 1 5; 0 read nil 5 6; 1 write 1 1 5; 1 read nil 5 6",
+            1,
+            "line 4: process 1 read",
+        ),
+        (
+            "0 write 1 1 5; 0 read 1 5 6; 1 read nil 1 5; 1 read nil 5 6",
+            0,
+            "finer clock",
+        ),
+    ] {
+        expect(&[&intervals(operations)], "", status, part);
+        expect(&[&intervals(operations)], "--merge", status, "");
+    }
+}
+
+#[test]
+fn the_order_of_concatenated_files_does_not_decide_equal_times() {
+    let history = "{:process 0 :type :invoke :f :write :value 1 :time 1} {:process 0 :type :ok :f :write :time 5}
+        {:process 0 :type :invoke :f :read :time 6} {:process 0 :type :ok :f :read :value 1 :time 7}
+        {:process 1 :type :invoke :f :read :time 5} {:process 1 :type :ok :f :read :value nil :time 6}";
+    expect(&[history], "", 2, "--order time");
+    expect(&[history], "--order time", 0, "");
+}
+
+#[test]
+fn dates_are_compared_as_instants() {
+    let write = intervals(r#"0 write 1 "2026-01-05T12:00:00+02:00" "2026-01-05T12:00:01+02:00""#);
+    for (time, status, part) in [
+        (r#""2026-01-05T10:00:01.000000001Z""#, 1, ""),
+        (r#""2026-01-05T10:00:01Z""#, 0, ""),
+        (r#""2026-01-05T10:00:02""#, 2, "without a time zone"),
+        (r#""2026-02-30T10:00:02Z""#, 2, "RFC 3339"),
+        ("7", 2, "is a number"),
+    ] {
+        let read = intervals(&format!("1 read nil {time} {time}"));
+        expect(&[&write, &read], "", status, part);
+        expect(&[&format!("{write}{read}")], "", status, part);
+    }
+}
+
+#[test]
+fn every_notation_of_times_exposes_misordered_lines() {
+    for time in [
+        r#":time "2026-01-05T10:00:0$PZ""#,
+        r#":time #inst "2026-01-05T10:00:0$P.000-00:00""#,
+        r#":timestamp "2026-01-05 10:00:0$P.123456""#,
+        ":ts $P.5",
+        ":time_ns $P",
+    ] {
+        let history = write_then_read(&EDN.replace('}', &format!(" {time}}}")), "1", "nil");
+        let (write, read) = history.split_at(history.find("{:process 1").unwrap());
+        expect(&[&format!("{read}{write}")], "", 2, "--order time");
+        expect(&[read, write], "--merge", 1, "");
+    }
+}
+
+#[test]
+fn two_runs_in_one_file_are_refused() {
+    let history = "{:process 0 :type :invoke :f :write :value 1 :time 1} {:process 0 :type :ok :f :write :time 2}
+        {:process 0 :type :invoke :f :write :value 2 :time 8} {:process 0 :type :ok :f :write :time 9}
+        {:process 0 :type :invoke :f :read :time 3} {:process 0 :type :ok :f :read :value nil :time 4}";
+    expect(&[history], "", 2, "line 3: the time of process 0 goes back");
+    expect(&[history], "--order lines", 1, "");
+}
+
+#[test]
+fn two_tests_in_one_log_are_refused() {
+    let log = "INFO [2026-01-05 10:00:00,100] jepsen test runner - jepsen.core Running test:\n\
+        0 :invoke :read nil\n0 :ok :read nil\n0 :invoke :write 1\n0 :ok :write 1\n";
+    expect(&[log], "", 0, "");
+    expect(&[&log.repeat(2)], "", 2, "line 6: another test");
+}
+
+#[test]
+fn an_operation_that_is_logged_at_its_call_and_at_its_return_is_refused() {
+    let history = intervals("0 write 1 1 nil; 0 write 1 1 2; 0 write 2 3 4; 1 read 1 5 6");
+    expect(&[&history], "", 2, "line 2: line 1 has the same operation");
+    expect(&[&history.replace("nil", "nil :type :info")], "", 0, "");
+}
+
+#[test]
+fn a_result_or_outcome_in_an_unknown_field_is_refused() {
+    for (history, field) in [
+        (
+            "{:type :invoke :f :read} {:type :ok :f :read :value nil :response 7}",
+            "response",
+        ),
+        (
+            "{:type :invoke :f :cas :value [nil 1]} {:type :ok :f :cas :value [nil 1] :swapped false}",
+            "swapped",
+        ),
+        ("{:f :read :value nil :call 1 :return 2 :got 7}", "got"),
+        (
+            "{:f :write :value 1 :call 1 :return 2 :errorMessage \"refused\"}",
+            "errorMessage",
+        ),
+        (
+            "{:f :write :value 1 :call 1 :return 2 :committed false}",
+            "committed",
+        ),
+    ] {
+        expect(&[history], "--model cas-register", 2, field);
+        expect(
+            &[history],
+            &format!("--model cas-register --ignore-field {field}"),
+            0,
+            field,
+        );
+    }
+}
+
+const PORCUPINE_PUT: &str = r#"{"ClientId":0,"Input":{"Op":"put","Key":"x","Value":"a"},"Call":1,"Output":{"Value":""},"Return":2}"#;
+const PORCUPINE_GET: &str = r#"{"ClientId":1,"Input":{"Op":"get","Key":"x","Value":""},"Call":3,"Output":{"Value":""},"Return":4}"#;
+
+#[test]
+fn unset_strings_in_go_structs_are_not_results() {
+    expect(
+        &[PORCUPINE_PUT, PORCUPINE_GET],
+        "--model kv",
+        1,
+        "2 operations judged",
+    );
+}
+
+#[test]
+fn the_largest_return_time_means_an_unknown_outcome() {
+    let history = intervals(&format!("0 write 1 1 2; 1 read nil 3 {}", i64::MAX));
+    expect(&[&history], "", 0, "no read succeeded");
+}
+
+#[test]
+fn doubtful_verdicts_have_a_warning() {
+    let (put, get) = (
+        PORCUPINE_PUT.replace("\"x\"", "1"),
+        PORCUPINE_GET.replace('x', "1"),
+    );
+    expect(&[&put, &get], "--model kv", 0, "different keys");
+    expect(
+        &[&put, ""],
+        "--model kv",
+        0,
+        "files without operations: 1, first in line 1 of b",
+    );
+    let read = "{:process 1 :type :invoke :f :read} {:process 1 :type :ok :f :read :value 1}";
+    expect(&[&write_then_read(EDN, "1", "1"), read], "", 1, "--merge");
+}
+
 #[test]
 fn the_help_names_this_program() {
     let (_, help) = check(&[], "--help");

@@ -25,12 +25,15 @@ pub fn run(check: &Check) -> anyhow::Result<u8> {
     while let (Some(input), next_ms) = timed(|| inputs.next()) {
         // `load` has already read the first history.
         let read_ms = next_ms + std::mem::take(&mut first_ms);
-        let Input { name, history } = input.map_err(describe)?;
+        let Input { name, mut history } = input.map_err(describe)?;
         let path = Path::new(&name);
         let mut best = f64::INFINITY;
         let mut verdict = Verdict::Holds;
         for _ in 0..RUNS {
-            let (checked, ms) = timed(|| check.verdict(&history, false, &|| {}));
+            if history.rounds() > 1 {
+                history.select_round(0);
+            }
+            let (checked, ms) = timed(|| check.verdict(&mut history, false, &|| {}));
             verdict = checked
                 .map_err(|error| describe(Unusable::new(&name, &history.source, error)))?
                 .verdict;

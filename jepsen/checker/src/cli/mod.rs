@@ -11,11 +11,12 @@ mod output;
 mod property;
 mod search;
 mod verdict;
+mod warnings;
 
 pub use help::help;
 pub use model_name::ModelName;
 
-use crate::history::{InputError, Operations, Outcome, ReadOptions};
+use crate::history::{InputError, Operations, ReadOptions};
 use crate::{CheckResult, Verdict};
 use crate::{note, say, time_limit};
 use clap::Args;
@@ -94,9 +95,9 @@ impl Check {
         let mut client_logs = ClientLogs::default();
         let mut worst = HOLDS;
         for input in inputs {
-            let code = input.and_then(|input| {
+            let code = input.and_then(|mut input| {
                 let warning = client_logs.observe(&input.history);
-                self.check(program, &input, count > 1, warning)
+                self.check(program, &mut input, count > 1, warning)
             });
             if let Err(unusable) = &code {
                 self.report_unusable(program, unusable);
@@ -106,19 +107,19 @@ impl Check {
         Ok(worst)
     }
 
-    /// Checks one history, and prints the result. `warning` is added to a pass.
+    /// Checks one history, and prints the result. `warning` says that the file may be only a part of a history.
     fn check(
         &self,
         program: &str,
-        input: &Input,
-        print_name: bool,
+        input: &mut Input,
+        is_one_of_several: bool,
         warning: Option<&'static str>,
     ) -> Result<u8, Unusable> {
         let Input { name, history } = input;
         let printed = Cell::new(false);
         let print_verdict = |verdict: &str| {
             if !self.json && !printed.replace(true) {
-                if print_name {
+                if is_one_of_several {
                     say!("{name}:");
                 }
                 say!("{verdict}");
@@ -142,9 +143,10 @@ impl Check {
             model: self.model_name(),
             property: self.property(),
             words: self.words(),
-            warning: vacuity_warning(&history.operations)
-                .or(warning)
-                .filter(|_| code == HOLDS),
+            warning: match code {
+                HOLDS => warnings::of_pass(history).or(warning),
+                _ => warning.filter(|_| is_one_of_several),
+            },
         };
         print_verdict(&output.first_line());
         match self.json {
@@ -224,12 +226,6 @@ impl Check {
         // The error also goes to stderr with --json, so that it is visible on the terminal.
         note!("{program}: {file}: {error}");
     }
-}
-
-fn vacuity_warning(operations: &Operations) -> Option<&'static str> {
-    let mut outcomes = operations.all.iter().map(|operation| operation.outcome);
-    let is_vacuous = outcomes.all(|outcome| outcome != Outcome::Ok);
-    is_vacuous.then_some("no operation succeeded, so this history says nothing about the system")
 }
 
 /// Returns the more severe of two exit codes. Unusable input ranks highest, because nothing is known about that

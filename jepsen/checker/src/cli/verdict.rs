@@ -1,5 +1,5 @@
 //! Reaches the verdict on one history. If its times or indexes disagree with its lines, the verdict has to hold in both
-//! orders.
+//! orders. If several processes share times, a pass has to hold with the sequence of each.
 
 use super::{Check, ModelName};
 use crate::history::{History, InputError};
@@ -7,11 +7,15 @@ use crate::{CheckResult, Verdict};
 use std::cell::OnceCell;
 use std::time::Instant;
 
+/// The maximum number of orders of equal times that are checked. Each costs a complete check.
+const ROUNDS_MAX: usize = 16;
+
 impl Check {
-    /// Calls `on_violation` if a violation is certain before its counterexample is minimized.
+    /// Calls `on_violation` if a violation is certain before its counterexample is minimized. The history is left in
+    /// the order that the result refers to.
     pub(super) fn verdict(
         &self,
-        history: &History,
+        history: &mut History,
         explain: bool,
         on_violation: &dyn Fn(),
     ) -> Result<CheckResult, InputError> {
@@ -22,6 +26,25 @@ impl Check {
             ));
         }
         let deadline = self.search.deadline();
+        let rounds = history.rounds().min(ROUNDS_MAX);
+        let mut result = self.confirmed_verdict(history, explain, deadline, on_violation)?;
+        for round in 1..rounds {
+            if !matches!(result.verdict, Verdict::Holds) {
+                break;
+            }
+            history.select_round(round);
+            result = self.confirmed_verdict(history, explain, deadline, on_violation)?;
+        }
+        Ok(result)
+    }
+
+    fn confirmed_verdict(
+        &self,
+        history: &History,
+        explain: bool,
+        deadline: Option<Instant>,
+        on_violation: &dyn Fn(),
+    ) -> Result<CheckResult, InputError> {
         let confirmation = OnceCell::new();
         let confirm = |holds| {
             confirmation
@@ -69,7 +92,12 @@ impl Check {
             let Some(line) = line else { continue };
             let field = other.order.name();
             match self
-                .judge(&other.apply(&history.operations), false, deadline, &|| {})?
+                .judge(
+                    &other.apply(&history.operations, holds),
+                    false,
+                    deadline,
+                    &|| {},
+                )?
                 .verdict
             {
                 Verdict::Unknown(why) => doubt = Some(format!("ordered by {field}, {why}")),

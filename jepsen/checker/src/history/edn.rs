@@ -235,16 +235,19 @@ fn atom(token: &str) -> Result<Value, String> {
         "false" => return Ok(Value::Bool(false)),
         _ => {}
     }
-    let digits = token.strip_prefix(['+', '-']).unwrap_or(token);
-    if !digits.starts_with(|c: char| c.is_ascii_digit()) {
+    let digits = number::without_sign(token);
+    if !matches!(digits.as_bytes(), [b'0'..=b'9', ..]) {
         return Ok(Value::Symbol(token.into()));
+    }
+    if let Some(number) = number::parse(token) {
+        return Ok(number);
     }
     let parsed = match token.strip_suffix('M') {
         Some(integer) if !integer.contains(['.', 'e', 'E']) => {
             number::parse(&format!("{integer}.0"))
         }
         Some(decimal) => number::parse(decimal),
-        None => number::parse(token.strip_suffix('N').unwrap_or(token)),
+        None => token.strip_suffix('N').and_then(number::parse),
     };
     // Clojure also prints ratios, and the addresses of objects in hexadecimal. Both keep their text.
     let is_verbatim = || {

@@ -28,6 +28,9 @@ const LOGGERS: [&str; 2] = [LOGGER, "jepsen.print"];
 pub(super) struct LogRecords<R> {
     text: Text<R>,
     line: Vec<u8>,
+    has_operation: bool,
+    /// The line that announces another test after the first operation.
+    second_run: Option<u64>,
 }
 
 impl<R: Read> LogRecords<R> {
@@ -35,6 +38,8 @@ impl<R: Read> LogRecords<R> {
         LogRecords {
             text: Text::new(input),
             line: Vec::new(),
+            has_operation: false,
+            second_run: None,
         }
     }
 }
@@ -44,18 +49,24 @@ impl<R: Read> Records for LogRecords<R> {
         while let Some(number) = self.text.next_line(&mut self.line)? {
             let refuse = |what: &str| InputError::at(number, what);
             let line = std::str::from_utf8(&self.line).map_err(|_| refuse("invalid UTF-8"))?;
-            if line.trim().is_empty() {
+            if line.trim_ascii().is_empty() {
                 continue;
             }
             if self.text.line() == number {
                 source.notice("last line without a newline, possibly truncated", number);
             }
             if let Some(message) = operation_in(line) {
+                if let Some(line) = self.second_run {
+                    let what =
+                        "another test starts here; split the log, and check each test separately";
+                    return Err(InputError::at(line, what));
+                }
+                self.has_operation = true;
                 let fields = fields(message).map_err(|what| refuse(&what))?;
-                return Ok(Some(Record {
-                    line: number,
-                    fields,
-                }));
+                return Ok(Some(Record::of_distinct(number, fields)));
+            }
+            if self.has_operation && line.contains("jepsen.core") && line.contains("Running test") {
+                self.second_run.get_or_insert(number);
             }
             if resembles_operation(line) {
                 return Err(refuse(
@@ -76,7 +87,7 @@ fn logged_message(line: &str) -> Option<&str> {
         if is_type(word) {
             break;
         }
-        if LOGGERS.contains(&word.trim_end_matches(':')) {
+        if LOGGERS.contains(&word.strip_suffix(':').unwrap_or(word)) {
             let message = after.trim_start();
             return Some(message.strip_prefix("- ").unwrap_or(message));
         }
@@ -121,7 +132,7 @@ fn fields(message: &str) -> Result<Vec<(Box<str>, Value)>, String> {
         Err(_) if is_nemesis(&process) => (Value::Nil, rest),
         Err(error) => return Err(error.what),
     };
-    if resembles_operation(error) {
+    if !error.is_empty() && resembles_operation(error) {
         return Err("the line has more than one operation".into());
     }
     if !error.is_empty() && matches!(kind, "invoke" | "ok") {
@@ -157,11 +168,11 @@ fn resembles_operation(text: &str) -> bool {
 }
 
 fn is_type(word: &str) -> bool {
-    word.strip_prefix(':').and_then(Type::parse).is_some()
+    matches!(word.as_bytes(), b":invoke" | b":ok" | b":fail" | b":info")
 }
 
 fn split_word(text: &str) -> (&str, &str) {
-    let text = text.trim_start();
-    let end = text.find(char::is_whitespace).unwrap_or(text.len());
-    text.split_at(end)
+    let text = text.trim_ascii_start();
+    let end = text.as_bytes().iter().position(u8::is_ascii_whitespace);
+    text.split_at(end.unwrap_or(text.len()))
 }

@@ -1,12 +1,14 @@
 //! Loads a complete history from one file, or merges several files by time.
 
+use super::clock::Clock;
 use super::decode::{Decoded, Decoder};
 use super::event::InputError;
 use super::number::TimeUnit;
 use super::operation::{NEVER, Operation, Operations};
-use super::order::{self, Disagreement, Order, Stamps, Ties};
+use super::order::{self, Disagreement, Order, Stamps};
 use super::read::{self, Format};
 use super::source::{Remark, Source};
+use super::ties;
 use rustc_hash::FxHashMap;
 use std::io::Read;
 use std::path::Path;
@@ -20,7 +22,7 @@ pub struct ReadOptions {
     /// What orders the events of a file [default: the lines; refused if times or indexes give another verdict]
     #[arg(long)]
     pub order: Option<Order>,
-    /// The unit of times, for the report page and leased-locks [default: ns for events with integer times]
+    /// The unit of numeric times, for the report page and leased-locks [default: ns for events with integer times]
     #[arg(long, value_name = "UNIT")]
     pub time_unit: Option<TimeUnit>,
     /// Drop this field from every record; may be repeated
@@ -36,7 +38,12 @@ pub struct History {
     pub has_intervals: bool,
     /// The other orders that the file suggests. A verdict is reliable only if it holds in these too.
     pub disagreements: Vec<Disagreement>,
-    times: Stamps,
+    /// The stamps that order the events: their times, or their indexes with [`Order::Index`].
+    stamps: Stamps,
+    clock: Option<Clock>,
+    /// Each event's original position in its file.
+    positions: Vec<usize>,
+    rounds: usize,
 }
 
 impl History {
@@ -55,12 +62,12 @@ impl History {
         let indexes = history.pair_events(&mut decoder);
         history.source = decoder.source;
         history.has_intervals = decoder.intervals == Some(true);
-        let is_fractional = history
-            .times
-            .iter()
-            .flatten()
-            .any(|time| !time.is_integer());
-        if options.time_unit.is_none() && (history.has_intervals || is_fractional) {
+        history.clock = decoder.clock;
+        history.positions = (0..history.stamps.len()).collect();
+        let lacks_unit =
+            options.time_unit.is_none() && matches!(history.clock, None | Some(Clock::Number));
+        let mut times = history.stamps.iter().flatten();
+        if lacks_unit && (history.has_intervals || times.any(|time| !time.is_integer())) {
             history.clear_nanoseconds();
         }
         match indexes.and_then(|indexes| history.arrange(options.order, indexes)) {
@@ -76,6 +83,13 @@ impl History {
     /// last file. The errors of both have lines that [`Source::locate`] understands.
     pub fn merge(&mut self, name: String, file: History) -> Result<(), InputError> {
         let lines = self.source.add_file(name, &file.source);
+        match (file.operations.all.first(), file.clock) {
+            (None, _) => self.source.notice("files without operations", lines + 1),
+            (Some(first), Some(clock)) => {
+                clock.require_same(&mut self.clock, lines + first.line)?
+            }
+            (Some(_), None) => {}
+        }
         let events = self.operations.events;
         self.operations
             .count_events(file.operations.events, lines + 1)?;
@@ -99,13 +113,41 @@ impl History {
         self.source
             .remarks
             .extend(remarks.map(|(event, remark)| (event + events, remark)));
-        self.times.extend(file.times);
+        self.stamps.extend(file.stamps);
+        self.positions.extend(file.positions);
         Ok(())
     }
 
-    /// Orders the merged operations by time. Operations overlap if one is called at the time when the other returns.
+    /// Orders the merged operations by time. Operations of different processes overlap if one is called at the time
+    /// when the other returns.
     pub fn finish_merge(&mut self) -> Result<(), InputError> {
-        self.sort(Order::Time, &self.times.clone(), Ties::Overlap)
+        self.sort(Order::Time)
+    }
+
+    /// Returns the largest number of processes that return and call again at the same time, or 0 if the lines order the
+    /// events. The operations reflect the sequence of only one of these processes, which differs in each round.
+    pub fn rounds(&self) -> usize {
+        self.rounds
+    }
+
+    /// Reorders events with equal times for a round below [`History::rounds`]. A violation in any round is real.
+    pub fn select_round(&mut self, round: usize) {
+        let mut points = order::points(&self.operations);
+        let position = |event: usize| self.positions[event];
+        self.rounds = ties::sort(
+            &mut points,
+            &self.operations,
+            &self.stamps,
+            &position,
+            round,
+        );
+        order::renumber(&mut self.operations, &points);
+        let old_events = || points.iter().map(|point| point.event);
+        self.stamps = old_events().map(|old| self.stamps[old]).collect();
+        self.positions = old_events().map(|old| self.positions[old]).collect();
+        let mut remarks = std::mem::take(&mut self.source.remarks);
+        let moved = |(new, old)| Some((new, remarks.remove(&(old as u32))?));
+        self.source.remarks = (0..).zip(old_events()).filter_map(moved).collect();
     }
 
     /// Collects the operations in the order of the file. Returns the events' indexes.
@@ -120,7 +162,7 @@ impl History {
         }) = decoder.next_event()?
         {
             let line = event.line;
-            self.times.push(time);
+            self.stamps.push(time);
             indexes.push(index);
             match self.operations.add(event, &mut open)? {
                 None => decoder
@@ -161,15 +203,22 @@ impl History {
                 "records with call and return times can be ordered only by time",
             )),
             Some(Order::Lines) => Ok(()),
-            Some(Order::Time) => self.sort(Order::Time, &self.times.clone(), Ties::KeepLineOrder),
-            Some(Order::Index) => self.sort(Order::Index, &indexes, Ties::KeepLineOrder),
+            Some(Order::Time) => self.sort(Order::Time),
+            Some(Order::Index) => {
+                self.stamps = indexes;
+                self.sort(Order::Index)
+            }
             None => self.find_disagreements(&indexes),
         }
     }
 
     fn find_disagreements(&mut self, indexes: &Stamps) -> Result<(), InputError> {
-        for (order, stamps) in [(Order::Time, &self.times), (Order::Index, indexes)] {
+        for (order, stamps) in [(Order::Time, &self.stamps), (Order::Index, indexes)] {
+            if stamps.iter().flatten().is_sorted() {
+                continue;
+            }
             order::require_forward(&self.operations, order, stamps)?;
+            order::require_one_run(&self.operations, order, stamps)?;
             if let Some(found) = Disagreement::find(&self.operations, order, stamps) {
                 let what = format!(
                     "events whose {} disagrees with the order of the lines",
@@ -184,24 +233,20 @@ impl History {
         Ok(())
     }
 
-    fn sort(&mut self, order: Order, stamps: &Stamps, ties: Ties) -> Result<(), InputError> {
-        order::require_stamps(&self.operations, order, stamps)?;
-        order::require_forward(&self.operations, order, stamps)?;
-        self.require_sequential_processes(stamps)?;
-        let old_events = order::sort(&mut self.operations, stamps, ties);
-        self.times = old_events.iter().map(|old| self.times[*old]).collect();
-        let mut remarks = std::mem::take(&mut self.source.remarks);
-        let moved = |(new, old)| Some((new, remarks.remove(&(old as u32))?));
-        self.source.remarks = (0..).zip(old_events).filter_map(moved).collect();
+    fn sort(&mut self, order: Order) -> Result<(), InputError> {
+        order::require_stamps(&self.operations, order, &self.stamps)?;
+        order::require_forward(&self.operations, order, &self.stamps)?;
+        self.require_sequential_processes()?;
+        self.select_round(0);
         Ok(())
     }
 
     /// Refuses overlapping operations of one process. They indicate files of different runs, or a file given twice.
-    fn require_sequential_processes(&self, stamps: &Stamps) -> Result<(), InputError> {
+    fn require_sequential_processes(&self) -> Result<(), InputError> {
         let span = |operation: &Operation| {
             Some((
                 operation.process,
-                order::span(operation, stamps)?,
+                order::span(operation, &self.stamps)?,
                 operation.line,
             ))
         };

@@ -4,6 +4,7 @@
 //! everything that it does not use. [`History`] holds the resulting operations with that report. [`read()`] yields only
 //! the [`Event`]s, which [`Operations`] pairs. Nothing here checks a history.
 
+mod clock;
 mod decode;
 pub mod edn;
 pub mod event;
@@ -19,6 +20,7 @@ mod readers;
 mod record;
 mod source;
 pub mod text;
+mod ties;
 pub mod value;
 pub mod write;
 

@@ -8,7 +8,7 @@ const STAMP_ONE: i128 = 10_i128.pow(STAMP_PLACES);
 
 /// Parses a decimal number. One that neither `i64` nor `f64` can represent becomes a symbol in a canonical spelling.
 pub(super) fn parse(text: &str) -> Option<Value> {
-    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let unsigned = without_sign(text);
     // A leading zero means octal in Clojure, and is invalid in EDN and JSON.
     if matches!(unsigned.as_bytes(), [b'0', b'0'..=b'9', ..]) {
         return None;
@@ -31,6 +31,13 @@ pub(super) fn parse(text: &str) -> Option<Value> {
     Some(Value::Symbol(canonical.into()))
 }
 
+pub(super) fn without_sign(text: &str) -> &str {
+    match text.as_bytes() {
+        [b'+' | b'-', ..] => &text[1..],
+        _ => text,
+    }
+}
+
 pub(super) fn is_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
@@ -46,7 +53,7 @@ struct Decimal {
 
 impl Decimal {
     fn parse(text: &str) -> Option<Decimal> {
-        let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+        let unsigned = without_sign(text);
         let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
         let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
         let all = format!("{integer}{fraction}");
@@ -74,7 +81,7 @@ pub enum TimeUnit {
 }
 
 /// A time or index in fixed point. A float would merge neighbouring nanoseconds of a Unix time.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct Stamp(i128);
 
 impl Stamp {
@@ -92,6 +99,10 @@ impl Stamp {
         let digits = format!("{}0{}", decimal.sign, &decimal.digits[..length]);
         let scale = 10_i128.checked_pow(shift.max(0).try_into().ok()?)?;
         digits.parse::<i128>().ok()?.checked_mul(scale).map(Stamp)
+    }
+
+    pub fn seconds_from_ns(ns: i128) -> Stamp {
+        Stamp(ns * (STAMP_ONE / 1_000_000_000))
     }
 
     pub fn is_integer(self) -> bool {

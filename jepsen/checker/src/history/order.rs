@@ -6,6 +6,8 @@
 use super::event::InputError;
 use super::number::Stamp;
 use super::operation::{NEVER, Operation, Operations};
+use super::ties;
+use rustc_hash::FxHashMap;
 
 /// The source of the real-time order of events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -50,9 +52,6 @@ impl Disagreement {
         order: Order,
         stamps: &Stamps,
     ) -> Option<Disagreement> {
-        if stamps.iter().flatten().is_sorted() {
-            return None;
-        }
         let mut found = Disagreement {
             order,
             stricter_at: None,
@@ -86,32 +85,24 @@ impl Disagreement {
         (found.count > 0).then_some(found)
     }
 
-    /// Returns a copy of the history's operations in this order.
-    pub fn apply(&self, operations: &Operations) -> Operations {
+    /// Returns a copy of the history's operations in this order. The lines order equal stamps if `strict` is set.
+    /// Otherwise, those of different processes overlap.
+    pub fn apply(&self, operations: &Operations, strict: bool) -> Operations {
+        let mut points = points(operations);
+        if strict {
+            points.sort_unstable_by_key(|point| (self.stamps[point.event], point.event));
+        } else {
+            ties::sort(&mut points, operations, &self.stamps, &|event| event, 0);
+        }
         let mut copy = operations.clone();
-        sort(&mut copy, &self.stamps, Ties::KeepLineOrder);
+        renumber(&mut copy, &points);
         copy
     }
 }
 
-/// The treatment of events with equal stamps.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Ties {
-    KeepLineOrder,
-    Overlap,
-}
-
-/// Renumbers the events in the order of their stamps. Returns the old index of each event.
-pub(super) fn sort(operations: &mut Operations, stamps: &Stamps, ties: Ties) -> Vec<usize> {
-    let mut points = points(operations);
-    points.sort_unstable_by_key(|point| {
-        (
-            stamps[point.event],
-            ties == Ties::Overlap && point.is_completion,
-            point.event,
-        )
-    });
-    for (event, point) in (0..).zip(&points) {
+/// Renumbers the events in the order of `points`.
+pub(super) fn renumber(operations: &mut Operations, points: &[Point]) {
+    for (event, point) in (0..).zip(points) {
         let operation = &mut operations.all[point.operation];
         match point.is_completion {
             true => operation.ended = event,
@@ -122,7 +113,6 @@ pub(super) fn sort(operations: &mut Operations, stamps: &Stamps, ties: Ties) -> 
     operations
         .all
         .sort_unstable_by_key(|operation| operation.invoked);
-    points.iter().map(|point| point.event).collect()
 }
 
 /// Refuses an event that lacks the stamp by which it has to be sorted.
@@ -145,7 +135,7 @@ pub(super) fn require_stamps(
     };
     Err(InputError::at(
         line,
-        format!("the event has no numeric {} to order it by", order.name()),
+        format!("the event has no valid {} to order it by", order.name()),
     ))
 }
 
@@ -168,19 +158,45 @@ pub(super) fn require_forward(
     Err(InputError::at(operation.end_line, what))
 }
 
+/// Refuses a process whose stamps go back between two operations, as they do if a run was appended to an older one.
+pub(super) fn require_one_run(
+    operations: &Operations,
+    order: Order,
+    stamps: &Stamps,
+) -> Result<(), InputError> {
+    let mut latest = FxHashMap::default();
+    for operation in &operations.all {
+        let Some(start) = stamps[operation.invoked as usize] else {
+            continue;
+        };
+        let end = span(operation, stamps).map_or(start, |(_, end)| end);
+        if let Some((earlier, line)) = latest.insert(operation.process, (end, operation.line))
+            && start < earlier
+        {
+            let (field, process) = (order.name(), operation.process);
+            let what = format!(
+                "the {field} of process {process} goes back after the operation of line {line}; split the file if it \
+                 has several runs, or choose --order lines or --order {field}"
+            );
+            return Err(InputError::at(operation.line, what));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the stamps of a successful operation's invocation and completion.
 pub(super) fn span(operation: &Operation, stamps: &Stamps) -> Option<(Stamp, Stamp)> {
     stamps[operation.invoked as usize].zip(*stamps.get(operation.ended as usize)?)
 }
 
 /// An event that constrains the order: an invocation or a successful completion.
-struct Point {
-    event: usize,
-    operation: usize,
-    is_completion: bool,
+pub(super) struct Point {
+    pub event: usize,
+    pub operation: usize,
+    pub is_completion: bool,
 }
 
-fn points(operations: &Operations) -> Vec<Point> {
+pub(super) fn points(operations: &Operations) -> Vec<Point> {
     let mut points = Vec::with_capacity(operations.events as usize);
     for (index, operation) in operations.all.iter().enumerate() {
         for (event, is_completion) in [(operation.invoked, false), (operation.ended, true)] {

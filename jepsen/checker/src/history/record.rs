@@ -17,12 +17,18 @@ pub(super) struct Record {
     pub line: u64,
     /// The fields that have not been taken yet. Their names differ in more than case.
     pub fields: Vec<(Box<str>, Value)>,
+    /// The [`name_bit`] of every field that was added. Most lookups are for absent names, and need no search.
+    name_bits: u128,
 }
 
 impl Record {
     pub fn new(line: u64, pairs: Vec<(Value, Value)>) -> Result<Record, InputError> {
         let fields = Vec::with_capacity(pairs.len());
-        let mut record = Record { line, fields };
+        let mut record = Record {
+            line,
+            fields,
+            name_bits: 0,
+        };
         for (name, value) in pairs {
             let name = match name {
                 Value::Keyword(name) | Value::Text(name) | Value::Symbol(name) => name,
@@ -33,13 +39,27 @@ impl Record {
         Ok(record)
     }
 
+    /// Builds a record from fields whose names are known to differ.
+    pub fn of_distinct(line: u64, fields: Vec<(Box<str>, Value)>) -> Record {
+        let name_bits = fields
+            .iter()
+            .fold(0, |bits, (name, _)| bits | name_bit(name));
+        Record {
+            line,
+            fields,
+            name_bits,
+        }
+    }
+
     pub fn add(&mut self, name: Box<str>, value: Value) -> Result<(), InputError> {
-        if self.has(&[&name]) {
+        let bit = name_bit(&name);
+        if self.name_bits & bit != 0 && self.has(&[&name]) {
             return self.refuse(format!("the field {name:?} occurs twice"));
         }
         if self.fields.len() == FIELDS_MAX {
             return self.refuse(format!("the record has more than {FIELDS_MAX} fields"));
         }
+        self.name_bits |= bit;
         self.fields.push((name, value));
         Ok(())
     }
@@ -63,9 +83,26 @@ impl Record {
     }
 
     fn position(&self, names: &[&str]) -> Option<usize> {
-        names.iter().find_map(|wanted| {
-            let mut fields = self.fields.iter();
-            fields.position(|(name, _)| name.eq_ignore_ascii_case(wanted))
-        })
+        for &wanted in names {
+            let bit = name_bit(wanted);
+            if self.name_bits & bit == 0 {
+                continue;
+            }
+            let found = self.fields.iter().position(|(name, _)| {
+                name_bit(name) == bit && (**name == *wanted || name.eq_ignore_ascii_case(wanted))
+            });
+            if found.is_some() {
+                return found;
+            }
+        }
+        None
+    }
+}
+
+/// Hashes a name's first letter and length to one bit. The low five bits of a letter do not depend on its case.
+fn name_bit(name: &str) -> u128 {
+    match name.as_bytes() {
+        [] => 1,
+        bytes @ [first, ..] => 1 << ((*first as usize % 32) * 4 + bytes.len() % 4),
     }
 }

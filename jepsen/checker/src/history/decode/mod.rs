@@ -7,6 +7,7 @@ mod interval;
 mod unnamed;
 mod unused;
 
+use super::clock::Clock;
 use super::event::{Event, InputError, Type};
 use super::load::ReadOptions;
 use super::number::{Stamp, TimeUnit};
@@ -18,6 +19,7 @@ use std::sync::Arc;
 /// The accepted names of fields, in order of precedence.
 const PROCESS: &[&str] = &["process", "client", "client_id", "client-id", "clientid"];
 const FUNCTION: &[&str] = &["f", "op"];
+const TIME: &[&str] = &["time", "time_ns", "timestamp", "ts"];
 const OUTPUT: &[&str] = &["output", "result"];
 
 /// The maximum number of interned function names. A history has only a few.
@@ -39,6 +41,8 @@ pub(super) struct Decoder {
     pub intervals: Option<bool>,
     /// The completion of the interval whose invocation was returned last.
     completion: Option<Decoded>,
+    pub clock: Option<Clock>,
+    unreturned: interval::Unreturned,
     has_invocation: bool,
     unnamed: unnamed::OpenOperations,
     unused: unused::UnusedFields,
@@ -53,6 +57,8 @@ impl Decoder {
             source: Source::default(),
             intervals: None,
             completion: None,
+            clock: None,
+            unreturned: Default::default(),
             has_invocation: false,
             unnamed: Default::default(),
             unused: Default::default(),
@@ -95,13 +101,14 @@ impl Decoder {
     }
 
     fn nemesis(&mut self, mut record: Record) {
-        let time = record
-            .take(&["time"])
-            .or_else(|| record.take(interval::CALL));
+        let time = record.take(TIME).or_else(|| record.take(interval::CALL));
         let event = NemesisEvent {
             f: record.take(FUNCTION).unwrap_or_default().to_plain_string(),
             value: record.take(&["value"]).unwrap_or_default(),
-            time_ns: self.time_ns(time.as_ref().and_then(Stamp::of)),
+            time_ns: time
+                .as_ref()
+                .and_then(Clock::read)
+                .and_then(|(clock, time)| time.to_ns(self.unit(clock))),
             line: record.line,
         };
         self.source.nemesis.push(event);
@@ -136,7 +143,7 @@ impl Decoder {
         let value = take_value(&mut record, kind)?;
         let has_value = value.is_some();
         let value = value.unwrap_or_default();
-        let time = self.take_stamp(&mut record, "time");
+        let time = self.take_time(&mut record)?;
         let mut event = Event {
             process: 0,
             kind,
@@ -150,7 +157,7 @@ impl Decoder {
             Value::Nil => self.unnamed.process_of(&event, &mut self.source)?,
             name => self.source.process_number(name),
         };
-        let index = self.take_stamp(&mut record, "index");
+        let index = self.take_index(&mut record);
         if kind == Type::Ok && has_error(&record) {
             self.source
                 .notice("ok events with an error, judged as ok", record.line);
@@ -166,17 +173,45 @@ impl Decoder {
         })
     }
 
-    fn take_stamp(&mut self, record: &mut Record, name: &str) -> Option<Stamp> {
-        let stamp = Stamp::of(&record.take_non_nil(&[name])?);
-        if stamp.is_none() {
-            let what = format!("ignored field {name:?}, which is not a number below 1e20");
-            self.source.notice(&what, record.line);
+    fn take_index(&mut self, record: &mut Record) -> Option<Stamp> {
+        let index = Stamp::of(&record.take_non_nil(&["index"])?);
+        if index.is_none() {
+            let what = "ignored indexes that are not numbers below 1e20";
+            self.source.notice(what, record.line);
         }
-        stamp
+        index
+    }
+
+    fn take_time(&mut self, record: &mut Record) -> Result<Option<Stamp>, InputError> {
+        let Some(value) = record.take_non_nil(TIME) else {
+            return Ok(None);
+        };
+        let time = self.time(&value, record.line)?;
+        if time.is_none() {
+            let what = "ignored times that are neither numbers below 1e20 nor RFC 3339 dates";
+            self.source.notice(what, record.line);
+        }
+        Ok(time)
+    }
+
+    /// Returns `None` if the value is not a time.
+    fn time(&mut self, value: &Value, line: u64) -> Result<Option<Stamp>, InputError> {
+        let Some((clock, time)) = Clock::read(value) else {
+            return Ok(None);
+        };
+        clock.require_same(&mut self.clock, line)?;
+        Ok(Some(time))
     }
 
     fn time_ns(&self, time: Option<Stamp>) -> Option<i64> {
-        time?.to_ns(self.options.time_unit.unwrap_or(TimeUnit::Ns))
+        time?.to_ns(self.unit(self.clock?))
+    }
+
+    fn unit(&self, clock: Clock) -> TimeUnit {
+        match clock {
+            Clock::Number => self.options.time_unit.unwrap_or(TimeUnit::Ns),
+            Clock::Date | Clock::LocalDate => TimeUnit::S,
+        }
     }
 
     /// Takes the function's name. Elle's histories omit it for transactions.

@@ -3,9 +3,9 @@
 //! Jepsen tests attach arbitrary fields to operations, so most are only reported. A field is refused if its name
 //! suggests a key, value or outcome, or if the operation lacks something that the field could hold.
 
-use crate::history::Source;
 use crate::history::event::{Event, InputError, Type};
 use crate::history::record::Record;
+use crate::history::{Source, Value};
 use rustc_hash::FxHashMap;
 
 const SIGNIFICANT: &[&str] = &[
@@ -30,8 +30,16 @@ const SIGNIFICANT: &[&str] = &[
     "unknown",
 ];
 
-/// An event states its outcome in its type. An interval may have none, so these names are significant too.
-const SIGNIFICANT_IN_INTERVALS: &[&str] = &["status", "timeout", "timed_out"];
+/// The names that are significant if the result is nil, as it is when a recorder copies the invocation and adds a field.
+const RESULTS: &[&str] = &[
+    "return", "returned", "response", "reply", "res", "out", "got", "read", "observed", "actual",
+    "data",
+];
+
+/// The parts of names that suggest an outcome. They are significant in a record without a type.
+const OUTCOME_PARTS: &[&str] = &[
+    "err", "exc", "fail", "status", "state", "code", "timeout", "timed",
+];
 
 #[derive(Default)]
 pub(super) struct UnusedFields {
@@ -49,35 +57,60 @@ impl UnusedFields {
         rest: &Record,
         source: &mut Source,
     ) -> Result<(), InputError> {
+        if has_value && rest.fields.is_empty() && self.without_value.is_empty() {
+            return Ok(());
+        }
         let without_value = self.without_value.remove(&event.process);
         report_all(rest, source);
         match event.kind {
             Type::Fail | Type::Info => return Ok(()),
             _ if has_value => {}
             Type::Invoke => {
-                refuse_any(rest, |_| is_write(&event.f))?;
-                let refusal = refuse_any(rest, |_| has_argument(&event.f));
+                refuse_any(rest, |_, _| is_write(&event.f))?;
+                let refusal = refuse_any(rest, |_, _| has_argument(&event.f));
                 self.without_value.insert(event.process, refusal);
             }
             Type::Ok => {
                 let lacks_argument = without_value.transpose()?.is_some() && has_argument(&event.f);
-                refuse_any(rest, |_| lacks_argument || has_result(&event.f))?;
+                refuse_any(rest, |_, _| lacks_argument || has_result(&event.f))?;
             }
         }
-        refuse_any(rest, |name| is_among(name, SIGNIFICANT))
+        let is_ok = event.kind == Type::Ok;
+        refuse_any(rest, |name, value| {
+            is_among(name, SIGNIFICANT)
+                || (is_ok && may_be_result(&event.f, &event.value, name, value))
+        })
     }
 }
 
 /// Checks the fields that remain in an interval's record.
 pub(super) fn check_interval(
     rest: &Record,
+    f: &str,
+    output: &Value,
     is_incomplete: bool,
+    has_type: bool,
     source: &mut Source,
 ) -> Result<(), InputError> {
     report_all(rest, source);
-    refuse_any(rest, |name| {
-        is_incomplete || is_among(name, SIGNIFICANT) || is_among(name, SIGNIFICANT_IN_INTERVALS)
+    refuse_any(rest, |name, value| {
+        is_incomplete
+            || is_among(name, SIGNIFICANT)
+            || may_be_result(f, output, name, value)
+            || (!has_type && may_be_outcome(name, value))
     })
+}
+
+/// Returns whether an unknown field may hold the real result of an operation that seems to return `result`.
+fn may_be_result(f: &str, result: &Value, name: &str, value: &Value) -> bool {
+    let is_conditional = matches!(f, "cas" | "acquire" | "release");
+    (is_conditional && *value == Value::Bool(false))
+        || (result.is_nil() && has_result(f) && is_among(name, RESULTS))
+}
+
+fn may_be_outcome(name: &str, value: &Value) -> bool {
+    let name = name.to_ascii_lowercase();
+    matches!(value, Value::Bool(_)) || OUTCOME_PARTS.iter().any(|part| name.contains(part))
 }
 
 /// Returns whether the function's invocation may need a value.
@@ -107,8 +140,8 @@ fn report_all(rest: &Record, source: &mut Source) {
     }
 }
 
-fn refuse_any(rest: &Record, matters: impl Fn(&str) -> bool) -> Result<(), InputError> {
-    match rest.fields.iter().find(|(name, value)| !value.is_nil() && matters(name)) {
+fn refuse_any(rest: &Record, matters: impl Fn(&str, &Value) -> bool) -> Result<(), InputError> {
+    match rest.fields.iter().find(|(name, value)| !value.is_nil() && matters(name, value)) {
         None => Ok(()),
         Some((name, _)) => rest.refuse(format!(
             "the field {name:?} is not understood, and may hold the operation's key, value or outcome; rename it, or \
