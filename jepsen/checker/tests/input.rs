@@ -160,6 +160,23 @@ fn contradictory_or_unclear_input_is_refused_with_its_line() {
         ),
         (event, "#jepsen.history.Op", "truncated"),
         (event, interval, "no type"),
+        (interval, "{:f :read :value [] :call 3}", "no return"),
+        (
+            interval,
+            "{:f :read :value 7 :output nil :call 3 :return 4}",
+            "differs",
+        ),
+        (
+            interval,
+            "{:f :read :value 1 :result :ok :call 3 :return 4}",
+            "differs",
+        ),
+        (
+            "{:type :invoke :f :write}",
+            "{:type :info :f :write :value 1}",
+            "in the invocation",
+        ),
+        (log, "0\t\x1b[32m:ok\x1b[0m\t:read\t7", "resembles"),
         (interval, "{:f :read :value 7 :call 3}", "no return"),
         (
             "{:type :invoke :f :write}",

@@ -68,7 +68,7 @@ impl<R: Read> Records for LogRecords<R> {
             if self.has_operation && line.contains("jepsen.core") && line.contains("Running test") {
                 self.second_run.get_or_insert(number);
             }
-            if resembles_operation(line) {
+            if resembles_operation(&without_colours(line)) {
                 return Err(refuse(
                     "the line resembles an operation, but is not in a layout of Jepsen's logs",
                 ));
@@ -165,6 +165,18 @@ fn resembles_operation(text: &str) -> bool {
     let is_record =
         message.starts_with('{') && message.contains("process") && message.contains("invoke");
     is_record || words.windows(3).any(is_event)
+}
+
+/// Removes the terminal's colour codes, such as `ESC[32m`.
+fn without_colours(line: &str) -> String {
+    let mut pieces = line.split('\x1b');
+    let first = pieces.next();
+    let rest = pieces.map(|piece| {
+        piece
+            .split_once(char::is_alphabetic)
+            .map_or(piece, |(_, text)| text)
+    });
+    first.into_iter().chain(rest).collect()
 }
 
 fn is_type(word: &str) -> bool {

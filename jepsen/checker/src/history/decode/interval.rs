@@ -32,6 +32,7 @@ impl Decoder {
         let (call, returned) = self.take_times(&mut record)?;
         let (input, output) = (record.take(&["input"]), record.take(OUTPUT));
         let kind = outcome(&record, stated, returned.is_some(), output.as_ref())?;
+        let has_input_field = input.is_some();
         let (mut input, mut output) = match (input, output) {
             (Some(input), Some(output)) => (Some(input), Some(output)),
             (input, output) => {
@@ -67,12 +68,16 @@ impl Decoder {
             ));
         }
 
-        let has_bare_result = is_observer
-            && input == output
-            && output
-                .as_ref()
-                .is_some_and(|value| !value.is_nil() && value.elements().is_none());
-        if has_bare_result && stated.is_none() && returned.is_none() {
+        let value_is_result = is_observer
+            && &*f != "txn"
+            && !has_input_field
+            && input.as_ref().is_some_and(is_filled_in);
+        if value_is_result && kind == Type::Ok && input != output {
+            return record.refuse(format!(
+                "the value of the {f} differs from its output; drop one of the fields with --ignore-field"
+            ));
+        }
+        if value_is_result && stated.is_none() && returned.is_none() {
             return record.refuse(format!("the {f} has a value, but no return time"));
         }
 
@@ -169,6 +174,11 @@ fn flatten(record: &mut Record) -> Result<(), InputError> {
 /// Returns whether the value is nil, or the empty string that Go writes for a field that was never set.
 fn is_unset(value: &Value) -> bool {
     value.is_nil() || value.name() == Some("")
+}
+
+/// Returns whether the value is more than a placeholder such as nil or `[key nil]`.
+fn is_filled_in(value: &Value) -> bool {
+    !value.pair().map_or(value, |(_, inner)| inner).is_nil()
 }
 
 fn outcome(

@@ -63,6 +63,13 @@ impl UnusedFields {
         let without_value = self.without_value.remove(&event.process);
         report_all(rest, source);
         match event.kind {
+            Type::Info
+                if without_value.is_some() && is_write(&event.f) && !event.value.is_nil() =>
+            {
+                return rest.refuse(
+                    "the value of an info event is not used; put the argument in the invocation",
+                );
+            }
             Type::Fail | Type::Info => return Ok(()),
             _ if has_value => {}
             Type::Invoke => {
