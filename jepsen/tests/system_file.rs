@@ -245,21 +245,27 @@ fn commands_get_their_variables_and_the_run_can_be_repeated() {
 
 #[test]
 #[ignore = "starts real processes; `make live` runs it"]
-fn a_client_that_never_reconnects_hides_no_loss() {
+fn a_fault_waits_for_a_slow_restart_and_for_a_client_that_never_reconnects() {
     let disconnect =
         "    if response.get('error', '').startswith('[Errno'): PORT = '0'\n    print(";
-    let buffer_after_restart = "= 1_000_000 * Path(os.environ['DIR'], 'log').exists()";
     let cases = [
-        ("--timeout 1s --time 25s", 1, "are lost"),
-        ("--timeout 1h", 4, "no write succeeded"),
+        ("client.py", "    print(", disconnect),
+        (
+            "system.toml",
+            "python3 server.py",
+            "[ -e $DIR/log ] && sleep 4; python3 server.py",
+        ),
     ];
-    concurrently(cases, |(flags, status, reason)| {
+    // Only the second kill loses data.
+    let buffer = "= 1_000_000 * Path(os.environ['DIR'], 'log').exists()";
+    concurrently(cases, |(file, old, new)| {
         let example = Example::new()
-            .edit("server.py", "= 1_000_000", buffer_after_restart)
-            .edit("client.py", "    print(", disconnect);
-        let flags = format!("--workload set --nemesis kill-one,kill-all {flags}");
-        let output = example.test(&flags, status);
-        assert!(output.contains(reason), "{output}");
+            .edit("server.py", "= 1_000_000", buffer)
+            .edit(file, old, new);
+        example.test(
+            "--workload set --nemesis kill-one,kill-all --expect violation",
+            0,
+        );
     });
 }
 
@@ -278,4 +284,21 @@ fn the_final_reads_reach_every_server() {
                 status,
             );
     });
+}
+
+#[test]
+#[ignore = "starts real processes; `make live` runs it"]
+fn a_lost_append_is_a_violation_at_a_level_that_allows_stale_reads() {
+    let drop_some = "steps, {} if len(steps) == 1 and steps[0][2] in range(10, 50) else changes";
+    concurrently(
+        [("steps, changes", 0), (drop_some, 1)],
+        |(result, status)| {
+            let example = Example::fixed().edit("server.py", "steps, changes", result);
+            let output = example.test(
+                "--workload append --consistency serializable --nemesis none --time 12s",
+                status,
+            );
+            assert_eq!(results(&output)["checkers"][0]["verdict"], "holds");
+        },
+    );
 }

@@ -15,6 +15,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The subnet of a run. Runs are isolated from each other, so all use the same addresses.
 const SUBNET: [u8; 3] = [10, 86, 83];
@@ -202,6 +203,31 @@ impl Machines {
         Ok(())
     }
 
+    /// Returns the members that listen on their TCP port.
+    pub(super) fn listening(&self) -> Vec<usize> {
+        let members = 0..self.members.len();
+        members
+            .filter(|member| self.processes[*member].port_is_open(self.hosts[*member].port))
+            .collect()
+    }
+
+    /// Fails if fewer members listen than `before`. They may be other members, because a standby need not listen.
+    pub(super) fn check_listening(&self, before: &[usize]) -> Result<(), String> {
+        if before.is_empty() {
+            return Ok(());
+        }
+        let now = self.listening();
+        if now.len() >= before.len() {
+            return Ok(());
+        }
+        let mut missing = before.to_vec();
+        missing.retain(|member| !now.contains(member));
+        Err(format!(
+            "no server listens on the port of {}",
+            self.names(&missing)
+        ))
+    }
+
     pub fn members(&self) -> &[Member] {
         &self.members
     }
@@ -305,8 +331,9 @@ fn try_add<T>(
 
 /// Returns the start of a block of ten free loopback ports.
 fn free_ports(rng: &mut SeededRng, reserved: &mut Vec<TcpListener>) -> anyhow::Result<u16> {
-    // Mix in the process id, so that concurrent runs with the same seed do not collide.
-    let shift = u64::from(std::process::id());
+    static CALLS: AtomicU64 = AtomicU64::new(0);
+    // Mix in the process id and a counter, so that concurrent runs with the same seed do not collide.
+    let shift = u64::from(std::process::id()) + CALLS.fetch_add(1, Ordering::Relaxed);
     for _ in 0..10_000 {
         let port =
             PORTS_FROM + (rng.below(PORTS_TO - PORTS_FROM) + shift * 10) % (PORTS_TO - PORTS_FROM);

@@ -24,6 +24,7 @@ mod kernel;
 mod lane;
 pub mod machines;
 pub mod network;
+mod pace;
 pub mod process;
 pub mod recorder;
 mod released;

@@ -9,6 +9,7 @@ use super::faults::{self, AppliedFault, FaultOutcome, FaultSelection, Nemesis};
 use super::lane::Lane;
 use super::machines::{HarnessDevice, Isolation, Machines};
 use super::network::Traffic;
+use super::pace::Pace;
 use super::recorder::{self, Recorder};
 use super::system::System;
 use super::worker::{Counts, FINAL_WRITE_TIMEOUT, Load, Workers, run_final_operations};
@@ -184,37 +185,36 @@ async fn run_phases(
         drop((lane, recorder));
         return writer.finish().and(Err(error));
     }
+    // Clients that fail over would hide a server that hangs in its restart, or that died behind a running script.
+    let listening = match system.failover_time() {
+        Some(_) => machines.listening(),
+        None => Vec::new(),
+    };
     let sampler = PrimarySampler::start(system.clone(), recorder.clone());
     let supervisor = Supervisor::start(machines.clone(), recorder.clone());
 
-    let outcome = run_workload(
-        &system,
-        &*workload,
-        &selections,
+    let timeout = Recovery::new(heal_timeout, system.failover_time(), &[]).timeout;
+    let phase = FaultPhase {
+        system: &system,
+        workload: &*workload,
+        selections: &selections,
         load,
-        &machines,
-        &recorder,
-        result,
-    )
-    .await;
+        pace: Arc::new(Pace::new(timeout)),
+    };
+    let outcome = run_workload(phase, &machines, &recorder, result).await;
     // After an error, skip the final phase but still check what was recorded.
     let finale = match outcome {
         Ok(()) => {
             let phase = FinalPhase {
                 system: &*system,
                 workload: &*workload,
+                listening,
                 recovery: Recovery::new(heal_timeout, system.failover_time(), &result.faults),
             };
             phase.finish(&machines, &recorder, &mut lane, result).await
         }
         Err(error) => Err(error),
     };
-    if system.failover_time().is_some()
-        && let Some(last_write) = result.counts.last_write()
-    {
-        let last_write = last_write.duration_since(recorder.began().into());
-        discount_idle_faults(&mut result.faults, last_write.as_nanos() as i64);
-    }
     result.primaries = sampler.end().await;
     result.failovers = Failovers::assess(
         machines.members(),
@@ -255,27 +255,41 @@ async fn run_phases(
     Ok(())
 }
 
-async fn run_workload(
-    system: &Arc<dyn System>,
-    workload: &dyn Workload,
-    selections: &[FaultSelection],
+/// The phase in which the workload runs under faults.
+struct FaultPhase<'a> {
+    system: &'a Arc<dyn System>,
+    workload: &'a dyn Workload,
+    selections: &'a [FaultSelection],
     load: Load,
+    pace: Arc<Pace>,
+}
+
+async fn run_workload(
+    phase: FaultPhase<'_>,
     machines: &Arc<Machines>,
     recorder: &Recorder,
     result: &mut RunResult,
 ) -> anyhow::Result<()> {
+    let FaultPhase {
+        system,
+        workload,
+        selections,
+        load,
+        pace,
+    } = phase;
     let planned = match system.failover_time() {
         Some(failover) => faults::plan_for_failover(selections, load.time, load.seed, failover),
         None => faults::plan(selections, load.time, load.seed),
     };
-    let workers = Workers::start(load, &**system, workload, recorder).await?;
+    let workers = Workers::start(load, &**system, workload, recorder, &pace).await?;
     let began = Instant::now();
-    let nemesis = Nemesis::start(
+    let nemesis = Nemesis::start_paced(
         planned,
         selections,
         machines.clone(),
         system.clone(),
         recorder.clone(),
+        Some(pace),
     );
     let counts = workers.end().await;
     result.worked = began.elapsed();
@@ -289,25 +303,12 @@ async fn run_workload(
     Ok(())
 }
 
-/// Marks the faults that tested nothing, because the servers or the clients never recovered from an earlier one. The
-/// faults must be in order and must not overlap.
-fn discount_idle_faults(faults: &mut [AppliedFault], last_write_ns: i64) {
-    const WHY: &str = "no write succeeded after an earlier fault; raise the failover time, or make the client reconnect";
-    let installed = faults
-        .iter_mut()
-        .filter(|fault| fault.outcome == FaultOutcome::Installed);
-    for fault in installed
-        .skip_while(|fault| fault.ended_ns <= last_write_ns)
-        .skip(1)
-    {
-        fault.outcome = FaultOutcome::Indeterminate(WHY.to_string());
-    }
-}
-
 /// The phase after the workload: healing, waiting for recovery, final operations and inspection.
 struct FinalPhase<'a> {
     system: &'a dyn System,
     workload: &'a dyn Workload,
+    /// The members that listened before the faults. Empty if only the system decides whether it is healthy.
+    listening: Vec<usize>,
     recovery: Recovery,
 }
 
@@ -353,7 +354,7 @@ impl FinalPhase<'_> {
         machines.heal().await?;
         recorder.nemesis("healed", "everything runs and is joined")?;
         let last_ns = result.faults.iter().map(|fault| fault.ended_ns).max();
-        let healed = self.wait_until_healthy().await.map(|since| {
+        let healed = self.wait_until_healthy(machines).await.map(|since| {
             let healthy_ns = since.duration_since(recorder.began().into()).as_nanos() as i64;
             let since_ns = healthy_ns - last_ns.unwrap_or(healthy_ns);
             Duration::from_nanos(since_ns.max(0).unsigned_abs())
@@ -376,12 +377,14 @@ impl FinalPhase<'_> {
     }
 
     /// Waits until the system has been healthy and unchanged for the settle time, and returns the start of that period.
-    async fn wait_until_healthy(&self) -> Result<Instant, String> {
+    async fn wait_until_healthy(&self, machines: &Machines) -> Result<Instant, String> {
         let began = Instant::now();
         let mut healthy: Option<(Instant, String)> = None;
         loop {
             let polled_at = Instant::now();
-            let problem = match (self.system.healthy().await, &healthy) {
+            let state = self.system.healthy().await;
+            let state = machines.check_listening(&self.listening).and(state);
+            let problem = match (state, &healthy) {
                 (Ok(state), Some((since, before))) if state == *before => {
                     if since.elapsed() >= self.recovery.settle {
                         return Ok(*since);

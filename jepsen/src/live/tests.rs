@@ -18,6 +18,7 @@ use super::workload::{self, CheckerReport, Expectation, Generator, Interface, Wo
 use crate::checker::history::{InputError, Operations, Value};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
+use std::net::TcpStream;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
@@ -42,6 +43,10 @@ enum Bug {
     NoFailover,
     /// The system states a failover time, and reports no primaries.
     NoPrimaries,
+    /// The system states a failover time, and all writes fail.
+    NoWrites,
+    /// The system states a failover time, and its processes listen only until their first restart.
+    HangsInRestart,
 }
 
 struct Toy {
@@ -65,7 +70,7 @@ impl Client for ToyClient {
             let mut registers = self.registers.lock().unwrap();
             let now = registers.get(&key).cloned().unwrap_or_default();
             match (op.f, op.value.pair()) {
-                ("write", _) if self.reads_only => Completion::fail(op, "no writes"),
+                ("write" | "cas", _) if self.reads_only => Completion::fail(op, "no writes"),
                 ("read", _) => {
                     self.reads += 1;
                     let forgets = self.forgets && self.reads.is_multiple_of(20);
@@ -99,6 +104,22 @@ impl System for Toy {
     }
 
     fn start_of(&self, member: usize, hosts: &[Host]) -> Start {
+        if self.bug == Bug::HangsInRestart {
+            let script = r#"mkdir "$0/started" || sleep 120
+                python3 -c "import socket, time; s = socket.create_server(('127.0.0.1', $1)); time.sleep(120)""#;
+            let host = &hosts[member];
+            return Start {
+                program: "sh".into(),
+                arguments: vec![
+                    "-c".into(),
+                    script.into(),
+                    host.folder.display().to_string(),
+                    host.port.to_string(),
+                ],
+                environment: Vec::new(),
+                log: host.log.clone(),
+            };
+        }
         let seconds = match (self.bug, member) {
             (Bug::Exits, 1) => "1",
             _ => "60",
@@ -111,8 +132,17 @@ impl System for Toy {
         }
     }
 
-    fn prepare(self: Arc<Self>, _hosts: Vec<Host>) -> BoxFuture<'static, anyhow::Result<()>> {
-        Box::pin(async { Ok(()) })
+    fn prepare(self: Arc<Self>, hosts: Vec<Host>) -> BoxFuture<'static, anyhow::Result<()>> {
+        Box::pin(async move {
+            for host in hosts {
+                while self.bug == Bug::HangsInRestart
+                    && TcpStream::connect((host.address, host.port)).is_err()
+                {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+            }
+            Ok(())
+        })
     }
 
     fn healthy(&self) -> BoxFuture<'_, Result<String, String>> {
@@ -129,7 +159,7 @@ impl System for Toy {
 
     fn client(&self, _number: usize) -> BoxFuture<'_, anyhow::Result<Box<dyn Client>>> {
         let client: Box<dyn Client> = Box::new(ToyClient {
-            reads_only: self.bug == Bug::ReadOnly,
+            reads_only: matches!(self.bug, Bug::ReadOnly | Bug::NoWrites),
             forgets: self.bug == Bug::Forgets,
             reads: 0,
             registers: self.registers.clone(),
@@ -152,7 +182,11 @@ impl System for Toy {
     }
 
     fn failover_time(&self) -> Option<Duration> {
-        matches!(self.bug, Bug::NoFailover | Bug::NoPrimaries).then_some(Duration::from_secs(1))
+        matches!(
+            self.bug,
+            Bug::NoFailover | Bug::NoPrimaries | Bug::NoWrites | Bug::HangsInRestart
+        )
+        .then_some(Duration::from_secs(1))
     }
 
     fn change(&self, _change: Change) -> BoxFuture<'_, Result<String, ChangeError>> {
@@ -387,6 +421,28 @@ async fn a_reported_primary_must_fail_over_and_families_work_without_one() {
     assert_eq!(family.1, Conclusion::AsPromised);
     assert!(family.0.failovers.remarks[0].contains("reported no primary"));
     assert!(named.1.reasons()[0].contains("never installed"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fault_needs_writes_before_it_and_listening_servers_after_it() {
+    let run = |bug| {
+        run_with(
+            Arc::from(workload::named("register").unwrap()),
+            bug,
+            LINEARIZABLE,
+            "kill-all",
+            9_000,
+        )
+    };
+    let (idle, hanging) = tokio::join!(run(Bug::NoWrites), run(Bug::HangsInRestart));
+    assert!(
+        idle.0.faults[0]
+            .outcome
+            .why()
+            .contains("no write succeeded")
+    );
+    assert_eq!(hanging.1.exit_code(), 1);
+    assert!(hanging.1.reasons()[0].contains("no server listens on the port of one, two"));
 }
 
 #[test]

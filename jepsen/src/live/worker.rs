@@ -1,6 +1,7 @@
 //! The workers of a run. Each runs one operation at a time, and records its invocation and completion.
 
 use super::lane::Lane;
+use super::pace::Pace;
 use super::recorder::Recorder;
 use super::system::{Client, Completion, Op, System};
 use super::workload::{Generator, Workload};
@@ -9,6 +10,7 @@ use crate::dice::{Purpose, SeededRng};
 use anyhow::{Context, bail};
 use hdrhistogram::Histogram;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -27,7 +29,6 @@ pub struct FunctionCounts {
     pub info: u64,
     /// The latencies of the successful operations, in microseconds.
     pub took: Histogram<u64>,
-    last_ok: Option<Instant>,
 }
 
 #[derive(Clone, Default, Debug)]
@@ -39,14 +40,12 @@ impl Counts {
             ok: 0,
             fail: 0,
             info: 0,
-            last_ok: None,
             took: Histogram::new_with_max(MICROSECONDS_MAX, 2)
                 .expect("two digits and such a range are allowed"),
         });
         match kind {
             Type::Ok => {
                 counted.ok += 1;
-                counted.last_ok = Some(Instant::now());
                 counted.took.saturating_record(took.as_micros() as u64);
             }
             Type::Fail => counted.fail += 1,
@@ -63,16 +62,9 @@ impl Counts {
                     counted.fail += more.fail;
                     counted.info += more.info;
                     counted.took += more.took;
-                    counted.last_ok = counted.last_ok.max(more.last_ok);
                 }
             }
         }
-    }
-
-    /// Returns the time of the last successful operation other than `read`.
-    pub(super) fn last_write(&self) -> Option<Instant> {
-        let writes = self.0.iter().filter(|(f, _)| **f != "read");
-        writes.filter_map(|(_, counted)| counted.last_ok).max()
     }
 
     /// Returns the totals (ok, fail, info) over all functions.
@@ -94,7 +86,7 @@ pub struct Load {
     pub seed: u64,
 }
 
-/// The running workers. They stop when the load's time is over.
+/// The running workers. They stop when the load's time and the delay of the faults are over.
 pub struct Workers {
     tasks: JoinSet<anyhow::Result<Counts>>,
 }
@@ -105,6 +97,7 @@ struct Worker {
     client: Box<dyn Client>,
     generator: Box<dyn Generator>,
     lane: Lane,
+    pace: Arc<Pace>,
     counts: Counts,
 }
 
@@ -114,6 +107,7 @@ impl Workers {
         system: &dyn System,
         workload: &dyn Workload,
         recorder: &Recorder,
+        pace: &Arc<Pace>,
     ) -> anyhow::Result<Workers> {
         let mut ready = Vec::new();
         for number in 0..load.workers {
@@ -123,6 +117,7 @@ impl Workers {
                 client: system.client(number).await?,
                 generator: workload.generator(number, load.workers),
                 lane: Lane::new(number, load.workers, recorder),
+                pace: pace.clone(),
                 counts: Counts::default(),
             });
         }
@@ -149,8 +144,8 @@ impl Worker {
         let interval = Duration::from_secs_f64(self.load.workers as f64 / self.load.rate);
         let mut next = began + interval.mul_f64(rng.below(1_000) as f64 / 1_000.0);
         loop {
-            sleep_until(next.min(began + self.load.time)).await;
-            if began.elapsed() >= self.load.time {
+            sleep_until(next.min(began + self.load.time + self.pace.delay())).await;
+            if began.elapsed() >= self.load.time + self.pace.delay() {
                 return Ok(self.counts);
             }
             let op = self.generator.next(&mut rng);
@@ -166,6 +161,9 @@ impl Worker {
         let began = Instant::now();
         let done = self.lane.invoke(&mut *self.client, op).await?;
         self.counts.add(op.f, done.kind, began.elapsed());
+        if done.kind == Type::Ok && op.f != "read" {
+            self.pace.on_write();
+        }
         Ok(done)
     }
 }

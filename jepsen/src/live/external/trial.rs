@@ -10,12 +10,10 @@ use crate::checker::history::Value;
 use crate::checker::history::event::Type;
 use crate::live::Lane;
 use crate::live::system::{Client, Completion, Op};
-use crate::live::workload::{Workload, bank};
+use crate::live::workload::{VISIBLE_WITHIN, Workload, bank};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Far longer than the replication lag of an idle system.
-const VISIBLE_WITHIN: Duration = Duration::from_secs(10);
 /// Not 1, so that the trial notices a client that ignores the amount.
 const AMOUNT: i64 = 3;
 

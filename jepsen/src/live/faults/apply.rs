@@ -15,6 +15,7 @@ use crate::live::clock::ClockWatch;
 use crate::live::disk::{DiskLock, FrozenDisk};
 use crate::live::machines::Machines;
 use crate::live::network::Rule;
+use crate::live::pace::Pace;
 use crate::live::recorder::Recorder;
 use crate::live::system::{Change, ChangeError, Role, System};
 use anyhow::Context;
@@ -122,6 +123,18 @@ impl Nemesis {
         system: Arc<dyn System>,
         recorder: Recorder,
     ) -> Nemesis {
+        Nemesis::start_paced(planned, selections, machines, system, recorder, None)
+    }
+
+    /// Like [`Nemesis::start`]. If the system states a failover time, `pace` can postpone the faults.
+    pub(in crate::live) fn start_paced(
+        planned: Vec<PlannedFault>,
+        selections: &[FaultSelection],
+        machines: Arc<Machines>,
+        system: Arc<dyn System>,
+        recorder: Recorder,
+        pace: Option<Arc<Pace>>,
+    ) -> Nemesis {
         let (stop, stopped) = watch::channel(false);
         let injector = FaultInjector {
             machines,
@@ -135,7 +148,7 @@ impl Nemesis {
         let mut tasks = JoinSet::new();
         for fault in planned {
             let selection = selections[fault.wanted].clone();
-            tasks.spawn(injector.clone().run(fault, selection, began));
+            tasks.spawn(injector.clone().run(fault, selection, began, pace.clone()));
         }
         Nemesis { tasks, stop }
     }
@@ -160,29 +173,46 @@ impl Nemesis {
 impl FaultInjector {
     async fn run(
         mut self,
-        mut fault: PlannedFault,
+        fault: PlannedFault,
         selection: FaultSelection,
         began: Instant,
+        pace: Option<Arc<Pace>>,
     ) -> anyhow::Result<AppliedFault> {
-        let Some(failover) = self.system.failover_time() else {
+        let Some((failover, pace)) = self.system.failover_time().zip(pace) else {
             self.sleep_until(began + fault.at).await;
-            return self.inject(&fault, &selection.name).await;
+            return self.inject(&fault, &selection.name, None).await;
         };
         let has_primaries = *self
             .has_primaries
             .get_or_init(|| self.reports_primary())
             .await;
-        self.sleep_until(began + fault.at).await;
+        let obstacle = tokio::select! {
+            begun = pace.begin_fault(began + fault.at) => begun.err(),
+            _ = self.stop.wait_for(|stop| *stop) => Some(RUN_OVER.to_string()),
+        };
+        if obstacle.is_some() {
+            return self.inject(&fault, &selection.name, obstacle).await;
+        }
         if has_primaries && fault.kind.targets_primary() {
             // Half of the gap, so that the fault still ends before the next one begins.
             self.wait_for_primary(gap(failover) / 2).await;
         }
-        // This schedule has few faults, so one that does not apply to the system is replaced by another of its family.
+        let applied = self.inject_or_replace(fault, selection).await;
+        pace.end_fault();
+        applied
+    }
+
+    /// Replaces a fault that does not apply to the system by another of its family, because this schedule has few faults.
+    async fn inject_or_replace(
+        &mut self,
+        mut fault: PlannedFault,
+        selection: FaultSelection,
+    ) -> anyhow::Result<AppliedFault> {
         let mut others = selection.kinds;
         others.retain(|kind| *kind != fault.kind);
         let mut rng = SeededRng::new(fault.seed, Purpose::LiveFaults, 2);
         loop {
-            let applied = self.inject(&fault, &selection.name).await?;
+            let applied = self.inject(&fault, &selection.name, None).await?;
             if others.is_empty() || !matches!(applied.outcome, FaultOutcome::Skipped(_)) {
                 return Ok(applied);
             }
@@ -203,19 +233,21 @@ impl FaultInjector {
         primaries.is_ok_and(|primaries| !primaries.is_empty())
     }
 
+    /// Injects and heals the fault, or records it as skipped if there is an obstacle.
     async fn inject(
         &mut self,
         fault: &PlannedFault,
         selection: &str,
+        obstacle: Option<String>,
     ) -> anyhow::Result<AppliedFault> {
         let began_ns = self.recorder.now_ns();
         let name = fault.kind.name();
         // Record the beginning now: choosing targets, or a fault that repeats an action, can take a while.
         self.recorder.nemesis(&format!("begin {name}"), "")?;
-        let is_over = *self.stop.borrow();
-        let mut started = match is_over {
-            true => StartedFault::skipped(RUN_OVER),
-            false => self.begin(fault).await?,
+        let obstacle = obstacle.or_else(|| self.is_over().then(|| RUN_OVER.to_string()));
+        let mut started = match obstacle {
+            Some(why) => StartedFault::skipped(why),
+            None => self.begin(fault).await?,
         };
         let mut held = started.started_at.elapsed();
         if started.outcome.name() == "skipped" {

@@ -216,6 +216,14 @@ impl Process {
             .map_or(Ok(false), ProcessTree::is_active)
     }
 
+    /// Whether the member is running, and this TCP port has a listener.
+    pub(super) fn port_is_open(&self, port: u16) -> bool {
+        lock(&self.state)
+            .child
+            .as_ref()
+            .is_some_and(|tree| tree.port_is_open(port))
+    }
+
     /// Whether the server on this TCP port is known to be outside the tree, where no signal reaches it.
     pub(super) fn server_is_outside(&self, port: u16) -> bool {
         self.listener(port) == Listener::Outside

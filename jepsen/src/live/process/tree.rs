@@ -111,6 +111,11 @@ impl ProcessTree {
         Ok(self.processes()?.iter().any(Entry::is_active))
     }
 
+    /// Whether any process listens on a TCP port in the tree's network.
+    pub(super) fn port_is_open(&self, port: u16) -> bool {
+        !procfs::listening_sockets(Pid::from_child(&self.keeper), port).is_empty()
+    }
+
     /// Finds the process that listens on a TCP port in the tree's network.
     pub(super) fn listener(&mut self, port: u16) -> io::Result<Listener> {
         let keeper = Pid::from_child(&self.keeper);

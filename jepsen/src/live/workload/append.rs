@@ -2,6 +2,7 @@
 //!
 //! Lists form groups, each with its own key tag, so that several shards get work. A transaction stays within one group.
 
+use super::lost_appends::lost_appends;
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::elle::{Consistency, list_append};
 use crate::checker::history::{InputError, Operations, Value};
@@ -137,9 +138,15 @@ impl Workload for Append {
             _ => Consistency::Serializable,
         });
         let checked = list_append(operations, consistency)?;
-        Ok(vec![
-            CheckerReport::of("list-append", operations, checked)
-                .with_property(consistency.property()),
-        ])
+        let isolation = CheckerReport::of("list-append", operations, checked);
+        let mut reports = vec![isolation.with_property(consistency.property())];
+        if self
+            .level
+            .is_some_and(|level| level != Consistency::StrictSerializable)
+        {
+            let durability = CheckerReport::of("durability", operations, lost_appends(operations));
+            reports.push(durability.with_property("no lost appends"));
+        }
+        Ok(reports)
     }
 }

@@ -9,6 +9,7 @@ mod counter;
 mod expiry;
 mod lock;
 mod log;
+mod lost_appends;
 mod register;
 mod results;
 mod rollout;
@@ -32,7 +33,10 @@ pub use watch::WATCHED_PREFIX;
 use super::system::{Completion, Guarantees, Op};
 use crate::checker::history::{InputError, Operations};
 use crate::dice::SeededRng;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// The time within which a write must become visible. Far longer than the replication lag of a healthy system.
+pub(super) const VISIBLE_WITHIN: Duration = Duration::from_secs(10);
 
 /// The set of functions that a workload requires from a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

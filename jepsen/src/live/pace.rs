@@ -1,0 +1,87 @@
+//! Postpones each fault until the workers write again, and extends the run by that time.
+//!
+//! A fault tests nothing if it hits a server that is still restarting, or if the clients have not reconnected yet.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// The minimum time from the first successful write to the next fault.
+const WRITE_FOR: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub struct Pace {
+    /// The longest wait for a write after a fault.
+    timeout: Duration,
+    state: Mutex<State>,
+}
+
+struct State {
+    delay: Duration,
+    phase: Phase,
+}
+
+enum Phase {
+    Fault,
+    HealedAt(Instant),
+    WritingSince(Instant),
+}
+
+impl Pace {
+    pub fn new(timeout: Duration) -> Pace {
+        let state = Mutex::new(State {
+            delay: Duration::ZERO,
+            phase: Phase::HealedAt(Instant::now()),
+        });
+        Pace { timeout, state }
+    }
+
+    /// The time by which the remaining faults and the end of the workload are postponed.
+    pub fn delay(&self) -> Duration {
+        self.state().delay
+    }
+
+    pub fn on_write(&self) {
+        let mut state = self.state();
+        if let Phase::HealedAt(_) = state.phase {
+            state.phase = Phase::WritingSince(Instant::now());
+        }
+    }
+
+    /// Waits until a fault may begin, or returns the reason to skip it. After a success, call [`Pace::end_fault`].
+    pub async fn begin_fault(&self, planned: Instant) -> Result<(), String> {
+        loop {
+            while Instant::now() < planned + self.delay() {
+                sleep_until(planned + self.delay()).await;
+            }
+            if self.try_begin_fault(planned)? {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn try_begin_fault(&self, planned: Instant) -> Result<bool, String> {
+        let mut state = self.state();
+        state.delay = state.delay.max(planned.elapsed());
+        match state.phase {
+            Phase::WritingSince(since) if since.elapsed() >= WRITE_FOR => {
+                state.phase = Phase::Fault;
+                Ok(true)
+            }
+            Phase::HealedAt(at) if at.elapsed() >= self.timeout => Err(format!(
+                "no write succeeded in the {:?} before it",
+                self.timeout
+            )),
+            _ => Ok(false),
+        }
+    }
+
+    pub fn end_fault(&self) {
+        self.state().phase = Phase::HealedAt(Instant::now());
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
