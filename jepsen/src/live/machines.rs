@@ -13,9 +13,10 @@ use crate::dice::{Purpose, SeededRng};
 use anyhow::{Context, bail};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::fd::OwnedFd;
+use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The subnet of a run. Runs are isolated from each other, so all use the same addresses.
 const SUBNET: [u8; 3] = [10, 86, 83];
@@ -35,6 +36,7 @@ pub struct Machines {
     /// One disk per process, or the reason why there are none.
     disks: Result<Vec<Disk>, String>,
     clocks: Result<Vec<Clock>, String>,
+    _port_reservations: Vec<UnixListener>,
 }
 
 /// The optional per-process resources that a run needs.
@@ -81,7 +83,6 @@ impl Machines {
         let mut hosts = Vec::new();
         let mut sandboxes = Vec::new();
         let mut ends = Vec::new();
-        // Keep the listeners open until all ports are chosen, so that no port is chosen twice.
         let mut held = Vec::new();
         let mut disks = requested(isolation.disks);
         for (number, member) in (1..).zip(&members) {
@@ -131,6 +132,7 @@ impl Machines {
             network,
             disks,
             clocks,
+            _port_reservations: held,
         };
         for (member, sandbox) in sandboxes.into_iter().enumerate() {
             let start = machines.start_of(system, member);
@@ -329,21 +331,43 @@ fn try_add<T>(
     Ok(all.is_ok())
 }
 
-/// Returns the start of a block of ten free loopback ports.
-fn free_ports(rng: &mut SeededRng, reserved: &mut Vec<TcpListener>) -> anyhow::Result<u16> {
-    static CALLS: AtomicU64 = AtomicU64::new(0);
-    // Mix in the process id and a counter, so that concurrent runs with the same seed do not collide.
-    let shift = u64::from(std::process::id()) + CALLS.fetch_add(1, Ordering::Relaxed);
+/// Returns the start of a block of ten free loopback ports. An abstract socket reserves the block, so that no other run
+/// takes it while its server is starting or killed.
+fn free_ports(rng: &mut SeededRng, reserved: &mut Vec<UnixListener>) -> anyhow::Result<u16> {
     for _ in 0..10_000 {
-        let port =
-            PORTS_FROM + (rng.below(PORTS_TO - PORTS_FROM) + shift * 10) % (PORTS_TO - PORTS_FROM);
-        let port = (port / 10 * 10) as u16;
-        let block = (port..port + 10).map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)));
-        if let Ok(listeners) = block.collect::<Result<Vec<_>, _>>() {
-            // Blocks are aligned, so one listener reserves the whole block.
-            reserved.extend(listeners.into_iter().next());
+        let port = ((PORTS_FROM + rng.below(PORTS_TO - PORTS_FROM)) / 10 * 10) as u16;
+        let name = SocketAddr::from_abstract_name(format!("understudy-jepsen-port-{port}"))?;
+        let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
+        if let Ok(reservation) = UnixListener::bind_addr(&name)
+            && (port..port + 10).all(is_free)
+        {
+            reserved.push(reservation);
             return Ok(port);
         }
     }
     bail!("no free ports between {PORTS_FROM} and {PORTS_TO}");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reserved_port_is_free_for_its_server_but_not_for_another_run() {
+        let mut reserved = Vec::new();
+        let mut choose = || {
+            free_ports(
+                &mut SeededRng::new(1, Purpose::LivePackets, 1),
+                &mut reserved,
+            )
+            .unwrap()
+        };
+        let port = choose();
+        assert_ne!(choose(), port);
+        // A process that another test forks can hold the probe's socket for a moment.
+        assert!((0..1_000).any(|_| {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+            TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+        }));
+    }
 }
