@@ -302,3 +302,12 @@ fn a_lost_append_is_a_violation_at_a_level_that_allows_stale_reads() {
         },
     );
 }
+
+#[test]
+#[ignore = "starts real processes; `make live` runs it"]
+fn an_interrupted_run_keeps_the_logs() {
+    let script = "echo started; kill $HARNESS; sleep 60";
+    let example = Example::new().edit("system.toml", "python3 server.py", script);
+    let command = format!("export HARNESS=$$; exec {} --plain", example.command);
+    assert!(stored(&example.shell(&command, 4), "servers-0.log").contains("started"));
+}

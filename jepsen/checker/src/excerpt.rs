@@ -4,7 +4,7 @@ use crate::Finding;
 use crate::history::{NEVER, Operation, Operations};
 
 /// The figure of a result whose counterexample may extend beyond the first wrong operation.
-pub(crate) const NOT_LOCATED: &str = "violation not located";
+pub const NOT_LOCATED: &str = "violation not located";
 
 impl Finding {
     /// Returns whether the linearizability search made the finding. The harness spells the name with a space.

@@ -42,6 +42,7 @@ pub use convergence::convergence;
 pub use counter_bounds::counter_bounds;
 pub use elle::list_append;
 pub use exactly_once::exactly_once;
+pub use excerpt::NOT_LOCATED;
 pub use leased_locks::leased_locks;
 pub use rollout::rollout;
 pub use sessions::sessions;

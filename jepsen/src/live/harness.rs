@@ -332,7 +332,7 @@ fn isolation(selections: &[FaultSelection]) -> Isolation {
 }
 
 async fn until_interrupted(
-    prepared: PreparedRun,
+    mut prepared: PreparedRun,
     device: Option<HarnessDevice>,
     isolation: Isolation,
 ) -> anyhow::Result<u8> {
@@ -341,12 +341,21 @@ async fn until_interrupted(
     // A handler replaces the setting of `nohup`, so read that first.
     let ends_on_hangup = !super::kernel::ignores_hangup();
     let mut hangup = signal(SignalKind::hangup())?;
-    tokio::select! {
-        code = run_and_report(prepared, device, isolation) => code,
-        _ = tokio::signal::ctrl_c() => bail!("interrupted; all processes end"),
-        _ = terminate.recv() => bail!("terminated; all processes end"),
-        _ = hangup.recv(), if ends_on_hangup => bail!("the terminal was closed; all processes end"),
-    }
+    prepared.store =
+        create_run_dir(&prepared.store).with_context(|| prepared.store.display().to_string())?;
+    let (scratch, store) = (prepared.scratch.clone(), prepared.store.clone());
+    let cause = tokio::select! {
+        code = run_and_report(prepared, device, isolation) => return code,
+        _ = tokio::signal::ctrl_c() => "interrupted",
+        _ = terminate.recv() => "terminated",
+        _ = hangup.recv(), if ends_on_hangup => "the terminal was closed",
+    };
+    warn_on_error(keep_logs(&scratch, &store));
+    note!(
+        "{cause}; the run has no verdict\nstore: {}",
+        store.display()
+    );
+    Ok(Conclusion::Invalid(Vec::new()).exit_code())
 }
 
 async fn run_and_report(
@@ -365,7 +374,6 @@ async fn run_and_report(
         time_limit,
         ..
     } = prepared;
-    let store = create_run_dir(&store).with_context(|| store.display().to_string())?;
     let plan = run::RunPlan {
         system,
         workload,

@@ -282,6 +282,7 @@ async fn run_workload(
         None => faults::plan(selections, load.time, load.seed),
     };
     let workers = Workers::start(load, &**system, workload, recorder, &pace).await?;
+    note!("running the workload for {:?}", load.time);
     let began = Instant::now();
     let nemesis = Nemesis::start_paced(
         planned,
@@ -352,6 +353,10 @@ impl FinalPhase<'_> {
         result: &mut RunResult,
     ) -> anyhow::Result<()> {
         machines.heal().await?;
+        note!(
+            "waiting until the system has been healthy for {:?}",
+            self.recovery.settle
+        );
         recorder.nemesis("healed", "everything runs and is joined")?;
         let last_ns = result.faults.iter().map(|fault| fault.ended_ns).max();
         let healed = self.wait_until_healthy(machines).await.map(|since| {

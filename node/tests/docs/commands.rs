@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 use understudy_cli::Cli;
 
 /// Pages whose flags belong to cargo, `understudy-jepsen` or the checker.
-const OTHER_TOOL_PAGES: [&str; 3] = [
+const OTHER_TOOL_PAGES: [&str; 4] = [
     "docs/building.md",
     "docs/testing.md",
+    "jepsen/README.md",
     "jepsen/checker/README.md",
 ];
 

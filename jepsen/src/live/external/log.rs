@@ -12,7 +12,7 @@ pub const LOG_BYTES_MAX: u64 = 1 << 20;
 const TAIL_BYTES: usize = 4 << 10;
 const TAIL_LINES: usize = 3;
 
-/// Appends the pipe's data to the file until the pipe closes. Returns the last lines.
+/// Appends the pipe's data to the file until the pipe closes. Returns the last lines that are not indented.
 pub async fn capture(mut stderr: pipe::Receiver, path: PathBuf) -> String {
     let mut buffer = vec![0; 16 << 10];
     let mut tail = Vec::new();
@@ -24,9 +24,10 @@ pub async fn capture(mut stderr: pipe::Receiver, path: PathBuf) -> String {
         tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
     }
     let tail = String::from_utf8_lossy(&tail);
+    // Stack traces are indented, and many languages print them after the message.
     let lines: Vec<&str> = tail
         .lines()
-        .map(str::trim)
+        .filter(|line| !line.starts_with(char::is_whitespace))
         .filter(|line| line.contains(char::is_alphanumeric))
         .collect();
     excerpt(&lines[lines.len().saturating_sub(TAIL_LINES)..].join(" | "))

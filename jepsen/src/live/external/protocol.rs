@@ -85,10 +85,11 @@ impl Protocol {
                 .filter(|value| !value.is_nil() && value.name() != Some(""))
         };
         let (kind, value) = match field("type").and_then(Value::name) {
+            // An `error` may explain why the system is not healthy.
+            Some("ok") if op.f == STATUS => (Type::Ok, response.clone()),
             Some("ok") if field("error").is_some() => {
                 return Err("an `ok` response cannot have an `error`".to_string());
             }
-            Some("ok") if op.f == STATUS => (Type::Ok, response.clone()),
             Some("ok") => (Type::Ok, self.result(op, response.get("value"))?),
             Some("fail") => (Type::Fail, op.value.clone()),
             Some("info") => (Type::Info, op.value.clone()),

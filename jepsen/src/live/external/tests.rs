@@ -32,6 +32,13 @@ fn assert_error<T>(result: anyhow::Result<T>, parts: &[&str]) {
 }
 
 #[test]
+fn an_unhealthy_status_may_have_an_error() {
+    let line = br#"{"type":"ok","healthy":false,"error":"no leader"}"#;
+    let response = Protocol::Set.response(&Op::new("status", Value::Nil), line);
+    assert_eq!(response.unwrap().note, "no leader");
+}
+
+#[test]
 fn errors_in_a_file_have_their_line() {
     for (line, problem) in [
         ("failovre = '1s'", "unknown field `failovre`"),
@@ -202,7 +209,10 @@ async fn a_timeout_or_an_exit_is_unknown_and_restarts_the_client() {
     // The first script would send its late response when the next request arrives.
     for (first_run, hint) in [
         ("read l; ok 1", "flush"),
-        ("echo oops >&2; exit 3", "3): oops"),
+        (
+            r"printf 'oops\n at a\n at b\n at c\n' >&2; exit 3",
+            "3): oops",
+        ),
     ] {
         let script = format!("if mkdir ran; then read l; {first_run}; else read l; ok 2; fi");
         let (clients, _dir) = clients(Protocol::Register, &script, Duration::from_secs(2));

@@ -86,11 +86,14 @@ fn print_observations(description: &RunDescription, result: &RunResult, store: &
     }
     let (ok, fail, info) = result.counts.sums();
     let rate = (ok + fail + info) as f64 / result.worked.as_secs_f64().max(1e-9);
-    say!(
-        "{} operations in {:.1} s ({rate:.0}/s): {ok} ok, {fail} fail, {info} info",
-        ok + fail + info,
-        result.worked.as_secs_f64()
-    );
+    // A run that ended early has no counts.
+    if !result.counts.0.is_empty() {
+        say!(
+            "{} operations in {:.1} s ({rate:.0}/s): {ok} ok, {fail} fail, {info} info",
+            ok + fail + info,
+            result.worked.as_secs_f64()
+        );
+    }
     for (f, counted) in &result.counts.0 {
         let ms = |quantile| counted.took.value_at_quantile(quantile) as f64 / 1e3;
         say!(
@@ -105,6 +108,7 @@ fn print_observations(description: &RunDescription, result: &RunResult, store: &
     }
     if let Some(healed) = &result.healed {
         match healed {
+            Ok(_) if result.faults.is_empty() => {}
             Ok(took) => say!(
                 "healthy at most {:.1} s after the last fault",
                 took.as_secs_f64()
@@ -143,6 +147,9 @@ fn print_verdict(description: &RunDescription, result: &RunResult, conclusion: &
                 report.property
             ),
             _ => say!("  property: {}; {operations} judged", report.property),
+        }
+        for caveat in report.caveats() {
+            say!("  warning: {caveat}");
         }
     }
     for problem in problems(result, conclusion) {

@@ -102,6 +102,15 @@ impl CheckerReport {
                 .filter(|(_, operation)| self.lines.binary_search(&operation.line).is_ok());
             first.operations = involved.map(|(index, _)| index).collect();
         }
+        self.result(verdict)
+    }
+
+    /// Returns the warnings about what a pass leaves unchecked.
+    pub fn caveats(&self) -> Vec<String> {
+        self.result(self.verdict.clone()).caveats()
+    }
+
+    fn result(&self, verdict: checker::Verdict) -> CheckResult {
         CheckResult {
             verdict,
             operations: self.operations,
@@ -134,17 +143,23 @@ impl CheckerReport {
             .deadline(deadline)
             .judge(operations)?;
         let mut lines = Vec::new();
+        let mut figures = vec![
+            ("parts", judged.parts as u64),
+            ("looked at", judged.looked_at),
+        ];
         let verdict = match judged.verdict {
             linearizable::Linearizability::Linearizable => checker::Verdict::Holds,
             linearizable::Linearizability::Unknown(why) => checker::Verdict::Unknown(why),
             linearizable::Linearizability::Violation(violation) => {
                 lines = lines_of(operations, &violation.core);
-                let failing = &operations.all[violation.breaks as usize];
+                if !violation.prefix_exact {
+                    figures.push((checker::NOT_LOCATED, 1));
+                }
+                let last = &operations.all[violation.breaks as usize];
                 let text = format!(
-                    "no order explains the {} of process {} that line {} ends; {} operations show it",
-                    operations.name(failing),
-                    failing.process,
-                    failing.end_line,
+                    "no order explains the history up to the {} on line {}; {} operations show it",
+                    operations.name(last),
+                    last.end_line,
                     violation.core.len()
                 );
                 checker::Verdict::Violated(vec![checker::Finding {
@@ -160,10 +175,7 @@ impl CheckerReport {
             verdict,
             operations: judged.operations,
             unknown: judged.unknown,
-            figures: vec![
-                ("parts", judged.parts as u64),
-                ("looked at", judged.looked_at),
-            ],
+            figures,
             lines,
         })
     }

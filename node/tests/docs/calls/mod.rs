@@ -45,13 +45,14 @@ pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Returns README.md, all of docs/, and the checker's README, sorted by name.
+/// Returns README.md, all of docs/, and the READMEs of the harness and the checker, sorted by name.
 pub fn pages() -> Vec<Page> {
     let dir = fs::read_dir(root().join("docs")).expect("docs/ is there");
     let names = dir.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let names = names.filter(|name| name.ends_with(".md"));
     let mut names: Vec<String> = names.map(|name| format!("docs/{name}")).collect();
     names.push("README.md".to_string());
+    names.push("jepsen/README.md".to_string());
     names.push("jepsen/checker/README.md".to_string());
     names.sort();
     let read = |name: String| Page {
