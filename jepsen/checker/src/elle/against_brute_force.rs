@@ -247,9 +247,18 @@ fn every_level_agrees_with_its_operational_definition() {
             let valid = history.can_finish(level, 0, &mut vec![vec![Vec::new(); history.keys]]);
             strength += usize::from(valid);
             let context = || format!("seed {seed}, {level:?}: {:?}", history.steps);
-            match list_append(&operations, level).unwrap().verdict {
-                Verdict::Holds => assert!(valid && has_reads, "{}", context()),
-                Verdict::Unknown(_) => assert!(!has_reads, "{}", context()),
+            let result = list_append(&operations, level).unwrap();
+            let needs_warning = !has_reads && result.operations > 0;
+            match result.verdict {
+                Verdict::Holds => {
+                    assert!(valid, "{}", context());
+                    assert!(
+                        !needs_warning || !result.caveats().is_empty(),
+                        "{}",
+                        context()
+                    );
+                }
+                Verdict::Unknown(why) => panic!("{why}: {}", context()),
                 Verdict::Violated(findings) => {
                     assert!(!valid, "{}: {findings:?}", context());
                     for finding in findings {
@@ -261,7 +270,7 @@ fn every_level_agrees_with_its_operational_definition() {
             // Without a budget, only the search for write conflicts may lose its verdict.
             match check(&operations, level, 0).unwrap().verdict {
                 Verdict::Unknown(_) => {
-                    assert!(!has_reads || level == SnapshotIsolation, "{}", context())
+                    assert!(level == SnapshotIsolation, "{}", context())
                 }
                 verdict => assert_eq!(matches!(verdict, Verdict::Holds), valid, "{}", context()),
             }

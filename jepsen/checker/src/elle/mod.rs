@@ -30,7 +30,7 @@ mod tests;
 pub use explain::{CycleEdge, explain_cycle, meaning};
 
 use super::CheckResult;
-use super::caveats::MISSED_APPENDS;
+use super::caveats::{MISSED_APPENDS, ONLY_UPDATES};
 use super::report::Report;
 use crate::history::{InputError, Operations};
 use dependencies::Dependencies;
@@ -136,7 +136,11 @@ fn check(
             explain::summary(&cycle, &transactions)
         });
     }
-    let mut inconclusive = versions.reads.is_empty().then_some("no list was read");
+    if versions.reads.is_empty() {
+        let updates = versions.committed.iter().filter(|committed| **committed);
+        report.caveat(ONLY_UPDATES, updates.count());
+    }
+    let mut inconclusive = None;
     if consistency == Consistency::SnapshotIsolation
         && !report.has_findings()
         && write_conflicts::find(&transactions, &versions, &dependencies, budget, &mut report)
