@@ -121,15 +121,15 @@ fn an_initial_value_is_used_or_refused() {
 }
 
 #[test]
-fn transactions_of_one_process_with_equal_times_have_no_order() {
+fn transactions_of_one_process_with_equal_times_follow_their_lines() {
     let record = |step, time| {
         format!(
             "{{:process 0 :f :txn :input [{step}] :output [{step}] :call {time} :return {time}}}\n"
         )
     };
-    for (time, status) in [(1, 0), (2, 1)] {
+    for (time, statuses) in [(1, [1, 0]), (2, [1, 1])] {
         let mut lines = [record("[:r 1 [1]]", 1), record("[:append 1 1]", time)];
-        for _ in 0..2 {
+        for status in statuses {
             let run = check(&lines.concat(), &["--model", "list-append"]);
             assert_eq!(run.status, status, "{run:?}");
             lines.reverse();
