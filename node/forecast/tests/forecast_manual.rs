@@ -1,5 +1,4 @@
-//! Checks that docs/forecast.md has every algorithm and a valid example, and that docs/settings.md has every figure and
-//! every key with its default.
+//! Checks that docs/forecast.md has a valid example, every algorithm, every figure, and every key with its default.
 
 #![allow(clippy::disallowed_methods)] // Tests may do I/O.
 
@@ -8,14 +7,14 @@ use understudy_forecast::Scenario;
 use understudy_forecast::algorithm::ALGORITHMS;
 use understudy_forecast::result::FIGURES;
 
-fn page(name: &str) -> String {
+fn page() -> String {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
-    std::fs::read_to_string(docs.join(name)).expect("the page is there")
+    std::fs::read_to_string(docs.join("forecast.md")).expect("the page is there")
 }
 
 #[test]
 fn the_example_is_valid() {
-    let manual = page("forecast.md");
+    let manual = page();
     let example = manual
         .split("```toml\n")
         .nth(1)
@@ -27,10 +26,11 @@ fn the_example_is_valid() {
 
 #[test]
 fn every_algorithm_and_every_figure_is_in_the_manual() {
-    let algorithms = ALGORITHMS.iter().map(|entry| ("forecast.md", entry.name));
-    let figures = FIGURES.iter().map(|figure| ("settings.md", figure.name));
-    for (manual, name) in algorithms.chain(figures) {
-        assert!(page(manual).contains(&format!("`{name}`")), "{name}");
+    let algorithms = ALGORITHMS.iter().map(|entry| entry.name);
+    let figures = FIGURES.iter().map(|figure| figure.name);
+    let manual = page();
+    for name in algorithms.chain(figures) {
+        assert!(manual.contains(&format!("`{name}`")), "{name}");
     }
 }
 
@@ -55,7 +55,7 @@ fn keys<'m>(manual: &'m str, section: &str) -> Vec<(&'m str, &'m str)> {
 
 #[test]
 fn every_key_is_in_the_manual_with_its_default() {
-    let manual = page("settings.md");
+    let manual = page();
     let site = "[site.a]\nservers = 3\n";
     let defaults = Scenario::read("usual", site).expect("it is right");
     let tables = [

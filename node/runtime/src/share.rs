@@ -72,7 +72,7 @@ impl Refusals {
         }
         registry.register(
             "client_refusals",
-            "Connections, calls and messages of streams that were refused because their client had reached a per-client limit",
+            "Connections, calls and stream messages that were refused because their client had reached a per-client limit",
             self.0.clone(),
         );
     }

@@ -147,7 +147,7 @@ impl Collector for MissingLines {
         let counters = [
             (
                 "log_lines_dropped",
-                "Lines of the log that were dropped because its reader stalled",
+                "Log lines that were dropped because the reader of standard error was too slow",
                 self.lines.dropped_total(),
             ),
             (

@@ -1,5 +1,5 @@
-//! Checks that docs/settings.md lists every setting once, as the program describes it, and that other pages name only
-//! valid settings.
+//! Checks that docs/settings.md has one complete table for each role, as the program describes it, and that other pages
+//! name only valid settings.
 
 use crate::calls::{Page, pages};
 use crate::made::{assert_up_to_date, row};
@@ -12,38 +12,17 @@ use understudy_runtime::config::{
     Section, described, load,
 };
 
-/// The roles that have a setting, in the order of the page.
-type Roles = Vec<&'static str>;
+const MIB: i64 = 1024 * 1024;
 
-/// Returns each setting once. Settings that several roles describe identically are merged.
-fn all() -> Vec<(Roles, Described)> {
-    let roles = [
-        ("managers", described::<ManagerConfig>()),
-        ("nodes", described::<NodeConfig>()),
-        ("agents", described::<AgentConfig>()),
-        ("relays", described::<RelayConfig>()),
-        ("commands", described::<ClientConfig>()),
-    ];
-    let mut all: Vec<(Roles, Described)> = Vec::new();
-    for (role, settings) in roles {
-        for setting in settings {
-            match all.iter_mut().find(|(_, known)| *known == setting) {
-                Some((roles, _)) => roles.push(role),
-                None => all.push((vec![role], setting)),
-            }
-        }
-    }
-    all
-}
-
-/// Formats a title like `Managers, nodes and agents`.
-fn title(roles: &[&str]) -> String {
-    let (last, others) = roles.split_last().expect("somebody has the setting");
-    let title = match others {
-        [] => last.to_string(),
-        others => format!("{} and {last}", others.join(", ")),
-    };
-    title[..1].to_uppercase() + &title[1..]
+/// Returns the heading of each role's table, and the role's settings.
+fn roles() -> [(&'static str, Vec<Described>); 5] {
+    [
+        ("Managers", described::<ManagerConfig>()),
+        ("Nodes", described::<NodeConfig>()),
+        ("Agents", described::<AgentConfig>()),
+        ("Relays", described::<RelayConfig>()),
+        ("Commands", described::<ClientConfig>()),
+    ]
 }
 
 fn default(setting: &Described) -> String {
@@ -51,27 +30,23 @@ fn default(setting: &Described) -> String {
         Value::String(text) if text.is_empty() => String::new(),
         Value::Array(list) if list.is_empty() => String::new(),
         Value::Table(map) if map.is_empty() => String::new(),
+        Value::Integer(bytes)
+            if setting.key.contains("bytes") && *bytes > 0 && bytes % MIB == 0 =>
+        {
+            format!("`{bytes}` ({} MiB)", bytes / MIB)
+        }
         value => format!("`{value}`"),
     }
 }
 
 #[test]
 fn the_page_has_every_setting_with_its_default_and_bounds() {
-    let all = all();
-    let mut groups: Vec<&Roles> = Vec::new();
-    for (roles, _) in &all {
-        if !groups.contains(&roles) {
-            groups.push(roles);
-        }
-    }
-    // Settings that the most roles share come first.
-    groups.sort_by_key(|roles| std::cmp::Reverse(roles.len()));
     let mut generated = String::new();
-    for group in groups {
-        generated += &format!("\n## {}\n\n", title(group));
+    for (heading, settings) in roles() {
+        generated += &format!("\n## {heading}\n\n");
         generated += &row(["setting", "default", "bounds", "meaning"]);
         generated += "|---|---|---|---|\n";
-        for (_, setting) in all.iter().filter(|(roles, _)| roles == group) {
+        for setting in &settings {
             let key = format!("`{}`", setting.key);
             generated += &row([&key, &default(setting), &setting.range(), &setting.about]);
         }
@@ -82,7 +57,8 @@ fn the_page_has_every_setting_with_its_default_and_bounds() {
 /// Checks names like `storage.open_files` in prose.
 #[test]
 fn settings_that_other_pages_name_exist() {
-    let keys: BTreeSet<String> = all().into_iter().map(|(_, setting)| setting.key).collect();
+    let settings = roles().into_iter().flat_map(|(_, settings)| settings);
+    let keys: BTreeSet<String> = settings.map(|setting| setting.key).collect();
     let sections = keys.iter().filter_map(|key| key.split_once('.'));
     let sections: BTreeSet<&str> = sections.map(|(section, _)| section).collect();
     let mut unknown = Vec::new();

@@ -50,7 +50,7 @@ impl FailoverMetrics {
     pub fn register(&self, registry: &mut Registry) {
         let help = "Changes of a shard's primary. Every manager counts all of them";
         registry.register("failovers", help, self.completed.clone());
-        let help = "Time from the start of a failover until the shard has a new primary, without planned hand-overs";
+        let help = "Time from the start of a failover until the shard has a new primary. Planned hand-overs are not included";
         registry.register("failover_duration_seconds", help, self.durations.clone());
     }
 
@@ -71,7 +71,7 @@ impl FailoverMetrics {
 pub(super) async fn watch(group: Group, admin: Admin, stop: Stop) {
     let (group, changes) = (Arc::new(group), Counter::<u64>::default());
     admin.register(|registry| {
-        let help = "Elections of a leading manager that this manager has seen, without the first after its start";
+        let help = "Leader elections that this manager has seen, not counting the first one after it started";
         registry.register("leader_changes", help, changes.clone());
         registry.register_collector(Box::new(GroupMetrics(Arc::downgrade(&group))));
     });
@@ -106,7 +106,7 @@ impl Collector for GroupMetrics {
             .encode_descriptor("manager_is_leader", help, None, MetricType::Gauge)?
             .encode_gauge(&i64::from(leads))?;
 
-        let help = "Failovers of shards after which a store may still hold writes that the new primary lacks. Only the leader has samples";
+        let help = "Shard failovers after which a node's disk may still hold writes that the new primary lacks. Only the leader reports values";
         let mut family = encoder.encode_descriptor("open_cuts", help, None, MetricType::Gauge)?;
         let view = group.stale().ok().filter(|_| leads);
         for (name, cuts) in view.map(|view| view.with(open_cuts)).unwrap_or_default() {

@@ -120,7 +120,7 @@ impl Collector for RoundTrips {
         }
         let mut family = encoder.encode_descriptor(
             "manager_round_trip_seconds",
-            "A call from this leading manager to another one and back",
+            "Round-trip time from the leader to another manager",
             None,
             MetricType::Gauge,
         )?;

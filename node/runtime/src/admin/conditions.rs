@@ -39,7 +39,7 @@ impl Conditions {
         let gauges = Family::default();
         registry.register(
             "condition",
-            "1 while something keeps the process from its work or is missing elsewhere; /status has the reason",
+            "1 while the process reports the named health problem. /status gives the reason",
             gauges.clone(),
         );
         Conditions {

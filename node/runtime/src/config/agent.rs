@@ -12,9 +12,10 @@ use std::path::PathBuf;
 section! {
     /// Where an agent listens.
     pub struct AgentListen {
-        /// For managers, and for `understudy agent list`: gRPC. host:port; port 0 takes a free one.
+        /// The host:port for gRPC calls from managers and from commands such as `understudy agent list`. Port 0 picks a
+        /// free port.
         internal: String = "127.0.0.1:7423".to_string(),
-        /// For metrics, health and status: HTTP.
+        /// The host:port on which to serve metrics, health checks and status over HTTP.
         admin: String = "127.0.0.1:7424".to_string(),
     }
 }
@@ -22,20 +23,19 @@ section! {
 section! {
     /// The address at which the managers reach an agent. Empty: its listen address.
     pub struct AgentAdvertise {
-        /// host:port at which managers reach the agent. Empty: listen.internal.
+        /// The host:port at which managers reach the agent. Empty: the same as listen.internal.
         internal: String = String::new(),
     }
 }
 
-// The restart delay backs off exponentially, from `first_ms` up to the maximum `most_ms`.
 section! {
     /// How long an agent waits before it restarts a process that has ended.
     pub struct AgentRestart {
-        /// The pause before a process that ended is started again. The pause doubles each further time.
+        /// Delay before the agent restarts a process that has exited. The delay doubles with each further restart.
         first_ms: u64 = 250 => 1..=600_000,
-        /// The longest such pause. At least restart.first_ms.
+        /// Maximum delay before a restart. Must be at least restart.first_ms.
         most_ms: u64 = 30_000 => 0..=3_600_000,
-        /// If a process has run for this long, its next pause is restart.first_ms again.
+        /// When a process has run for this long, its restart delay is reset to restart.first_ms.
         stable_ms: u64 = 10_000 => 0..=86_400_000,
     }
 }
@@ -44,21 +44,22 @@ section! {
     /// An agent: it starts the processes of its machine, restarts them, and notifies the managers at once when one
     /// ends.
     pub struct AgentConfig {
-        /// Has to be set: the directory that holds everything this process writes.
+        /// Required. The directory in which this process stores its data.
         data_dir: PathBuf = PathBuf::new(),
-        /// host:port of the internal ports of some managers. The agent notifies all managers when a process has ended.
-        /// Empty: no notifications.
+        /// The internal addresses (host:port) of one or more managers. The agent notifies all managers when one of its
+        /// processes exits. Empty: no notifications.
         managers: Vec<String> = Vec::new(),
-        /// Has to be set: the processes, name = "command line". Quotes work as in a shell, but nothing else of a shell does. The word
-        /// understudy at the beginning means the agent's own executable. A script has to end with exec, so that it becomes the process
-        /// itself.
+        /// Required. The processes to run, each as name = "command line". Quotes work as in a shell, but variables,
+        /// pipes and other shell features do not. If the first word is understudy, the agent runs its own executable. A
+        /// wrapper script must start the server with exec, so that the server is the agent's direct child.
         processes: BTreeMap<String, String> = BTreeMap::new(),
-        /// Listen beyond loopback also in plain text, without authentication: others can then stop and start the processes.
+        /// Allow listening on non-loopback addresses without TLS. Anyone who can reach the agent can then stop and
+        /// start its processes.
         insecure: bool = false,
-        /// Stop the processes whenever the agent is stopped. Otherwise they keep running, and the next agent takes them
-        /// over, unless the machine or the container stops.
+        /// Stop the processes when the agent stops. If false, they keep running and the next agent adopts them, unless
+        /// the whole machine or container is shutting down.
         stop_with_agent: bool = false,
-        /// A process that is stopped and does not end within this time is killed.
+        /// How long the agent waits for a process to stop before killing it.
         stop_timeout_ms: u64 = 10_000 => 1..=600_000,
         /// Encryption.
         tls: TlsSettings = TlsSettings::default(),

@@ -10,7 +10,8 @@ use understudy_proto::address::Endpoint;
 section! {
     /// Tracing for a command, whose write is always traced.
     pub struct CommandTracing {
-        /// http://host:port of a receiver for traces of writes (OTLP over gRPC, in plain text). Empty: no traces.
+        /// The OpenTelemetry collector that receives traces of writes, as http://host:port. The protocol is OTLP over
+        /// gRPC, without TLS. Empty: no tracing.
         otlp: String = String::new(),
     }
 }
@@ -18,28 +19,32 @@ section! {
 section! {
     /// A client: the settings that all commands share.
     pub struct ClientConfig {
-        /// Some nodes or managers, http://host:port. The client uses the first one that answers.
+        /// The addresses (http://host:port) of one or more nodes or managers. The client uses the first one that
+        /// responds.
         endpoints: Vec<String> = vec!["http://127.0.0.1:7420".to_string()],
-        /// The id of the cluster, as `understudy cluster status` shows it. Servers of other clusters refuse the requests. Empty: the
-        /// cluster that responds first.
+        /// The id of the cluster, as `understudy cluster status` shows it. Servers of other clusters refuse the
+        /// requests. Empty: use the first cluster that responds.
         cluster_id: String = String::new(),
-        /// The namespace of the objects.
+        /// The namespace in which commands read and write.
         namespace: String = "default".to_string(),
-        /// The site of this client. Servers of the same site give it their inside addresses.
+        /// The site of this client. The client connects to nodes at the same site through their advertise.inside
+        /// addresses.
         site: String = String::new(),
         /// How long a call may take, with all its attempts.
         deadline_ms: u64 = 10_000 => 1..=understudy_proto::limits::DEADLINE_MS_MAX,
-        /// How long an attempt may go without progress before the next server is asked. A transfer that advances may take until the deadline.
+        /// How long an attempt may go without progress before the client tries the next server. A transfer that makes
+        /// progress may take until the deadline.
         attempt_timeout_ms: u64 = 1_000 => 1..=understudy_proto::limits::DEADLINE_MS_MAX,
-        /// How long a new connection may take. With TLS it may take four times as long.
+        /// Timeout for opening a connection. With TLS the timeout is four times this value.
         connect_timeout_ms: u64 = 500 => 1..=understudy_proto::limits::DEADLINE_MS_MAX,
         /// Time between two pings on a connection.
         keepalive_interval_ms: u64 = 1_000 => 25..=understudy_proto::limits::DEADLINE_MS_MAX,
         /// A connection is closed if nothing has arrived for keepalive_interval_ms plus this time. 0: the same as attempt_timeout_ms.
         keepalive_timeout_ms: u64 = 0 => 0..=understudy_proto::limits::DEADLINE_MS_MAX,
-        /// table or json.
+        /// The output format: table or json.
         output: String = "table".to_string(),
-        /// A file with an access token, for a client without a certificate. The token itself can be in the variable UNDERSTUDY_TOKEN.
+        /// Path of a file with an access token, for a client without a certificate. Alternatively, put the token itself
+        /// into the variable UNDERSTUDY_TOKEN.
         token_file: PathBuf = PathBuf::new(),
         /// Encryption.
         tls: TlsSettings = TlsSettings::default(),

@@ -4,15 +4,15 @@ use super::section::section;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-// The public port serves gRPC in every role. On a data node it also serves the HTTP API.
 section! {
     /// Where a process listens.
     pub struct Listen {
-        /// For clients: gRPC, and at nodes HTTP, too. host:port; port 0 takes a free one.
+        /// The host:port on which to serve clients. Managers serve gRPC here, and nodes serve gRPC and HTTP. Port 0
+        /// picks a free port.
         public: String = "127.0.0.1:7420".to_string(),
-        /// For the other processes of the cluster: gRPC. Never for applications.
+        /// The host:port for gRPC calls from other processes of the cluster. Applications must not use this port.
         internal: String = "127.0.0.1:7421".to_string(),
-        /// For metrics, health and status: HTTP.
+        /// The host:port on which to serve metrics, health checks and status over HTTP.
         admin: String = "127.0.0.1:7422".to_string(),
     }
 }
@@ -23,13 +23,14 @@ section! {
     /// Limits for one client at each port, so that other clients are served too. A client is an address (for IPv6, a
     /// /64 network), and with TLS also a certificate. Managers, nodes and agents have no such limits.
     pub struct PerClient {
-        /// Connections that one client may have to a port, and never more than three quarters of all. With TLS, this and the next two
-        /// limits hold for each address and for each certificate.
+        /// Maximum number of connections from one client to one port. A client also never gets more than three quarters
+        /// of the connections that the port can accept.
         connections: u64 = 4_096 => 16..=u64::MAX,
-        /// Requests without an answer that one client may have at a port, watches and other streams included.
+        /// Maximum number of requests that one client may have in flight at one port. Open watches and other streams
+        /// count as requests.
         requests: u64 = understudy_proto::limits::SHARD_MAILBOX_MAX as u64 / 2 => 1_024..=u64::MAX,
-        /// Bytes of such requests, also of those that have only partly arrived, and of large answers to reads until they are sent. A
-        /// node lowers the default to a third of its memory limit.
+        /// Maximum total size of one client's requests in flight at one port. Partly received requests and large unsent
+        /// responses count too. A node caps the default at a third of its memory limit.
         bytes: u64 = 256 * 1024 * 1024 => 16 * 1024 * 1024..=u64::MAX,
     }
 }
@@ -37,9 +38,10 @@ section! {
 section! {
     /// The log that a process writes to standard error.
     pub struct LogSettings {
-        /// error, warn, info, debug, trace, or a filter such as "info,openraft=warn".
+        /// The log level: error, warn, info, debug or trace. A filter such as "info,openraft=warn" sets the level of
+        /// individual modules.
         level: String = "info,openraft=warn".to_string(),
-        /// text or json.
+        /// The format of log lines: text or json.
         format: String = "text".to_string(),
     }
 }
@@ -47,8 +49,8 @@ section! {
 section! {
     /// The audit log of admin commands and refused calls.
     pub struct AuditSettings {
-        /// This file gets a line of JSON for each command of an admin. A second file, with .refused after the name, gets a line for each
-        /// refusal. At 16 MiB a file gets .1 after its name, and a new file begins. Empty: no files.
+        /// Path of the audit log, which gets one line of JSON for each admin command. Refused calls are logged in a
+        /// second file with the suffix .refused. Each file is rotated at 16 MiB. Empty: no audit log.
         file: PathBuf = PathBuf::new(),
     }
 }
@@ -56,8 +58,8 @@ section! {
 section! {
     /// A node's use of the grants that it gets from the managers.
     pub struct GrantsSettings {
-        /// After this time without managers a node refuses clients, because grants may have changed. 0: it keeps using the grants that
-        /// it knows.
+        /// If access control is on, a node refuses clients after this long without contact with the managers, because
+        /// permissions may have been revoked. 0: the node keeps using the permissions that it last received.
         max_age_ms: u64 = 0,
     }
 }
@@ -65,9 +67,11 @@ section! {
 section! {
     /// Traces of writes, and their receiver.
     pub struct Tracing {
-        /// http://host:port of a receiver for traces of writes (OTLP over gRPC, in plain text). Empty: no traces.
+        /// The OpenTelemetry collector that receives traces of writes, as http://host:port. The protocol is OTLP over
+        /// gRPC, without TLS. Empty: no tracing.
         otlp: String = String::new(),
-        /// Of the writes whose callers send no `traceparent`, one in this many is traced. 0: none.
+        /// Sampling of writes that arrive without a `traceparent`: the node traces one in this many. 0: it traces none
+        /// of them.
         one_in: u64 = 1_000,
     }
 }
@@ -75,15 +79,16 @@ section! {
 section! {
     /// TLS on every port and every connection, once `cert` names a certificate.
     pub struct TlsSettings {
-        /// The certificate, made by `understudy cert`. Empty: plain text.
+        /// Path of the certificate, which `understudy cert` creates. Empty: a server does not use TLS.
         cert: PathBuf = PathBuf::new(),
-        /// The certificate's private key. Empty: the file beside the certificate that ends in .key.
+        /// Path of the certificate's private key. Empty: the certificate's path with the extension .key.
         key: PathBuf = PathBuf::new(),
-        /// The cluster's CA. Empty: ca.crt beside the certificate.
+        /// Path of the cluster's CA certificate. Empty: ca.crt in the directory of tls.cert.
         ca: PathBuf = PathBuf::new(),
-        /// The list of revoked certificates. Empty: ca.crl beside the certificate, if there is one.
+        /// Path of the certificate revocation list. Empty: ca.crl in the directory of tls.cert, if that file exists.
         revoked: PathBuf = PathBuf::new(),
-        /// For a cluster that moves to TLS: until this time the process also speaks plain text. 2027-01-31 or 2027-01-31T18:00:00Z.
+        /// Until this time the process also uses unencrypted connections, so that a running cluster can migrate to TLS.
+        /// Examples: 2027-01-31, 2027-01-31T18:00:00Z.
         plain_until: String = String::new(),
     }
 }

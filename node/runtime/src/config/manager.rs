@@ -12,27 +12,28 @@ use std::path::PathBuf;
 section! {
     /// The addresses at which others reach a manager. Empty: its listen addresses.
     pub struct ManagerAdvertise {
-        /// host:port at which clients reach this manager. Empty: listen.public.
+        /// The host:port at which clients reach this manager. Empty: the same as listen.public.
         public: String = String::new(),
-        /// host:port at which managers and nodes reach this manager; the same as in initial_managers. Empty: listen.internal.
+        /// The host:port at which managers and nodes reach this manager. It must match this manager's entry in
+        /// initial_managers. Empty: the same as listen.internal.
         internal: String = String::new(),
     }
 }
 
-// `log_kept` counts the entries that precede the snapshot's index in the log and survive compaction.
 section! {
     /// Raft's timing and the length of its log. The same values in every manager.
     pub struct Raft {
-        /// Time between two heartbeats of the leader.
+        /// Interval between the Raft leader's heartbeats to the other managers.
         heartbeat_ms: u64 = 50 => 10..=u64::MAX,
-        /// A follower waits at least this long for its leader before it starts an election. More than twice
+        /// Minimum time without a message from the leader before a follower starts an election. Must be more than twice
         /// raft.heartbeat_ms.
         election_timeout_min_ms: u64 = 150,
-        /// A follower waits at most this long. More than raft.election_timeout_min_ms.
+        /// Upper bound of the randomized election timeout. Must be more than raft.election_timeout_min_ms.
         election_timeout_max_ms: u64 = 300,
-        /// A snapshot is made after this many log entries. The log before the snapshot can then be removed.
+        /// Number of Raft log entries between two snapshots. A snapshot lets the manager delete older entries.
         snapshot_every: u64 = 10_000 => 100..=u64::MAX,
-        /// Log entries that are kept before a snapshot, for managers that are only a little behind.
+        /// Number of Raft log entries to keep from before the latest snapshot, so that a slightly lagging manager can
+        /// catch up from the log.
         log_kept: u64 = 2_000,
     }
 }
@@ -41,56 +42,60 @@ section! {
 section! {
     /// Settings of the whole cluster. The first manager leader founds the cluster with them; later starts ignore them.
     pub struct Founding {
-        /// Time between two heartbeats of a node to the managers.
+        /// Interval between a node's heartbeats to the managers.
         heartbeat_interval_ms: u64 = 100 => 50..=60_000,
-        /// How long a lease lasts, and so how long a failover waits for a lost primary: at least twice raft.election_timeout_max_ms plus
-        /// twice founding.heartbeat_interval_ms. 0: 2.5 heartbeat intervals, at least 1000.
+        /// Duration of a primary's lease. A failover waits this long for an unreachable primary to stop serving. Must
+        /// be at least twice the sum of raft.election_timeout_max_ms and founding.heartbeat_interval_ms. 0: 2.5
+        /// heartbeat intervals, but at least 1000.
         lease_ms: u64 = 0,
-        /// How long a failover waits for slower candidates after the first one answered.
+        /// After the first copy of a lazy shard has responded in a failover, the managers wait this long for other
+        /// copies, which may have newer data.
         slower_candidates_wait_ms: u64 = 100,
-        /// How long a node may be away before other nodes get its copies.
+        /// How long a node may be down before its copies are rebuilt on other nodes.
         replace_after_ms: u64 = 30_000,
     }
 }
 
-// `calm_ms` is the cooldown between moves of a primary.
 section! {
     /// When the primary follows its writers to another site, in namespaces that want it. The same values in every manager.
     pub struct NearWriters {
-        /// A site leads when at least this many per cent of a shard's updates come from it, and it is far enough ahead
-        /// (near_writers.margin_percent).
+        /// Minimum percentage of a shard's writes that must come from one site for the primary to move there.
         share_percent: u32 = 50 => 1..=100,
-        /// The leading site has to be ahead of the primary's site by this many per cent of all updates.
+        /// A primary moves to another site only if that site's share of the writes exceeds the current site's share by
+        /// this many percentage points.
         margin_percent: u32 = 20 => 1..=100,
-        /// When a site has led for this long, the primary moves there.
+        /// How long a site must meet near_writers.share_percent and near_writers.margin_percent before the primary
+        /// moves there.
         after_ms: u64 = 60_000 => 1_000..=u64::MAX,
-        /// The primary does not move for this long after the shard's last change of primary, and after the manager has become leader.
+        /// Cooldown in which a primary does not move towards its writers. It starts whenever the shard gets a new
+        /// primary or the managers elect a new leader.
         calm_ms: u64 = 300_000 => 1_000..=u64::MAX,
     }
 }
 
-// In `initial_managers`, the public port defaults to the internal port minus one. `insecure` allows listening on
-// non-loopback addresses without TLS.
 section! {
     /// A manager: one of 1, 3, 5 or 7 processes that agree on where every shard is.
     pub struct ManagerConfig {
-        /// The id of this manager, from 1. An id cannot be used again, even after its manager was removed. 0: the manager gets its id
-        /// from the managers in initial_managers, and rejoins by itself after it has lost its directory.
+        /// The unique id of this manager, 1 or higher. An id cannot be reused, even after its manager was removed. 0:
+        /// the managers in initial_managers assign the id, and this manager rejoins automatically if it loses its data
+        /// directory.
         id: u64 = 0,
-        /// A name that commands accept in place of the id. Empty: manager- and the configured id, or else advertise.internal.
+        /// A name that commands accept in place of the id. Empty: the name is manager-ID, or the address
+        /// advertise.internal if id is 0.
         name: String = String::new(),
-        /// Has to be set: the directory that holds everything this process writes.
+        /// Required. The directory in which this process stores its data.
         data_dir: PathBuf = PathBuf::new(),
-        /// "id@host:port" of the internal port of every manager that forms the cluster at its first start. All of them need the same
-        /// list. The public port is the one before it; otherwise write "id@host:port/host:port". Later the list only helps to find
-        /// the other managers. Empty: wait for `cluster managers add`.
+        /// The 1, 3, 5 or 7 managers that form a new cluster, each as "id@host:port" with its internal port. All of
+        /// them need the same list. A manager's public port is assumed to be its internal port minus one; to give
+        /// another public address, append "/host:port". Once the cluster exists, the list is used only to find the
+        /// other managers. Empty: wait to be added with `cluster managers add`.
         initial_managers: Vec<String> = Vec::new(),
-        /// Listen beyond loopback also in plain text, without authentication.
+        /// Allow listening on non-loopback addresses without TLS, and therefore without authentication.
         insecure: bool = false,
-        /// How long a clean stop may take.
+        /// Time limit for a graceful shutdown.
         shutdown_timeout_ms: u64 = 5_000,
-        /// After this time with every node up and every shard complete, copies and primaries move to nodes that have fewer, one at a
-        /// time. 0: never.
+        /// Rebalancing starts when all nodes have been up, and all shards have had all their copies, for this long. It
+        /// moves copies and primaries, one at a time, to the nodes that have fewer. 0: never rebalance.
         balance_after_ms: u64 = 60_000,
         /// Where to listen.
         listen: Listen = Listen::default(),

@@ -7,11 +7,11 @@ use std::time::Duration;
 section! {
     /// When a connection counts as broken. None of these limits how long a transfer may take.
     pub struct Network {
-        /// A connection to another server that is silent for this long gets a ping, and is closed if the response takes as long again.
-        /// Managers use half of this time.
+        /// A connection to another server is pinged after this much silence, and closed if the ping gets no response
+        /// within the same time. Connections between managers use half of this value.
         keepalive_ms: u64 = 2_000 => 100..=600_000,
-        /// How long the response to a ping may take where the ping can queue behind much data: on accepted connections, and on those
-        /// for large requests and snapshots.
+        /// The ping timeout on connections where a ping can be delayed by bulk data. These are all incoming
+        /// connections, and the outgoing ones for large requests and snapshots.
         transfer_timeout_ms: u64 = 30_000 => 1_000..=3_600_000,
     }
 }

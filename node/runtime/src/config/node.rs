@@ -14,11 +14,11 @@ use std::path::PathBuf;
 section! {
     /// The addresses at which others reach a node. Empty: its listen addresses.
     pub struct NodeAdvertise {
-        /// host:port at which clients of the same site reach this node. Empty: listen.public.
+        /// The host:port at which clients of the same site reach this node. Empty: the same as listen.public.
         inside: String = String::new(),
-        /// host:port at which clients of other sites reach this node. Empty: the same as advertise.inside.
+        /// The host:port at which clients of other sites reach this node. Empty: the same as advertise.inside.
         outside: String = String::new(),
-        /// host:port at which managers and other nodes reach this node. Empty: listen.internal.
+        /// The host:port at which managers and other nodes reach this node. Empty: the same as listen.internal.
         internal: String = String::new(),
     }
 }
@@ -26,16 +26,16 @@ section! {
 section! {
     /// The resources that the store may use.
     pub struct Storage {
-        /// Memory for blocks read, filters, indexes and write buffers together. At least storage.write_buffer_bytes. 0: a quarter
-        /// of the memory limit, or 128 MiB without a limit.
+        /// Total memory for RocksDB's block cache, filters, indexes and write buffers. Must be at least
+        /// storage.write_buffer_bytes. 0: a quarter of the memory limit, or 128 MiB without a limit.
         cache_bytes: u64 = 0,
-        /// The part of storage.cache_bytes for write buffers. Beyond this, they are written to disk. At least 1 MiB. 0: half of
-        /// the cache, at most 64 MiB.
+        /// The part of storage.cache_bytes that write buffers may fill before they are flushed to disk. Must be at
+        /// least 1 MiB. 0: half of the cache, but at most 64 MiB.
         write_buffer_bytes: u64 = 0,
-        /// Files held open.
+        /// Maximum number of data files that RocksDB keeps open.
         open_files: u32 = 512 => 64..=u64::MAX,
-        /// Free space that the node keeps on its disk for its own work, at most an eighth of the disk. Writes that would use it are
-        /// refused with STORAGE_FULL.
+        /// Disk space that the node keeps free for its own work, such as compactions. The reserve is capped at an
+        /// eighth of the disk. Writes that would use it are refused with STORAGE_FULL.
         reserve_bytes: u64 = 256 * 1024 * 1024,
     }
 }
@@ -49,13 +49,12 @@ impl Storage {
     }
 }
 
-// These are the defaults for namespaces that have no retention settings of their own.
 section! {
     /// How much of its log a primary keeps beyond what its copies need, where the namespace does not say.
     pub struct Retention {
-        /// Bytes of log that a primary keeps of a shard beyond what its copies need, unless the namespace has a setting of its own.
+        /// How much of each shard's log is kept after all copies have received it. A namespace can override this value.
         log_bytes: u64 = 64 * 1024 * 1024,
-        /// How old the oldest record of that log may be.
+        /// Log records that all copies have received are deleted at this age. A namespace can override this value.
         log_age_ms: u64 = 24 * 3_600 * 1_000,
     }
 }
@@ -66,9 +65,11 @@ const SCRUB_EVERY_MS_MAX: u64 = 366 * 24 * 3_600 * 1_000;
 section! {
     /// The background comparison of all copies of the shards for which a node is primary.
     pub struct ScrubSettings {
-        /// Bytes of objects that a node reads in a second to compare the copies. Each other copy reads as many. 0: never compare.
+        /// Read rate of the scrub, a background job that compares this node's primaries with their other copies. Each
+        /// of those copies reads at the same rate. 0: no scrub.
         bytes_per_second: u64 = 4 * 1024 * 1024,
-        /// Time between two comparisons of a shard. The first one comes within an hour after a node has become its primary.
+        /// Interval between two scrubs of a shard. A new primary's first scrub is due within a minute plus 1/24 of this
+        /// interval.
         every_ms: u64 = 24 * 3_600 * 1_000 => 0..=SCRUB_EVERY_MS_MAX,
     }
 }
@@ -78,29 +79,33 @@ section! {
     pub struct NodeConfig {
         /// The node's name in the cluster. Empty: the machine's host name.
         name: String = String::new(),
-        /// Has to be set: the directory that holds everything this process writes.
+        /// Required. The directory in which this process stores its data.
         data_dir: PathBuf = PathBuf::new(),
-        /// Has to be set: host:port of the internal ports of some managers.
+        /// Required. The internal addresses (host:port) of one or more managers.
         managers: Vec<String> = Vec::new(),
-        /// The site of this node, such as a data centre. Traffic inside a site counts as cheap. Empty: the site without a name.
+        /// The site of this node, such as a data centre. Traffic inside a site is assumed to be cheap. All processes
+        /// with an empty site count as one site.
         site: String = String::new(),
-        /// Labels for the operator, name = "value".
+        /// Up to 64 labels for your own use, each as name = "value". `cluster nodes -o json` shows them.
         labels: BTreeMap<String, String> = BTreeMap::new(),
-        /// Listen beyond loopback also in plain text, without authentication.
+        /// Allow listening on non-loopback addresses without TLS, and therefore without authentication.
         insecure: bool = false,
-        /// Time between two heartbeats, until the node knows the cluster's own setting.
+        /// Interval between heartbeats to the managers while the node starts. The cluster's setting of the same name
+        /// then replaces it.
         heartbeat_interval_ms: u64 = 100 => 50..=60_000,
-        /// The memory limit of the process, at least 128 MiB. It sizes caches, buffers and queues, and near it the node slows clients
-        /// down. 0: three quarters of the cgroup's limit, or no limit if the cgroup has none.
+        /// The node's memory limit, at least 128 MiB. The node sizes its caches, buffers and queues from this limit,
+        /// and throttles clients when it gets close to it. 0: three quarters of the cgroup's limit, or no limit if the
+        /// cgroup has none.
         memory_bytes: u64 = 0,
-        /// Threads that serve the data: each has connections and shards. 0: one for every two processors, but at most one for every 64 MiB
-        /// of the memory limit.
+        /// Number of data threads. Each serves a part of the node's shards and client connections. 0: one for every two
+        /// processors, but at most one for every 64 MiB of the memory limit.
         shard_threads: u32 = 0 => 0..=1_024,
-        /// Bytes of full copies that this node sends in a second, for all its shards together. Records of the log do
-        /// not count. If it is too low, copies never get complete: each restarts after four times retention.log_bytes
-        /// of new records. 0: no limit.
+        /// Rate limit for all shard snapshots (full copies) that this node sends to rebuild copies on other nodes.
+        /// Normal replication is not limited. If the rate is too low, a transfer never finishes, because it restarts
+        /// when the shard's log has grown by four times retention.log_bytes. 0: no limit.
         full_copy_bytes_per_second: u64 = 0,
-        /// How long a clean stop may take: hand over, flush, close.
+        /// Time limit for a graceful shutdown, in which the node hands its primaries over to other nodes and flushes
+        /// its store.
         shutdown_timeout_ms: u64 = 5_000,
         /// Where to listen.
         listen: Listen = Listen::default(),
@@ -136,11 +141,13 @@ section! {
 section! {
     /// Set in a node's environment by the agent that starts it. Do not set these yourself.
     pub struct StartedBy {
-        /// Set by the agent, not by the operator: the id of this launch. Empty: no agent.
+        /// The id that the agent gave to this start of the node. Only the agent sets this. Empty: the node has no
+        /// agent.
         launch_id: String = String::new(),
-        /// Set by the agent: its process id. The launch counts only for its direct child. 0: none.
+        /// The agent's process id. The node ignores agent.launch_id unless this process is its parent. Only the agent
+        /// sets this.
         pid: u32 = 0,
-        /// Set by the agent: host:port at which managers reach the agent.
+        /// The host:port at which managers reach the agent. Only the agent sets this.
         address: String = String::new(),
     }
 }

@@ -13,9 +13,9 @@ use understudy_proto::scope::Scope;
 section! {
     /// Where a relay listens.
     pub struct RelayListen {
-        /// For subscribers and other relays: gRPC. host:port; port 0 takes a free one.
+        /// The host:port on which to serve subscribers and other relays over gRPC. Port 0 picks a free port.
         public: String = "127.0.0.1:7425".to_string(),
-        /// For metrics, health and status: HTTP.
+        /// The host:port on which to serve metrics, health checks and status over HTTP.
         admin: String = "127.0.0.1:7426".to_string(),
     }
 }
@@ -23,9 +23,9 @@ section! {
 section! {
     /// The addresses at which subscribers reach a relay. Empty: its listen addresses.
     pub struct RelayAdvertise {
-        /// host:port at which subscribers of the same site reach this relay. Empty: listen.public.
+        /// The host:port at which subscribers of the same site reach this relay. Empty: the same as listen.public.
         inside: String = String::new(),
-        /// host:port at which subscribers of other sites reach this relay. Empty: the same as advertise.inside.
+        /// The host:port at which subscribers of other sites reach this relay. Empty: the same as advertise.inside.
         outside: String = String::new(),
     }
 }
@@ -35,24 +35,27 @@ section! {
     pub struct RelayConfig {
         /// The relay's display name. Empty: the machine's host name.
         name: String = String::new(),
-        /// Has to be set: the directory that holds everything this process writes.
+        /// Required. The directory in which this process stores its data.
         data_dir: PathBuf = PathBuf::new(),
-        /// Has to be set: host:port of the public ports of nodes or other relays. The relay follows the first one that answers.
+        /// Required. The public addresses (host:port) of nodes or other relays. The relay gets its data from the first
+        /// one that responds.
         follow: Vec<String> = Vec::new(),
-        /// The id of the cluster to follow. Empty: the cluster of the relay's cache, or else the cluster that responds first.
+        /// The id of the cluster to follow. Empty: the cluster from which the relay's cached data came, or, without
+        /// cached data, the first cluster that responds.
         cluster_id: String = String::new(),
-        /// Has to be set: the distribution, an in_sync namespace with one shard.
+        /// Required. The namespace to relay. It must have the mode in_sync and one shard.
         namespace: String = String::new(),
         /// Key prefixes that the relay keeps and serves, at most 64. Empty: all keys.
         scope: Vec<String> = Vec::new(),
-        /// The site of this relay, such as a data centre. Traffic inside a site counts as cheap. Empty: the site without a name.
+        /// The site of this relay, such as a data centre. Traffic inside a site is assumed to be cheap. All processes
+        /// with an empty site count as one site.
         site: String = String::new(),
-        /// Names in certificates. These names may read everything that the relay has, and all others nothing. Empty: the cluster's grants
-        /// decide, and the relay needs the right to read them.
+        /// The certificate names of the only clients that may use this relay. They may read all of its data. Empty: the
+        /// cluster's permissions (grants) apply, and the relay must be allowed to read those grants.
         serve_to: Vec<String> = Vec::new(),
-        /// Listen beyond loopback also in plain text, without authentication.
+        /// Allow listening on non-loopback addresses without TLS, and therefore without authentication.
         insecure: bool = false,
-        /// How long a clean stop may take.
+        /// Time limit for a graceful shutdown.
         shutdown_timeout_ms: u64 = 5_000,
         /// Where to listen.
         listen: RelayListen = RelayListen::default(),

@@ -24,12 +24,12 @@ impl Counts {
     pub fn register(&self, registry: &mut Registry) {
         registry.register(
             "trace_spans_sent",
-            "Spans of traces that the receiver named by tracing.otlp took",
+            "Trace spans that the collector at tracing.otlp accepted",
             self.sent.clone(),
         );
         registry.register(
             "trace_spans_dropped",
-            "Spans that the receiver did not get: it was away, too slow, or refused them",
+            "Trace spans that were dropped because the collector was unreachable, was too slow, or refused them",
             self.dropped.clone(),
         );
     }

@@ -23,7 +23,7 @@ pub(super) fn follow(tls: Tls, hosts: Vec<String>, admin: Admin) {
     admin.register(|registry| {
         registry.register(
             "certificate_ends_seconds",
-            "When the certificate of this process ends, in seconds since 1970",
+            "Expiry time of this process's certificate, in seconds since 1970",
             expiry.clone(),
         );
     });

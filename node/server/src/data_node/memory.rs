@@ -125,7 +125,8 @@ impl Watcher {
         admin.register(|registry| {
             let help = "The node's memory limit; 0 if it has none";
             registry.register("memory_limit_bytes", help, limit);
-            let help = "Resident memory without mapped files, which is what the limit applies to";
+            let help =
+                "Resident memory, excluding mapped files. The memory limit applies to this value";
             registry.register("memory_used_bytes", help, self.used.clone());
             let help =
                 "Time for which the node slowed clients down because it was near its memory limit";

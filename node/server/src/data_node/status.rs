@@ -90,32 +90,32 @@ impl Collector for StoreMetrics {
         let counters = [
             (
                 "store_rounds",
-                "Commit rounds with batches",
+                "Group commits that contained at least one write batch",
                 &progress.rounds,
             ),
             (
                 "store_rounds_on_data_threads",
-                "Commit rounds that a data thread wrote itself, because the disk was quick",
+                "Group commits that ran on a data thread instead of the writer thread, because the disk was fast",
                 &progress.inline_rounds,
             ),
             (
                 "store_batches",
-                "Batches that were written",
+                "Write batches that the store has committed",
                 &progress.batches,
             ),
             (
                 "store_records",
-                "Records that were appended",
+                "Records that were appended to the logs of shards",
                 &progress.records,
             ),
             (
                 "store_bytes",
-                "Bytes of the batches that were written, approximately",
+                "Approximate size of the write batches that the store has committed",
                 &progress.bytes,
             ),
             (
                 "store_syncs",
-                "Synced writes, probes included",
+                "Synced disk writes, including those of disk health checks",
                 &progress.syncs,
             ),
             (
@@ -128,75 +128,79 @@ impl Collector for StoreMetrics {
                 "Microseconds for which writes were held back because flushes and compactions lagged behind",
                 &progress.throttled_us,
             ),
-            ("store_failures", "Writes that failed", &progress.failures),
+            (
+                "store_failures",
+                "Writes to the store that failed",
+                &progress.failures,
+            ),
             (
                 "orphans_applied",
-                "Requests that a failover cut off, recorded again with their changes by primaries of this node",
+                "Writes that a failover left unreplicated, and that this node's primaries later reapplied",
                 &node.counts.orphans.applied,
             ),
             (
                 "orphans_outcome_only",
-                "Failed requests that a failover cut off, whose outcomes were recorded again by primaries of this node",
+                "Failed requests whose results a failover left unreplicated. This node's primaries stored the results again, so that retries get the same response",
                 &node.counts.orphans.outcome_only,
             ),
             (
                 "orphans_conflicts",
-                "Requests that a failover cut off, kept by primaries of this node as conflicts for the operator",
+                "Writes that a failover left unreplicated, and that this node's primaries stored as conflicts for the operator to resolve",
                 &node.counts.orphans.conflicts,
             ),
             (
                 "orphans_discarded",
-                "Requests that a failover cut off, discarded by primaries of this node as the namespace's policy says",
+                "Writes that a failover left unreplicated, and that this node's primaries discarded because of the namespace's policy",
                 &node.counts.orphans.discarded,
             ),
             (
                 "reads_primary",
-                "Reads of keys answered by primaries of this node under their lease",
+                "Key reads that this node served at the read level primary",
                 &node.counts.reads.primary,
             ),
             (
                 "reads_session",
-                "Reads, and parts of scans, answered by copies of this node for sessions",
+                "Reads and partial scans that this node served at the read level session",
                 &node.counts.reads.session,
             ),
             (
                 "reads_bounded",
-                "Reads, and parts of scans, answered by copies of this node within a bound of age",
+                "Reads and partial scans that this node served at the read level bounded, which limits staleness",
                 &node.counts.reads.bounded,
             ),
             (
                 "reads_any",
-                "Reads of keys answered by copies of this node without a freshness requirement",
+                "Key reads that this node served at the read level any, which has no freshness requirement",
                 &node.counts.reads.any,
             ),
             (
                 "reads_behind",
-                "Session and bounded reads for which a copy of this node was too old until their deadline",
+                "Reads at the level session or bounded that failed because this node's copy did not catch up in time",
                 &node.counts.reads.behind,
             ),
             (
                 "reads_forked",
-                "Session reads that were refused because a failover cut off what their session had seen",
+                "Session reads that were refused because writes that the session had seen were missing after a failover",
                 &node.counts.reads.forked,
             ),
             (
                 "forward_mismatches",
-                "Operations that produced a different record at a copy of this node, which then received full records",
+                "Replicated requests that gave a different result on this node than on the primary. The primary then sends complete log records instead",
                 &node.counts.mismatches.mismatches,
             ),
             (
                 "forward_mended",
-                "Objects that differed at a copy of this node and were replaced by the primary's with an update",
+                "Objects on this node that differed from the primary's, and were repaired when a replicated write brought the complete object",
                 &node.counts.mismatches.repaired,
             ),
             (
                 "scrub_objects",
-                "Objects of primaries that were compared with the other copies",
+                "Objects that this node's primaries have compared with their other copies",
                 &node.counts.scrubs.objects,
             ),
             (
                 "scrub_bytes",
-                "Bytes of objects of primaries that were compared with the other copies",
+                "Bytes of objects that this node's primaries have compared with their other copies",
                 &node.counts.scrubs.bytes,
             ),
             (
@@ -206,22 +210,22 @@ impl Collector for StoreMetrics {
             ),
             (
                 "scrub_passes",
-                "Shards that were compared from the first key to the last",
+                "Completed comparisons of a whole shard with its other copies",
                 &node.counts.scrubs.passes,
             ),
             (
                 "sent_record_bytes",
-                "Bytes of records that were sent to copies",
+                "Bytes of log records that were sent to copies on other nodes",
                 &sent.records,
             ),
             (
                 "sent_delta_bytes",
-                "Bytes of deltas that were sent to copies",
+                "Bytes sent to lagging copies as deltas, which contain only the objects that changed",
                 &sent.deltas,
             ),
             (
                 "sent_full_copy_bytes",
-                "Bytes of full copies that were sent",
+                "Bytes sent as snapshots of whole shards, to rebuild copies on other nodes",
                 &sent.full_copies,
             ),
         ];
@@ -233,7 +237,7 @@ impl Collector for StoreMetrics {
         let gauges = [
             (
                 "store_queued_bytes",
-                "Bytes that wait for a commit round",
+                "Bytes that wait for the next group commit",
                 progress.queued_bytes.load(Relaxed),
             ),
             (
@@ -243,7 +247,7 @@ impl Collector for StoreMetrics {
             ),
             (
                 "store_full",
-                "1 while less than the reserve is left on the disk, so that writes that grow are refused",
+                "1 while the free disk space is below the reserve, so that writes that add data are refused",
                 u64::from(node.writer.state() == State::Full),
             ),
             (
@@ -253,22 +257,22 @@ impl Collector for StoreMetrics {
             ),
             (
                 "start_check_records",
-                "Records at the ends of logs that were compared with the objects at start",
+                "Recent log records that the node compared with its stored objects at startup",
                 node.start.records,
             ),
             (
                 "start_check_objects_repaired",
-                "Objects that differed from the log at start and were repaired",
+                "Objects that differed from the log at startup and were repaired",
                 repaired.objects,
             ),
             (
                 "start_check_dedup_entries_repaired",
-                "Dedup entries that differed from the log at start and were repaired",
+                "Stored request results (deduplication entries) that differed from the log at startup and were repaired",
                 repaired.dedup_entries,
             ),
             (
                 "damaged_stores",
-                "Damaged stores that were set aside and are kept in the data directory",
+                "Corrupt stores that the node has replaced and still keeps in its data directory",
                 node.start.set_aside.len() as u64,
             ),
         ];

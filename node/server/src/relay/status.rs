@@ -78,19 +78,19 @@ impl Collector for RelayMetrics {
         let mut gauges = vec![
             (
                 "relay_subscribers",
-                "Subscribers of the relay, with those of the relays that follow it",
+                "Subscribers of this relay, including those of downstream relays",
                 subscribers.iter().filter(|each| !each.relay).count() as f64,
             ),
             (
                 "relay_open_updates",
-                "Updates that wait for the consent of subscribers",
+                "Updates that subscribers still have to accept before they take effect",
                 hub.feed.offers().len() as f64,
             ),
         ];
         if let Some(age) = age {
             gauges.push((
                 "relay_age_seconds",
-                "How old the relay's state is at most: grows while it is cut off",
+                "Upper bound on the staleness of the relay's data. It grows while the relay is disconnected",
                 age.as_secs_f64(),
             ));
         }

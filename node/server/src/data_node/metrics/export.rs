@@ -32,7 +32,7 @@ impl Collector for Exporter {
         encode_requests(&mut encoder, &node, &names)?;
         encode_namespaces(&mut encoder, &node, &names)?;
         let syncs = node.writer.progress().sync_durations();
-        let help = "Time to write and sync one group commit or disk probe";
+        let help = "Time to write and sync the write-ahead journal, for one group commit or one disk health check";
         let name = "journal_sync_duration_seconds";
         encode_histogram(
             encoder.encode_descriptor(name, help, None, MetricType::Histogram)?,
