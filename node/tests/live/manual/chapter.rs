@@ -1,7 +1,8 @@
-//! Extracts the commands of a chapter of docs/operating.md or docs/repair.md, with their expected output.
+//! Extracts the commands of a chapter of the operators' pages, with their expected output.
 
 const OPERATING: &str = include_str!("../../../../docs/operating.md");
 const REPAIR: &str = include_str!("../../../../docs/repair.md");
+const UPGRADING: &str = include_str!("../../../../docs/upgrading.md");
 
 /// A command, and lines that its output must contain.
 #[derive(Debug)]
@@ -16,6 +17,7 @@ pub struct Step {
 pub fn steps(heading: &str) -> Vec<Step> {
     let mut steps = steps_in("operating", OPERATING, heading);
     steps.extend(steps_in("repair", REPAIR, heading));
+    steps.extend(steps_in("upgrading", UPGRADING, heading));
     assert!(
         !steps.is_empty(),
         "the manual has no commands in '{heading}'"
@@ -95,9 +97,9 @@ pub fn exports() -> String {
     lines.map(|line| format!("{line}\n")).collect()
 }
 
-/// Returns whether the output has this line, ignoring column widths. A trailing `...` matches the rest of a line.
+/// Returns whether the output has this line, ignoring column widths. A leading or trailing `...` matches any text.
 pub fn is_shown(line: &str, among: &str) -> bool {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let expected = words(line.trim_end_matches("..."));
+    let expected = words(line.trim_start_matches("...").trim_end_matches("..."));
     among.lines().any(|line| words(line).contains(&expected))
 }

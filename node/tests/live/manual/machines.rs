@@ -16,7 +16,7 @@ use understudy_runtime::config::split_words;
 const BINARY: &str = env!("CARGO_BIN_EXE_understudy");
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const MACHINES: u16 = 5;
+const MACHINES: u16 = 4;
 
 pub struct Machines {
     /// The running servers, by settings file.
@@ -58,6 +58,19 @@ impl Machines {
             objects: BTreeSet::new(),
             dir,
         }
+    }
+
+    /// Starts the manual's cluster on three machines. The nodes join in an order in which no node's id is the number of
+    /// its machine, so a command that relies on these ids fails.
+    pub async fn three() -> Machines {
+        let mut machines = Machines::new();
+        machines.begin(&[1, 2, 3], &[2, 3, 1], 3).await;
+        machines
+    }
+
+    /// Waits for the healthy cluster on three machines, from which most chapters start.
+    pub async fn assert_three(&mut self) {
+        self.assert_members(&[1, 2, 3], &["n1", "n2", "n3"]).await;
     }
 
     /// Returns the directory that replaces the manual's /var/lib/understudy for a machine.
@@ -259,11 +272,17 @@ impl Machines {
             .await;
     }
 
-    /// Returns the cluster's feature level, which every cluster of this version has from its start.
-    pub fn feature_level(&self) -> u64 {
+    /// Returns the highest feature level that this version supports.
+    pub fn newest_feature_level(&self) -> u64 {
         let status = self.document(&["cluster", "status", "-o", "json"]);
-        let level = status["feature_level"]["level"].as_u64();
-        level.unwrap_or_else(|| panic!("it tells its level: {status:#}"))
+        let level = status["feature_level"]["newest"].as_u64();
+        level.unwrap_or_else(|| panic!("the status has no feature level: {status:#}"))
+    }
+
+    /// Kills a machine's manager and deletes its data.
+    pub fn lose_manager(&mut self, machine: usize) {
+        self.servers.remove(&format!("m{machine}.toml"));
+        std::fs::remove_dir_all(self.dir_of(machine).join("manager")).unwrap();
     }
 
     /// Kills a machine's processes and deletes its data.

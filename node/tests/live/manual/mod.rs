@@ -1,5 +1,7 @@
-//! Follows docs/operating.md and docs/repair.md command by command: growing, shrinking, upgrading, replacing a machine,
-//! a full disk and lost managers. The commands run as written, except for their addresses, ports and directories.
+//! Follows docs/operating.md, docs/repair.md and docs/upgrading.md command by command. The commands run as written,
+//! except for their addresses, ports and directories.
+//!
+//! Two chapters share a cluster only if the first ends in the state that the second names as its start.
 //!
 //! `walk` uses the manual's addresses and ports too, and follows docs/security.md and docs/backup.md.
 
@@ -17,61 +19,48 @@ use rand::distr::{Alphanumeric, SampleString};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn machines_come_are_replaced_and_go_as_the_manual_says() {
+async fn a_cluster_grows_and_shrinks_as_the_manual_says() {
     let mut machines = Machines::new();
     machines.begin(&[1], &[1], 3).await;
     machines.follow("Growing").await;
-    machines
-        .assert_members(&[1, 2, 3], &["n1", "n2", "n3"])
-        .await;
+    machines.assert_three().await;
 
     machines.write("grown", "1", 100);
-    let parts = ["One that still runs", "One that is gone for good"];
-    chapter::consists_of("Replacing a machine", &parts);
-    machines.follow(parts[0]).await;
-    machines
-        .assert_members(&[1, 2, 4], &["n1", "n2", "n4"])
-        .await;
-
-    machines.write("replaced", "1", 100);
-    machines
-        .assert_members(&[1, 2, 4], &["n1", "n2", "n4"])
-        .await;
-    machines.lose(2);
-    machines.set_up(5, "n2", &[]);
-    machines.follow(parts[1]).await;
-    machines
-        .assert_members(&[1, 4, 5], &["n1", "n2", "n4"])
-        .await;
-
-    machines.write("whole", "1", 100);
     machines.follow("Shrinking").await;
     machines.assert_members(&[1], &["n1", "n2"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn processes_are_restarted_with_another_version_as_the_page_says() {
-    let machines = [1, 2, 3];
-    let mut cluster = Machines::new();
-    cluster.begin(&machines, &machines, 3).await;
-    let parts = ["The managers", "The nodes"];
-    chapter::consists_of("Upgrading", &[parts[0], parts[1], "Keeping it open"]);
-    for part in parts {
-        for machine in machines {
-            cluster.follow_at(machine, part).await;
-            cluster.write(&format!("{part}/{machine}"), "1", 10);
+async fn running_machines_are_upgraded_and_replaced_as_the_manual_says() {
+    let parts = [
+        "Before the upgrade",
+        "The managers",
+        "The nodes",
+        "Raising the feature level",
+    ];
+    chapter::consists_of("Upgrading", &parts);
+    let mut machines = Machines::three().await;
+    // This cluster already runs the new version, and refuses a cap below its level. `make upgrade` runs old versions.
+    let cap = format!("--feature-level-max {}", machines.newest_feature_level());
+    machines.substitute("--feature-level-max 10", cap);
+    machines.follow(parts[0]).await;
+    for part in &parts[1..3] {
+        for machine in 1..=3 {
+            machines.follow_at(machine, part).await;
+            machines.write(&format!("{part}/{machine}"), "1", 10);
         }
     }
-    cluster
-        .assert_members(&[1, 2, 3], &["n1", "n2", "n3"])
-        .await;
+    machines.follow(parts[3]).await;
+    machines.assert_three().await;
 
-    // The page begins with the level of the first release.
-    let level = cluster.feature_level();
-    let held = format!("--feature-level-max {level}");
-    cluster.substitute("--feature-level-max 1", held);
-    cluster.follow("Keeping it open").await;
+    let parts = ["One that still runs", "One that is gone for good"];
+    chapter::consists_of("Replacing a machine", &parts);
+    machines.follow(parts[0]).await;
+    machines.write("replaced", "1", 100);
+    machines
+        .assert_members(&[1, 2, 4], &["n1", "n2", "n4"])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,15 +84,14 @@ async fn full_disk_is_freed_as_the_manual_says() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn one_manager_of_three_is_enough_as_the_manual_says() {
-    let mut machines = Machines::new();
-    machines.begin(&[1, 2, 3], &[1, 4], 2).await;
-    machines.assert_members(&[1, 2, 3], &["n1", "n4"]).await;
-    machines.lose(2);
-    machines.lose(3);
+    let mut machines = Machines::three().await;
+    machines.assert_three().await;
+    machines.lose_manager(2);
+    machines.lose_manager(3);
     machines.follow("Preparing a recovery").await;
     machines.follow("If all nodes respond").await;
     machines.write("new", "1", 100);
-    machines.assert_members(&[4], &["n1", "n4"]).await;
+    machines.assert_members(&[4], &["n1", "n2", "n3"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,11 +104,10 @@ async fn one_machine_of_three_is_enough_as_the_manual_says() {
         "After a recovery",
     ];
     chapter::consists_of("When the managers are lost", &parts);
-    let (mut machines, nodes) = (Machines::new(), ["n1", "n2", "n3"]);
-    machines.begin(&[1, 2, 3], &[1, 2, 3], 3).await;
+    let (mut machines, nodes) = (Machines::three().await, ["n1", "n2", "n3"]);
     machines.done(&["namespace", "create", "bank", "--mode", "in_sync"], b"");
     machines.done(&["put", "account", "7", "-n", "bank"], b"");
-    machines.assert_members(&[1, 2, 3], &nodes).await;
+    machines.assert_three().await;
     machines.lose(2);
     machines.lose(3);
     for part in &parts[1..] {
@@ -137,13 +124,19 @@ async fn one_machine_of_three_is_enough_as_the_manual_says() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_lost_disk_is_replaced_as_the_manual_says() {
-    let mut machines = Machines::new();
-    // In this order, the id of n2 is not 2.
-    machines.begin(&[1], &[2, 3, 1], 3).await;
-    machines.assert_members(&[1], &["n1", "n2", "n3"]).await;
+async fn a_lost_disk_and_a_lost_machine_are_replaced_as_the_manual_says() {
+    let mut machines = Machines::three().await;
+    machines.assert_three().await;
     let store = machines.lose_disk(2).await;
     machines.substitute("5b0c1e52-93d4-4f6a-8a17-c2e07d9b3f41", store);
     machines.follow("A lost disk").await;
-    machines.assert_members(&[1], &["n1", "n2", "n3"]).await;
+    machines.assert_three().await;
+
+    machines.lose(2);
+    machines.set_up(4, "n2", &[]);
+    machines.follow("One that is gone for good").await;
+    machines.write("replaced", "1", 100);
+    machines
+        .assert_members(&[1, 3, 4], &["n1", "n2", "n3"])
+        .await;
 }
