@@ -113,7 +113,10 @@ fn toml_examples_are_valid() {
         let files = files.map(|(line, _, text)| (format!("{}:{line}", page.name), text));
         files.collect::<Vec<_>>()
     };
-    let files: Vec<(String, String)> = pages().iter().flat_map(files).collect();
+    let mut pages = pages();
+    // The TOML blocks of these pages configure the test harness.
+    pages.retain(|page| !page.name.starts_with("jepsen/"));
+    let files: Vec<(String, String)> = pages.iter().flat_map(files).collect();
     assert!(files.len() > 3, "the files were not found");
     for (location, text) in files {
         let of_roles = [
