@@ -93,46 +93,51 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// A field is malformed or missing, or does not fit the others.
+    /// A field of the request is missing, malformed or out of range, or contradicts another field.
     ///
     /// - Applied: no
-    /// - Metadata: `field`: its name in the `.proto` file
-    /// - What to do: Correct it. If a library filled it in, compare versions.
+    /// - Metadata: `field` is the name of the field, as in the `.proto` file or the HTTP request.
+    /// - What to do: Correct the field. If a client library set it, check that the library's version matches the
+    ///   server's.
     FieldInvalid = "FIELD_INVALID", InvalidArgument, Stop;
-    /// A size or a count is above its [limit](limits.md).
+    /// A size or a count exceeds its [limit](limits.md).
     ///
     /// - Applied: no
-    /// - Metadata: `field`, `limit`
-    /// - What to do: Split the request or the value.
+    /// - Metadata: `limit` is the maximum. `field`, if present, names the part of the request that exceeds it.
+    /// - What to do: Split the request or the value. If the limit counts things in the cluster, such as namespaces,
+    ///   remove unused ones.
     TooLarge = "TOO_LARGE", InvalidArgument, Stop;
-    /// The keys are in more than one shard.
+    /// The keys of an atomic request are in more than one shard.
     ///
     /// - Applied: no
     /// - What to do: Give keys that belong together the same [tag in braces](limits.md#data-model), or send several requests.
     CrossShard = "CROSS_SHARD", InvalidArgument, Stop;
-    /// The id was used before, for a request with other content. Or the id was fenced: its outcome was looked up before
-    /// any server had the request, so the request must not run. The message says which of the two applies.
+    /// The request id or idempotency key was already used for a request with other content. The error also occurs if
+    /// the id was *fenced*: an [outcome lookup](cli.md#request) found no such request, and blocked the id so that the
+    /// request can never run. The message says which case applies.
     ///
     /// - Applied: no
-    /// - Metadata: `first_pair`: the log position of the record that has the id
-    /// - What to do: Use a new sequence number. Two processes must not use the same client id.
+    /// - Metadata: `first_pair`, if present, is the log position at which the id was first used.
+    /// - What to do: Use a new sequence number or idempotency key. Two processes must not use the same client id.
     RequestIdReused = "REQUEST_ID_REUSED", InvalidArgument, Stop;
-    /// There is no such namespace. Before a node says so, it asks the managers for up to 500 ms. The Rust client accepts this
-    /// answer only from a manager.
+    /// The namespace does not exist. A node first checks with the managers for up to 500 ms, in case the namespace is
+    /// new. The Rust client returns this error only after a manager has confirmed it.
     ///
     /// - Applied: no
-    /// - Metadata: `namespace`: the name, if a manager responds
-    /// - What to do: Look at `understudy namespace list`.
+    /// - Metadata: `namespace` is the requested name. Only managers set it.
+    /// - What to do: Check the name with `understudy namespace list`.
     NamespaceUnknown = "NAMESPACE_UNKNOWN", NotFound, Stop;
-    /// There is no such binding, node, manager or shard.
+    /// The request names something that does not exist, such as a node, manager, shard or service name. Reading an
+    /// absent key does not cause this error. If a shard is deleted while a command moves or promotes its primary, the
+    /// command gets this error with `applied` = `unknown`.
     ///
     /// - Applied: no
-    /// - What to do: Check the name.
+    /// - What to do: Check the name or id.
     NotFound = "NOT_FOUND", NotFound, Stop;
-    /// The name is taken by something with other content.
+    /// The name or id is already in use, for example by another namespace, node or manager.
     ///
     /// - Applied: no
-    /// - What to do: Choose another name, or change what is there.
+    /// - What to do: Choose another name, or change the existing resource instead of creating it.
     AlreadyExists = "ALREADY_EXISTS", AlreadyExists, Stop;
     /// The caller presented neither a certificate nor a valid token. A token is not valid if it has expired, was
     /// revoked, or belongs to another cluster.
@@ -140,166 +145,187 @@ reasons! {
     /// - Applied: no
     /// - What to do: Give the client a [certificate or a token](security.md).
     Unauthenticated = "UNAUTHENTICATED", Unauthenticated, Stop;
-    /// The caller has no [grant](security.md#who-may-do-what) for this call, or its certificate lacks the role that the call
-    /// needs. Or the client id belongs to another caller.
+    /// The caller has no [grant](security.md#who-may-do-what) (permission) for this call, or its certificate lacks the
+    /// role that the call needs. The error also occurs if the client id belongs to another caller.
     ///
     /// - Applied: no
-    /// - Metadata: `grant`: the command with which an admin grants what is missing. `ListSessions` also has `table_time_ms`, the
-    ///   cluster's time
-    /// - What to do: The message says what is missing.
+    /// - Metadata: `grant` is the command with which an admin can add the missing permission. An error of
+    ///   `ListSessions` also has `table_time_ms`, the cluster's current time.
+    /// - What to do: Ask an admin for the grant or certificate that the message names.
     PermissionDenied = "PERMISSION_DENIED", PermissionDenied, Stop;
-    /// The state of the cluster does not allow it. Or the write has run, but its answer is larger than a message may be.
+    /// The cluster's current state does not allow the request, for example because a feature needs an upgrade that is
+    /// not finished. In a gRPC stream, the error can also mean that a write has run, but its response is too large to
+    /// send.
     ///
-    /// - Applied: no; unknown when the answer is too large
-    /// - What to do: The message says why. If the answer was too large, read the objects.
+    /// - Applied: no, or unknown if the response was too large
+    /// - Metadata: `revision` is the current revision, if a conditional change of the cluster's metadata expected
+    ///   another one.
+    /// - What to do: Remove the cause that the message names. If the response was too large, read the objects instead
+    ///   of writing again.
     NotAllowed = "NOT_ALLOWED", FailedPrecondition, Stop;
     /// This node is not the shard's primary, and the client has asked it not to forward the request.
     ///
     /// - Applied: no
-    /// - Metadata: `shard`, `epoch`; when known `primary` (node id) and `address`
-    /// - What to do: Nothing.
+    /// - Metadata: `shard` and its `epoch` (the primary's term). If the node knows the primary, `primary` is its node
+    ///   id and `address` its address.
+    /// - What to do: Send the request to the primary, or allow forwarding.
     NotPrimary = "NOT_PRIMARY", FailedPrecondition, Follow;
-    /// The caller knows an older epoch. Only older servers send this; this version sends `NOT_PRIMARY`.
+    /// This reason is reserved, and no server sends it. A client with outdated routing gets `NOT_PRIMARY`.
     ///
     /// - Applied: no
-    /// - Metadata: as `NOT_PRIMARY`
-    /// - What to do: Nothing.
+    /// - What to do: Handle this error like `NOT_PRIMARY`.
     StaleEpoch = "STALE_EPOCH", FailedPrecondition, Follow;
-    /// This manager is not the leader.
+    /// This manager is not the Raft leader of the managers.
     ///
     /// - Applied: no or unknown
-    /// - What to do: Nothing.
+    /// - What to do: Retry the request at another manager.
     NotLeader = "NOT_LEADER", FailedPrecondition, Follow;
-    /// A failover [cut off](consistency.md#what-a-failover-cut-off) the record at the log position that the caller named (its
-    /// token or cursor).
+    /// The request's read token or log cursor names a record that is no longer in the log, because a failover [cut it
+    /// off](consistency.md#what-a-failover-cut-off).
     ///
     /// - Applied: no
-    /// - Metadata: `cut`: records after this log position are no longer valid, and perhaps some before it. For a read also
-    ///   `token`, and `position`: how far the copy's log goes
+    /// - Metadata: `cut` is a log position. The records that the caller saw after it are invalid, and earlier ones may
+    ///   be too. For a read, `token` is the refused token, and `position` is the newest log position that the copy can
+    ///   serve.
     /// - What to do: [Read](consistency.md#reads) without the token, or [follow the log](request-log.md#missing-nothing) from an
     ///   earlier record.
     Forked = "FORKED", Aborted, Stop;
-    /// The log no longer has the version, or the managers no longer have the revision, from which the caller wants to continue.
+    /// The caller wants to resume from a log position or a metadata revision that the server no longer keeps.
     ///
     /// - Applied: no
-    /// - Metadata: `first`: the first one that is kept
-    /// - What to do: Read everything, then continue from `first`. [Keep more log](replication.md#how-long-a-log-is-kept).
+    /// - Metadata: `first` is the oldest log version or revision that is still available.
+    /// - What to do: Read the current state in full, and [resume from the position of that
+    ///   read](request-log.md#missing-nothing). If this happens often, [keep more
+    ///   log](replication.md#how-long-a-log-is-kept).
     Compacted = "COMPACTED", OutOfRange, Stop;
-    /// The primary has no [lease](protocol.md#leases), because it reaches neither the managers nor its witnesses. Or another
-    /// primary took its place before it could answer.
+    /// The primary could not renew its [lease](protocol.md#leases), the time-limited right to serve the shard. It
+    /// reaches neither the managers nor the secondaries that can extend the lease. The error also occurs if the primary
+    /// was replaced before it could respond.
     ///
     /// - Applied: no or unknown
-    /// - What to do: If it lasts, look at the network, and at `understudy cluster status`.
+    /// - What to do: If the error persists, check the network and `understudy cluster status`.
     NoLease = "NO_LEASE", Unavailable, TryElsewhere;
-    /// The process or the copy is not ready yet.
+    /// The server, or its copy of the shard, is still starting.
     ///
     /// - Applied: no
-    /// - What to do: If it lasts, read in the server's log what it waits for.
+    /// - What to do: If the error persists, check the server's log, which says what the server is waiting for.
     Starting = "STARTING", Unavailable, TryElsewhere;
-    /// The process is stopping. Other servers take over its work.
+    /// The server is shutting down. Other servers take over its work.
     ///
     /// - Applied: no or unknown
-    /// - What to do: Nothing.
+    /// - What to do: Retry the request at another server.
     Stopping = "STOPPING", Unavailable, TryElsewhere;
-    /// A queue is full, because the server or its disk is too slow for the load. If there is metadata, only this client is
-    /// refused: it has as many connections, waiting requests or bytes as [one client may
-    /// have](limits.md#what-one-client-may-take) at this port.
+    /// A queue is full, because the server or its disk is too slow for the load, or another [capacity
+    /// limit](limits.md#all-limits) is reached. If the error has the metadata `bound`, only this client is refused,
+    /// because it has reached a [per-client limit](limits.md#what-one-client-may-take).
     ///
-    /// - Applied: no; unknown when it ends a stream
-    /// - Metadata: `bound`: `connections`, `requests` or `bytes`; `limit`
-    /// - What to do: Send less, spread the keys over more shards, or add nodes. If the client has reached its own limit, share
-    ///   connections or raise the limit. The Rust client waits, and asks the same node again.
+    /// - Applied: no, or unknown if the error ends a whole stream
+    /// - Metadata: `bound` names the per-client limit (`connections`, `requests` or `bytes`), and `limit` is its value.
+    /// - What to do: Reduce the load, spread the keys over more shards, or add nodes. At a per-client limit, share
+    ///   connections or raise the limit. The Rust client waits, and retries at the same node.
     Overloaded = "OVERLOADED", Unavailable, TryElsewhere;
-    /// The shard has fewer in-sync copies than the namespace's `min_in_sync`. Writes are refused. After a failover, so are reads at the primary.
+    /// The shard has fewer up-to-date copies than the namespace's `min_in_sync` setting requires, so it refuses writes.
+    /// If this happens after a failover, the new primary also refuses reads.
     ///
     /// - Applied: no or unknown
-    /// - What to do: Start the missing nodes, or lower `min_in_sync`. `understudy cluster status` names the nodes and the command.
+    /// - What to do: Start the missing nodes, or lower `min_in_sync`. `understudy cluster status` lists the missing
+    ///   nodes, and prints the command that lowers the setting.
     InSyncTooFew = "IN_SYNC_TOO_FEW", Unavailable, TryElsewhere;
-    /// The managers have no leader. Only they can register a new client, so a node refuses a client's first write with this
-    /// error, and the write has not run.
+    /// The managers have no leader, or the node cannot reach them. Only the managers can register a new client id, so a
+    /// node refuses a new client's first write with this error, and that write has not run.
     ///
     /// - Applied: no or unknown
-    /// - Metadata: `lasting` = `true`: there has been no leader for longer than an election takes. The Rust client then stops at
-    ///   once
+    /// - Metadata: `lasting` is `true` if there has been no leader for longer than an election takes. The Rust client
+    ///   then returns the error without retrying.
     /// - What to do: Start managers until a majority runs. Until then `understudy cluster status --stale` shows what one manager
     ///   knows.
     NoManager = "NO_MANAGER", Unavailable, TryElsewhere;
-    /// A failover of the shard is under way.
+    /// The shard has no primary at the moment, usually because a failover is in progress.
     ///
     /// - Applied: no
-    /// - What to do: If it lasts, [no copy that may be promoted is up](repair.md#a-shard-without-a-primary).
+    /// - What to do: If the error persists, no running copy is eligible to become primary. See [a shard without a
+    ///   primary](repair.md#a-shard-without-a-primary).
     NoPrimary = "NO_PRIMARY", Unavailable, TryElsewhere;
-    /// This server passes the request on to another one, but cannot reach that one, or lost the connection before the answer
-    /// came. Or the request names another cluster id or member id than that of the server it reached.
+    /// The server had to forward the request, but could not reach the other server, or lost the connection before the
+    /// response arrived. The error also occurs if the request reached the wrong server: the cluster id or member id in
+    /// the request is not the server's own.
     ///
     /// - Applied: no or unknown
     /// - What to do: Check the network between the servers. If the message says `cluster id mismatch` or `member id mismatch`,
     ///   check [the addresses and any pinned cluster id](operating.md#when-addresses-change).
     PeerUnreachable = "PEER_UNREACHABLE", Unavailable, TryElsewhere;
-    /// The disk is nearly full. The node still accepts deletes.
+    /// The node's disk is nearly full. The node still serves reads, and accepts deletes [while they
+    /// fit](limits.md#free-space).
     ///
     /// - Applied: no or unknown
     /// - What to do: [Free disk space](repair.md#a-full-disk).
     StorageFull = "STORAGE_FULL", ResourceExhausted, TryElsewhere;
-    /// The disk has failed.
+    /// The node's disk has failed.
     ///
     /// - Applied: no or unknown
-    /// - What to do: Replace the disk, and start the node with an empty directory. It gets its copies from other nodes.
+    /// - What to do: Replace the disk, and start the node with an empty data directory. The node then fetches its data
+    ///   from the other nodes.
     StorageFailed = "STORAGE_FAILED", Internal, TryElsewhere;
     /// The data on the node's disk is damaged.
     ///
     /// - Applied: no or unknown
-    /// - What to do: Find the cause, so that it does not damage [another copy](repair.md#a-damaged-store).
+    /// - What to do: Check the disk and the kernel log. If the shard has a healthy copy, the damaged one is [rebuilt
+    ///   automatically](repair.md#a-damaged-store).
     StorageCorrupt = "STORAGE_CORRUPT", Internal, TryElsewhere;
-    /// The servers no longer keep the outcome of this request: its number is at or below the client's
-    /// [floor](client.md#sessions-and-request-ids), or the client id has expired. Or the outcome was [looked
-    /// up](cli.md#request) when no server had the request, and after a failover a record with its id became a
+    /// The shard no longer keeps the outcome of this request, or the client id has expired. In a rare third case, an
+    /// [outcome lookup](cli.md#request) blocked the request id, and the write later returned from a failed primary as a
     /// [conflict](cli.md#conflicts).
     ///
     /// - Applied: unknown
-    /// - Metadata: `floor`, when the number is at or below it
-    /// - What to do: Look at your data to see whether the request ran. In future, repeat requests sooner, or [keep outcomes
-    ///   longer](limits.md#outcomes-and-logs-that-are-kept). If the request has certainly run nowhere, the Rust client sends it
-    ///   again under a new client id, unless the caller chose the id.
+    /// - Metadata: `floor`, if present, is the highest sequence number of this client whose outcome the shard has
+    ///   [forgotten](client.md#sessions-and-request-ids).
+    /// - What to do: Read your data to see whether the request ran. To avoid the error, retry sooner, or [keep outcomes
+    ///   longer](limits.md#outcomes-and-logs-that-are-kept). If the Rust client chose the id and knows that the request
+    ///   never ran, it sends the request again under a new client id.
     RequestExpired = "REQUEST_EXPIRED", FailedPrecondition, TellUnknown;
-    /// The client id is not a UUIDv7, or is too old, closed, or dated in the future.
+    /// The client id is not a UUIDv7, its timestamp is [too old or in the future](limits.md#times), or its session was
+    /// closed.
     ///
-    /// - Applied: no when it is dated in the future or no UUIDv7, else unknown
-    /// - Metadata: `table_time_ms`: the cluster's time
-    /// - What to do: Set the client's clock. `understudy session new` and `Client::new_session_dated` make ids that are dated by
-    ///   the cluster's time. If the cluster's time was once far ahead, it accepts only ids with its own time. The Rust client makes
-    ///   a new id only if the request has certainly not run and the caller did not choose the id.
+    /// - Applied: no if the id is not a UUIDv7 or its timestamp is in the future, otherwise unknown
+    /// - Metadata: `table_time_ms` is the cluster's current time, in milliseconds since 1970.
+    /// - What to do: Correct the client's clock. If the cluster's clock was once set far ahead, even ids with the
+    ///   correct time are too old. In that case use `understudy session new` or `Client::new_session_dated`, which take
+    ///   the timestamp from the cluster. The Rust client replaces an id only if it chose the id itself and knows that
+    ///   the request never ran.
     ClientIdRefused = "CLIENT_ID_REFUSED", FailedPrecondition, NewClientId;
-    /// The deadline has passed: `deadline_ms` of the request, or the deadline of the gRPC call if that is shorter. With `applied`
-    /// = `no` the request will not run.
+    /// The request did not finish before its deadline. The deadline is the request's `deadline_ms`, or the timeout of
+    /// the gRPC call if that is shorter. With `applied` = `no`, this attempt will not run later.
     ///
     /// - Applied: no or unknown
-    /// - What to do: Retry with the same id, maybe with a longer deadline. If a stream with `sent_us` returns this
-    ///   error at once, the sender's clock was paused, for example in a laptop that slept. Open another stream.
+    /// - What to do: Retry with the same id, and consider a longer deadline. If a stream that sends timestamps
+    ///   (`sent_us`) gets this error immediately, open a new stream. The client's clock was paused, for example while a
+    ///   laptop slept.
     DeadlinePassed = "DEADLINE_PASSED", DeadlineExceeded, TryElsewhere;
-    /// This version does not have the call, or has it on another port.
+    /// The server's version does not support this call, or the call was sent to the wrong port.
     ///
     /// - Applied: no
-    /// - What to do: Use the port that the message names, or another version.
+    /// - What to do: Use the port that the message names, or upgrade the server.
     Unimplemented = "UNIMPLEMENTED", Unimplemented, Stop;
-    /// A bug in the server.
+    /// The server hit an unexpected error, which is probably a bug.
     ///
     /// - Applied: no or unknown
-    /// - What to do: Please report it, with the server's log.
+    /// - What to do: Report the error, and include the server's log.
     Internal = "INTERNAL", Internal, TryElsewhere;
-    /// At the deadline the copy was still older than the read allows.
+    /// The copy that received the read did not catch up to the requested token or staleness limit before the deadline.
     ///
     /// - Applied: no
-    /// - Metadata: `position`: how far the copy's log goes; `token`, or `age_ms` if the copy knows its age
-    /// - What to do: If it lasts, look at the node's disk and network.
+    /// - Metadata: `position` is the newest log position that the copy can serve. `token` is the position that the read
+    ///   needs. `age_ms` is the copy's staleness, if known.
+    /// - What to do: If the error persists, check the node's disk and network.
     CopyBehind = "COPY_BEHIND", Unavailable, TryElsewhere;
-    /// Another update waits for the [consent](distribution.md#publish-with-consent) of subscribers, and concerns the same
-    /// subscribers or objects. `understudy request CLIENT:SEQ` shows who has not answered. With `--cancel` the command ends that
-    /// update. Otherwise it ends when its time for consent is over.
+    /// An earlier update to the same objects or subscribers is still waiting for the subscribers'
+    /// [consent](distribution.md#publish-with-consent). `understudy request CLIENT:SEQ`, with that update's request id,
+    /// lists the subscribers that have not responded.
     ///
     /// - Applied: no
-    /// - Metadata: `update`: the request id of the other update
-    /// - What to do: Give your request a deadline after the end of that time, or cancel the other update.
+    /// - Metadata: `update` is the request id of the earlier update.
+    /// - What to do: Use a deadline that outlasts the earlier update's consent timeout, or cancel that update with
+    ///   `understudy request CLIENT:SEQ --cancel`.
     AwaitsConsent = "AWAITS_CONSENT", Unavailable, TryElsewhere;
 }
 

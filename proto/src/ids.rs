@@ -241,7 +241,7 @@ pub struct LogPosition {
     pub version: Version,
 }
 
-/// The name of `LogPosition` in the first release. The gRPC messages still use it.
+/// The name of `LogPosition` in release 558b942. The gRPC messages still use it.
 #[doc(hidden)]
 pub type Pair = LogPosition;
 

@@ -1,309 +1,431 @@
-//! All limits on sizes, counts and times. `docs/limits.md` is generated from this file: each section here becomes a
-//! section there, and each constant with its comment becomes a row.
+//! Limits on sizes, counts and times. Sizes are in bytes, and times in milliseconds. If a setting can change a limit,
+//! the constant is its default.
 //!
-//! Sizes are in bytes, times in milliseconds. The part of a comment after the semicolon says what happens beyond the
-//! limit. Without such a part, the request fails with `TOO_LARGE` or `FIELD_INVALID`, and nothing is applied. If a
-//! setting can change a limit, the constant is its default.
+//! The tables of `docs/limits.md` are generated from this file. Each section except "Internal tuning" becomes a table,
+//! and each constant a row. The comment of such a constant says what is limited, and then what happens "If exceeded:".
 
 // ---- Keys, values, requests
 
-/// A key, which may not be empty.
+/// Size of a key.
+/// If exceeded: The request is refused with `TOO_LARGE`.
 pub const KEY_BYTES_MAX: usize = 4 * 1024;
-/// A component's name.
-pub const COMPONENT_NAME_BYTES_MAX: usize = 256;
-/// Components of an object; *failed*.
-pub const COMPONENTS_PER_OBJECT_MAX: usize = 1_024;
-/// A component's value; an append beyond it is *failed*.
+/// Size of a value.
+/// If exceeded: The request is refused with `TOO_LARGE`. An append that would exceed the limit has the outcome
+/// `failed`.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
-/// Operations and conditions.
-pub const OPS_PER_REQUEST_MAX: usize = 1_000;
-/// Operations and conditions of a request that resolves a conflict.
-pub const RESOLUTION_OPS_MAX: usize = 21_000;
-/// Objects that such a request names, with the conflict; *failed*.
-pub const RESOLUTION_READ_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Objects that the primary reads to run one request, such as the deletion of a prefix. It writes at most as many.
-pub const COMPUTED_OBJECTS_MAX: usize = 10_000;
-/// Keys and values of these objects.
-pub const COMPUTED_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The operations of such a request, together with the keys that it reads and does not write.
-pub const COMPUTED_CONTENT_BYTES_MAX: usize = 5 * 1024 * 1024;
-/// The answer to such a request.
-pub const COMPUTED_ANSWER_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Keys, names and new values of a request.
+/// Size of a component's name.
+/// If exceeded: The request is refused with `TOO_LARGE`.
+pub const COMPONENT_NAME_BYTES_MAX: usize = 256;
+/// Components (named fields) of one object.
+/// If exceeded: The write has the outcome `failed`, and changes nothing.
+pub const COMPONENTS_PER_OBJECT_MAX: usize = 1_024;
+/// Total size of the keys, component names and values in the operations of one write request.
+/// If exceeded: The request is refused with `TOO_LARGE`.
 pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// A record of the log. The old and new values of changed objects, and the values that a request reads (at most a quarter),
-/// may fill half of it; *failed*. So an object of more than about 4 MiB can be deleted or replaced, but hardly changed.
-pub const RECORD_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Keys of one read.
+/// Operations plus conditions in one write request.
+/// If exceeded: The request is refused with `TOO_LARGE`.
+pub const OPS_PER_REQUEST_MAX: usize = 1_000;
+/// Keys in one read request.
+/// If exceeded: The request is refused with `TOO_LARGE`.
 pub const KEYS_PER_READ_MAX: usize = 1_000;
-/// Tokens of one session read.
+/// Log positions that one [session read](consistency.md#reads) passes as tokens for a shard.
+/// If exceeded: The request is refused with `TOO_LARGE`.
 pub const SESSION_TOKENS_MAX: usize = 65;
-/// Objects in a page of a scan; larger page sizes are lowered.
+/// Size of the log record of one write. The old and new contents of the changed objects, plus the values read, may fill
+/// half of it. The values read may fill at most a quarter.
+/// If exceeded: The write has the outcome `failed`, and changes nothing.
+pub const RECORD_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Objects that one prefix deletion or etcd transaction reads or writes in a shard.
+/// If exceeded: The request is refused with `TOO_LARGE`. Delete a larger prefix with `--in-batches`.
+pub const COMPUTED_OBJECTS_MAX: usize = 10_000;
+/// Total size of the objects that one prefix deletion or etcd transaction reads in a shard.
+/// If exceeded: The request is refused with `TOO_LARGE`.
+pub const COMPUTED_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Total size of an etcd transaction's writes, plus the keys that it only reads.
+/// If exceeded: The request is refused with `TOO_LARGE`.
+pub const COMPUTED_CONTENT_BYTES_MAX: usize = 5 * 1024 * 1024;
+/// Size of the response to an etcd request that writes.
+/// If exceeded: The request is refused with `TOO_LARGE`.
+pub const COMPUTED_ANSWER_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Operations plus conditions in a request that resolves a [conflict](consistency.md#deciding-a-conflict).
+/// If exceeded: The request is refused with `TOO_LARGE`.
+pub const RESOLUTION_OPS_MAX: usize = 21_000;
+/// Total size of a conflict and of the objects named by the request that resolves it.
+/// If exceeded: The write has the outcome `failed`, and changes nothing.
+pub const RESOLUTION_READ_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+// ---- Pages and messages
+
+/// Objects in one page of a scan.
+/// If exceeded: A larger page size is reduced to the limit.
 pub const SCAN_PAGE_OBJECTS_MAX: usize = 10_000;
-/// Bytes in such a page; a larger object is sent alone.
+/// Size of one page of a scan.
+/// If exceeded: The scan continues on the next page. A larger object gets a page of its own.
 pub const SCAN_PAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Keys that one call of `Count` counts in one shard; the next call continues.
+/// Keys that one `Count` call counts in a shard.
+/// If exceeded: The call returns a partial count, and a page token to continue with.
 pub const COUNT_KEYS_MAX: u64 = 100_000;
-/// Stored bytes of these objects; the next call continues.
+/// Stored data that one `Count` call reads in a shard.
+/// If exceeded: The call returns a partial count, and a page token to continue with.
 pub const COUNT_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Shards that one call of `Count` reads; the next call continues.
+/// Shards that one `Count` call reads.
+/// If exceeded: The call returns a partial count, and a page token to continue with.
 pub const COUNT_SHARDS_MAX: usize = 512;
-/// Conflicts in a page; larger page sizes are lowered.
+/// Conflicts in one page of a list.
+/// If exceeded: A larger page size is reduced to the limit.
 pub const CONFLICTS_PAGE_MAX: usize = 1_000;
-/// Objects shown with a conflict; larger ones are shown without their components.
+/// Total size of the current objects that are shown with a conflict.
+/// If exceeded: The objects are shown without their components.
 pub const CONFLICT_VALUES_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// A response of the service `RequestLog`, such as a conflict with both of its sides.
-pub const REQUEST_LOG_RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// A page of orphans; a larger orphan is sent alone.
+/// Size of one page of orphans (writes that a failover left unreplicated).
+/// If exceeded: The list continues on the next page. A larger orphan is still sent in full.
 pub const ORPHANS_PAGE_BYTES_MAX: usize = 1024 * 1024;
-/// A gRPC message on the public port; `OUT_OF_RANGE`. If an answer in a stream is larger, only its request fails: a read with
-/// `TOO_LARGE`, a write with `NOT_ALLOWED`, although the write has run.
-pub const PUBLIC_MESSAGE_BYTES_MAX: usize = 5 * 1024 * 1024;
-/// A gRPC message on the internal port.
-pub const INTERNAL_MESSAGE_BYTES_MAX: usize = 20 * 1024 * 1024;
-/// A list of shards, nodes or namespaces, for the Rust client and the commands. Other gRPC clients accept 4 MiB by default.
-pub const LIST_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// A page of bindings.
+/// Size of one page of bindings (service names with their endpoints).
+/// If exceeded: The list continues on the next page.
 pub const BINDINGS_PAGE_BYTES_MAX: usize = 1024 * 1024;
-/// A change of the managers' tables. So [a backup](backup.md) can have about 5,000 namespaces; `create` fails if it has more.
-pub const COMMAND_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Entries of the managers' log in one message; a larger entry is sent alone.
-pub const LOG_READ_BYTES_MAX: usize = 1024 * 1024;
+/// Size of a gRPC message from a client, or of one response in a stream of requests.
+/// If exceeded: A larger message from a client gets the gRPC status `OUT_OF_RANGE`. If a response is too large, a read
+/// gets `TOO_LARGE`, and a write gets `NOT_ALLOWED` although it has run.
+pub const PUBLIC_MESSAGE_BYTES_MAX: usize = 5 * 1024 * 1024;
+/// Size of a gRPC message between servers, which also limits the objects returned by one read outside a stream.
+/// If exceeded: The read is refused with `TOO_LARGE`.
+pub const INTERNAL_MESSAGE_BYTES_MAX: usize = 20 * 1024 * 1024;
+/// Size of a response of the `RequestLog` service, such as a conflict with its objects.
+/// If exceeded: The call fails with the gRPC status `OUT_OF_RANGE`.
+pub const REQUEST_LOG_RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Size of a list of shards, nodes or namespaces that the Rust client and the commands accept.
+/// If exceeded: The call fails in the client.
+pub const LIST_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 // ---- Times
 
-/// A request that names no deadline.
+/// Default deadline of a request.
+/// If exceeded: The request ends with an error such as `DEADLINE_PASSED`. A write may still have run, so retry it under
+/// the same id or idempotency key.
 pub const DEADLINE_MS_DEFAULT: u64 = 10_000;
-/// A deadline; longer ones are lowered.
+/// Longest deadline that a request can set.
+/// If exceeded: The server shortens the deadline to the limit.
 pub const DEADLINE_MS_MAX: u64 = 10 * 60 * 1_000;
-/// How far in the future a client id may be dated, by the cluster's clock; `CLIENT_ID_REFUSED`.
+/// Longest time to live of an object.
+/// If exceeded: The request is refused with `FIELD_INVALID`.
+pub const TTL_MS_MAX: u64 = 36_525 * 24 * 3_600 * 1_000;
+/// Latest expiry time of an object.
+/// If exceeded: The request is refused with `FIELD_INVALID`.
+pub const EXPIRES_AT_MS_MAX: u64 = 253_402_300_799_999;
+/// Time by which the timestamp in a client id (a UUIDv7) may be ahead of the cluster's clock.
+/// If exceeded: The write is refused with `CLIENT_ID_REFUSED`.
 pub const CLIENT_ID_FUTURE_MS: u64 = 60_000;
-/// The age of a client id at its first use; `CLIENT_ID_REFUSED`. A client id that writes nothing for this time expires.
+/// Time for which a client id stays valid without a write, counted from its creation or its last write.
+/// If exceeded: The id expires. Writes under it get `CLIENT_ID_REFUSED` or `REQUEST_EXPIRED`.
 pub const SESSION_HORIZON_MS: u64 = 24 * 3_600 * 1_000;
 
 // ---- Outcomes and logs that are kept
 
-/// Outcomes that a shard keeps for each client (`--dedup-entries`), at times an eighth more. Those with the lowest numbers
-/// are forgotten first, but none newer than an open cut; `REQUEST_EXPIRED`. There is no limit for all clients together.
-pub const DEDUP_ENTRIES_PER_CLIENT: usize = 10_000;
-/// How long an outcome is kept (`--dedup-age-ms`), at most a twelfth longer. A new primary restarts this time, except for
-/// idempotency keys, for which only the time without a primary does not count.
+/// Default time for which a retry is recognised as a duplicate (`--dedup-age-ms`).
+/// If exceeded: A retry with an idempotency key **runs again**. A retry with a request id is refused with
+/// `REQUEST_EXPIRED`.
 pub const DEDUP_AGE_MS: u64 = 24 * 3_600 * 1_000;
-/// An idempotency key, which may not be empty.
+/// Default number of outcomes that a shard keeps for each client id (`--dedup-entries`).
+/// If exceeded: The shard forgets the outcomes with the lowest sequence numbers. Retries of those requests get
+/// `REQUEST_EXPIRED`.
+pub const DEDUP_ENTRIES_PER_CLIENT: usize = 10_000;
+/// Size of an idempotency key.
+/// If exceeded: The request is refused with `TOO_LARGE` over gRPC, and with `FIELD_INVALID` over HTTP.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
-/// Idempotency keys that a shard remembers; a write with a new key is `OVERLOADED` until old keys expire. A new primary
-/// counts the keys in the background, and accepts writes meanwhile.
+/// Idempotency keys that one shard remembers.
+/// If exceeded: Writes with new keys get `OVERLOADED` until old keys expire. A new primary enforces the limit only
+/// after it has counted the keys.
 pub const IDEMPOTENCY_KEYS_PER_SHARD_MAX: usize = 50_000_000;
-/// An object's time to live: 100 years.
-pub const TTL_MS_MAX: u64 = 36_525 * 24 * 3_600 * 1_000;
-/// The time at which an object expires, in milliseconds since 1970: the end of the year 9999.
-pub const EXPIRES_AT_MS_MAX: u64 = 253_402_300_799_999;
-/// The smallest `--log-bytes`.
+/// Smallest log size that a namespace can set for each shard (`--log-bytes`).
+/// If exceeded: The setting is refused with `FIELD_INVALID`.
 pub const LOG_BYTES_MIN: u64 = 256 * 1024;
-/// The largest `--log-bytes`.
+/// Largest log size that a namespace can set for each shard (`--log-bytes`).
+/// If exceeded: The setting is refused with `FIELD_INVALID`.
 pub const LOG_BYTES_MAX: u64 = 1024 * 1024 * 1024 * 1024;
-/// The smallest `--log-age-ms`.
+/// Shortest log retention time that a namespace can set (`--log-age-ms`).
+/// If exceeded: The setting is refused with `FIELD_INVALID`.
 pub const LOG_AGE_MS_MIN: u64 = 1_000;
-/// The largest `--log-age-ms`.
+/// Longest log retention time that a namespace can set (`--log-age-ms`).
+/// If exceeded: The setting is refused with `FIELD_INVALID`.
 pub const LOG_AGE_MS_MAX: u64 = 10 * 365 * 24 * 3_600 * 1_000;
 
 // ---- The cluster
 
-/// A name of a namespace, site, node or binding: UTF-8 without control characters.
+/// Size of the name of a namespace, site, node or binding. Names are UTF-8 without control characters.
+/// If exceeded: The request is refused with `FIELD_INVALID`.
 pub const NAME_BYTES_MAX: usize = 255;
-/// Shards of a namespace, unless its creator says otherwise.
-pub const SHARDS_PER_NAMESPACE_DEFAULT: u32 = 16;
-/// Shards of a namespace.
-pub const SHARDS_PER_NAMESPACE_MAX: u32 = 4_096;
-/// Shards of all namespaces.
-pub const SHARDS_MAX: usize = 1_000_000;
-/// Copies of a shard, with the primary.
-pub const COPIES_MAX: u32 = 7;
-/// Nodes, including removed ones; the oldest removed nodes are forgotten.
-pub const NODES_MAX: usize = 10_000;
-/// Namespaces.
+/// Namespaces in a cluster.
+/// If exceeded: A new namespace is refused with `TOO_LARGE`.
 pub const NAMESPACES_MAX: usize = 10_000;
-/// Managers up to which [new ones join by themselves](manager.md#managers-without-a-configured-id); a further one waits.
+/// Default number of shards of a new namespace.
+/// If exceeded: Pass `--shards` to create a namespace with more shards.
+pub const SHARDS_PER_NAMESPACE_DEFAULT: u32 = 16;
+/// Shards of one namespace. The number is fixed when the namespace is created.
+/// If exceeded: The namespace is refused with `FIELD_INVALID`.
+pub const SHARDS_PER_NAMESPACE_MAX: u32 = 4_096;
+/// Shards of all namespaces together.
+/// If exceeded: A new namespace is refused with `TOO_LARGE`.
+pub const SHARDS_MAX: usize = 1_000_000;
+/// Copies (replicas) of a shard, including the primary.
+/// If exceeded: The setting is refused with `FIELD_INVALID`.
+pub const COPIES_MAX: u32 = 7;
+/// Nodes in a cluster, including removed ones.
+/// If exceeded: The managers forget the oldest removed node. If no node was removed, they refuse the new node with
+/// `TOO_LARGE`.
+pub const NODES_MAX: usize = 10_000;
+/// Managers that a cluster can reach by [automatic joining](manager.md#managers-without-a-configured-id).
+/// If exceeded: A further manager waits until you remove one.
 pub const JOINED_MANAGERS_MAX: usize = 7;
-/// Stores that were declared lost and not taken back.
-pub const LOST_STORES_MAX: usize = 10_000;
-/// Changes of primaries that managers remember; the oldest are forgotten.
-pub const FAILOVERS_KEPT: usize = 1_000;
-/// Changes of the tables that a manager keeps for watchers; a watcher that needs older ones gets `COMPACTED`.
-pub const TABLE_CHANGES_MAX: usize = 16_384;
-/// Bytes of these changes; a watcher that needs older ones gets `COMPACTED`.
-pub const TABLE_CHANGES_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// A manager's log after its snapshot, unless the snapshot is larger; the manager makes a new snapshot.
-pub const MANAGER_LOG_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// A manager's log before its snapshot; the oldest entries are removed.
-pub const MANAGER_LOG_KEPT_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// Clients that wrote within the last day.
+/// Registered client ids, which are about those that wrote within the last day.
+/// If exceeded: The managers refuse to register a new client id, with `TOO_LARGE`.
 pub const SESSIONS_MAX: usize = 10_000_000;
-/// Bindings.
+/// Bindings (service names with their endpoints) in a cluster.
+/// If exceeded: A new binding is refused with `TOO_LARGE`.
 pub const BINDINGS_MAX: usize = 100_000;
-/// Names and endpoints of all bindings.
+/// Total size of the names and endpoints of all bindings.
+/// If exceeded: A new or larger binding is refused with `TOO_LARGE`.
 pub const BINDINGS_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Endpoints of a binding.
+/// Endpoints of one binding.
+/// If exceeded: The request is refused with `FIELD_INVALID`.
 pub const ENDPOINTS_PER_BINDING_MAX: usize = 64;
-/// [grants](security.md#who-may-do-what).
+/// [Grants](security.md#who-may-do-what) (permissions) in a cluster.
+/// If exceeded: A new grant is refused with `TOO_LARGE`.
 pub const GRANTS_MAX: usize = 10_000;
-/// [access tokens](security.md#tokens); those that have expired or were revoked are forgotten.
+/// Valid [access tokens](security.md#tokens) in a cluster.
+/// If exceeded: A new token is refused with `TOO_LARGE`.
 pub const TOKENS_MAX: usize = 10_000;
-/// Sites whose updates are counted for a [primary near its writers](manager.md#near-its-writers); others count only in the
-/// total.
+/// Disks that are currently [declared lost](repair.md#a-lost-disk).
+/// If exceeded: A further declaration is refused with `TOO_LARGE`.
+pub const LOST_STORES_MAX: usize = 10_000;
+/// Recent metadata changes that a manager keeps for watchers.
+/// If exceeded: A watcher that needs older changes gets `COMPACTED`.
+pub const TABLE_CHANGES_MAX: usize = 16_384;
+/// Total size of the metadata changes that a manager keeps for watchers.
+/// If exceeded: A watcher that needs older changes gets `COMPACTED`.
+pub const TABLE_CHANGES_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Size of one metadata change. This limits a [backup](backup.md) to about 5,000 namespaces.
+/// If exceeded: The change or the backup is refused with `TOO_LARGE`.
+pub const COMMAND_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Sites whose writes are counted separately to place a [primary near its writers](manager.md#near-its-writers).
+/// If exceeded: Writes from further sites count only towards the total.
 pub const WRITER_SITES_MAX: usize = 16;
+
+// ---- Backups
+
+/// Backups in a chain of [incremental backups](backup.md#incremental-backups), including the full backup.
+/// If exceeded: The command refuses to extend the chain. Make a new full backup.
+pub const BACKUP_CHAIN_MAX: usize = 100;
+/// Shards that backups read from one node at the same time.
+/// If exceeded: The node refuses further backup reads with `OVERLOADED`.
+pub const BACKUP_STREAMS_MAX: usize = 8;
+/// Unfinished [restores of single namespaces](backup.md#restoring-one-namespace) in a cluster.
+/// If exceeded: A further restore is refused with `TOO_LARGE`.
+pub const RESTORES_MAX: usize = 16;
+/// Factor by which a restore can [multiply the number of shards](backup.md#more-shards).
+/// If exceeded: The restore is refused.
+pub const RESTORE_SPLIT_MAX: u32 = 64;
+
+// ---- Distributions
+
+/// Size of a [published file](distribution.md#large-files).
+/// If exceeded: `publish` exits with status 2, and publishes nothing.
+pub const LARGE_FILE_BYTES_MAX: u64 = 512 * 1024 * 1024;
+/// Large files that a node or relay sends to subscribers at the same time.
+/// If exceeded: Further downloads wait.
+pub const LARGE_FILES_SENT_MAX: usize = 32;
+/// Size of a value that a Rust subscriber's `get` returns.
+/// If exceeded: `get` returns an error. Read the value with `open`.
+pub const VALUE_IN_MEMORY_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// Key prefixes that one subscriber follows.
+/// If exceeded: The subscription is refused with `FIELD_INVALID`.
+pub const SCOPE_PREFIXES_MAX: usize = 64;
+/// Subscribers of a namespace at one node. The same limit applies across all nodes to the subscribers whose consent is
+/// needed.
+/// If exceeded: Further subscribers get `OVERLOADED`. While too many subscribers want to give consent, updates that
+/// need it get `NOT_ALLOWED`.
+pub const SUBSCRIBERS_MAX: usize = 20_000;
+/// Subscribers that a node or relay brings up to date at the same time.
+/// If exceeded: Further subscribers wait.
+pub const SUBSCRIBERS_CATCHING_UP_MAX: usize = 32;
+/// Log records that a subscriber can miss and still receive only the changes.
+/// If exceeded: The subscriber also receives the list of all keys under its prefixes.
+pub const SUBSCRIBER_RECORDS_MAX: u64 = 10_000;
+/// [Relays](distribution.md#relays) in a chain between a node and a subscriber.
+/// If exceeded: A further relay reports an error. Point it at a node or an earlier relay.
+pub const RELAYS_MAX: usize = 8;
+/// Longest time that an update can wait for consent.
+/// If exceeded: The request is refused with `FIELD_INVALID`.
+pub const CONSENT_MS_MAX: u64 = 3_600 * 1_000;
+/// Total size of the key prefixes of a subscriber whose consent is needed.
+/// If exceeded: The subscription is refused with `TOO_LARGE`.
+pub const CONSENT_SCOPE_BYTES_MAX: usize = 8 * 1024;
+/// Updates of one namespace that wait for consent.
+/// If exceeded: Further updates that need consent get `OVERLOADED`.
+pub const OPEN_UPDATES_MAX: usize = 64;
+/// Size of a subscriber's reason for declining an update.
+/// If exceeded: The reason is truncated.
+pub const REFUSAL_BYTES_MAX: usize = 1_024;
+/// Subscribers that are listed in the result of a declined update.
+/// If exceeded: Further subscribers are only counted.
+pub const REFUSALS_TOLD_MAX: usize = 100;
 
 // ---- Queues and streams
 
-/// Unanswered requests of a stream; it waits.
+/// Unanswered requests in one gRPC stream.
+/// If exceeded: The node stops reading from the stream until it has sent responses.
 pub const STREAM_IN_FLIGHT_MAX: usize = 4_096;
-/// Requests in one message of a stream.
+/// Requests in one message of a gRPC stream.
+/// If exceeded: The requests of that message are refused with `TOO_LARGE`.
 pub const STREAM_BATCH_MAX: usize = 1_024;
-/// Orphans in one message or step; a larger one is sent alone.
-pub const SUBMIT_BYTES_MAX: usize = 256 * 1024;
-/// Orphans on which the primary has decided, and whose outcomes are not durable yet; others wait.
-pub const GIVEN_BACK_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Orphans in a copy's orphan log on which the primary has decided; others wait.
-pub const ORPHANS_JUDGED_MAX: usize = 100_000;
-/// Nodes that are queried at the same time for the outcome of a request; others wait.
-pub const OUTCOME_NODES_MAX: usize = 32;
-/// Nodes to which a node measures round trips for [`advise`](forecast.md#advice); others are left out.
-pub const ROUND_TRIP_NODES_MAX: usize = 32;
-/// The time that one sample of a node's load history covers.
-pub const LOAD_SAMPLE_MS: u64 = 5_000;
-/// Samples of its load that a node keeps for the charts of the admin page. The oldest is dropped.
-pub const LOAD_SAMPLES_KEPT: usize = 180;
-/// Namespaces with their own request metrics on one node. Further namespaces share the empty label.
-pub const METRIC_NAMESPACES_MAX: usize = 200;
-/// Shards in which a node looks for a request at the same time; others wait.
-pub const OUTCOME_SHARDS_MAX: usize = 256;
-/// Writes that wait for a shard; `OVERLOADED`.
+/// Reads and writes that are queued for one shard.
+/// If exceeded: Further requests get `OVERLOADED`.
 pub const SHARD_MAILBOX_MAX: usize = 65_536;
-/// Spans of [traces](metrics.md#traces) that wait for their receiver; more are dropped, and counted.
-pub const SPANS_WAITING_MAX: usize = 8_192;
-/// New clients that a node registers at a time; `OVERLOADED`.
-pub const REGISTRATIONS_MAX: usize = 1_024;
-/// Reads of a shard that wait for a fresher copy; `OVERLOADED`.
-pub const READS_WAITING_MAX: usize = 4_096;
-/// Bytes of the keys of such reads; `OVERLOADED`.
-pub const READS_WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Records of a primary that are not durable; writes wait.
+/// Writes of one shard that wait for the disk or for replication.
+/// If exceeded: Further writes get `OVERLOADED`.
 pub const PENDING_RECORDS_MAX: usize = 16_384;
-/// Bytes of such records.
-pub const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// One synced write, less on a slow disk.
-pub const COMMIT_ROUND_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// The queue of the store's writer, less while compactions lag; shards take no new work.
+/// Total size of the writes queued for a node's disk. The limit is lower while RocksDB's compactions lag.
+/// If exceeded: The node's shards pause until the queue shrinks.
 pub const WRITER_QUEUE_BYTES_MAX: usize = 2 * COMMIT_ROUND_BYTES_MAX;
-/// Records in one message to a copy.
-pub const RECORDS_MESSAGE_MAX: usize = 4_096;
-/// Bytes in such a message; a larger record is sent alone.
-pub const RECORDS_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Records that were sent to a copy and not acknowledged yet; the primary waits.
+/// Reads that wait for one copy of a shard to catch up.
+/// If exceeded: Further reads that would have to wait get `OVERLOADED`.
+pub const READS_WAITING_MAX: usize = 4_096;
+/// Total size of the keys in reads that wait for one copy to catch up.
+/// If exceeded: Further reads that would have to wait get `OVERLOADED`.
+pub const READS_WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// New client ids that a node is registering with the managers at the same time.
+/// If exceeded: The first write of a further client gets `OVERLOADED`.
+pub const REGISTRATIONS_MAX: usize = 1_024;
+/// Log data that a primary has sent to one secondary without an acknowledgement.
+/// If exceeded: Replication to that secondary waits for acknowledgements.
 pub const STREAM_CREDIT_BYTES: u64 = 8 * 1024 * 1024;
-/// The same for records that are read from the store, for copies that catch up. The streams of a data thread to one node share it.
-pub const CATCH_UP_BYTES: u64 = 8 * 1024 * 1024;
-/// Messages that are queued at a node for one other node. Beyond three quarters of the limit, only messages that a
-/// caller waits for are queued; the others are dropped and requested again.
+/// Total size of the messages queued from one node to another.
+/// If exceeded: Messages are dropped. Replication messages are dropped first, at three quarters of the limit, and are
+/// sent again later.
 pub const PEER_QUEUE_BYTES_MAX: usize = 96 * 1024 * 1024;
-/// The smallest share of a stream in `CATCH_UP_BYTES`, and about what a copy gets before its first acknowledgement.
-pub const CATCH_UP_STEP_BYTES: usize = 64 * 1024;
-/// Objects compared in one page.
-pub const SCRUB_PAGE_BYTES: usize = 64 * 1024;
-/// Pages of a shard compared at a time; `OVERLOADED`.
+/// Comparisons of one shard's copies, such as `cluster verify`, that run at the same time.
+/// If exceeded: Further comparisons get `OVERLOADED`.
 pub const SCRUB_PAGES_MAX: usize = 4;
-/// Differing keys that are named; all are counted.
-pub const SCRUB_KEYS_TOLD_MAX: usize = 10;
-/// Objects in one message of a full copy.
-pub const COPY_CHUNK_BYTES_MAX: usize = 1024 * 1024;
-/// Shards that backups read from a node at the same time; `OVERLOADED`.
-pub const BACKUP_STREAMS_MAX: usize = 8;
-/// [backups that build on each other](backup.md#incremental-backups), including the first one.
-pub const BACKUP_CHAIN_MAX: usize = 100;
-/// Unfinished [restores of one namespace](backup.md#restoring-one-namespace) in a cluster.
-pub const RESTORES_MAX: usize = 16;
-/// Shards into which a restore splits one shard. Each of them gets all its remembered outcomes.
-pub const RESTORE_SPLIT_MAX: u32 = 64;
-/// Key prefixes of [a subscriber](distribution.md).
-pub const SCOPE_PREFIXES_MAX: usize = 64;
-/// Subscribers of a namespace at one node, and subscribers that are asked for [consent](distribution.md#publish-with-consent)
-/// at all nodes together; `OVERLOADED`. While there are more, updates that need consent are refused.
-pub const SUBSCRIBERS_MAX: usize = 20_000;
-/// Subscribers that a node brings up to date at the same time; others wait.
-pub const SUBSCRIBERS_CATCHING_UP_MAX: usize = 32;
-/// [relays](distribution.md#relays) that follow one another.
-pub const RELAYS_MAX: usize = 8;
-/// Records that a subscriber may lack to get only the changes. Beyond that it also gets the names of all keys in its scope.
-pub const SUBSCRIBER_RECORDS_MAX: u64 = 10_000;
-/// An update that a node reads once for all subscribers; a larger one is read for each of them.
-pub const SHARED_UPDATE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// [a file](distribution.md#large-files) that `publish` sends.
-pub const LARGE_FILE_BYTES_MAX: u64 = 512 * 1024 * 1024;
-/// One part of such a file.
-pub const LARGE_FILE_PART_BYTES: usize = 1024 * 1024;
-/// Such files that a node or relay sends to subscribers at the same time; others wait.
-pub const LARGE_FILES_SENT_MAX: usize = 32;
-/// A value that a subscriber's `get` returns; a larger one is read with `open`.
-pub const VALUE_IN_MEMORY_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// The key prefixes of a subscriber that is asked for consent.
-pub const CONSENT_SCOPE_BYTES_MAX: usize = 8 * 1024;
-/// Updates of a namespace that wait for [consent](protocol.md#consent); `OVERLOADED`.
-pub const OPEN_UPDATES_MAX: usize = 64;
-/// The time for consent.
-pub const CONSENT_MS_MAX: u64 = 3_600 * 1_000;
-/// Messages of subscribers in one call of `Distribution.Tell`.
-pub const WORDS_PER_CALL_MAX: usize = 1_000;
-/// A subscriber's reason for declining an update; the rest is truncated.
-pub const REFUSAL_BYTES_MAX: usize = 1_024;
-/// Subscribers named when an update is declined; all are counted.
-pub const REFUSALS_TOLD_MAX: usize = 100;
-/// Records that a copy has to be behind to get a delta.
-pub const DELTA_RECORDS_MIN: u64 = 10_000;
-/// A delta, with the memory that is needed to make it; otherwise the copy gets the records.
-pub const DELTA_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// A delta that a copy has received, with the records that arrive meanwhile; otherwise the copy gets the records.
-pub const DELTA_STAGED_BYTES_MAX: usize = 2 * DELTA_BYTES_MAX;
-/// Log read in one step for a delta.
-pub const DELTA_READ_BYTES: usize = 256 * 1024;
-/// Objects or dedup entries in one step or message of a delta.
-pub const DELTA_ITEMS_PER_STEP: usize = 1_000;
-/// Deltas that a node prepares at the same time, at least one for each data thread; other copies retry.
-pub const DELTA_SCANS_MAX: usize = 16;
 
 // ---- Connections
 
-/// Connections to a public port; one more waits until another ends. Connections that answer no ping are closed. A server
-/// raises the limit of open files (`ulimit -n`) as far as it may. If that is still too low, there are fewer connections, and
-/// the log says so.
+/// Connections to a server's public port.
+/// If exceeded: A new connection waits until another one closes.
 pub const PUBLIC_CONNECTIONS_MAX: usize = 16_384;
-/// Connections to an internal port, with the same rules.
+/// Connections to a server's internal port.
+/// If exceeded: A new connection waits until another one closes.
 pub const INTERNAL_CONNECTIONS_MAX: usize = 1_024;
-/// Connections to an admin port, with the same rules.
+/// Connections to a server's admin port.
+/// If exceeded: A new connection waits until another one closes.
 pub const ADMIN_CONNECTIONS_MAX: usize = 256;
-/// Watches and followers of a client or node with a connection of their own; others share one to each server.
+/// Watches and log streams to which a Rust client or a node gives a dedicated connection.
+/// If exceeded: Further streams share one connection to each server.
 pub const LONG_STREAM_CONNECTIONS_MAX: usize = 128;
-/// The time for the TLS handshake of a new connection, and then for its first 24 bytes.
+/// Time for a new connection to complete its TLS handshake, and again to send its first 24 bytes.
+/// If exceeded: The server closes the connection.
 pub const FIRST_WORDS_MS_MAX: u64 = 10_000;
-/// The time in which the body of a request [over HTTP](http.md), or another 64 KiB of it, has to arrive, and an answer or event has to be read; the
-/// connection ends.
+/// Time for an [HTTP](http.md) client to send the next 64 KiB of a request body, or to read a pending response or
+/// event.
+/// If exceeded: The server closes the connection. A slow request body first gets status 408.
 pub const HTTP_WAIT_MS_MAX: u64 = 60_000;
-/// Logins at [the page](operating.md#the-page-for-browsers) of a process; the oldest one ends.
-pub const PAGE_LOGINS_MAX: usize = 256;
-/// The life of a connection to the admin port.
+/// Lifetime of a connection to the admin port.
+/// If exceeded: The server closes the connection.
 pub const ADMIN_CONNECTION_MS_MAX: u64 = 10_000;
+/// Active logins to one server's [admin web page](operating.md#the-page-for-browsers).
+/// If exceeded: The oldest login ends.
+pub const PAGE_LOGINS_MAX: usize = 256;
+
+// ---- Monitoring
+
+/// Namespaces with their own request metrics on one node.
+/// If exceeded: Further namespaces are counted together, with an empty `namespace` label.
+pub const METRIC_NAMESPACES_MAX: usize = 200;
+/// [Trace](metrics.md#traces) spans that wait to be exported.
+/// If exceeded: Further spans are dropped, and a metric counts them.
+pub const SPANS_WAITING_MAX: usize = 8_192;
+/// Past changes of primary that `cluster failovers` can list.
+/// If exceeded: The managers forget the oldest entries.
+pub const FAILOVERS_KEPT: usize = 1_000;
+/// Differing keys that `cluster verify` lists for each copy.
+/// If exceeded: Further differing keys are only counted.
+pub const SCRUB_KEYS_TOLD_MAX: usize = 10;
+/// Other nodes to which a node measures the round-trip time for [`advise`](forecast.md#advice).
+/// If exceeded: Further nodes are not measured.
+pub const ROUND_TRIP_NODES_MAX: usize = 32;
 
 // ---- The start of a node
 
-/// Records compared with the objects, 16 to 1,000 of each copy.
+/// Log records that a starting node checks, divided among its copies. Each copy's share is at least 16 and at most
+/// 1,000 records.
+/// If exceeded: Older records are not checked.
 pub const START_CHECK_RECORDS_MAX: usize = 100_000;
-/// Bytes of such records, 64 KiB to 8 MiB of each copy, and its newest record in any case.
+/// Total size of the log records that a starting node checks. Each copy's share is at least 64 KiB and at most 8 MiB.
+/// If exceeded: Older records are not checked. The newest record of each copy is always checked.
 pub const START_CHECK_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Nodes that a process remembers, to ask them for managers.
-pub const KNOWN_NODES_MAX: usize = 16;
-/// Damaged stores in a data directory; with one more the node does not start (status 3).
+/// [Damaged stores](repair.md#a-damaged-store) (databases) that a node keeps aside in its data directory.
+/// If exceeded: A node that finds another damaged store at its start exits with status 3.
 pub const DAMAGED_STORES_MAX: usize = 3;
 
-/// The name of `DELTA_SCANS_MAX` in the first release.
+// ---- Internal tuning
+
+/// Size of the managers' log entries in one message. A larger entry is sent alone.
+pub const LOG_READ_BYTES_MAX: usize = 1024 * 1024;
+/// A manager makes a new snapshot when its log has grown by this much, or by the snapshot's size if that is larger.
+pub const MANAGER_LOG_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// Size of the log that a manager keeps from before its snapshot.
+pub const MANAGER_LOG_KEPT_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// Nodes that a process remembers, to ask them for the managers' addresses.
+pub const KNOWN_NODES_MAX: usize = 16;
+/// Size of the orphans in one message or step. A larger orphan is sent alone.
+pub const SUBMIT_BYTES_MAX: usize = 256 * 1024;
+/// Size of the reconciled orphans whose outcomes are not durable yet. Further orphans wait.
+pub const GIVEN_BACK_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Reconciled orphans that are still in a copy's orphan log. Further orphans wait.
+pub const ORPHANS_JUDGED_MAX: usize = 100_000;
+/// Nodes that are queried at the same time for the outcome of a request.
+pub const OUTCOME_NODES_MAX: usize = 32;
+/// Shards in which a node looks for a request at the same time.
+pub const OUTCOME_SHARDS_MAX: usize = 256;
+/// Time that one sample of a node's load history covers.
+pub const LOAD_SAMPLE_MS: u64 = 5_000;
+/// Load samples that a node keeps for the charts of the admin page.
+pub const LOAD_SAMPLES_KEPT: usize = 180;
+/// Not enforced, and kept only because it is public. `WRITER_QUEUE_BYTES_MAX` bounds the writes that wait for the disk.
+pub const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Size of one synced write. The writer uses less on a slow disk.
+pub const COMMIT_ROUND_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Records in one replication message.
+pub const RECORDS_MESSAGE_MAX: usize = 4_096;
+/// Size of one replication message. A larger record is sent alone.
+pub const RECORDS_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
+/// Size of the unacknowledged records that were read from the store for copies that catch up. The streams of a data
+/// thread to one node share this limit.
+pub const CATCH_UP_BYTES: u64 = 8 * 1024 * 1024;
+/// The smallest share of a stream in `CATCH_UP_BYTES`, and about what a copy gets before its first acknowledgement.
+pub const CATCH_UP_STEP_BYTES: usize = 64 * 1024;
+/// Size of the objects that a scrub compares in one page.
+pub const SCRUB_PAGE_BYTES: usize = 64 * 1024;
+/// Size of the objects in one message of a full copy.
+pub const COPY_CHUNK_BYTES_MAX: usize = 1024 * 1024;
+/// Size of an update that a node reads once for all subscribers. A larger update is read for each of them.
+pub const SHARED_UPDATE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Size of one part of a large published file.
+pub const LARGE_FILE_PART_BYTES: usize = 1024 * 1024;
+/// Subscribers' messages that a node forwards in one call of `Distribution.Tell`. More are refused with `TOO_LARGE`.
+pub const WORDS_PER_CALL_MAX: usize = 1_000;
+/// Records that a copy has to be behind to get a delta.
+pub const DELTA_RECORDS_MIN: u64 = 10_000;
+/// Size of a delta, and of the memory needed to make it. Beyond that, the copy gets the records instead.
+pub const DELTA_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Size of a received delta, plus the records that arrive meanwhile. Beyond that, the copy gets the records instead.
+pub const DELTA_STAGED_BYTES_MAX: usize = 2 * DELTA_BYTES_MAX;
+/// Size of the log that is read in one step for a delta.
+pub const DELTA_READ_BYTES: usize = 256 * 1024;
+/// Objects or dedup entries in one step or message of a delta.
+pub const DELTA_ITEMS_PER_STEP: usize = 1_000;
+/// Deltas that a node prepares at the same time, but at least one for each data thread. Other copies retry.
+pub const DELTA_SCANS_MAX: usize = 16;
+
+/// The name of `DELTA_SCANS_MAX` in release 558b942.
 #[doc(hidden)]
 pub use self::DELTA_SCANS_MAX as DELTA_WALKS_MAX;
 

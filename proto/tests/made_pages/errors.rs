@@ -84,11 +84,11 @@ fn grpc(code: Code) -> &'static str {
 
 fn client(advice: Advice) -> &'static str {
     match advice {
-        Advice::Stop => "stops",
-        Advice::Follow => "follows",
-        Advice::TryElsewhere => "tries elsewhere",
-        Advice::TellUnknown => "tells the caller",
-        Advice::NewClientId => "makes a new client id",
+        Advice::Stop => "returns the error without retrying",
+        Advice::Follow => "retries at the primary or leader",
+        Advice::TryElsewhere => "retries at another server, or later at the same one",
+        Advice::TellUnknown => "reports that the outcome is unknown",
+        Advice::NewClientId => "switches to a new client id",
     }
 }
 

@@ -1,77 +1,120 @@
 //! Generates each table of `docs/limits.md` from the constants in the section of `limits.rs` that has the same title.
+//! The text before and after a table is not generated.
 
+use crate::units::readable;
 use crate::{comment, compare};
 use std::collections::BTreeMap;
 
 const CODE: &str = include_str!("../../src/limits.rs");
-const HEAD: &str = "\n| limit | value | of |\n|---|---|---|\n";
+const PAGE: &str = include_str!("../../../docs/limits.md");
+/// The section of `limits.rs` that the page leaves out.
+const INTERNAL: &str = "Internal tuning";
+/// The page's first table, which repeats the limits that users meet first.
+const COMMON_TITLE: &str = "The ten most common limits";
+const COMMON: [&str; 10] = [
+    "KEY_BYTES_MAX",
+    "VALUE_BYTES_MAX",
+    "REQUEST_BYTES_MAX",
+    "OPS_PER_REQUEST_MAX",
+    "KEYS_PER_READ_MAX",
+    "COMPONENTS_PER_OBJECT_MAX",
+    "COMPUTED_OBJECTS_MAX",
+    "DEDUP_AGE_MS",
+    "DEADLINE_MS_DEFAULT",
+    "SHARDS_PER_NAMESPACE_MAX",
+];
 
-/// The rows of each section.
-fn tables() -> BTreeMap<&'static str, String> {
-    let mut tables = BTreeMap::new();
-    let mut values = BTreeMap::new();
-    for section in CODE.split("\n// ---- ").skip(1) {
-        let (title, lines) = section.split_once('\n').expect("constants follow");
-        let mut rows = String::new();
-        let mut doc_lines = Vec::new();
-        for line in lines.lines() {
-            if let Some(more) = comment(line) {
-                doc_lines.push(more);
-            } else if let Some(constant) = line.strip_prefix("pub const ") {
-                let (name, rest) = constant.split_once(": ").expect("a type");
-                let (_, value) = rest.split_once(" = ").expect("a value on the same line");
-                let value = format_value(value.trim_end_matches(';'), &values);
-                rows += &format!(
-                    "| `{name}` | {value} | {} |\n",
-                    to_cell(&doc_lines.join(" "))
-                );
-                values.insert(name, value);
-                doc_lines.clear();
-            } else {
-                doc_lines.clear();
-            }
+struct Limit {
+    section: &'static str,
+    name: &'static str,
+    expression: &'static str,
+    comment: String,
+}
+
+impl Limit {
+    /// Evaluates the expression, which is a product of numbers and other limits.
+    fn value(&self, all: &[Limit]) -> u64 {
+        let factor = |text: &str| {
+            let number = text.replace('_', "").parse::<u64>();
+            number.unwrap_or_else(|_| find(all, text).value(all))
+        };
+        self.expression.split(" * ").map(factor).product()
+    }
+
+    /// Returns the table cells with the description, the value and the effect of exceeding the limit.
+    fn cells(&self, all: &[Limit]) -> String {
+        let parts = self.comment.split_once(". If exceeded: ");
+        let (what, effect) =
+            parts.unwrap_or_else(|| panic!("the comment of {} lacks 'If exceeded:'", self.name));
+        let value = readable(self.name, self.value(all));
+        format!("| {what} | {value} | {} |", effect.trim_end_matches('.'))
+    }
+}
+
+fn find<'a>(all: &'a [Limit], name: &str) -> &'a Limit {
+    let limit = all.iter().find(|limit| limit.name == name);
+    limit.unwrap_or_else(|| panic!("{name} is not a limit"))
+}
+
+fn limits() -> Vec<Limit> {
+    let mut limits = Vec::new();
+    let (mut section, mut doc_lines) = (None, Vec::new());
+    for line in CODE.lines() {
+        if let Some(text) = comment(line) {
+            doc_lines.push(text);
+            continue;
         }
-        tables.insert(title, rows);
+        section = line.strip_prefix("// ---- ").or(section);
+        if let Some(constant) = line.strip_prefix("pub const ") {
+            let (name, rest) = constant.split_once(": ").expect("a type");
+            let (_, value) = rest.split_once(" = ").expect("a value on the same line");
+            limits.push(Limit {
+                section: section.expect("each limit is in a section"),
+                name,
+                expression: value.trim_end_matches(';'),
+                comment: doc_lines.join(" "),
+            });
+        }
+        doc_lines.clear();
+    }
+    limits
+}
+
+/// Returns the tables by their titles.
+fn tables() -> BTreeMap<&'static str, String> {
+    let all = limits();
+    let rows = COMMON.map(|name| find(&all, name).cells(&all)).join("\n");
+    let common = format!("| limit | value | if exceeded |\n|---|---|---|\n{rows}\n");
+    let mut tables = BTreeMap::from([(COMMON_TITLE, common)]);
+    let head = || "| limit | value | if exceeded | name |\n|---|---|---|---|\n".to_string();
+    for limit in all.iter().filter(|limit| limit.section != INTERNAL) {
+        let table = tables.entry(limit.section).or_insert_with(head);
+        *table += &format!("{} `{}` |\n", limit.cells(&all), limit.name);
     }
     tables
 }
 
-/// Formats a value, and expands other limits in a product such as `2 * OTHER_LIMIT`.
-fn format_value(value: &str, known: &BTreeMap<&str, String>) -> String {
-    let factors = value.split(" * ").map(|factor| match known.get(factor) {
-        Some(value) => value.clone(),
-        None => factor.replace('_', ""),
-    });
-    factors.collect::<Vec<_>>().join(" * ")
-}
-
-/// Converts a comment to a table cell, which has no initial capital and no final period.
-fn to_cell(comment_text: &str) -> String {
-    let comment_text = comment_text.trim_end_matches('.');
-    let (first, rest) = comment_text
-        .split_at_checked(1)
-        .expect("a limit has a comment");
-    match rest.starts_with(|next: char| next.is_lowercase() || next == ' ') {
-        true => first.to_lowercase() + rest,
-        false => comment_text.to_string(),
-    }
+fn replace_table(section: &str, table: &str) -> String {
+    let (before, rest) = section.split_once("\n|").expect("the section has a table");
+    let after = rest.find("\n\n").map_or("", |end| &rest[end + 1..]);
+    format!("{before}\n{table}{after}")
 }
 
 #[test]
-fn the_page_has_all_limits() {
+fn the_tables_match_the_constants() {
     let tables = tables();
-    let rows: usize = tables.values().map(|rows| rows.lines().count()).sum();
-    assert_eq!(rows, CODE.matches("\npub const ").count());
     compare("limits.md", |heading, below| match tables.get(heading) {
-        Some(rows) => format!("{HEAD}{rows}"),
+        Some(table) => replace_table(below, table),
         None => below.to_string(),
     });
 }
 
 #[test]
-fn each_section_of_the_code_is_on_the_page() {
-    let page = include_str!("../../../docs/limits.md");
+fn each_table_is_on_the_page_and_the_common_limits_come_first() {
+    let titles = PAGE.lines().filter_map(|line| line.strip_prefix("### "));
+    let titles: Vec<_> = titles.collect();
+    assert_eq!(titles[0], COMMON_TITLE);
     for title in tables().keys() {
-        assert!(page.contains(&format!("\n### {title}\n{HEAD}")), "{title}");
+        assert!(titles.contains(title), "the page lacks ### {title}");
     }
 }

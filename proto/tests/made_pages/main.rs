@@ -7,6 +7,7 @@
 
 mod errors;
 mod limits;
+mod units;
 
 use std::fs;
 use std::path::Path;
