@@ -12,5 +12,5 @@ static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
     understudy_cli::set_release_hook(allocator::release);
-    understudy_cli::main()
+    understudy_cli::main(env!("BUILT_FROM_COMMIT"))
 }

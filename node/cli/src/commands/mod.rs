@@ -86,9 +86,9 @@ use std::io::Write;
 use std::process::ExitCode;
 use understudy_runtime::config::{ManagerConfig, NodeConfig};
 
-/// A replicated key-value store for data that must not get lost and changes that must not run twice.
+/// A replicated key-value store for data that must not get lost silently and changes that must not run twice.
 ///
-/// Commands for clients ask http://127.0.0.1:7420, unless --endpoints or UNDERSTUDY_ENDPOINTS names other servers.
+/// Client commands connect to http://127.0.0.1:7420, unless --endpoints or UNDERSTUDY_ENDPOINTS names other servers.
 /// Exit status: 0 done, 1 failed, 2 wrong usage, 3 not found, 4 a condition was not met, 5 unavailable,
 /// 6 outcome unknown (repeat with the same --request-id). Servers: 3 = the data directory is unusable.
 #[derive(Debug, Parser)]
@@ -191,9 +191,10 @@ enum Verb {
     Gen(man::Args),
 }
 
-/// Parses the arguments, runs the command and reports errors.
-pub fn main() -> ExitCode {
-    let matches = path_args::expanding_home(command()).get_matches();
+/// Parses the arguments, runs the command and reports errors. `commit` is shown by `--version`.
+pub fn main(commit: &str) -> ExitCode {
+    let command = command().long_version(version::long_version(commit));
+    let matches = path_args::expanding_home(command).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if let Some(status) = first_process::run_as_init() {
         return ExitCode::from(status);

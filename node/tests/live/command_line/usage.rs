@@ -89,6 +89,18 @@ fn wrong_usage_is_status_2_and_help_is_0() {
 }
 
 #[test]
+fn the_version_names_the_commit_and_the_storage_format() {
+    let printed = |flag| String::from_utf8(run(&[flag]).stdout).unwrap();
+    let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("BUILT_FROM_COMMIT"));
+    let format = understudy_protocol::features::FeatureLevel::KNOWN.0;
+    assert_eq!(printed("-V"), format!("understudy {version}\n"));
+    assert_eq!(
+        printed("--version"),
+        format!("understudy {version} (commit {commit}, storage format {format})\n")
+    );
+}
+
+#[test]
 fn non_utf8_arguments_are_refused() {
     use std::os::unix::ffi::OsStrExt;
     let mut command = understudy(&["get"]);
