@@ -20,7 +20,7 @@ pub enum AttemptError {
     Lost(String),
 }
 
-/// The name in the first release.
+/// The name in release 558b942.
 #[doc(hidden)]
 pub use self::AttemptError as Trouble;
 

@@ -90,7 +90,7 @@ pub use understudy_proto::{
     ClientId, ClusterId, LogPosition, RequestId, Sequence, SubscriberId, v1,
 };
 
-/// Aliases for names of the first release.
+/// Aliases for names of release 558b942.
 #[doc(hidden)]
 pub use {error::Trouble, understudy_proto::Pair};
 

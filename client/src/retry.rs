@@ -244,7 +244,7 @@ impl RetryPolicy {
         }
     }
 
-    /// The name of [`RetryPolicy::on_error`] in the first release.
+    /// The name of [`RetryPolicy::on_error`] in release 558b942.
     #[doc(hidden)]
     pub fn on_trouble(
         &mut self,
@@ -401,7 +401,7 @@ impl RetryPolicy {
     }
 }
 
-/// Names of the first release.
+/// Names of release 558b942.
 #[doc(hidden)]
 pub use self::{Attempts as Ledger, RetryPolicy as Walk};
 #[doc(hidden)]

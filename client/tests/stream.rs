@@ -117,7 +117,7 @@ fn found(bytes: usize) -> stream_answer::Kind {
     })
 }
 
-/// Servers of the first release put all pending responses into one message.
+/// Servers of release 558b942 put all pending responses into one message.
 #[tokio::test]
 async fn oversized_batch_of_responses_is_accepted() {
     let server = Fake::start().await;

@@ -30,7 +30,7 @@ pub(super) async fn execute_stream(
     channel: Channel,
     batches: impl Stream<Item = Batch> + Send + 'static,
 ) -> Result<Streaming<Bytes>, Status> {
-    // Servers of the first release put all waiting responses into one message, however large it gets.
+    // Servers of release 558b942 put all waiting responses into one message, however large it gets.
     let mut grpc = Grpc::new(channel)
         .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(PUBLIC_MESSAGE_BYTES_MAX);

@@ -1,7 +1,7 @@
-//! The release that each member runs. In some worlds, some members begin with the first release and come back with the
+//! The release that each member runs. In some worlds, some members begin with release 558b942 and come back with the
 //! current one after a restart, so the feature level rises during the run, or never.
 //!
-//! In worlds without `Releases`, no member reports its feature level, and all behave as in the first release.
+//! In worlds without `Releases`, no member reports its feature level, and all behave as in release 558b942.
 
 use crate::dice::{Purpose, SeededRng};
 use understudy_protocol::features::FeatureLevel;
@@ -12,13 +12,13 @@ const FIRST_MANAGER: usize = 32;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Releases {
-    /// A bit for each member that begins with the first release.
+    /// A bit for each member that begins with release 558b942.
     old: u64,
 }
 
 impl Releases {
     /// Returns `Some` for `VERSIONS_PERMILLE` of the worlds. In those, none, a quarter or half of the members begin
-    /// with the first release.
+    /// with release 558b942.
     pub fn draw(seed: u64) -> Option<Releases> {
         let mut rng = SeededRng::new(seed, Purpose::Versions, 0);
         let enabled = rng.permille(VERSIONS_PERMILLE);

@@ -190,7 +190,7 @@ impl World {
         words.iter().all(|word| self.to_string().contains(word))
     }
 
-    /// Returns whether a situation depends on rules that the first release lacks.
+    /// Returns whether a situation depends on rules that release 558b942 lacks.
     pub fn needs_new_release(&self) -> bool {
         let given_up = |lasting: &Lasting| lasting.how == Brokenness::GivenUp;
         let given_up = self.lasting.as_ref().is_some_and(given_up);

@@ -1,4 +1,4 @@
-//! The features added since the first release, and the cluster feature level that enables each.
+//! The features added since release 558b942, and the cluster feature level that enables each.
 //!
 //! A member (a manager or a data node) can read everything that its version supports. It never writes, sends or
 //! proposes anything above the cluster's level, because another member may not support it. The leader raises the level
@@ -23,7 +23,7 @@ macro_rules! features {
 // Each level has one name, starting at 1. Add new ones at the end. Other features of the same release are constants
 // below.
 features! {
-    /// The first release, whose members report no level.
+    /// Release 558b942, whose members report no level.
     Released,
     /// Members report the level that they support, and the cluster has a level.
     Levels,
@@ -99,7 +99,7 @@ impl FeatureLevel {
         self >= feature.level()
     }
 
-    /// Returns whether this is the first release's level. That level is omitted when stored or sent, so the encoding
+    /// Returns whether this is release 558b942's level. That level is omitted when stored or sent, so the encoding
     /// stays as released.
     pub fn is_released(&self) -> bool {
         *self == FeatureLevel::RELEASED

@@ -23,7 +23,7 @@
 //! | `seal n1 epoch=2` | seals the replica. Also `hand-over=n2 within=500`, or `grace=1000` (the ms for which the old primary may still have a lease) |
 //! | `delete n1 row=2` | allows the replica to be deleted, as of the second assignment, or by default the newest |
 //! | `clients n1 keep=16 age=5000` | sets how many outcomes are kept per client, and for how many ms. Also `ended=2` (client 2 ended), `revision=7` (of the client data), and the namespace settings `log-bytes=N`, `log-age=MS`, `cut-off=reapply`, `discard`, `hold` or `merge`, `expiry-paused=true`, `forward=components`, `operation` or `object` |
-//! | `level 2 n1 n2` | raises these nodes to feature level 2. Until then they act as the first release |
+//! | `level 2 n1 n2` | raises these nodes to feature level 2. Until then they act as release 558b942 |
 //! | `clock n1 behind=50 ahead=20` | sets the bounds within which n1 knows the managers' clock, which begins at 10000 ms. With `unknown=1`, n1 does not know it |
 //! | `pace n1 bytes=350000` | limits the bytes of full copies that n1 sends per second; 0 means unlimited |
 //! | `write n1 c1:5 if x absent; put x a` | submits request 5 of client 1. Options before the content: `copies=2`, `within=500`, `answered=4` (the floor). Operations: `put K V`, `delete K`, `set K NAME V`, `remove K NAME`, `add K N`, `add K NAME N`, `expire K MS` (0: never; also with `if-unset` after it), `append K V`, `get K`, `resolve c1:2@1.3` (the conflict about c1:2, whose record 1.3 was undone). Conditions: `if K absent`, `present`, `at 1.2` or `is V`, and `if conflict c1:2@1.3 at 2.5`. `a*300000` repeats the letter |

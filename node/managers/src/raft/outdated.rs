@@ -107,7 +107,7 @@ impl OutdatedCheck {
             leader: led,
         } = report.seen;
         let (result, own, unique) = self.member.view.with(|tables| {
-            // Managers of the first release allowed two leaders in one term.
+            // Managers of release 558b942 allowed two leaders in one term.
             let one_a_term = tables.may_use(Feature::Consent);
             (tables.freshness(newest), tables.version(), one_a_term)
         });

@@ -166,7 +166,7 @@ pub enum Command {
 
 impl Command {
     /// Returns the feature level that a manager needs to apply the command. Check [`super::Tables::may_use`] before
-    /// proposing a command that is newer than the first release: a manager that cannot apply it cannot apply any later
+    /// proposing a command that is newer than release 558b942: a manager that cannot apply it cannot apply any later
     /// entry either.
     pub fn required_level(&self) -> FeatureLevel {
         match self {

@@ -11,7 +11,7 @@ use super::state::Tables;
 use crate::features::{Feature, FeatureLevel};
 use understudy_proto::ids::Revision;
 
-/// The binding in which the operator caps the feature level. Managers of the first release keep bindings, but would
+/// The binding in which the operator caps the feature level. Managers of release 558b942 keep bindings, but would
 /// drop an unknown setting.
 pub const FEATURE_LEVEL_MAX: &str = "understudy/feature-level-max";
 

@@ -63,7 +63,7 @@ pub struct Registration {
     #[serde(default)]
     pub agent: String,
     /// True if part of the store is unreadable. This field and the following ones are omitted at their defaults, so
-    /// that the command keeps the fingerprint that managers of the first release compute.
+    /// that the command keeps the fingerprint that managers of release 558b942 compute.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub store_damaged: bool,
     /// The highest feature level that the process supports.

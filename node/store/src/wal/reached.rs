@@ -161,7 +161,7 @@ mod tests {
         bytes[3] ^= 1;
         fs::write(&path, &bytes).unwrap();
         assert_eq!(noted(), Some(70), "the last one that was synced");
-        // The format of the first release.
+        // The format of release 558b942.
         fs::write(&path, encode(78)).unwrap();
         assert_eq!(noted(), Some(78));
         fs::write(&path, [1; 12]).unwrap();

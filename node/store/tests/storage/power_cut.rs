@@ -274,7 +274,7 @@ fn loss_of_synced_data_is_always_corruption() {
     }
 }
 
-/// Managers of the first release synced writes in groups, with no marks and no `REACHED` file.
+/// Managers of release 558b942 synced writes in groups, with no marks and no `REACHED` file.
 #[test]
 fn a_store_without_a_note_may_end_in_unmarked_writes_that_were_not_synced() {
     for seed in 0..50 {

@@ -16,7 +16,7 @@ use understudy_proto::{ClientId, RequestId, Revision, Sequence};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::{Command, Envelope};
 
-/// A mock of manager 2 of the first release that waits to be added. Its greeting has no feature level.
+/// A mock of manager 2 of release 558b942 that waits to be added. Its greeting has no feature level.
 struct OlderManager;
 
 #[tonic::async_trait]

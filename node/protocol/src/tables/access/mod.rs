@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::Revision;
 
 /// The binding that turns access control on as soon as all members support it. The founding manager sets it if all
-/// connections need a certificate. A setting would not work, because managers of the first release drop unknown
+/// connections need a certificate. A setting would not work, because managers of release 558b942 drop unknown
 /// settings. Clients cannot bind this name, and a leader that also accepts plain text unbinds it before access control
 /// can start.
 pub const GRANTS_FROM_FOUNDING: &str = "understudy/grants-from-founding";

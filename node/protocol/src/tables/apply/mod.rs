@@ -202,7 +202,7 @@ impl Changes {
 
 fn fingerprint(command: &Command) -> u64 {
     let bytes = match command {
-        // Managers of the first release do not see these fields, and must compute the same fingerprint to recognize a
+        // Managers of release 558b942 do not see these fields, and must compute the same fingerprint to recognize a
         // retry.
         Command::RegisterNode(registration) => {
             rmp_serde::to_vec(&Command::RegisterNode(Registration {
@@ -291,7 +291,7 @@ mod tests {
     use std::collections::BTreeMap;
     use understudy_proto::ids::StoreId;
 
-    /// The command as it was in the first release.
+    /// The command as it was in release 558b942.
     #[derive(Serialize)]
     enum First {
         RegisterNode(Process),

@@ -2,7 +2,7 @@
 //!
 //! A revision alone is not enough: after a recovery, two groups of managers may continue from the same tables. So each
 //! recovery has an increasing number, and tables of a later recovery are newer regardless of their revision. The number
-//! is stored in a binding, because managers of the first release keep bindings but would drop an unknown setting.
+//! is stored in a binding, because managers of release 558b942 keep bindings but would drop an unknown setting.
 
 use super::{Inventory, UNKNOWN_MARGIN};
 use crate::tables::bindings::Binding;

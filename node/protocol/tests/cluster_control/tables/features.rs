@@ -110,7 +110,7 @@ fn an_older_program_reads_the_tables_until_the_level_rises() {
     assert_eq!(Tables::decode(&harness.tables.encode()), Ok(harness.tables));
 }
 
-/// A manager of the first release forwards a registration without the fields that it does not know.
+/// A manager of release 558b942 forwards a registration without the fields that it does not know.
 #[test]
 fn repeated_registration_is_recognized_without_the_newer_fields() {
     let mut tables = Tables::default();

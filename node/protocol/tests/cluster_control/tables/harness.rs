@@ -24,7 +24,7 @@ impl Default for TablesHarness {
 }
 
 impl TablesHarness {
-    /// Tables at the feature level of the first release.
+    /// Tables at the feature level of release 558b942.
     pub fn with_older_members() -> TablesHarness {
         TablesHarness {
             tables: Tables::default(),
