@@ -52,6 +52,20 @@ for role in manager node agent; do
     ((status == 2)) || fail "the $role would start before a person set it up"
 done
 
+(
+    cd "$work"
+    timeout -k 5 120 "$program" dev --port-base 0 >dev.log 2>&1 &
+    cluster=$!
+    trap 'kill $cluster 2>/dev/null; wait' EXIT
+    until grep -qs '^ready' dev.log; do
+        kill -0 $cluster 2>/dev/null || fail "the installed program starts no cluster: $(cat dev.log)"
+        sleep 0.2
+    done
+    endpoint=$(awk '$1 == "node-1" { print $3; exit }' dev.log)
+    "$program" put apple baskets --endpoints "$endpoint" >/dev/null
+    [[ $("$program" get apple --endpoints "$endpoint") == *baskets* ]] || fail "the installed program does not return a written value"
+)
+
 if command -v systemd-analyze >/dev/null; then
     # Those that ours are ordered by. It only tells of an unknown key, and ends with 0.
     cp /usr/lib/systemd/system/*.{target,slice} "$root/usr/lib/systemd/system/"
