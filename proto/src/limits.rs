@@ -44,7 +44,7 @@ pub const COMPUTED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Total size of an etcd transaction's writes, plus the keys that it only reads.
 /// If exceeded: The request is refused with `TOO_LARGE`.
 pub const COMPUTED_CONTENT_BYTES_MAX: usize = 5 * 1024 * 1024;
-/// Size of the response to an etcd request that writes.
+/// Size of the response to an etcd request that writes, below feature level 15.
 /// If exceeded: The request is refused with `TOO_LARGE`.
 pub const COMPUTED_ANSWER_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Operations plus conditions in a request that resolves a [conflict](consistency.md#deciding-a-conflict).
