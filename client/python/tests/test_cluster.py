@@ -1,8 +1,10 @@
 """The API against a real cluster."""
 
 import asyncio
+import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -217,6 +219,19 @@ def test_the_readme_example(cluster):
     example, count = re.subn(r"Client\(\[.*?\]\)", f"Client({cluster.nodes})", example)
     assert count == 1
     assert python(example) == "b'hello'\nTrue 300\n"
+
+
+def test_the_examples_in_the_repository_readme(cluster):
+    readme = Path(os.environ.get("UNDERSTUDY_README") or Path(__file__).parents[3] / "README.md").read_text()
+    example = "".join(re.findall(r"```python\n(.*?)```", readme, re.DOTALL))
+    example, count = re.subn(r"Client\(\[.*?\]\)", f"Client({cluster.nodes})", example)
+    assert count == 1
+    assert python(example) == "False 500\nTrue 500\nb'alice'\n"
+
+    calls = re.findall(r"^curl localhost:\d+(.*)\n# (.*)", readme, re.MULTILINE)
+    for node, (arguments, shown) in zip(cluster.nodes[:2], calls, strict=True):
+        response = subprocess.check_output(shlex.split(f"curl --noproxy * {node}{arguments}"), timeout=60)
+        assert json.loads(shown).items() <= json.loads(response).items()
 
 
 def test_writes_and_a_follower_survive_a_killed_node(cluster, key):
