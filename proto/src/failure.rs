@@ -215,7 +215,7 @@ reasons! {
     /// - Applied: no or unknown
     /// - What to do: Retry the request at another server.
     Stopping = "STOPPING", Unavailable, TryElsewhere;
-    /// A queue is full, because the server or its disk is too slow for the load, or another [capacity
+    /// Either the server or its disk is too slow to keep up with its queued requests, or some [capacity
     /// limit](limits.md#all-limits) is reached. If the error has the metadata `bound`, only this client is refused,
     /// because it has reached a [per-client limit](limits.md#what-one-client-may-take).
     ///
