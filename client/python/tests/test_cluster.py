@@ -222,7 +222,7 @@ def test_the_readme_example(cluster):
 
 
 def test_the_examples_in_the_repository_readme(cluster):
-    readme = Path(os.environ.get("UNDERSTUDY_README") or Path(__file__).parents[3] / "README.md").read_text()
+    readme = Path(os.environ.get("REPOSITORY_README") or Path(__file__).parents[3] / "README.md").read_text()
     example = "".join(re.findall(r"```python\n(.*?)```", readme, re.DOTALL))
     example, count = re.subn(r"Client\(\[.*?\]\)", f"Client({cluster.nodes})", example)
     assert count == 1
