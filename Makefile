@@ -3,7 +3,7 @@
 # A shell that was opened before Rust was installed does not have cargo in its PATH.
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: test build demo setup fmt alerts clippy unit doc instructions processes fuzz mutants black_box upgrade package live libraries conformance shop stubs released counts check-counts bench-peers
+.PHONY: test build demo setup fmt alerts clippy unit doc instructions processes fuzz mutants black_box upgrade package live slow libraries conformance shop stubs released counts check-counts bench-peers
 
 test:
 	@bash .ci/run
@@ -24,7 +24,7 @@ demo: build
 setup:
 	@bash .ci/setup
 
-fmt alerts clippy unit doc instructions processes fuzz mutants black_box upgrade package live libraries conformance shop stubs released:
+fmt alerts clippy unit doc instructions processes fuzz mutants black_box upgrade package live slow libraries conformance shop stubs released:
 	@bash .ci/run $@
 
 # Tests the image, the Compose file and the manifests, outside the gate. Example: make kubernetes BINARY=target/release/understudy

@@ -180,7 +180,7 @@ fn the_fixed_server_holds_behind_a_start_script() {
 }
 
 #[test]
-#[ignore = "starts real processes; `make live` runs it"]
+#[ignore = "starts real processes; `make slow` runs it"]
 fn only_a_violation_in_the_history_is_the_expected_one() {
     let crash = "        if request[:2] == ['put', 40]: os._exit(1)\n        with lock:";
     let typo = "    if line.endswith(':40}\\n'): response = {'typ': 'ok'}\n    print(";
@@ -212,7 +212,7 @@ fn only_a_violation_in_the_history_is_the_expected_one() {
 }
 
 #[test]
-#[ignore = "starts real processes; `make live` runs it"]
+#[ignore = "starts real processes; `make slow` runs it"]
 fn commands_get_their_variables_and_the_run_can_be_repeated() {
     let example = Example::new()
         .edit(
@@ -244,7 +244,7 @@ fn commands_get_their_variables_and_the_run_can_be_repeated() {
 }
 
 #[test]
-#[ignore = "starts real processes; `make live` runs it"]
+#[ignore = "starts real processes; `make slow` runs it"]
 fn a_fault_waits_for_a_slow_restart_and_for_a_client_that_never_reconnects() {
     let disconnect =
         "    if response.get('error', '').startswith('[Errno'): PORT = '0'\n    print(";
@@ -270,7 +270,7 @@ fn a_fault_waits_for_a_slow_restart_and_for_a_client_that_never_reconnects() {
 }
 
 #[test]
-#[ignore = "starts real processes; `make live` runs it"]
+#[ignore = "starts real processes; `make slow` runs it"]
 fn the_final_reads_reach_every_server() {
     // The servers do not replicate, and all writes go to the first one.
     let own_server = "int(os.environ['INDEX']) if command == ('all',) else 0";
@@ -287,7 +287,7 @@ fn the_final_reads_reach_every_server() {
 }
 
 #[test]
-#[ignore = "starts real processes; `make live` runs it"]
+#[ignore = "starts real processes; `make slow` runs it"]
 fn a_lost_append_is_a_violation_at_a_level_that_allows_stale_reads() {
     let drop_some = "steps, {} if len(steps) == 1 and steps[0][2] in range(10, 50) else changes";
     concurrently(
@@ -304,7 +304,7 @@ fn a_lost_append_is_a_violation_at_a_level_that_allows_stale_reads() {
 }
 
 #[test]
-#[ignore = "starts real processes; `make live` runs it"]
+#[ignore = "starts real processes; `make slow` runs it"]
 fn an_interrupted_run_keeps_the_logs() {
     let script = "echo started; kill $HARNESS; sleep 60";
     let example = Example::new().edit("system.toml", "python3 server.py", script);

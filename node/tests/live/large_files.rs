@@ -128,7 +128,7 @@ fn length(path: &Path) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts real processes; `make live` runs it"]
+#[ignore = "starts real processes; `make slow` runs it"]
 async fn large_file_arrives_intact_although_processes_are_killed() {
     let flags = [
         "--storage-cache-bytes",

@@ -209,7 +209,7 @@ async fn changes_are_followed_and_a_trimmed_log_is_reported() {
 }
 
 #[test]
-#[ignore = "starts real processes; `make live` runs it"]
+#[ignore = "starts real processes; `make slow` runs it"]
 fn the_bench_and_the_demo_print_documents() {
     let dir = tempfile::tempdir().unwrap();
     let page = dir.path().join("page.html");

@@ -30,7 +30,7 @@ fn start_etcd(dir: &Path) -> Option<(Child, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts real processes; `make live` runs it"]
+#[ignore = "starts real processes; `make slow` runs it"]
 async fn an_etcd_is_copied_over_tls_and_with_a_password() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

@@ -41,7 +41,7 @@ async fn assert_equal(source: &mut Store, target: &mut Store) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts real processes; `make live` runs it"]
+#[ignore = "starts real processes; `make slow` runs it"]
 async fn copy_survives_a_broken_connection_a_compaction_and_a_restart() {
     let (mut source, mut target) = tokio::join!(Store::start(), Store::start());
     let revision = fill(&mut source).await;
@@ -105,7 +105,7 @@ async fn copy_survives_a_broken_connection_a_compaction_and_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts real processes; `make live` runs it"]
+#[ignore = "starts real processes; `make slow` runs it"]
 async fn copied_lease_lives_as_long_as_at_the_source() {
     let (mut source, mut target) = tokio::join!(Store::start(), Store::start());
     source.grant(1, 4).await;
@@ -155,7 +155,7 @@ async fn copied_lease_lives_as_long_as_at_the_source() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts real processes; `make live` runs it"]
+#[ignore = "starts real processes; `make slow` runs it"]
 async fn seventy_megabytes_of_the_largest_values_are_copied() {
     let (mut source, mut target) = tokio::join!(Store::start(), Store::start());
     let put = |key: u8| PutRequest {
@@ -189,7 +189,7 @@ async fn until_ended(store: &mut Store, lease: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts real processes; `make live` runs it"]
+#[ignore = "starts real processes; `make slow` runs it"]
 async fn copy_does_not_overwrite_foreign_keys() {
     let (mut source, mut target) = tokio::join!(Store::start(), Store::start());
     let (from, to) = (source.address.clone(), target.endpoints());
