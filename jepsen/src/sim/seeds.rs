@@ -116,6 +116,22 @@ impl Summary {
         ))
     }
 
+    /// Like [`Summary::coverage_gap`], but requires no expired objects, merged orphans or changes of mode.
+    #[deprecated(note = "use `coverage_gap`, which checks more situations")]
+    pub fn too_few(&self) -> Option<String> {
+        let summary = Summary {
+            seeds: self.seeds,
+            statistics: Statistics {
+                expired: u64::MAX,
+                merged: u64::MAX,
+                mode_changes: u64::MAX,
+                ..self.statistics
+            },
+            ..Summary::default()
+        };
+        summary.coverage_gap()
+    }
+
     fn add(&mut self, seed: u64, future: Option<Future>, report: &SeedReport) {
         self.seeds += 1;
         if future.is_none() {
@@ -227,4 +243,34 @@ fn run_once_or_twice(seed: u64, future: Option<Future>, options: Options) -> See
         }
     }
     report
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[expect(deprecated)]
+    fn too_few_requires_only_its_four_situations() {
+        let mut summary = Summary {
+            seeds: 100,
+            statistics: Statistics {
+                deltas: 25,
+                broken: 6,
+                never: 6,
+                consented: 50,
+                ..Statistics::default()
+            },
+            ..Summary::default()
+        };
+        assert_eq!(summary.too_few(), None);
+        assert!(summary.coverage_gap().is_some());
+        summary.statistics.deltas = 3;
+        assert_eq!(
+            summary.too_few().as_deref(),
+            Some("only 3 deltas in 100 seeds: the worlds lead to too few")
+        );
+        summary.seeds = 99;
+        assert_eq!(summary.too_few(), None);
+    }
 }

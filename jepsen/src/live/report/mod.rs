@@ -67,6 +67,24 @@ pub fn publish(
     }
 }
 
+/// Prints the observations and the verdict with all of its reasons. Unlike [`publish`], it writes no file.
+#[deprecated(note = "use `publish`, which also writes results.json and report.html")]
+pub fn print(
+    description: &RunDescription,
+    result: &RunResult,
+    conclusion: &Conclusion,
+    store: &Path,
+) {
+    print_observations(description, result, store);
+    let expectation = result.expectation().name();
+    say!("verdict: {} ({expectation})", conclusion.name());
+    for reason in conclusion.reasons() {
+        say!("  {reason}");
+    }
+    say!("store: {}", store.display());
+    say!("repeat: {}", description.repeat);
+}
+
 /// Returns whether the file was written. A full disk must not change the verdict.
 fn save(path: &Path, text: &str) -> bool {
     std::fs::write(path, text)

@@ -90,3 +90,33 @@ fn a_run_without_a_history_has_a_page() {
     assert_eq!(results["exit_code"], 4);
     assert!(page.contains("its log"));
 }
+
+/// The test harness does not capture `say!`, so the test runs itself in a child process, which prints.
+#[test]
+#[expect(deprecated)]
+fn print_shows_the_verdict_and_writes_no_file() {
+    const STORE: &str = "REPORT_TEST_STORE";
+    if let Some(store) = std::env::var_os(STORE) {
+        let description = RunDescription {
+            repeat: "the command".to_string(),
+            ..RunDescription::default()
+        };
+        let result = lossy_run(store.as_ref(), Expectation::Holds);
+        let conclusion = Conclusion::Violated(vec!["set-full: lost".to_string()]);
+        return print(&description, &result, &conclusion, store.as_ref());
+    }
+    let store = tempfile::tempdir().unwrap();
+    let child = std::process::Command::new(std::env::current_exe().unwrap())
+        .arg("print_shows_the_verdict_and_writes_no_file")
+        .env(STORE, store.path())
+        .output();
+    let printed = String::from_utf8(child.unwrap().stdout).unwrap();
+    let end = format!(
+        "verdict: violation ({})\n  set-full: lost\nstore: {}\nrepeat: the command\n",
+        Expectation::Holds.name(),
+        store.path().display()
+    );
+    assert!(printed.contains("VIOLATED, 29 lost"), "{printed}");
+    assert!(printed.contains(&end), "{printed}");
+    assert!(!store.path().join(RESULTS).exists() && !store.path().join(PAGE).exists());
+}
