@@ -89,6 +89,13 @@ impl FeatureLevel {
     pub const RELEASED: FeatureLevel = Feature::Released.level();
     /// The highest level that this version supports.
     pub const KNOWN: FeatureLevel = FeatureLevel(Feature::ALL.len() as u32);
+    /// The level of each release, oldest first. The scenario tests and the simulator start from each of them.
+    pub const OF_RELEASES: &[FeatureLevel] = &[
+        FeatureLevel(1),
+        FeatureLevel(8),
+        FeatureLevel(10),
+        FeatureLevel(15),
+    ];
 
     /// Decodes a level from a message. Senders that report no level send 0.
     pub fn from_wire(level: u32) -> FeatureLevel {

@@ -25,10 +25,11 @@ pub struct History {
     pub time_ms: u64,
     /// The client of the next requests. All requests share one sequence counter.
     pub client: ClientId,
+    /// The format of the next records.
+    pub format: Format,
     position: LogPosition,
     checksum: u64,
     requests: u64,
-    format: Format,
 }
 
 impl History {
