@@ -4,6 +4,8 @@
 //! Each file is one test. The replicas are the real ones, on the in-memory store. This harness only schedules inputs
 //! and records effects. When a scenario fails, lines with `-` are in the file, and lines with `+` happened instead.
 //!
+//! A transcript shows the current feature level. The test also replays it at the level of each earlier release.
+//!
 //! To add a scenario, create a file with a comment and commands, and add its name below. Then run the following
 //! command, which writes the actual behaviour into the files. Use it after a protocol change too, and review the result
 //! before you keep it.
@@ -23,13 +25,14 @@
 //! | `seal n1 epoch=2` | seals the replica. Also `hand-over=n2 within=500`, or `grace=1000` (the ms for which the old primary may still have a lease) |
 //! | `delete n1 row=2` | allows the replica to be deleted, as of the second assignment, or by default the newest |
 //! | `clients n1 keep=16 age=5000` | sets how many outcomes are kept per client, and for how many ms. Also `ended=2` (client 2 ended), `revision=7` (of the client data), and the namespace settings `log-bytes=N`, `log-age=MS`, `cut-off=reapply`, `discard`, `hold` or `merge`, `expiry-paused=true`, `forward=components`, `operation` or `object` |
-//! | `level 2 n1 n2` | raises these nodes to feature level 2. Until then they act as release 558b942 |
+//! | `level 2 n1 n2` | raises these nodes to feature level 2, in a scenario that began lower, such as with `cluster level=1 n1 n2` |
+//! | `needs-level 8` | declares that the scenario uses a feature of level 8, so it is not replayed below that level |
 //! | `clock n1 behind=50 ahead=20` | sets the bounds within which n1 knows the managers' clock, which begins at 10000 ms. With `unknown=1`, n1 does not know it |
 //! | `pace n1 bytes=350000` | limits the bytes of full copies that n1 sends per second; 0 means unlimited |
 //! | `write n1 c1:5 if x absent; put x a` | submits request 5 of client 1. Options before the content: `copies=2`, `within=500`, `answered=4` (the floor). Operations: `put K V`, `delete K`, `set K NAME V`, `remove K NAME`, `add K N`, `add K NAME N`, `expire K MS` (0: never; also with `if-unset` after it), `append K V`, `get K`, `resolve c1:2@1.3` (the conflict about c1:2, whose record 1.3 was undone). Conditions: `if K absent`, `present`, `at 1.2` or `is V`, and `if conflict c1:2@1.3 at 2.5`. `a*300000` repeats the letter |
 //! | `write n1 c1:5 call delete-prefix a/` | submits a request that n1 computes. Also `call rename OLD NEW` and `call fail`. The option `attempt=1` marks the first attempt |
 //! | `write n1 c1:5 fence` | fences request 5, so that it never runs |
-//! | `clients n1 distribution=1`, `level 8 n1` | lets n1 request consent from subscribers |
+//! | `clients n1 distribution=1` | lets n1 request consent from subscribers |
 //! | `write n1 c1:5 consent=5000 put x a` | submits a write that needs the subscribers' consent within 5000 ms. With `willing=5000`, one subscriber is enough |
 //! | `subscribe n1 s1 scope=a/,b/ keep=60000` | registers subscriber 1 with n1. Also `renew n1 s1 s2`, `leave n1 s1` |
 //! | `consent n1 s1 c1:5@1.4 refuses=REASON` | lets s1 decline the update c1:5 that record 1.4 opened, or accept it if there is no reason. `cancel n1 c1:5` cancels the update |
@@ -53,6 +56,7 @@
 mod scenarios {
     pub mod cast;
     pub mod command;
+    pub mod earlier_levels;
     pub mod machine;
     pub mod managers;
     pub mod network;
@@ -64,10 +68,10 @@ mod scenarios {
     pub mod world;
 }
 
-use scenarios::{script::Script, walk::Load, walk::Walk, world::World};
+use scenarios::{earlier_levels, script::Script, walk::Load, walk::Walk, world::World};
 use std::path::{Path, PathBuf};
 use understudy_proto::{LogPosition, NodeId};
-use understudy_protocol::features::Feature;
+use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::store::CopyProgress;
 
@@ -325,62 +329,6 @@ fn every_scenario_file_is_listed() {
     );
 }
 
-/// The scenarios run at the first feature level, which has no plain puts. With them, only the order of the changes in a
-/// batch may differ.
-#[test]
-fn plain_puts_change_no_scenario() {
-    let mut differences = Vec::new();
-    let excluded = [OVERWRITE_IN_A_BATCH, DEPEND_ON_RECORD_SIZES].concat();
-    for name in STORIES.iter().filter(|name| !excluded.contains(name)) {
-        let text = std::fs::read_to_string(path_of(name)).unwrap();
-        let mut world = World::new();
-        world.level = Feature::ShortRecords.level();
-        if !text.contains("level ") {
-            let difference = Script::parse(&text).unwrap().first_difference(&mut world);
-            differences.extend(difference.map(|it| format!("{name}: {it}")));
-        }
-    }
-    assert!(differences.is_empty(), "{}", differences.join("\n"));
-}
-
-/// The scenarios in which one batch writes an object twice. The general path omits the first write.
-const OVERWRITE_IN_A_BATCH: &[&str] = &[
-    "a_damaged_copy_that_is_deleted_is_sound_again",
-    "a_failover_in_the_middle_of_a_delta",
-    "a_request_is_worked_out_by_its_primary",
-    "a_secondary_takes_records_only_in_order",
-    "in_sync_answers_when_every_member_has_it",
-];
-
-/// The scenarios whose output depends on the size of a record, which is smaller at the level of plain puts.
-const DEPEND_ON_RECORD_SIZES: &[&str] = &[
-    "a_copy_is_completed_with_the_log_that_it_lacks",
-    "a_delta_leaves_a_candidate",
-    "a_delta_waits_for_the_slowest",
-    "a_full_copy_begins_where_a_copy_stands_that_is_nearly_a_secondary",
-    "a_full_copy_begins_where_the_slowest_stands",
-    "a_full_copy_without_a_chunk_ends_with_its_epoch",
-    "a_full_disk_does_not_stop_a_shard_for_good",
-    "a_full_disk_keeps_no_copy_from_being_complete",
-    "a_full_disk_takes_deletes",
-    "a_large_conflict_is_not_put_again",
-    "a_rebuilt_copy_keeps_its_orphans",
-    "a_secondary_leads_though_it_takes_a_full_copy",
-    "a_store_that_was_given_up_gives_back_all",
-    "an_old_copy_leads_though_it_takes_a_new_one",
-    "an_old_copy_leads_when_there_is_no_other",
-    "an_old_copy_on_a_full_disk_says_that_it_has_given_all",
-    "the_log_is_kept_as_its_namespace_says",
-    "the_log_is_trimmed_by_need_and_size",
-    "what_a_primary_holds_back_is_not_lost",
-    "what_a_trimmed_log_deleted_cannot_be_told",
-    "what_nothing_tells_of_is_a_conflict",
-    "who_has_everything_again_is_not_left_behind",
-    "who_took_a_full_copy_stays_a_secondary",
-    "who_was_not_heard_yet_has_what_was_before",
-    "who_was_not_heard_yet_is_waited_for",
-];
-
 /// Runs `text` as a scenario and returns the error, or `None` if it passes.
 fn error_of(text: &str) -> Option<String> {
     let path = Path::new("a_story.txt");
@@ -432,10 +380,12 @@ fn tell(name: &str) {
     let mut script =
         Script::parse(&text).unwrap_or_else(|failure| panic!("{}", with_path(failure)));
     let rewrite = std::env::var_os("UNDERSTUDY_REWRITE").is_some();
-    let result = script.run(&path, &mut World::new(), rewrite);
+    let mut world = World::new();
+    let result = script.run(&path, &mut world, rewrite);
     if rewrite && script.to_string() != text {
         std::fs::write(&path, script.to_string()).expect("the story can be rewritten");
     }
+    let result = result.and_then(|()| earlier_levels::replay(name, &script, world.level_min));
     result.unwrap_or_else(|failure| panic!("{}", with_path(failure)));
 }
 
@@ -457,25 +407,25 @@ const RARE_WALKS: [u64; 4] = [207, 541, 1590, 1612];
 
 #[test]
 fn what_failovers_cut_off_comes_back_on_random_walks() {
-    run_walks(Load::Plain);
+    run_walks(Load::Plain, FeatureLevel::KNOWN);
 }
 
 #[test]
-fn plain_puts_survive_random_walks() {
-    run_walks(Load::PlainPuts);
+fn writes_survive_random_walks_at_the_first_feature_level() {
+    run_walks(Load::Plain, FeatureLevel::RELEASED);
 }
 
 #[test]
 fn merged_and_expiring_writes_survive_random_walks() {
-    run_walks(Load::Carts);
+    run_walks(Load::Carts, FeatureLevel::KNOWN);
 }
 
-fn run_walks(load: Load) {
+fn run_walks(load: Load, level: FeatureLevel) {
     choose_mutant();
     let number = |name: &str| std::env::var(name).ok().and_then(|s| s.parse::<u64>().ok());
     let walks = (0..number("WALKS").unwrap_or(WALKS)).chain(RARE_WALKS);
     for seed in number("WALK").map_or(walks.collect(), |seed| vec![seed]) {
-        let mut walk = Walk::begin(seed, load).expect("it begins");
+        let mut walk = Walk::begin(seed, load, level).expect("it begins");
         let walked = walk.run(150);
         let story = || walk.commands.join("\n");
         assert_eq!(walked, Ok(()), "WALK={seed}, the story:\n{}", story());
@@ -492,7 +442,6 @@ fn a_new_primary_deletes_all_due_objects_and_no_others() {
         world.take_trace()
     };
     run("cluster n1 n2 n3");
-    run("level 12 n1 n2 n3");
     let write = |node: u32, client: u32, block: usize, ttl: &dyn Fn(usize) -> usize| {
         let keys = block * 100..(block + 1) * 100;
         let ops = keys.map(|key| format!("add k{key} 1; expire k{key} {}", ttl(key)));

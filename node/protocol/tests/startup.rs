@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use understudy_proto::limits::START_CHECK_BYTES_MAX;
 use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, ShardId, Version};
 use understudy_protocol::object::Object;
+use understudy_protocol::record::Format;
 use understudy_protocol::request::Op;
 use understudy_protocol::startup::{StartupFindings, Window, check};
 use understudy_protocol::store::{Batch, StoreChange, StoreError, Stored};
@@ -27,6 +28,7 @@ impl StoredReplica {
             store: MemoryStore::new(),
             batches: 0,
         };
+        copy.history.format = Format::Short;
         let start = copy.history.start_epoch();
         copy.write(start);
         copy
@@ -355,10 +357,12 @@ proptest! {
         requests in proptest::collection::vec(proptest::collection::vec(op(), 1..4), 1..10),
         back_to in 0..10usize,
         records_max in 1..12usize,
+        upgrade_at in 0..10usize,
     ) {
         let mut copy = StoredReplica::new();
         let mut times = vec![];
         for ops in requests {
+            copy.history.format = if times.len() < upgrade_at { Format::Whole } else { Format::Short };
             times.push(copy.history.objects.clone());
             copy.run(ops);
         }

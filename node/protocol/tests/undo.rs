@@ -97,7 +97,7 @@ fn set(state: &mut State, key: &Bytes, object: Option<Object>) {
 /// Returns the request's record as a replica receives it: encoded and decoded again.
 fn record(request: Request, pair: LogPosition, evaluated: Evaluated) -> Record {
     let record = Record {
-        format: Format::default(),
+        format: Format::Short,
         shard: ShardId(1),
         position: pair,
         previous: LogPosition::ZERO,
@@ -115,6 +115,11 @@ fn record(request: Request, pair: LogPosition, evaluated: Evaluated) -> Record {
             merged: None,
         })),
     };
+    let whole = Record {
+        format: Format::Whole,
+        ..record.clone()
+    };
+    assert_eq!(Record::decode(&whole.encode().bytes).unwrap().0, whole);
     let (decoded, _) = Record::decode(&record.encode().bytes).unwrap();
     assert_eq!(decoded, record);
     decoded

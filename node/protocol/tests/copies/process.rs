@@ -8,6 +8,7 @@ use understudy_proto::{
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::computed::BuiltIn;
 use understudy_protocol::copies::{Copies, Notice, StepOutput};
+use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::record::sent::SentRecord;
 use understudy_protocol::request::{Op, Request};
 use understudy_protocol::shard::Settings;
@@ -136,9 +137,11 @@ impl Process {
     }
 
     pub fn with(id: ProcessId, settings: Settings) -> Process {
+        let mut store = MemoryStore::new();
+        store.feature_level = FeatureLevel::KNOWN;
         Process {
             copies: Copies::new(id, settings),
-            store: MemoryStore::new(),
+            store,
             now: Instant(1_000_000),
             wall_ms: 0,
             is_short_of_memory: false,

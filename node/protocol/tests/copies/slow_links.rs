@@ -8,7 +8,6 @@ use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::assignment::{Assignment, InSyncSet};
 use understudy_protocol::control::message::AssignmentRequest;
 use understudy_protocol::copies::Notice;
-use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::request::Op;
 use understudy_protocol::shard::Settings;
 use understudy_protocol::shard::effect::Input;
@@ -69,8 +68,6 @@ impl TwoNodes {
         let [primary, copy] = [1, 2].map(|node| {
             let mut process = Process::with(process(node, 1), settings.clone());
             let delay = Duration::from_millis(round_trip_ms).scale(1, 2);
-            // At the first feature level, a record contains each value twice.
-            process.store.feature_level = FeatureLevel::KNOWN;
             process.link = Some(LimitedLink::new(mbit * MBIT, delay));
             process
         });

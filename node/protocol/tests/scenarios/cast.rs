@@ -12,6 +12,13 @@ use understudy_protocol::shard::effect::Input;
 use understudy_protocol::store::DiskSpace;
 use understudy_protocol::time::Duration;
 
+pub(super) fn feature_level(args: &mut Args) -> Parsed<FeatureLevel> {
+    let level = args
+        .next_number()?
+        .ok_or("a level, such as 2, is missing")?;
+    Ok(FeatureLevel(level as u32))
+}
+
 impl World {
     pub(super) fn copies(&mut self, args: &mut Args) -> Parsed<()> {
         if let Some(ms) = args.number_option("interval")? {
@@ -22,6 +29,9 @@ impl World {
         }
         if let Some(records) = args.number_option("delta")? {
             self.settings.delta_records_min = records;
+        }
+        if let Some(level) = args.number_option("level")? {
+            self.level = FeatureLevel(level);
         }
         for node in args.all_nodes()? {
             if self.machines.contains_key(&node) {
@@ -120,11 +130,9 @@ impl World {
     }
 
     pub(super) fn set_level(&mut self, args: &mut Args) -> Parsed<()> {
-        let level = args
-            .next_number()?
-            .ok_or("a level, such as 2, is missing")?;
+        let level = feature_level(args)?;
         for node in args.all_nodes()? {
-            self.machine_mut(node)?.store.feature_level = FeatureLevel(level as u32);
+            self.machine_mut(node)?.store.feature_level = level;
         }
         Ok(())
     }

@@ -79,7 +79,7 @@ impl Script {
             }
             result.map_err(|error| format!(":{line}: {text}\n{INDENT}{error}"))?;
             if command.expected != actual {
-                return Err(mismatch(path, command, &actual, world.violation()));
+                return Err(mismatch(command, &actual, world.violation()) + &rewrite_hint(path));
             }
             if let Some(violation) = world.violation() {
                 return Err(format!(":{line}: {text}\n{INDENT}{violation}"));
@@ -88,17 +88,12 @@ impl Script {
         Ok(())
     }
 
-    /// Runs the commands, and returns the first one whose output has other words than expected, in whatever order.
-    pub fn first_difference(&self, world: &mut World) -> Option<String> {
-        let words = |lines: &[String]| {
-            let words = lines.iter().flat_map(|line| line.split([' ', ',', ':']));
-            let mut words: Vec<String> = words
-                .filter(|it| !it.is_empty())
-                .map(String::from)
-                .collect();
-            words.sort_unstable();
-            words
-        };
+    /// Runs the commands, and returns the first one whose output differs from the file after `normalize`.
+    pub fn first_difference(
+        &self,
+        world: &mut World,
+        normalize: impl Fn(&[String]) -> Vec<String>,
+    ) -> Option<String> {
         self.parts.iter().find_map(|part| {
             let Part::Command(command) = part else {
                 return None;
@@ -107,8 +102,13 @@ impl Script {
             let actual = world.take_trace();
             let is_same = result.is_ok()
                 && world.violation().is_none()
-                && words(&actual) == words(&command.expected);
-            (!is_same).then(|| format!("line {}: {}: {actual:#?}", command.line, command.text))
+                && normalize(&actual) == normalize(&command.expected);
+            let problem = result
+                .as_ref()
+                .err()
+                .map(String::as_str)
+                .or(world.violation());
+            (!is_same).then(|| mismatch(command, &actual, problem))
         })
     }
 }
@@ -124,7 +124,7 @@ impl Drop for PanicLocation<'_> {
     }
 }
 
-fn mismatch(path: &Path, command: &Command, actual: &[String], violation: Option<&str>) -> String {
+fn mismatch(command: &Command, actual: &[String], violation: Option<&str>) -> String {
     let mut out = format!(":{}: {}\n", command.line, command.text);
     for (mark, line) in differences(&command.expected, actual) {
         out += &format!("{mark}{INDENT}{line}\n");
@@ -133,8 +133,13 @@ fn mismatch(path: &Path, command: &Command, actual: &[String], violation: Option
     if let Some(violation) = violation {
         out += &format!("and {violation}\n");
     }
+    out
+}
+
+fn rewrite_hint(path: &Path) -> String {
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
-    out + "to accept the actual output: UNDERSTUDY_REWRITE=1 cargo nextest run --cargo-profile ci "
+    "to accept the actual output: UNDERSTUDY_REWRITE=1 cargo nextest run --cargo-profile ci "
+        .to_string()
         + &format!("-p understudy-protocol --test scenarios {name}\n")
 }
 

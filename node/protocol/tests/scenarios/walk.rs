@@ -32,8 +32,6 @@ const CLIENTS: usize = 3;
 #[derive(Clone, Copy, PartialEq)]
 pub enum Load {
     Plain,
-    /// The same requests, at a feature level that has plain puts.
-    PlainPuts,
     /// Counters and components with times to live, often under the policy that merges.
     Carts,
 }
@@ -245,8 +243,8 @@ impl Managers {
 }
 
 impl Walk {
-    /// Starts a walk, which is fully determined by its seed.
-    pub fn begin(seed: u64, load: Load) -> WalkResult<Walk> {
+    /// Starts a deterministic walk, in which the replicas have this feature level.
+    pub fn begin(seed: u64, load: Load, level: FeatureLevel) -> WalkResult<Walk> {
         let mut rng = Rng(seed);
         let copies = 2 + rng.below(2);
         let nodes: Vec<u64> = (1..=copies as u64 + rng.below(2) as u64).collect();
@@ -262,26 +260,23 @@ impl Walk {
             sequences: [0; CLIENTS],
             nodes,
         };
-        walk.set_up()?;
+        walk.set_up(level)?;
         Ok(walk)
     }
 
-    fn set_up(&mut self) -> WalkResult {
+    fn set_up(&mut self, level: FeatureLevel) -> WalkResult {
         let names: Vec<String> = self.nodes.iter().map(|node| format!("n{node}")).collect();
         let names = names.join(" ");
         let log_bytes = self.rng.one(&[500, 2_000, 10_000, 1_000_000]);
         let delta = self.rng.one(&[4, 10, 100_000]);
         self.exec(&format!(
-            "copies log-bytes={log_bytes} delta={delta} {names}"
+            "copies level={level} log-bytes={log_bytes} delta={delta} {names}"
         ))?;
         let keep = self.rng.one(&[1, 3, 1_000]);
         let age = self.rng.one(&[500, 1_000_000]);
         let mut policy = self
             .rng
             .one(&["reapply", "reapply", "reapply", "hold", "discard"]);
-        if self.load != Load::Plain {
-            self.exec(&format!("level 12 {names}"))?;
-        }
         if self.load == Load::Carts {
             policy = self.rng.one(&["merge", "merge", policy]);
         }
@@ -436,7 +431,7 @@ impl Walk {
             _ => format!("get {other}; put {key} {value}"),
         };
         let request = match self.load {
-            Load::Plain | Load::PlainPuts => (id, condition + &operation),
+            Load::Plain => (id, condition + &operation),
             Load::Carts => (id, self.cart_request()),
         };
         self.past_writes.push(request.clone());

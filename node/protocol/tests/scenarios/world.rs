@@ -4,6 +4,7 @@
 //! trace records the effects of each. The invariants that apply to one shard are checked throughout, and a violation
 //! fails the scenario whatever the file expects.
 
+use super::cast::feature_level;
 use super::command::{Args, Parsed, number, position, request_id, write};
 use super::machine::{Machine, SHARD};
 use super::managers::ScenarioRow;
@@ -28,6 +29,8 @@ use understudy_protocol::time::{Duration, Instant};
 pub struct World {
     /// The feature level of new machines.
     pub level: FeatureLevel,
+    /// The lowest level at which the scenario can run.
+    pub level_min: FeatureLevel,
     pub(super) now: Instant,
     pub(super) settings: Settings,
     pub(super) machines: BTreeMap<NodeId, Machine>,
@@ -82,7 +85,8 @@ enum Damage {
 impl World {
     pub fn new() -> World {
         World {
-            level: FeatureLevel::RELEASED,
+            level: FeatureLevel::KNOWN,
+            level_min: FeatureLevel::RELEASED,
             now: Instant::ZERO,
             settings: Settings {
                 interval: Duration::from_millis(100),
@@ -170,6 +174,7 @@ impl World {
             "again" => self.open_again(args.next_node()?)?,
             "room" => self.set_room(&mut args)?,
             "clock" => self.set_clock(&mut args)?,
+            "needs-level" => self.level_min = feature_level(&mut args)?,
             "level" => self.set_level(&mut args)?,
             "show" => {
                 let machine = self.machine(args.next_node()?)?;
