@@ -92,6 +92,7 @@ const CONFLICTS_MAX: usize = 32;
 impl Env {
     pub fn new(world: World, trace: Trace) -> Env {
         let seed = world.seed;
+        let releases = Releases::of(&world);
         Env {
             seed,
             world,
@@ -118,7 +119,7 @@ impl Env {
             with_objects: 0,
             conflicts: VecDeque::new(),
             sites: Sites::draw(seed),
-            releases: Releases::draw(seed),
+            releases,
             distribution: None,
             former_node: None,
             gateway: None,

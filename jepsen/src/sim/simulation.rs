@@ -114,9 +114,6 @@ impl Simulation {
             env.replication_formats.insert(shard, cluster.formats[half]);
             env.invariants.set_policy(shard, policy);
         }
-        if env.world.needs_new_release() {
-            env.releases = Some(Releases::newest());
-        }
         if env.world.former.is_some() {
             let cluster = ClusterId(1);
             // `Found` founds the cluster, which gives the cluster its id.
@@ -151,6 +148,11 @@ impl Simulation {
         }
         plan.faults.extend(env.world.mode_changes.iter().cloned());
         let initial_log = env.world.programs.as_ref().map(Programs::initial_log);
+        let mut initial_log = initial_log.unwrap_or_default();
+        if let Some(upgrade) = &env.world.upgrade {
+            initial_log.extend(upgrade.initial_log());
+            plan.faults.extend(upgrade.steps.iter().cloned());
+        }
         let election_timeout_max = cluster.election_timeout_max;
         let clients = (0..cluster.clients).map(|number| Client::new(&env.world, number, layout));
         Simulation {
@@ -159,13 +161,7 @@ impl Simulation {
             hosts: (0..nodes)
                 .map(|number| Host::new(seed, number, managers))
                 .collect(),
-            managers: Managers::new(
-                seed,
-                managers,
-                initial_log.unwrap_or_default(),
-                setup,
-                election_timeout_max,
-            ),
+            managers: Managers::new(seed, managers, initial_log, setup, election_timeout_max),
             history: History::default(),
             plan,
             undos: BTreeMap::new(),
@@ -245,7 +241,7 @@ impl Simulation {
         }
     }
 
-    fn start(&mut self) {
+    pub(super) fn start(&mut self) {
         for line in self.env.world.to_string().lines() {
             self.env.note(format_args!("WORLD {line}"));
         }
@@ -391,6 +387,7 @@ impl Simulation {
                 distribution.stop_faults(idle, &mut self.env);
             }
             self.undrain_all();
+            self.remove_level_cap();
             self.revoke_lost_stores();
             self.declare_lost_primaries_stopped();
             self.promote_waiting_shards();

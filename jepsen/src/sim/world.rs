@@ -19,8 +19,10 @@ use super::rest::Rest;
 use super::setup::Cluster;
 use super::simulation::START_US;
 use super::stop::StopAll;
+use super::upgrade::Upgrade;
 use crate::dice::{Purpose, SeededRng};
 use std::fmt;
+use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::policy::DedupRetention;
 
 /// The share of plain worlds.
@@ -69,6 +71,8 @@ pub struct World {
     pub expiry: Option<Expiry>,
     /// Changes of mode, with the outages around them. Plain worlds can have this situation too.
     pub mode_changes: Vec<Fault>,
+    /// A rolling upgrade from an earlier release. Plain worlds can have this situation too.
+    pub upgrade: Option<Upgrade>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -106,13 +110,18 @@ enum Part {
     NarrowLinks,
     Expiry,
     ModeChanges,
+    Upgrade,
 }
 
 impl World {
     /// Whether clients use idempotency keys. The keys must outlast the run, because a late duplicate of an expired key
     /// runs again.
     pub fn uses_keys(&self) -> bool {
-        self.seed % 2 == 1 && !self.gateway && self.cluster.keep == DedupRetention::default()
+        let has_keys = |upgrade: &Upgrade| upgrade.from.has(Feature::IdempotencyKeys);
+        self.seed % 2 == 1
+            && self.upgrade.as_ref().is_none_or(has_keys)
+            && !self.gateway
+            && self.cluster.keep == DedupRetention::default()
     }
 
     pub fn draw(seed: u64) -> World {
@@ -159,8 +168,9 @@ impl World {
             cluster.shards = cluster.shards.max(mode_changes::SHARDS_MIN);
             mode_changes = mode_changes::draw(&mut rng(Part::ModeChanges), &cluster, faults_us);
         }
-        World {
+        let mut world = World {
             seed,
+            upgrade: None,
             mode_changes,
             expiry,
             faults_us,
@@ -182,7 +192,11 @@ impl World {
             dense,
             rest: enabled(Part::Rest).map(|mut rng| Rest::draw(&mut rng)),
             cluster,
+        };
+        if Upgrade::is_enabled(seed) {
+            world.upgrade = Upgrade::draw(&mut rng(Part::Upgrade), &world);
         }
+        world
     }
 
     /// Returns whether the world's description contains all of these strings.
@@ -192,17 +206,23 @@ impl World {
 
     /// Returns whether a situation depends on rules that release 558b942 lacks.
     pub fn needs_new_release(&self) -> bool {
+        !self.level_min().is_released() || self.uses_keys() || !self.mode_changes.is_empty()
+    }
+
+    /// Returns the lowest feature level at which the world can start. Changes of mode do not count, because they are
+    /// skipped until the level allows them.
+    pub fn level_min(&self) -> FeatureLevel {
         let given_up = |lasting: &Lasting| lasting.how == Brokenness::GivenUp;
         let given_up = self.lasting.as_ref().is_some_and(given_up);
         let needs_operator =
             given_up || self.faults.declares_stores_lost() || self.former.is_some();
-        needs_operator
-            || self.uses_keys()
-            || self.expiry.is_some()
-            || !self.mode_changes.is_empty()
-            || self.dense
-            || self.programs.is_some()
-            || self.recreations > 0
+        if self.expiry.is_some() {
+            Feature::Expiry.level()
+        } else if needs_operator || self.dense || self.programs.is_some() || self.recreations > 0 {
+            Feature::StrictTables.level()
+        } else {
+            FeatureLevel::RELEASED
+        }
     }
 }
 
@@ -296,6 +316,10 @@ impl fmt::Display for World {
         }
         for fault in &self.mode_changes {
             write!(f, "\n{fault:?}")?;
+        }
+        if let Some(Upgrade { from, capped, .. }) = &self.upgrade {
+            let cap = if *capped { "with" } else { "without" };
+            write!(f, "\nUpgrade from level {from}, {cap} a cap")?;
         }
         Ok(())
     }

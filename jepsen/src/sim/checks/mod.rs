@@ -94,7 +94,9 @@ impl Simulation {
                     .or_else(|| self.damaged_copy(shard, row))
                     .or_else(|| self.due_object(shard)),
             });
-        reason.or_else(|| self.distribution_lag())
+        reason
+            .or_else(|| self.distribution_lag())
+            .or_else(|| self.unfinished_upgrade())
     }
 
     /// Reports an update that waits for consent, or a subscriber that lags behind.

@@ -36,6 +36,7 @@ A failure names an invariant of docs/protocol.md (the file of the invariant says
   SCRUB, FORWARD     copies differ, though no simulated disk has changed data
   TICKS              a tick had an effect on a copy that had not asked for it. A real node would not have
                      sent this tick
+  UPGRADE            the feature level did not stay at its cap during an upgrade
   LEASES             a write was refused because the primary had no lease, long after the last fault near
                      its managers or witnesses. Or a primary without a lease was not replaced";
 

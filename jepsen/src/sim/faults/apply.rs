@@ -191,6 +191,10 @@ impl Simulation {
                 self.faults_done += 1;
                 None
             }
+            FaultKind::RemoveLevelCap => {
+                self.end_capped_phase();
+                None
+            }
             FaultKind::MadeAgain => {
                 let name = RECREATED.to_string();
                 let delete = Command::DeleteNamespace { name };
