@@ -70,6 +70,7 @@ const CAUGHT_BY: &[(Mutant, u64)] = &[
     (Mutant::PlaceOnLostStores, 68),
     (Mutant::AnswerIsProgress, 69),
     (Mutant::BelieveOldTables, 59),
+    (Mutant::RelayDeltaFromAnyPosition, 83),
 ];
 
 /// Runs seeds with a mutant in a child process. Returns its exit status and the failure that it printed.
