@@ -75,6 +75,10 @@ fn main() -> ExitCode {
 mod calls;
 
 #[cfg(all(test, feature = "live"))]
+#[path = "../../node/tests/released/harness/commands.rs"]
+mod released;
+
+#[cfg(all(test, feature = "live"))]
 #[test]
 fn every_command_in_the_documents_is_accepted() {
     calls::are_accepted::<Cli>("understudy-jepsen", "understudy-jepsen");

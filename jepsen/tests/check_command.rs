@@ -1,5 +1,9 @@
 //! End-to-end tests of the `check` command: exit statuses, standard input, output and the timeline.
 
+#[cfg(feature = "live")]
+#[path = "../../node/tests/released/harness/outputs.rs"]
+mod released;
+
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 

@@ -12,7 +12,7 @@ use understudy_checker::note;
     about = "Check the history of any system",
     after_long_help = help("understudy-check")
 )]
-struct Cli {
+pub(crate) struct Cli {
     #[command(flatten)]
     check: Check,
 }

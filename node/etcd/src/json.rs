@@ -8,10 +8,11 @@ use prost_reflect::{
 };
 use std::sync::LazyLock;
 
-static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    let descriptors: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd.bin"));
-    DescriptorPool::decode(descriptors).expect("the build wrote it")
-});
+/// The encoded descriptors of this package's `.proto` files.
+pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd.bin"));
+
+static POOL: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(FILE_DESCRIPTOR_SET).expect("the build wrote it"));
 
 /// Converts the requests and responses of one method.
 #[derive(Clone, Debug)]

@@ -1,70 +1,40 @@
-//! Checks that the released commands and flags still exist.
+//! Checks the commands and flags of `understudy`.
 
-use crate::facts::{self, ASKS_FOR};
-use clap::{Arg, ArgAction, Command, CommandFactory};
-use std::collections::BTreeSet;
+use crate::{facts, flags};
+use clap::{Arg, Command, CommandFactory};
 use understudy_cli::Cli;
 
 #[test]
 fn commands_and_flags_are_those_that_were_released() {
-    let mut command = Cli::command();
-    command.build();
-    let mut facts = BTreeSet::new();
-    command_facts("understudy", &command, &mut facts);
-    facts::still_hold("commands.txt", &facts);
+    facts::assert_recorded("commands.txt", &flags::of(Cli::command()));
 }
 
-fn command_facts(path: &str, command: &Command, facts: &mut BTreeSet<String>) {
-    facts.insert(path.to_string());
-    for argument in command.get_arguments() {
-        if argument.is_required_set() {
-            facts.insert(format!("{path}{ASKS_FOR}{}", names(argument)[0]));
-        }
-        for name in names(argument) {
-            argument_facts(&format!("{path} {name}"), argument, facts);
-        }
-    }
-    for each in command.get_subcommands() {
-        let aliases = each.get_all_aliases();
-        for name in std::iter::once(each.get_name()).chain(aliases) {
-            // The subcommands of clap's `help` only mirror the other commands.
-            if name != "help" {
-                command_facts(&format!("{path} {name}"), each, facts);
-            }
-        }
-    }
-}
+#[test]
+fn only_compatible_changes_can_be_recorded() {
+    let with = |arguments: &[&Arg]| flags::of(Command::new("get").args(arguments.to_vec()));
+    let optional = Arg::new("key").long("key");
+    let required = optional.clone().required(true);
+    let renamed = optional.clone().long("name");
+    let change = |old, new| facts::additions(&with(&[old]), &with(&[new]));
+    assert!(change(&optional, &optional).unwrap().is_empty());
+    assert!(change(&optional, &renamed).unwrap_err().contains("Restore"));
+    assert!(
+        change(&optional, &required)
+            .unwrap_err()
+            .contains("optional")
+    );
+    let aliased = renamed.clone().alias("key");
+    assert!(
+        change(&optional, &aliased)
+            .unwrap()
+            .contains("get --name takes a value")
+    );
 
-/// Returns all names of an argument: its position, or its `--long` and `-s` forms.
-fn names(argument: &Arg) -> Vec<String> {
-    if let Some(index) = argument.get_index() {
-        return vec![format!("<{index}>")];
-    }
-    let aliases = argument.get_all_aliases().unwrap_or_default();
-    let long = argument.get_long().into_iter().chain(aliases);
-    let short_aliases = argument.get_all_short_aliases().unwrap_or_default();
-    let short = argument.get_short().into_iter().chain(short_aliases);
-    let long = long.map(|name| format!("--{name}"));
-    long.chain(short.map(|name| format!("-{name}"))).collect()
-}
-
-fn argument_facts(name: &str, argument: &Arg, facts: &mut BTreeSet<String>) {
-    let takes = match argument.get_action() {
-        ArgAction::Set => "takes a value",
-        ArgAction::Append => "takes values, repeated",
-        ArgAction::Count => "counts",
-        _ => "is a flag",
-    };
-    facts.insert(format!("{name} {takes}"));
-    if matches!(argument.get_action(), ArgAction::Set | ArgAction::Append) {
-        for value in argument.get_possible_values() {
-            for value in value.get_name_and_aliases() {
-                facts.insert(format!("{name} accepts {value}"));
-            }
-        }
-    }
-    if let Some(variable) = argument.get_env() {
-        let variable = variable.to_string_lossy();
-        facts.insert(format!("{name} can come from {variable}"));
-    }
+    let relaxed = &with(&[&required]) | &change(&required, &optional).unwrap();
+    assert!(
+        facts::additions(&relaxed, &with(&[&optional]))
+            .unwrap()
+            .is_empty()
+    );
+    assert!(facts::additions(&relaxed, &with(&[&required])).is_err());
 }

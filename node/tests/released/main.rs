@@ -1,14 +1,21 @@
-//! Checks that everything on which the released version's programs, scripts and data directories rely still holds.
+//! Checks that everything on which the released versions' programs, scripts and data directories rely still holds.
 //!
-//! `recorded/` holds these facts. The released version generated them, and they are only ever added to.
-//! `client/tests/released.rs` compares the client crate's interface.
+//! `recorded/` holds these facts, and is only ever added to. The tests of `understudy-jepsen` include `harness/`, and
+//! `.ci/library-api` runs `libraries/`. See "Released versions" in docs/testing.md.
 
 #[path = "../live/asked.rs"]
 mod asked;
 mod commands;
 mod data;
 mod facts;
+mod flags;
+mod http;
+mod json;
 mod messages;
+mod metrics;
+mod openapi;
 mod outputs;
 #[path = "../live/real.rs"]
 mod real;
+mod script;
+mod settings;

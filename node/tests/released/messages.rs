@@ -9,11 +9,17 @@ use std::collections::BTreeSet;
 
 #[test]
 fn calls_messages_and_fields_are_those_that_were_released() {
-    let set = FileDescriptorSet::decode(understudy_proto::FILE_DESCRIPTOR_SET).expect("it decodes");
+    let sets = [
+        understudy_proto::FILE_DESCRIPTOR_SET,
+        understudy_etcd::json::FILE_DESCRIPTOR_SET,
+    ];
+    let sets =
+        sets.map(|set| FileDescriptorSet::decode(set).expect("the build wrote the descriptors"));
     let mut facts = BTreeSet::new();
-    for file in set.file {
+    for file in sets.into_iter().flat_map(|set| set.file) {
         let package = format!(".{}", file.package());
-        if !package.starts_with(".understudy") {
+        // These files come with the protobuf compiler.
+        if package == ".google.protobuf" {
             continue;
         }
         for service in &file.service {
@@ -37,11 +43,12 @@ fn calls_messages_and_fields_are_those_that_were_released() {
             enum_facts(&package, each, &mut facts);
         }
     }
-    facts::still_hold("messages.txt", &facts);
+    facts::assert_recorded("messages.txt", &facts);
 }
 
 fn message_facts(scope: &str, message: &DescriptorProto, facts: &mut BTreeSet<String>) {
     let name = format!("{scope}.{}", message.name());
+    facts.insert(name.clone());
     for field in &message.field {
         let label = match field.label() {
             Label::Repeated => "repeated ",
