@@ -1,9 +1,6 @@
 //! Endpoints that no server advertises: other names of managers and nodes, load balancers, and tunnels.
-#![cfg(feature = "grpc")]
 
-mod fake;
-
-use fake::{Fake, Reply, applied, route};
+use crate::fake::{Fake, Reply, applied, route};
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
