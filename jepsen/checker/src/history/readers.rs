@@ -38,10 +38,13 @@ impl<R: Read> EdnEvents<R> {
     }
 }
 
+type Parsed = std::vec::IntoIter<Result<Event, InputError>>;
+
+/// Holds the parsed events instead of the parser, which is neither `Send` nor `Sync`.
 struct Reader<R> {
     input: R,
     format: Format,
-    events: Option<Events>,
+    events: Option<Parsed>,
 }
 
 impl<R: Read> Reader<R> {
@@ -53,7 +56,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    fn events(&mut self) -> &mut Events {
+    fn events(&mut self) -> &mut Parsed {
         self.events.get_or_insert_with(|| {
             let mut bytes = Vec::new();
             let opened = self
@@ -62,9 +65,21 @@ impl<R: Read> Reader<R> {
                 .map_err(|error| InputError::at(0, format!("cannot be read: {error}")))
                 .and_then(|_| read_from(Cursor::new(bytes), Some(self.format)));
             match opened {
-                Ok((_, events)) => events,
-                Err(error) => Box::new(std::iter::once(Err(error))),
+                Ok((_, events)) => parse_all(events),
+                Err(error) => vec![Err(error)].into_iter(),
             }
         })
     }
+}
+
+/// Ends at a repeated error, because a parser that cannot skip a syntax error reports that error forever.
+fn parse_all(events: Events) -> Parsed {
+    let mut parsed: Vec<Result<Event, InputError>> = Vec::new();
+    for event in events {
+        if matches!((&event, parsed.last()), (Err(error), Some(Err(last))) if error == last) {
+            break;
+        }
+        parsed.push(event);
+    }
+    parsed.into_iter()
 }

@@ -24,6 +24,18 @@ fn the_reader_of_each_format_takes_borrowed_input() {
 }
 
 #[test]
+fn the_readers_are_send_and_sync_and_end_after_a_syntax_error() {
+    fn ends_with_error<T, E>(reader: impl Iterator<Item = Result<T, E>> + Send + Sync) -> bool {
+        reader.last().is_some_and(|event| event.is_err())
+    }
+    for text in ["]", "[{", "{} }", "[,x"] {
+        assert!(ends_with_error(EdnEvents::new(text.as_bytes())), "{text}");
+        assert!(ends_with_error(JsonLines::new(text.as_bytes())), "{text}");
+        assert!(ends_with_error(JepsenLog::new(text.as_bytes())), "{text}");
+    }
+}
+
+#[test]
 fn the_builders_use_the_default_initial_values() {
     fn assert_legal((mut model, calls): (impl Model, Vec<Call>)) {
         assert!(model.step(model.start(), calls[0].class).is_some());
