@@ -45,6 +45,13 @@ pub fn run(args: &Args) -> LocalBoxFuture<'_, anyhow::Result<()>> {
 }
 
 async fn measure(args: &Args) -> anyhow::Result<()> {
+    // The echo server is the child of a benchmark that has already warned.
+    if cfg!(debug_assertions) && !matches!(args.kind, Some(Kind::EchoServer(_))) {
+        note!(
+            "warning: this development build is not tuned, and is several times slower than a release build; \
+             run `make build`, and measure with target/release/understudy"
+        );
+    }
     match &args.kind {
         None => load(&args.load).await,
         Some(Kind::Floor(args)) => floor::run(args).await,
