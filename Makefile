@@ -3,28 +3,43 @@
 # A shell that was opened before Rust was installed does not have cargo in its PATH.
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: test build demo setup fmt alerts clippy unit doc instructions processes fuzz mutants black_box upgrade package live slow libraries conformance shop stubs released counts check-counts bench-peers
+.PHONY: test quick everything build demo setup counts check-counts bench-peers FORCE
 
 test:
 	@bash .ci/run
 
-# Breaks clusters in each way that docs/repair.md lists, and runs the commands that the status advises.
-.PHONY: failure_states
-failure_states:
-	@bash .ci/run $@
+# Checks only the packages that a change touches. Example: make quick SINCE=origin/main
+quick:
+	@bash .ci/run quick $(if $(SINCE),--since '$(SINCE)')
 
-# Installs only the build requirements.
+# Runs the gate and all slow suites, or resumes that run. Example: make everything FLAGS=--restart
+everything:
+	@bash .ci/run everything $(FLAGS)
+
+# The tuned build. It installs only the build requirements.
 build:
 	@bash .ci/setup build
 	cargo build --release --locked --package understudy-node
 
-demo: build
-	cargo run --release --locked --package understudy-node -- demo
+# Uses the development build, which `make test` then reuses.
+demo:
+	@bash .ci/setup build
+	@bash .ci/parts build_program
+	"$(or $(CARGO_TARGET_DIR),target)/ci/understudy" demo
 
 setup:
 	@bash .ci/setup
 
-fmt alerts clippy unit doc instructions processes fuzz mutants black_box upgrade package live slow libraries conformance shop stubs released:
+# The parts of the gate.
+fmt alerts scripts clippy unit doc fuzz conformance build_program build_tools build_tests: FORCE
+	@bash .ci/run $@
+live processes process_tests network_faults demo_run libraries python_library typescript_library: FORCE
+	@bash .ci/run $@
+instructions count_core count_cluster released released_tests library_api rust_api: FORCE
+	@bash .ci/run $@
+
+# The slow suites that take no flags.
+workflows dependencies advisories slow failure_states report-page shop stubs mutants black_box upgrade package: FORCE
 	@bash .ci/run $@
 
 # Tests the image, the Compose file and the manifests, outside the gate. Example: make kubernetes BINARY=target/release/understudy
@@ -42,13 +57,8 @@ apiserver: $(if $(BINARY),,build)
 .PHONY: systems
 systems: $(if $(BIN_DIR),,setup)
 	@bash .ci/install-servers redis-server etcd postgresql
-	$(if $(BIN_DIR),,cargo build --profile ci --locked --workspace --bins)
+	$(if $(BIN_DIR),,@bash .ci/parts build_tools)
 	@PATH="$$(realpath "$(or $(BIN_DIR),$(or $(CARGO_TARGET_DIR),target)/ci)"):$$PATH" bash .ci/python run-systems $(FLAGS)
-
-# Tests the layout of the checker's report in Chromium, outside the gate. Screenshots go to target/tmp/report-page.
-.PHONY: report-page
-report-page:
-	cargo test --locked --package understudy-checker --test report_page -- --ignored --nocapture
 
 # Counts the instructions of one operation in the release build. Example: make counts FLAGS='--workloads lazy --functions 20'
 counts: setup

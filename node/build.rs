@@ -1,5 +1,5 @@
-//! Records the commit for `understudy --version`. This package is the last one to compile, so a new commit rebuilds no
-//! library.
+//! Records the commit for `understudy --version`. Only a release build reads the commit from Git, so that a new commit
+//! does not rebuild a development build. This package is the last one to compile, so no library is rebuilt either way.
 
 #![allow(clippy::disallowed_macros)] // Cargo reads a build script's standard output.
 
@@ -12,7 +12,8 @@ const VARIABLE: &str = "UNDERSTUDY_COMMIT";
 fn main() {
     println!("cargo::rerun-if-env-changed={VARIABLE}");
     let given = std::env::var(VARIABLE).ok().filter(|text| !text.is_empty());
-    let commit = given.or_else(checked_out_commit);
+    let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
+    let commit = given.or_else(|| is_release.then(checked_out_commit)?);
     println!(
         "cargo::rustc-env=BUILT_FROM_COMMIT={}",
         commit.as_deref().unwrap_or("unknown")

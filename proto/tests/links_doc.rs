@@ -65,7 +65,11 @@ fn pages() -> BTreeMap<PathBuf, String> {
 
 #[test]
 fn every_link_resolves() {
-    let pages = pages();
+    let mut pages = pages();
+    for name in [".github/CONTRIBUTING.md", ".github/SECURITY.md"] {
+        let path = root().join(name);
+        pages.insert(path.clone(), fs::read_to_string(path).unwrap());
+    }
     let mut broken = Vec::new();
     for (path, text) in &pages {
         for link in links(text) {

@@ -32,6 +32,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=Path, help="the program to put into the image")
     parser.add_argument("--slow", action="store_true", help="use longer leases, for a busy machine")
+    parser.add_argument("--dry-run", action="store_true", help="only check the arguments and this machine")
     parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.isolated and os.getpid() == 1:
@@ -43,7 +44,7 @@ def main() -> int:
         parser.error(f"not in PATH: {', '.join(missing)}; docs/kubernetes.md names the packages")
     if os.geteuid() != 0:
         parser.error("the test needs root, to create namespaces")
-    return isolate(args.binary, args.slow)
+    return 0 if args.dry_run else isolate(args.binary, args.slow)
 
 
 def isolate(binary: Path, slow: bool) -> int:

@@ -54,6 +54,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("binary", type=Path, help="the program `understudy`")
     parser.add_argument("--parts", nargs="+", choices=names, default=names, help="run only these parts")
     parser.add_argument("--objects", type=int, default=1000, help="objects in the part `namespace`")
+    parser.add_argument("--dry-run", action="store_true", help="only check the arguments and this machine")
     parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if not args.binary.is_file():
@@ -67,6 +68,8 @@ def parse_arguments() -> argparse.Namespace:
 
 def main() -> int:
     args = parse_arguments()
+    if args.dry_run:
+        return 0
     selected = [
         {name: check for name, check in group.items() if name in args.parts} for group in groups(args.objects)
     ]

@@ -45,7 +45,6 @@ const OURS: [&str; 3] = ["understudy", "understudy-check", "understudy-jepsen"];
 
 struct Tools {
     targets: Vec<String>,
-    parts: Vec<String>,
     /// The directory of each package, by name.
     packages: BTreeMap<String, PathBuf>,
 }
@@ -59,8 +58,6 @@ impl Tools {
             .filter(|line| !line.starts_with(['\t', '#', '.']));
         let rules = rules.filter_map(|line| line.split_once(':'));
         let rules = rules.filter(|(_, after)| !after.starts_with('='));
-        let gate = read(".ci/run");
-        let functions = gate.lines().filter_map(|line| line.strip_suffix("() {"));
         let workspace: toml::Table = read("Cargo.toml").parse().unwrap();
         let dirs = workspace["workspace"]["members"].as_array().unwrap();
         let packages = dirs.iter().map(|dir| {
@@ -77,7 +74,6 @@ impl Tools {
                 .flat_map(|(names, _)| names.split_whitespace())
                 .map(str::to_string)
                 .collect(),
-            parts: functions.map(str::to_string).collect(),
             packages: packages.collect(),
         }
     }
@@ -94,7 +90,9 @@ impl Tools {
             }
             "bash" => match rest.split_first() {
                 Some((script, parts)) if script == ".ci/run" => {
-                    let unknown = parts.iter().find(|part| !self.parts.contains(part));
+                    // Each part is also a target.
+                    let mut parts = parts.iter().filter(|word| !word.starts_with('-'));
+                    let unknown = parts.find(|part| !self.targets.contains(part));
                     unknown.map(|part| format!("the gate has no part {part}"))
                 }
                 Some((script, _)) if root().join(script).exists() => None,
@@ -144,7 +142,7 @@ impl Tools {
 #[test]
 fn documented_tools_and_targets_exist() {
     let tools = Tools::read();
-    assert!(tools.parts.len() > 5 && tools.targets.len() > 5);
+    assert!(tools.targets.len() > 5);
     let pages = pages();
     let commands: Vec<Call> = pages.iter().flat_map(|page| page.commands()).collect();
     let spans = pages.iter().flat_map(|page| page.spans());

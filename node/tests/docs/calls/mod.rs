@@ -52,6 +52,7 @@ pub fn pages() -> Vec<Page> {
     let names = names.filter(|name| name.ends_with(".md"));
     let mut names: Vec<String> = names.map(|name| format!("docs/{name}")).collect();
     names.push("README.md".to_string());
+    names.push(".github/CONTRIBUTING.md".to_string());
     names.push("jepsen/README.md".to_string());
     names.push("jepsen/checker/README.md".to_string());
     names.sort();

@@ -101,6 +101,23 @@ fn the_version_names_the_commit_and_the_storage_format() {
 }
 
 #[test]
+#[cfg(debug_assertions)]
+fn a_development_build_does_not_depend_on_the_checked_out_commit() {
+    let given = option_env!("UNDERSTUDY_COMMIT").filter(|commit| !commit.is_empty());
+    assert_eq!(env!("BUILT_FROM_COMMIT"), given.unwrap_or("unknown"));
+}
+
+#[test]
+fn bench_warns_only_in_a_build_that_is_not_tuned() {
+    // The directory cannot be created, so the benchmark ends before it starts a cluster.
+    let output = run(&["bench", "--data-dir", "/dev/null/bench"]);
+    let stderr = stderr(&output);
+    assert!(stderr.contains("cannot create a directory"), "{stderr}");
+    assert_eq!(stderr.contains("is not tuned"), cfg!(debug_assertions));
+    assert!(output.stdout.is_empty());
+}
+
+#[test]
 fn non_utf8_arguments_are_refused() {
     use std::os::unix::ffi::OsStrExt;
     let mut command = understudy(&["get"]);

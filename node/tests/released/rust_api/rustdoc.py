@@ -41,7 +41,9 @@ class Workspace:
         self.dependencies = {node["id"]: node["deps"] for node in metadata["resolve"]["nodes"]}
         self.libraries: dict[str, Json] = {}
         self.out_dirs: dict[str, str] = {}
-        check = "cargo check --profile ci --workspace --lib --locked --message-format json-render-diagnostics"
+        # With an example selected, the dependencies have the same features as in the gate's other builds.
+        check = "cargo check --profile ci --workspace --lib --example conformance_driver --locked"
+        check += " --message-format json-render-diagnostics"
         for message in map(json.loads, output_of(check).splitlines()):
             if message["reason"] == "build-script-executed":
                 self.out_dirs[message["package_id"]] = message["out_dir"]
@@ -73,4 +75,5 @@ class Workspace:
 def is_for_rustdoc(artifact: Json) -> bool:
     """A library that build scripts use is compiled a second time, as an rlib and with other features."""
     is_checked = all(name.endswith(".rmeta") for name in artifact["filenames"])
-    return is_checked or artifact["target"]["kind"] == ["proc-macro"]
+    kind = artifact["target"]["kind"]
+    return bool(kind == ["proc-macro"] or (is_checked and kind != ["example"]))

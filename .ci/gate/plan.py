@@ -1,0 +1,91 @@
+"""The parts of the gate and the slow suites, in the order in which they start. Commands are in .ci/parts."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import Enum, auto
+
+
+class Lane(Enum):
+    """Each lane runs one part at a time, so that tests with timeouts never compete with another part."""
+
+    TESTS = auto()
+    # CPU-bound work at the lowest priority, which uses the processors while the tests wait.
+    BACKGROUND = auto()
+    # Starts when all earlier parts have ended, and has the machine to itself.
+    ALONE = auto()
+
+
+@dataclass(frozen=True)
+class Part:
+    name: str
+    lane: Lane
+    # The name of the build that must succeed first.
+    needs: str | None = None
+    arguments: tuple[str, ...] = ()
+
+
+GATE = [
+    Part("fmt", Lane.TESTS),
+    Part("alerts", Lane.TESTS),
+    Part("scripts", Lane.TESTS),
+    Part("library_api", Lane.TESTS),
+    Part("build_program", Lane.BACKGROUND),
+    Part("clippy", Lane.BACKGROUND),
+    Part("build_tools", Lane.BACKGROUND),
+    Part("build_tests", Lane.BACKGROUND),
+    Part("unit", Lane.TESTS, "build_tests"),
+    Part("released_tests", Lane.TESTS, "build_tests"),
+    Part("process_tests", Lane.TESTS, "build_tests"),
+    # After a change, these parts start before the three above, while the tests compile.
+    Part("python_library", Lane.TESTS, "build_program"),
+    Part("typescript_library", Lane.TESTS, "build_program"),
+    Part("conformance", Lane.TESTS, "build_program"),
+    Part("count_cluster", Lane.TESTS, "build_program"),
+    Part("demo_run", Lane.TESTS, "build_program"),
+    Part("network_faults", Lane.TESTS, "build_tools"),
+    Part("count_core", Lane.BACKGROUND),
+    Part("doc", Lane.BACKGROUND),
+    Part("rust_api", Lane.BACKGROUND),
+    Part("fuzz", Lane.BACKGROUND, "build_tools"),
+]
+
+SLOW_SUITES = [
+    # The three audits are quick, but their tools may have to be compiled.
+    Part("workflows", Lane.ALONE),
+    Part("dependencies", Lane.ALONE),
+    Part("advisories", Lane.ALONE),
+    Part("report-page", Lane.ALONE, "build_tests"),
+    Part("slow", Lane.ALONE, "build_tests"),
+    Part("failure_states", Lane.ALONE, "build_tests"),
+    Part("shop", Lane.ALONE, "build_program"),
+    Part("stubs", Lane.ALONE, "build_program"),
+    Part("systems", Lane.ALONE, "build_tools"),
+    Part("upgrade", Lane.ALONE, "build_tools"),
+    Part("mutants", Lane.ALONE),
+    Part("black_box", Lane.ALONE),
+    # These suites share one release build.
+    Part("check-counts", Lane.ALONE),
+    Part("memory-limit", Lane.ALONE),
+    Part("kubernetes", Lane.ALONE),
+    Part("apiserver", Lane.ALONE),
+    Part("package", Lane.ALONE),
+]
+
+EVERYTHING = GATE + SLOW_SUITES
+
+GROUPS = {
+    "instructions": ["count_core", "count_cluster"],
+    "libraries": ["python_library", "typescript_library"],
+    "live": ["process_tests", "network_faults", "demo_run"],
+    "processes": ["process_tests", "network_faults", "demo_run", "fuzz"],
+    "released": ["released_tests", "library_api", "rust_api"],
+    # .ci/run runs the setup before any part.
+    "setup": [],
+}
+
+
+def select(names: Iterable[str]) -> list[Part]:
+    """Returns the named parts, the parts of the named groups, and the builds that they need."""
+    chosen = {member for name in names for member in GROUPS.get(name, [name])}
+    chosen |= {part.needs for part in EVERYTHING if part.name in chosen and part.needs}
+    return [part for part in EVERYTHING if part.name in chosen]
