@@ -332,11 +332,11 @@ fn try_add<T>(
 }
 
 /// Returns the start of a block of ten free loopback ports. An abstract socket reserves the block, so that no other run
-/// takes it while its server is starting or killed.
+/// takes it while its server is starting or killed. The local clusters of `understudy` use the same names.
 fn free_ports(rng: &mut SeededRng, reserved: &mut Vec<UnixListener>) -> anyhow::Result<u16> {
     for _ in 0..10_000 {
         let port = ((PORTS_FROM + rng.below(PORTS_TO - PORTS_FROM)) / 10 * 10) as u16;
-        let name = SocketAddr::from_abstract_name(format!("understudy-jepsen-port-{port}"))?;
+        let name = SocketAddr::from_abstract_name(format!("understudy-port-{port}"))?;
         let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
         if let Ok(reservation) = UnixListener::bind_addr(&name)
             && (port..port + 10).all(is_free)

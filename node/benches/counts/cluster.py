@@ -16,7 +16,7 @@ NODES = 3
 _HOST = "127.0.0.1"
 _PORTS_PER_PROCESS = 3
 # Below the ephemeral ports, so that no outgoing connection takes a port before its server has started.
-_PORTS = range(20_000, 32_000)
+_PORTS = range(20_000, 32_000, 10)
 
 
 class Cluster:
@@ -24,7 +24,7 @@ class Cluster:
         self._binary = str(binary)
         # The numbers of threads follow from the number of processors, and must be the same on all machines.
         sandbox.environment["UNDERSTUDY_MACHINE"] = "processors=2"
-        manager_port, *node_ports = _free_port_bases(1 + NODES)
+        manager_port, *node_ports = (reserve_ports(sandbox.cleanup) for _ in range(1 + NODES))
         self._manager_url = f"http://{_HOST}:{manager_port}"
         self.node_urls = [f"http://{_HOST}:{port}" for port in node_ports]
 
@@ -83,17 +83,18 @@ class Cluster:
         return sum(values)
 
 
-def _free_port_bases(count: int) -> list[int]:
-    """Returns the first ports of `count` disjoint ranges. They stay bound until all have been found."""
-    bases: list[int] = []
-    with ExitStack() as bound:
-        for base in random.sample(_PORTS, 200):
-            try:
-                for port in range(base, base + _PORTS_PER_PROCESS):
-                    bound.enter_context(socket.socket()).bind((_HOST, port))
-            except OSError:
-                continue
-            bases.append(base)
-            if len(bases) == count:
-                return bases
+def reserve_ports(cleanup: ExitStack) -> int:
+    """Returns the first of a block of free ports, which an abstract socket reserves until the cleanup.
+
+    The local clusters of `understudy` and the fault harness use the same socket names.
+    """
+    for base in random.sample(_PORTS, 200):
+        try:
+            cleanup.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0understudy-port-{base}")
+            for port in range(base, base + _PORTS_PER_PROCESS):
+                with socket.socket() as probe:
+                    probe.bind((_HOST, port))
+        except OSError:
+            continue
+        return base
     raise CountError(f"no free ports between {_PORTS.start} and {_PORTS.stop}")

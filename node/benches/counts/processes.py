@@ -105,7 +105,7 @@ class Sandbox:
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
         self.directory = directory
         self.environment = _clean_environment()
-        self._cleanup = cleanup
+        self.cleanup = cleanup
 
     def start(self, name: str, command: Sequence[str], *, profiled: bool = False) -> Process:
         if profiled:
@@ -125,8 +125,8 @@ class Sandbox:
                 start_new_session=True,
                 preexec_fn=_die_with_parent,
             )
-        self._cleanup.callback(popen.wait)
-        self._cleanup.callback(popen.kill)
+        self.cleanup.callback(popen.wait)
+        self.cleanup.callback(popen.kill)
         return Process(name, self.directory, popen)
 
 

@@ -1,16 +1,17 @@
-"""Tests the parser, the attribution to stages and the comparison. No test needs valgrind."""
+"""Tests the parser, the attribution to stages, the comparison and ports. No test needs valgrind."""
 
 import random
 import tempfile
 import unittest
 from collections import Counter
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
 import expected
 import stages
 from callgrind import Profile, parse
+from cluster import reserve_ports
 from counts import summarize, table
 from errors import CountError
 
@@ -151,3 +152,9 @@ class Comparison(unittest.TestCase):
             self.file.write_text(text)
             with self.assertRaises(CountError):
                 expected.read(self.file)
+
+
+class Ports(unittest.TestCase):
+    def test_a_reserved_block_is_not_chosen_again(self) -> None:
+        with ExitStack() as cleanup:
+            self.assertEqual(len({reserve_ports(cleanup) for _ in range(200)}), 200)
