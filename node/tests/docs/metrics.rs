@@ -209,8 +209,10 @@ fn metrics_that_other_pages_name_exist() {
             for rest in line.split("understudy_").skip(1) {
                 let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
                 let name = &rest[..end.unwrap_or(rest.len())];
-                // `understudy_node` is the name of a crate in a log filter, and `understudy_client` is the Python package.
-                if !name.is_empty() && !known.contains(name) && !["node", "client"].contains(&name)
+                // The exceptions are names of crates, and of the Python package.
+                if !name.is_empty()
+                    && !known.contains(name)
+                    && !["node", "client", "proto"].contains(&name)
                 {
                     unknown.push(format!("{}:{number}: understudy_{name}", page.name));
                 }

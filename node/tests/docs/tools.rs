@@ -113,7 +113,10 @@ impl Tools {
             let named = pairs.filter(|pair| flags.contains(&pair[0].as_str()));
             named.map(|pair| pair[1].clone()).collect::<Vec<_>>()
         };
-        let packages = after(&["-p", "--package"]);
+        let packages = match words.iter().any(|word| word == "--workspace") {
+            true => self.packages.keys().cloned().collect(),
+            false => after(&["-p", "--package"]),
+        };
         let unknown = packages
             .iter()
             .find(|name| !self.packages.contains_key(*name));

@@ -126,7 +126,10 @@ async fn distribution(client: &Client) -> Namespace {
         mode: v1::namespace_policy::Mode::InSync.into(),
         ..policy(1, 3)
     };
-    create(client, NAMESPACE, policy, true).await
+    let objects = create(client, NAMESPACE, policy, true).await;
+    // This write waits until the primary of the new cluster has the current feature level.
+    objects.persist("absent").await.unwrap();
+    objects
 }
 
 /// Waits until the subscriber list satisfies `holds`.
