@@ -13,7 +13,11 @@ use crate::transport::stubs::large_objects;
 use bytes::Bytes;
 use futures::{Stream, stream};
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 use understudy_proto::{LogPosition, RequestId, v1};
+
+/// A node waits up to half a second for the shards' start positions before it responds.
+const OPEN_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// An event of a [`Watch`].
 #[derive(Clone, Debug, PartialEq)]
@@ -166,6 +170,7 @@ impl Watch {
             let request = request.clone();
             async move { large_objects(channel).watch(request).await }
         };
+        let call = call.min_timeout(OPEN_TIMEOUT_MIN);
         self.stream.open(&shared, call, send).await?;
         if self.resuming {
             self.push_gaps(route.shard_count());

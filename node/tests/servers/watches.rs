@@ -20,8 +20,8 @@ const OTHERS: usize = 400;
 struct Watch(Streaming<v1::WatchResponse>);
 
 impl Watch {
-    /// Starts a watch of the prefix `mine/`, and waits for its first progress message.
-    async fn begin(address: &str) -> Watch {
+    /// Starts a watch of the prefix `mine/`, and waits for the start position of each shard.
+    async fn begin(address: &str, shards: usize) -> Watch {
         let request = v1::WatchRequest {
             namespace: NAMESPACE.to_string(),
             prefix: "mine/".into(),
@@ -30,9 +30,15 @@ impl Watch {
         let mut node = ObjectsClient::connect(format!("http://{address}"))
             .await
             .unwrap();
-        let mut watch = Watch(node.watch(request).await.unwrap().into_inner());
-        assert_eq!(watch.until(LogPosition::ZERO).await, None);
-        watch
+        let mut stream = node.watch(request).await.unwrap().into_inner();
+        let mut started = HashSet::new();
+        while started.len() < shards {
+            // A shard that responds late begins with a gap.
+            if let Some(Kind::Progress(progress)) = stream.message().await.unwrap().unwrap().kind {
+                started.extend(progress.positions.into_keys());
+            }
+        }
+        Watch(stream)
     }
 
     /// Returns the next change, or `None` once progress has reached `position`.
@@ -70,7 +76,7 @@ async fn watch_at_all(servers: &[String; 4]) {
     objects.put("mine/0", "before").await.unwrap();
     let mut watches = Vec::new();
     for node in &servers[1..] {
-        watches.push(Watch::begin(node).await);
+        watches.push(Watch::begin(node, 1).await);
     }
     for round in 1..=2 {
         let puts = (0..OTHERS).map(|other| objects.put(format!("other/{other}"), "v").send());
@@ -93,7 +99,7 @@ async fn watch_at_all(servers: &[String; 4]) {
 async fn watch_gets_progress_for_all_shards_and_never_moves_backwards() {
     run(async |servers, _| {
         let objects = namespace(servers, 4).await;
-        let mut watch = Watch::begin(&servers[1]).await.0;
+        let mut watch = Watch::begin(&servers[1], 4).await.0;
         let writing = async {
             for number in 0.. {
                 objects.put(format!("mine/{number}"), "v").await.unwrap();

@@ -12,4 +12,5 @@ mod python_example;
 mod range_reads;
 mod tls;
 mod tunnel;
+mod watch_start;
 mod without_grants;

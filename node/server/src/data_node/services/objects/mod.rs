@@ -271,7 +271,9 @@ impl Objects for ObjectsServer {
             let request = request.into_inner();
             caller.check_while_open(request.clone())?;
             self.node.wait_for_namespace(&request.namespace).await;
-            Ok(Response::new(watch::start(self.node.clone(), request)?))
+            Ok(Response::new(
+                watch::start(self.node.clone(), request).await?,
+            ))
         };
         finish(timer, serve.await)
     }

@@ -4,15 +4,19 @@
 //! One task per shard reads the primary's log, locally or through `RequestLog.Follow`. All tasks send into one stream.
 //! If records are no longer kept, the watch reports an explicit gap and continues. One further task reports the
 //! progress of all shards.
+//!
+//! Every write that begins after the response's headers is delivered, or covered by a gap. The headers wait until each
+//! shard has its start position. A shard that takes longer than `START_WAIT` begins with a gap.
 
 use crate::data_node::node::{Node, request_log_client};
 use crate::data_node::services::request_log::{RecordReader, until_touched};
+use futures::future::join_all;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use understudy_proto::failure::{Failure, Reason};
@@ -30,6 +34,8 @@ type Positions = Arc<Mutex<HashMap<u32, v1::Pair>>>;
 
 /// The delay before a failed read of a shard is retried, for example while the shard has no primary.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The longest wait for the start positions. It is half of the Rust client's default timeout for an attempt.
+const START_WAIT: Duration = Duration::from_millis(500);
 /// The interval between progress messages.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
@@ -43,32 +49,36 @@ struct ShardWatch {
     after: Option<LogPosition>,
     /// Whether a gap still has to be reported, together with the position at which the watch resumes.
     gap_pending: bool,
+    /// Reports that the start position is chosen. The receiver is dropped before the watch is acknowledged.
+    started: Option<oneshot::Sender<()>>,
     positions: Positions,
     out: Out,
     /// The watch's connections to other nodes.
     connections: DedicatedChannels,
 }
 
-pub(super) fn start(node: Arc<Node>, request: v1::WatchRequest) -> Result<WatchOut, Failure> {
+pub(super) async fn start(node: Arc<Node>, request: v1::WatchRequest) -> Result<WatchOut, Failure> {
     wire::check_prefix("prefix", &request.prefix)?;
     let namespace = node.namespace(&request.namespace)?;
     let (out, stream) = mpsc::channel(16);
     let (connections, positions) = (node.channels.dedicated(), Positions::default());
+    let mut starts = Vec::new();
     for index in 0..namespace.shards {
         let Some(shard) = namespace.shard(index) else {
             continue;
         };
+        let after = request.after.get(&index);
+        let (started, start) = after.is_none().then(oneshot::channel).unzip();
+        starts.extend(start);
         let watch = ShardWatch {
             node: node.clone(),
             namespace: request.namespace.clone(),
             index,
             shard,
             prefix: request.prefix.clone(),
-            after: request
-                .after
-                .get(&index)
-                .map(|position| wire::to_log_position(Some(*position))),
+            after: after.map(|position| wire::to_log_position(Some(*position))),
             gap_pending: false,
+            started,
             positions: positions.clone(),
             out: out.clone(),
             connections: connections.clone(),
@@ -76,6 +86,7 @@ pub(super) fn start(node: Arc<Node>, request: v1::WatchRequest) -> Result<WatchO
         tokio::spawn(watch.run());
     }
     tokio::spawn(send_progress(positions, out.downgrade()));
+    let _ = tokio::time::timeout(START_WAIT, join_all(starts)).await;
     Ok(Box::pin(ReceiverStream::new(stream)))
 }
 
@@ -143,6 +154,9 @@ impl ShardWatch {
     /// watcher is gone.
     async fn begin_at(&mut self, end: LogPosition) -> Option<LogPosition> {
         let after = *self.after.get_or_insert(end);
+        if let Some(started) = self.started.take() {
+            self.gap_pending |= started.send(()).is_err();
+        }
         if self.gap_pending {
             self.send(Kind::Gap(Gap {
                 shard: self.index,
