@@ -5,6 +5,7 @@
 
 use crate::check;
 use crate::error::Error;
+use crate::expiry::ttl_ms;
 use crate::object::wire_request_id;
 use crate::routing::any_server::{self, Call, Idempotent};
 use crate::routing::long_stream::{LongStream, Next};
@@ -72,7 +73,7 @@ impl Naming {
     }
 
     /// Binds a name to endpoints, or renews the binding, and returns its revision. The binding expires `lease` after
-    /// its last renewal, or never if `lease` is `None`.
+    /// its last renewal, or never if `lease` is `None`. A lease is rounded up to whole milliseconds, and is at least 1 ms.
     pub async fn bind<E: Into<String>>(
         &self,
         name: &str,
@@ -84,7 +85,7 @@ impl Naming {
         let binding = v1::Binding {
             name: name.to_string(),
             endpoints: endpoints.into_iter().map(Into::into).collect(),
-            lease_ms: lease.map_or(0, |lease| lease.as_millis() as u64),
+            lease_ms: lease.map_or(0, ttl_ms),
             revision: 0,
         };
         let expected_revision = match when {

@@ -259,7 +259,7 @@ impl Write {
     }
 
     /// Makes the object expire at this time, in milliseconds since 1970 on the cluster's clock. The time may be in the
-    /// past.
+    /// past. Servers refuse a number from 10^9 to 10^11, which is probably in seconds.
     pub fn expire_at(self, key: impl Into<Bytes>, at_ms: u64) -> Write {
         // A time of 0 in the message would remove the time to live.
         self.expire_op(key.into(), 0, at_ms.max(1), false)

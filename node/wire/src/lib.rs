@@ -17,6 +17,7 @@ mod records;
 pub mod saved;
 pub mod stream;
 pub mod tables;
+mod unix_time;
 
 pub use consent::{
     offer_object, open_updates, reply, to_consent, to_subscriber_request, vote_message,
@@ -30,3 +31,4 @@ pub use objects::{
     check_key, check_prefix, common_shard, execute_response, key_of, object, object_or_absent,
     outcome, read_response, to_call, to_conflict_ref, to_content, to_resolution,
 };
+pub use unix_time::check_unix_ms;

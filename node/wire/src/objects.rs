@@ -66,6 +66,12 @@ pub fn to_content(
         ));
     }
     let (ops, preconditions) = to_op_lists(ops, preconditions, OPS_PER_REQUEST_MAX)?;
+    // `to_resolution` lacks this check, because a resolution repeats the operations of a stored record.
+    for op in &ops {
+        if let Op::Expire { at_ms, .. } = op {
+            crate::check_unix_ms("ops.at_ms", *at_ms)?;
+        }
+    }
     let keys = ops
         .iter()
         .map(Op::key)
@@ -517,6 +523,33 @@ fn op_result(result: OpResult, key: Option<&Bytes>) -> v1::OpResult {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_expiry_time_in_seconds_is_refused_only_in_a_new_request() {
+        let ops = |at_ms| {
+            let expire = v1::op::Expire {
+                key: "k".into(),
+                at_ms,
+                ..v1::op::Expire::default()
+            };
+            vec![v1::Op {
+                kind: Some(v1::op::Kind::Expire(expire)),
+            }]
+        };
+        let refusal = |at_ms| to_content(&mut ops(at_ms), &mut Vec::new(), None, 1).err();
+        for at_ms in [0, 1, 999_999_999, 100_000_000_001, 1_798_000_000_000] {
+            assert_eq!(refusal(at_ms), None);
+        }
+        for at_ms in [1_000_000_000, 1_798_000_000, 100_000_000_000] {
+            assert!(
+                refusal(at_ms)
+                    .unwrap()
+                    .message
+                    .contains("looks like seconds")
+            );
+            assert!(to_resolution(&mut ops(at_ms), &mut Vec::new(), Some(0), 1).is_ok());
+        }
+    }
 
     #[test]
     fn an_expire_has_one_time_within_the_limits() {

@@ -57,6 +57,33 @@ async fn commands_set_show_and_remove_a_time_to_live() {
     assert_eq!(keys, [&json!("k/b"), &json!("k/a")]);
     assert_eq!(reversed[0]["expires_at_ms"], expires_at_ms);
 
+    for (command, line) in [
+        (
+            "txn",
+            r#"{"op": "expire", "key": "k/a", "at_ms": 1798000000}"#,
+        ),
+        (
+            "import",
+            r#"{"key": "k/a", "value": "2", "expires_at_ms": 1798000000}"#,
+        ),
+    ] {
+        let ended = asked::ask(&endpoints, &[command], line.as_bytes());
+        assert_ne!(ended.status, 0);
+        assert!(
+            ended.stderr.contains("looks like seconds"),
+            "{}",
+            ended.stderr
+        );
+        assert_eq!(get("k/a")["value"], "1");
+    }
+    for flag in ["--dedup-age-ms", "--log-age-ms"] {
+        run(
+            2,
+            &["namespace", "alter", "default", "--copies", "1", flag, "0"],
+            "",
+        );
+    }
+
     // The time is in the past, so the next read at the primary deletes the object.
     let line = r#"{"op": "expire", "key": "k/a", "at_ms": 1}"#;
     run(0, &["txn"], line);

@@ -104,12 +104,7 @@ fn parse_op(kind: String, fields: &mut Fields) -> Result<v1::Op, String> {
             data: fields.bytes("value")?,
         }),
         "get" => op::Kind::Get(op::Get { key }),
-        "expire" => op::Kind::Expire(op::Expire {
-            key,
-            after_ms: fields.milliseconds("after_ms")?.unwrap_or(0),
-            at_ms: fields.milliseconds("at_ms")?.unwrap_or(0),
-            only_if_unset: fields.flag("only_if_unset")?,
-        }),
+        "expire" => op::Kind::Expire(parse_expire(key, fields)?),
         other => {
             let known = [
                 "put", "delete", "set", "remove", "add", "append", "get", "expire",
@@ -117,6 +112,28 @@ fn parse_op(kind: String, fields: &mut Fields) -> Result<v1::Op, String> {
             return Err(unknown_error("op", other, &known));
         }
     }))
+}
+
+fn parse_expire(key: Bytes, fields: &mut Fields) -> Result<op::Expire, String> {
+    let named = ["after_ms", "at_ms"]
+        .into_iter()
+        .find(|name| fields.0.contains_key(*name));
+    let (after_ms, at_ms) = (
+        fields.milliseconds("after_ms")?,
+        fields.milliseconds("at_ms")?,
+    );
+    // JavaScript encodes the result of a failed calculation as null, which must not make the object permanent.
+    if let (Some(name), None, None) = (named, after_ms, at_ms) {
+        return Err(format!(
+            "{name} is null; give a number of milliseconds, or leave the field out to remove the time to live"
+        ));
+    }
+    Ok(op::Expire {
+        key,
+        after_ms: after_ms.unwrap_or(0),
+        at_ms: at_ms.unwrap_or(0),
+        only_if_unset: fields.flag("only_if_unset")?,
+    })
 }
 
 fn parse_condition(kind: String, fields: &mut Fields) -> Result<v1::Precondition, String> {
@@ -413,6 +430,10 @@ mod tests {
         let read = r#"{"key": "a", "value": "1", "ttl_ms": 0, "expires_at_ms": 9}"#;
         assert_eq!(last_op(read), expire(0, 9, false));
         assert!(error(r#"{"key": "a", "value": "1", "ttl_ms": 0}"#).contains("at least 1"));
+        assert!(error(r#"{"op": "expire", "key": "a", "after_ms": null}"#).contains("is null"));
+        assert!(error(r#"{"op": "expire", "key": "a", "at_ms": null}"#).contains("is null"));
+        let one_null = r#"{"op": "expire", "key": "a", "after_ms": 5, "at_ms": null}"#;
+        assert_eq!(last_op(one_null), expire(5, 0, false));
         assert!(error(r#"{"op": "expire", "key": "a", "after_ms": -1}"#).contains("whole number"));
         assert!(error(r#"{"op": "expire", "key": "a", "ttl_ms": 1}"#).contains("does not exist"));
     }

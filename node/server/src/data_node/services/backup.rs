@@ -85,6 +85,7 @@ impl Backup for BackupServer {
     ) -> Result<Response<RestoreResponse>, Status> {
         let mut parts = request.into_inner();
         let first = parts.message().await?.ok_or_else(restore::truncated)?;
+        understudy_wire::check_unix_ms("until_ms", first.until_ms)?;
         // Only the restore of a whole cluster is prepared. Both kinds of id are revisions, so they never collide.
         let is_prepared = *self.node.restore.read().await == first.restore;
         Ok(Response::new(match is_prepared {

@@ -124,6 +124,7 @@ impl Grants<'_> {
         timeout: Duration,
     ) -> Result<ChangeGrantsResponse, Failure> {
         let sha256 = <[u8; 32]>::try_from(req.sha256.as_ref());
+        understudy_wire::check_unix_ms("until_ms", req.until_ms)?;
         let latest = clock::unix_ms() + TOKEN_MS_MAX;
         if req.until_ms > latest {
             let why = "until_ms has to be at most ten years from now";
