@@ -3,11 +3,42 @@
 //! There are three kinds of client ids. A session's id is a UUIDv7. A *keyed* id is derived from an idempotency key, and
 //! has no session. A primary stores its time marks as dedup entries under ids that begin with the byte 0xfd.
 
+use std::sync::Arc;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use understudy_proto::{ClientId, RequestId, Sequence, v1};
 use understudy_protocol::record::expiry::SESSIONS_END;
+use understudy_protocol::tables::Namespace;
+use understudy_protocol::tables::access::Right;
+use understudy_runtime::access::{Principal, Resource};
 use understudy_wire as wire;
+
+/// A request's use of a client id, under which the shard stores the outcome.
+pub struct IdClaim {
+    pub client: ClientId,
+    /// The namespace, if the request only reads. Any other request has already needed a write right.
+    pub reads_only: Option<Arc<Namespace>>,
+}
+
+impl IdClaim {
+    /// Checks that the caller may use the client id, which has this owner. An id without an owner needs a write right,
+    /// because the stored outcome blocks every other request with that id.
+    #[inline]
+    pub fn check(&self, caller: &Principal, owner: Option<&str>) -> Result<(), Failure> {
+        let (None, Some(namespace)) = (owner, &self.reads_only) else {
+            return caller.check_session(owner);
+        };
+        let namespace = namespace.name.as_str();
+        let allowed = caller.require(Right::Write, Resource::Namespace { namespace });
+        allowed.map_err(|refusal| Failure {
+            message: format!(
+                "a reader may use neither an idempotency key nor a client id without an owner; {}",
+                refusal.message
+            ),
+            ..refusal
+        })
+    }
+}
 
 /// Returns the id of a write, which has either an idempotency key or a request id.
 pub fn of_write(request: &v1::ExecuteRequest) -> Result<RequestId, Failure> {

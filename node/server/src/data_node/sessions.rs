@@ -8,6 +8,7 @@
 
 use super::manager_client::ManagerClient;
 use crate::directory::Directory;
+use crate::request_ids::IdClaim;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::RwLock;
@@ -71,18 +72,14 @@ impl Sessions {
 
     /// Checks the cached session. Returns `Some(Ok)` if the caller may write as this client, and `None` if the client
     /// has to be registered with the managers.
-    pub fn check_cached(
-        &self,
-        client: ClientId,
-        caller: &Principal,
-    ) -> Option<Result<(), Failure>> {
-        if client.is_keyed() {
-            return Some(Ok(()));
+    pub fn check_cached(&self, claim: &IdClaim, caller: &Principal) -> Option<Result<(), Failure>> {
+        if claim.client.is_keyed() {
+            return Some(claim.check(caller, None));
         }
         let directory = self.directory.read();
-        let session = directory.session(client)?;
+        let session = directory.session(claim.client)?;
         Some(match session.open {
-            true => caller.check_session(session.owner.as_deref()),
+            true => claim.check(caller, session.owner.as_deref()),
             false => Err(session_ended()),
         })
     }
@@ -99,10 +96,11 @@ impl Sessions {
     }
 
     /// Checks that the caller may write as this client, and registers the client first if this node does not know it.
-    pub async fn admit(&self, client: ClientId, caller: &Principal) -> Result<(), Failure> {
-        if let Some(verdict) = self.check_cached(client, caller) {
+    pub async fn admit(&self, claim: &IdClaim, caller: &Principal) -> Result<(), Failure> {
+        if let Some(verdict) = self.check_cached(claim, caller) {
             return verdict;
         }
+        let client = claim.client;
         if !client.is_uuid_v7() {
             return Err(Failure::no(
                 Reason::ClientIdRefused,
@@ -113,7 +111,7 @@ impl Sessions {
         let registration = self.registrations.lock().get(&client).cloned();
         let registration = registration.unwrap_or_else(|| self.register(client, caller.owner()));
         let failure = match tokio::time::timeout(WAIT_MAX, registration).await {
-            Ok(Ok(session)) => return caller.check_session(session.owner.as_deref()),
+            Ok(Ok(session)) => return claim.check(caller, session.owner.as_deref()),
             Ok(Err(failure)) if !is_leader_unavailable(failure.reason) => failure,
             Ok(Err(failure)) => self.no_leader().unwrap_or(failure),
             Err(_) => self.no_leader().unwrap_or_else(|| {

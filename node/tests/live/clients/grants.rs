@@ -8,6 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 use understudy_client::tls::{Files, Tls};
 use understudy_devcluster::local_cluster::http_get_over;
+use understudy_proto::{ClientId, RequestId};
+use understudy_runtime::clock;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -52,6 +54,67 @@ async fn agent_status_needs_the_right_to_read_the_cluster() {
         }
         assert!(can_read_agent_status(&mut world, "alice").await);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_reader_cannot_use_up_an_id_without_an_owner() {
+    let world = World::start().await;
+    world.certify(&["create-client", "bob"]);
+    let alice = |args: &[&str]| world.ask("alice", &[args, &["-o", "json"]].concat());
+    let polling = Polling::every_ms(200, TIMEOUT);
+    while alice(&["grants", "on"]).status != 0 {
+        pause!(polling, "grants stay off");
+    }
+    document(&alice(&["namespace", "create", "shop", "--shards", "1"]));
+    document(&alice(&[
+        "grant", "bob", "read", "shop", "--prefix", "public/",
+    ]));
+    // A session that a server's certificate opens has no owner.
+    let client = ClientId::from_parts(clock::unix_ms(), 1);
+    let first = format!("{client}:1");
+    document(&world.ask(
+        "here",
+        &[
+            "put",
+            "k",
+            "1",
+            "-n",
+            "shop",
+            "-o",
+            "json",
+            "--request-id",
+            &first,
+        ],
+    ));
+    let file = world.dir().join("read.json");
+    std::fs::write(&file, r#"{"op": "get", "key": "public/price"}"#).unwrap();
+    let read = |id: &[&str]| {
+        let txn = ["txn", file.to_str().unwrap(), "-n", "shop", "-o", "json"];
+        world.ask("bob", &[&txn, id].concat())
+    };
+    document(&read(&[]));
+    let derived = RequestId::from_idempotency_key(b"order-2").to_string();
+    for id in [
+        ["--idempotency-key", "order-1"],
+        ["--request-id", &derived],
+        ["--request-id", &format!("{client}:2")],
+    ] {
+        let refused = read(&id);
+        let output = refused.stdout + &refused.stderr;
+        assert!(
+            output.contains("a reader may use neither"),
+            "{id:?}: {output}"
+        );
+        let written = document(&alice(
+            &[&["put", "order", "paid", "-n", "shop"], &id[..]].concat(),
+        ));
+        assert_eq!(written["duplicate"], false);
+    }
+    document(&alice(&[
+        "grant", "bob", "write", "shop", "--prefix", "bob/",
+    ]));
+    document(&read(&["--idempotency-key", "bob-1"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

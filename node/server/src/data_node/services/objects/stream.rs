@@ -295,8 +295,8 @@ impl Session {
                 return self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
         };
-        let client = write.write.request.id.client;
-        match self.node.sessions.check_cached(client, &self.caller) {
+        let client = write.claim.client;
+        match self.node.sessions.check_cached(&write.claim, &self.caller) {
             Some(Ok(())) => {
                 self.note_activity(client);
                 submit_write(&self.node, &self.sink, ticket, write, trace.span);
@@ -308,7 +308,7 @@ impl Session {
                 let (node, sink) = (self.node.clone(), self.sink.clone());
                 let caller = self.caller.clone();
                 tokio::spawn(async move {
-                    match write::admit(&node, &caller, client, write.write.deadline).await {
+                    match write::admit(&node, &caller, &write.claim, write.write.deadline).await {
                         Ok(()) => {
                             node.sessions.mark_active(client);
                             submit_write(&node, &sink, ticket, write, trace.span);

@@ -9,7 +9,7 @@
 use super::waiting;
 use crate::data_node::etcd;
 use crate::data_node::node::{Node, forwarded_with_retry};
-use crate::request_ids;
+use crate::request_ids::{self, IdClaim};
 use crate::shard::{ClientWrite, Responder};
 use bytes::Bytes;
 use std::borrow::Cow;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{COPIES_MAX, NAME_BYTES_MAX};
-use understudy_proto::{ClientId, NodeId, Sequence, ShardId, v1};
+use understudy_proto::{NodeId, Sequence, ShardId, v1};
 use understudy_protocol::features::{COUNTER_BOUNDS, Feature};
 use understudy_protocol::record::conflict::resolution;
 use understudy_protocol::request::{Op, Request as ShardRequest};
@@ -39,6 +39,7 @@ pub(super) const ANSWER_MARGIN: Duration = Duration::from_millis(100);
 pub(super) struct CheckedWrite {
     pub shard: ShardId,
     pub write: ClientWrite,
+    pub claim: IdClaim,
     /// The key of each operation, for the objects in the response. Empty if no operation reads.
     pub keys: Vec<Bytes>,
 }
@@ -142,7 +143,16 @@ pub(super) fn check(
         };
         // A function returns its output as an object without a key, so the response needs no keys.
         let keys = Vec::new();
-        return Ok(CheckedWrite { shard, write, keys });
+        let claim = IdClaim {
+            client: id.client,
+            reads_only: None,
+        };
+        return Ok(CheckedWrite {
+            shard,
+            write,
+            claim,
+            keys,
+        });
     }
     let conflict = request
         .resolves
@@ -169,7 +179,9 @@ pub(super) fn check(
         let usage = &node.counts.usage;
         usage.count_update(namespace.id, &request.site, &content.ops);
     }
-    let has_reads = content.ops.iter().any(|op| matches!(op, Op::Get { .. }));
+    let is_read = |op: &Op| matches!(op, Op::Get { .. });
+    let has_reads = content.ops.iter().any(is_read);
+    let reads_only = has_reads && conflict.is_none() && content.ops.iter().all(is_read);
     let keys = if has_reads {
         content.ops.iter().map(|op| op.key().clone()).collect()
     } else {
@@ -189,6 +201,10 @@ pub(super) fn check(
             deadline,
             consent,
             site,
+        },
+        claim: IdClaim {
+            client: id.client,
+            reads_only: reads_only.then_some(namespace),
         },
         keys,
     })
@@ -210,11 +226,11 @@ fn qualify_after_restore(namespace: &Namespace, failure: Failure) -> Failure {
 pub(super) async fn admit(
     node: &Node,
     caller: &Principal,
-    client: ClientId,
+    claim: &IdClaim,
     deadline: Instant,
 ) -> Result<(), Failure> {
     let left = time_left(deadline)?;
-    let admitted = tokio::time::timeout(left, node.sessions.admit(client, caller)).await;
+    let admitted = tokio::time::timeout(left, node.sessions.admit(claim, caller)).await;
     admitted.unwrap_or_else(|_| Err(deadline_passed()))
 }
 
@@ -224,15 +240,19 @@ async fn run_locally(
     write: CheckedWrite,
     span: Option<Arc<Span>>,
 ) -> Result<v1::ExecuteResponse, Failure> {
-    let CheckedWrite { shard, write, keys } = write;
-    let client = write.request.id.client;
-    match node.sessions.check_cached(client, caller) {
+    let CheckedWrite {
+        shard,
+        write,
+        claim,
+        keys,
+    } = write;
+    match node.sessions.check_cached(&claim, caller) {
         // The deadline is not checked here. The replica checks it, after looking for an earlier outcome of this
         // request.
         Some(verdict) => verdict?,
-        None => Box::pin(admit(node, caller, client, write.deadline)).await?,
+        None => Box::pin(admit(node, caller, &claim, write.deadline)).await?,
     }
-    node.sessions.mark_active(client);
+    node.sessions.mark_active(claim.client);
     let (reply, answer) = oneshot::channel();
     let responder = Responder::Unary(reply).traced(span);
     node.host.write(shard, write, responder);
