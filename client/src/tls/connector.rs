@@ -46,6 +46,17 @@ impl Tls {
         endpoint.connect_with_connector_lazy(connector)
     }
 
+    /// Whether the server at this `host:port` responds to a handshake in plain text. The call has no timeout.
+    #[doc(hidden)]
+    pub async fn is_plain_server(&self, address: &str) -> bool {
+        let handshake = async {
+            let uri = Uri::try_from(format!("http://{address}")).map_err(io::Error::other)?;
+            let stream = open(&mut HttpConnector::new(), &uri).await?;
+            connect_tls(self, &uri, stream).await
+        };
+        handshake.await.is_err_and(|error| speaks_no_tls(&error))
+    }
+
     /// Opens one connection. `limit` is the timeout per round trip.
     pub(crate) async fn connect_within(
         &self,
@@ -100,14 +111,16 @@ async fn connect(tls: &Tls, mut tcp: HttpConnector, uri: &Uri) -> io::Result<Str
         Ok(Err(error)) => error,
         Err(_) => io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out"),
     };
-    if tls.plain_until().is_none() || !speaks_no_tls(&error) {
+    // Registered before the check, so that a concurrent end of plain text closes this connection too.
+    let registration = tls.hold(None);
+    if !tls.may_fall_back() || !speaks_no_tls(&error) {
         return Err(io::Error::new(error.kind(), why(&error)));
     }
     Ok(Stream {
         socket: Socket::Plain(open(&mut tcp, uri).await?),
         buffered: Vec::new(),
         already_sent: 0,
-        registration: tls.hold(None),
+        registration,
     })
 }
 

@@ -35,6 +35,8 @@ struct Inner {
     files: Files,
     /// Until this time, peers without TLS may use plain text.
     plain_until: Option<SystemTime>,
+    /// Whether an outgoing connection may fall back to plain text before `plain_until`.
+    trusts_plain_peers: AtomicBool,
     configs: RwLock<Arc<Configs>>,
     last_read: Mutex<LastRead>,
     /// The file in which the newest revocation lists are saved.
@@ -73,6 +75,7 @@ impl Tls {
             inner: Arc::new(Inner {
                 files,
                 plain_until,
+                trusts_plain_peers: AtomicBool::new(true),
                 configs: RwLock::new(Arc::new(configs)),
                 last_read: Mutex::new(LastRead {
                     stamps,
@@ -104,6 +107,23 @@ impl Tls {
     pub fn plain_until(&self) -> Option<SystemTime> {
         let until = self.inner.plain_until;
         until.filter(|until| SystemTime::now() < *until)
+    }
+
+    /// Sets whether a peer that uses plain text may act as a server of the cluster. The change to `false` closes all
+    /// plain-text connections, so that their open calls end.
+    #[doc(hidden)]
+    pub fn trust_plain_peers(&self, trusted: bool) {
+        let was_trusted = self
+            .inner
+            .trusts_plain_peers
+            .swap(trusted, Ordering::SeqCst);
+        if was_trusted && !trusted {
+            self.open_connections().close_expired(true);
+        }
+    }
+
+    pub(super) fn may_fall_back(&self) -> bool {
+        self.plain_until().is_some() && self.inner.trusts_plain_peers.load(Ordering::SeqCst)
     }
 
     /// Returns the configuration for a server's next handshakes. With `tokens`, a client may connect without a

@@ -3,6 +3,7 @@
 use crate::config::Network;
 use crate::identity;
 use crate::share::MEMBER;
+use crate::tls::Tls;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
@@ -13,8 +14,8 @@ type Resolve = dyn Fn(&str) -> Result<Endpoint, String> + Send + Sync;
 #[derive(Clone)]
 pub struct Connector {
     resolve: Arc<Resolve>,
-    open: Arc<dyn Fn(&Endpoint) -> Channel + Send + Sync>,
-    expiring: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+    /// `None`: plaintext.
+    tls: Option<Tls>,
     /// Whether this process is a member of the cluster.
     member: bool,
     network: Network,
@@ -34,8 +35,7 @@ impl Connector {
     ) -> Connector {
         Connector {
             resolve: Arc::new(resolve),
-            open: Arc::new(Endpoint::connect_lazy),
-            expiring: Arc::new(Vec::new),
+            tls: None,
             member: false,
             network: Network::default(),
         }
@@ -49,15 +49,9 @@ impl Connector {
         }
     }
 
-    /// Returns a connector with a custom transport. `open` creates a channel that connects on first use. `expiring`
-    /// returns one sentence for each certificate that expires soon.
-    pub fn with_transport(
-        open: impl Fn(&Endpoint) -> Channel + Send + Sync + 'static,
-        expiring: impl Fn() -> Vec<String> + Send + Sync + 'static,
-    ) -> Connector {
+    pub fn with_tls(tls: Tls) -> Connector {
         Connector {
-            open: Arc::new(open),
-            expiring: Arc::new(expiring),
+            tls: Some(tls),
             ..Connector::plain()
         }
     }
@@ -71,9 +65,8 @@ impl Connector {
         &self.network
     }
 
-    /// Describes the certificates seen on this process's connections that expire soon.
-    pub fn expiring(&self) -> Vec<String> {
-        (self.expiring)()
+    pub fn tls(&self) -> Option<&Tls> {
+        self.tls.as_ref()
     }
 
     /// Returns a new channel to `host:port`, which connects on first use. `configure` sets its limits. Fails if the
@@ -83,7 +76,7 @@ impl Connector {
         address: &str,
         configure: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<Channel, String> {
-        Ok((self.open)(&self.endpoint(address, configure)?))
+        Ok(self.open(&self.endpoint(address, configure)?))
     }
 
     /// Like [`Connector::channel`], for a connection to a particular cluster or member.
@@ -92,8 +85,17 @@ impl Connector {
         address: &str,
         configure: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<identity::Channel, String> {
-        let (endpoint, open) = (self.endpoint(address, configure)?, self.open.clone());
-        Ok(identity::Channel::new(address, move || open(&endpoint)))
+        let (endpoint, connector) = (self.endpoint(address, configure)?, self.clone());
+        Ok(identity::Channel::new(address, move || {
+            connector.open(&endpoint)
+        }))
+    }
+
+    fn open(&self, endpoint: &Endpoint) -> Channel {
+        match &self.tls {
+            Some(tls) => tls.channel(endpoint),
+            None => endpoint.connect_lazy(),
+        }
     }
 
     fn endpoint(

@@ -39,6 +39,7 @@ impl Transport {
             ));
         }
         Ok(Transport {
+            access: Access::with_tls(tls.clone()),
             acceptor: Some(Acceptor::new(tls)),
             ..Transport::default()
         })
@@ -103,20 +104,12 @@ impl Transport {
 
 /// Returns a connector that uses `tls`, or plaintext without it.
 pub fn connector(tls: Option<&Tls>) -> Connector {
-    match tls.cloned() {
-        Some(tls) => {
-            let seen = tls.clone();
-            Connector::with_transport(
-                move |endpoint| tls.channel(endpoint),
-                move || expiring(&seen),
-            )
-        }
-        None => Connector::plain(),
-    }
+    tls.cloned()
+        .map_or_else(Connector::plain, Connector::with_tls)
 }
 
 /// Returns one sentence for each certificate that expires soon, among this process's own and those of its peers.
-fn expiring(tls: &Tls) -> Vec<String> {
+pub fn expiring(tls: &Tls) -> Vec<String> {
     let certificates = tls.ending_within(RENEW_WITHIN);
     let sentence = |certificate: &Certificate| {
         let (whose, until) = (certificate.whose(), date(certificate.until));

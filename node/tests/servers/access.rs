@@ -248,6 +248,44 @@ async fn token_opens_only_client_calls_and_no_credentials_open_none() {
 }
 
 #[tokio::test]
+async fn grants_end_plain_text_between_servers_before_its_date() {
+    let mut cluster = Cluster::new();
+    let plain_server = cluster.port(None, false).await;
+    let files = cluster.tls(Role::Node).files().clone();
+    let until = SystemTime::now() + Duration::from_secs(3_600);
+    let tls = Tls::load_moving(files, Some(until)).unwrap();
+    cluster.access = Access::with_tls(tls.clone());
+    cluster.apply(AccessUpdate::Switched(false));
+    let port = cluster.port(Some(tls.clone()), false).await;
+    let open_stream = async |channel| {
+        let mut client = HealthClient::new(channel);
+        let mut stream = client
+            .watch(HealthCheckRequest::default())
+            .await?
+            .into_inner();
+        stream.message().await.map(|_| stream)
+    };
+    let incoming = open_stream(port.channel(None)).await.unwrap();
+    let outgoing = open_stream(plain_server.channel(Some(&tls))).await.unwrap();
+
+    cluster.apply(AccessUpdate::Switched(true));
+    for mut stream in [incoming, outgoing] {
+        let end = timeout(Duration::from_secs(30), stream.message()).await;
+        assert!(end.expect("the stream ends").is_err());
+    }
+    assert!(open_stream(plain_server.channel(Some(&tls))).await.is_err());
+    let may = |needs| match needs {
+        Needs::Role(_) | Needs::Cluster(_) => Err(Code::Unauthenticated),
+        _ => Ok(()),
+    };
+    assert_eq!(calls(&port.channel(None), None).await, expected(may));
+
+    cluster.apply(AccessUpdate::Switched(false));
+    assert_eq!(calls(&port.channel(None), None).await, expected(|_| Ok(())));
+    assert!(open_stream(plain_server.channel(Some(&tls))).await.is_ok());
+}
+
+#[tokio::test]
 async fn no_caller_is_authenticated_in_plain_text() {
     let mut cluster = Cluster::new();
     let (token, _) = cluster.token();

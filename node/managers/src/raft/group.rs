@@ -356,7 +356,9 @@ impl Group {
         }
         if request == LeaderRequest::Certificates {
             return Ok(LeaderResponse::Certificates(
-                self.config.connector.expiring(),
+                self.tls()
+                    .map(understudy_runtime::transport::expiring)
+                    .unwrap_or_default(),
             ));
         }
         let control = self.control.get().and_then(mpsc::WeakSender::upgrade);

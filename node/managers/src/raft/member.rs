@@ -24,6 +24,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::GreetRequest;
 use understudy_protocol::tables::Tables;
 use understudy_runtime::identity::{MemberId, OwnId, ServerId};
+use understudy_runtime::tls::Tls;
 use understudy_wire::manager_calls::{MANAGER_BINDINGS, NAME_BINDINGS, from_seen_tables};
 
 /// The longest wait before Raft's state is checked again.
@@ -80,6 +81,11 @@ impl Member {
     /// Returns `None` until this manager has learned its cluster id.
     pub fn cluster(&self) -> Option<understudy_proto::ClusterId> {
         self.identity.cluster()
+    }
+
+    /// Returns `None` if this manager has no certificate.
+    pub fn tls(&self) -> Option<&Tls> {
+        self.config.connector.tls()
     }
 
     /// Returns the Raft timing in use: the configured one, or a slower one if the disk needs it.

@@ -54,6 +54,16 @@ impl Guard {
                     principal.begin_command(|| method(path));
                 }
             }
+            Needs::Role(_)
+                if !principal.is_authenticated() && self.access.refuses_plain_members() =>
+            {
+                let why = format!(
+                    "{} needs TLS and a certificate, because grants are on: set tls.cert, see `understudy cert --help`",
+                    method(path)
+                );
+                let refusal = Failure::no(Reason::Unauthenticated, why);
+                return principal.audit_refusal(Err(refusal), String::new);
+            }
             Needs::Role(roles) => {
                 principal.mark_checked();
                 if let Err(refusal) = check_role(caller, roles, path) {
@@ -98,8 +108,7 @@ pub fn with_challenge<B>(mut answer: Response<B>) -> Response<B> {
     answer
 }
 
-/// Checks the caller's role. Plaintext callers cannot prove a role and are accepted, so the network has to keep
-/// strangers out.
+/// Checks the role of a TLS caller. Where plaintext callers are accepted, the network has to keep strangers out.
 fn check_role(caller: Option<&Caller>, roles: &[Role], path: &str) -> Result<(), Failure> {
     let Some(caller) = caller.filter(|caller| caller.is_encrypted()) else {
         return Ok(());

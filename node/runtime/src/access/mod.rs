@@ -27,7 +27,7 @@ pub use principal::{Principal, principal_of};
 pub use rights::{Resource, Rights};
 
 use crate::clock;
-use crate::tls::{Certificate, Role};
+use crate::tls::{Certificate, Role, Tls};
 use audit::Audit;
 use parking_lot::{Mutex, RwLock};
 use rights::Table;
@@ -69,6 +69,8 @@ struct Inner {
     warned_at: Mutex<Option<std::time::Instant>>,
     audit: OnceLock<Audit>,
     admits_etcd_users: AtomicBool,
+    /// `None` if the process has no certificate.
+    tls: Option<Tls>,
 }
 
 impl Default for Inner {
@@ -83,11 +85,22 @@ impl Default for Inner {
             warned_at: Mutex::default(),
             audit: OnceLock::new(),
             admits_etcd_users: AtomicBool::new(false),
+            tls: None,
         }
     }
 }
 
 impl Access {
+    /// Returns the access control of a process with a certificate. While grants are on, such a process neither accepts
+    /// nor makes calls between servers in plain text.
+    pub fn with_tls(tls: Tls) -> Access {
+        let inner = Arc::new(Inner {
+            tls: Some(tls),
+            ..Inner::default()
+        });
+        Access { inner }
+    }
+
     /// Marks the grants as unknown until the first tables arrive. `age_max` is the time without manager contact after
     /// which grants are too stale to use; zero means no limit.
     pub fn expect_tables(&self, age_max: Duration) {
@@ -108,6 +121,9 @@ impl Access {
         let is_changed = is_first || self.table().revision() != access.revision();
         if is_changed {
             *self.inner.table.write() = Arc::new(Table::new(access));
+            if let Some(tls) = &self.inner.tls {
+                tls.trust_plain_peers(!access.is_on());
+            }
         }
         if is_first {
             // The first table counts as a confirmation that the grants are current. Later tables do not, because their
@@ -153,6 +169,12 @@ impl Access {
             // Managers have to communicate before any of them has tables.
             false => !certificate.for_servers || certificate.roles == [Role::Relay],
         }
+    }
+
+    /// Whether a plaintext caller is rejected for a call that needs a role. A process without a certificate has no other
+    /// callers, and a process without tables may need a plaintext manager to get them.
+    fn refuses_plain_members(&self) -> bool {
+        self.inner.tls.is_some() && self.table().is_on()
     }
 
     fn grants_are_off(&self) -> bool {

@@ -8,6 +8,7 @@ mod fresh_reads;
 mod grants;
 mod http;
 mod large_pages;
+mod move_to_tls;
 mod python_example;
 mod range_reads;
 mod tls;

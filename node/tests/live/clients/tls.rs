@@ -21,7 +21,7 @@ pub struct World {
     dir: tempfile::TempDir,
 }
 
-fn certify(dir: &Path, args: &[&str]) {
+pub fn certify(dir: &Path, args: &[&str]) {
     let dir = dir.to_str().unwrap();
     let args: Vec<&str> = ["cert"].iter().chain(args).copied().collect();
     let ended = asked::ask("", &[&args[..], &["--dir", dir]].concat(), b"");

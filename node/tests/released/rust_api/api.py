@@ -14,6 +14,8 @@ INTERNAL = {
     "client::subscriber::relay",
     "client::subscriber::relaying",
     "client::Subscription::relaying",
+    "client::tls::Tls::is_plain_server",
+    "client::tls::Tls::trust_plain_peers",
 }
 # The other traits that the compiler implements by itself depend on its version.
 AUTO_TRAITS = {"Send", "Sync", "Unpin"}

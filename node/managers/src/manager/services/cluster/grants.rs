@@ -4,6 +4,7 @@
 //! needs to know where the right is still in force. So a response waits until every member has the change, and after
 //! one second names the members that do not.
 
+use super::plain_members;
 use crate::manager::services::tables::TablesAccess;
 use crate::raft::{LeaderRequest, LeaderResponse, TablesView};
 use std::time::Duration;
@@ -161,6 +162,11 @@ impl Grants<'_> {
         let deadline = Instant::now() + timeout;
         let view = self.0.view(false, timeout).await?;
         view.with(check_level)?;
+        if matches!(change, AccessChange::Switch { on: true })
+            && !view.with(|tables| tables.access().is_on())
+        {
+            plain_members::refuse_if_any(&self.0.group, &view).await?;
+        }
         let command = Command::ChangeAccess { by: admin, change };
         let revision = self.0.commit(id, command, timeout).await?;
         // The change is committed. Limit the wait, so that the response still reaches the caller.

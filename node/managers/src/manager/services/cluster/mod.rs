@@ -12,6 +12,7 @@ mod leader;
 mod namespace_restore;
 mod namespaces;
 mod overview;
+mod plain_members;
 pub(super) mod primary_move;
 mod safety;
 mod sessions;
