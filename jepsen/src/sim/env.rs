@@ -2,7 +2,6 @@
 //! trace and the invariant checks.
 
 use super::event::{Event, Packet};
-use super::expiry::ManagersClock;
 use super::faults::{Moment, Trigger};
 use super::network::{Endpoint, Network};
 use super::releases::Releases;
@@ -33,7 +32,8 @@ pub struct Env {
     pub network: Network,
     pub trace: Trace,
     pub invariants: Invariants,
-    pub managers_clock: ManagersClock,
+    /// True if a leader set the cluster time by wall clocks during the current event.
+    pub clock_was_set: bool,
     /// The first violation found.
     pub violation: Option<Violation>,
     /// The number of replicas that failed because their data contradicted the log or a read failed.
@@ -100,7 +100,7 @@ impl Env {
             network: Network::new(seed),
             trace,
             invariants: Invariants::default(),
-            managers_clock: ManagersClock::default(),
+            clock_was_set: false,
             violation: None,
             failed_replicas: 0,
             hosts: BTreeMap::new(),
@@ -201,8 +201,7 @@ impl Env {
     pub fn pop(&mut self) -> Option<Event> {
         let event = self.queue.pop();
         self.invariants.set_time(self.queue.now());
-        let bounds = self.managers_clock.bounds(self.queue.now());
-        self.invariants.set_managers_clock(bounds);
+
         event
     }
 

@@ -248,7 +248,6 @@ impl Simulation {
         self.slow_down();
         self.managers.start(&mut self.env);
         for host in &self.hosts {
-            self.env.managers_clock.add_drift(host.clock.drift_ppm);
             self.env
                 .after(1_000, Event::StartNode { node: host.number });
         }
@@ -340,6 +339,7 @@ impl Simulation {
             self.switch_future_if_due();
             self.events += 1;
             self.on_event(event);
+            self.check_clock_setting();
             for trigger in std::mem::take(&mut self.env.triggers) {
                 self.follow_up(trigger);
             }

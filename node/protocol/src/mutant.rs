@@ -83,6 +83,8 @@ mutants! {
     RelayDeltaFromAnyPosition = "relay-delta-from-any-position";
     /// A relay that restarts with another scope serves its cache as if the cache had the new scope (I10).
     RelayServesOtherScope = "relay-serves-other-scope";
+    /// A new leader steps the cluster time to the median of the wall clocks (I15).
+    ElectionStepsClock = "election-steps-clock";
 
     // ---- Faults that clients of real processes must detect (`.ci/run black_box`).
     /// A primary acknowledges a write before its record is durable (I7).

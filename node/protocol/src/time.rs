@@ -46,7 +46,9 @@ impl fmt::Debug for Duration {
 }
 
 /// A point on the process's own clock, in microseconds since an arbitrary local origin.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash, serde::Serialize, serde::Deserialize,
+)]
 pub struct Instant(pub u64);
 
 impl Instant {
@@ -73,14 +75,25 @@ impl Instant {
     }
 }
 
-/// A node's bounds on the managers' clock, in milliseconds since 1970.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// Bounds on the cluster time, in milliseconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct ClusterTime {
     pub earliest_ms: u64,
     pub latest_ms: u64,
 }
 
 impl ClusterTime {
+    pub const fn exactly(ms: u64) -> ClusterTime {
+        ClusterTime {
+            earliest_ms: ms,
+            latest_ms: ms,
+        }
+    }
+
+    pub const fn middle_ms(self) -> u64 {
+        self.earliest_ms.midpoint(self.latest_ms)
+    }
+
     /// Whether the time `at_ms` has certainly come.
     pub const fn has_reached(self, at_ms: u64) -> bool {
         at_ms <= self.earliest_ms

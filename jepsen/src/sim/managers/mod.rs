@@ -15,7 +15,7 @@ use raft::COMMIT_MAX_US;
 use std::collections::{BTreeMap, VecDeque};
 use tables_check::{TablesCheck, rows_after};
 use understudy_proto::{ClientId, NodeId, RequestId, ShardId};
-use understudy_protocol::control::{Action, ControlSettings, Controller, Input};
+use understudy_protocol::control::{Action, ControlSettings, Controller, Input, Warning};
 use understudy_protocol::tables::{Command, Envelope, SessionState, Tables};
 use understudy_protocol::time::{Duration, Instant};
 
@@ -144,7 +144,6 @@ impl Managers {
             self.apply(number, usize::MAX, env);
         }
         for member in &self.members {
-            env.managers_clock.add_drift(member.clock.drift_ppm);
             let (manager, run) = (member.number, member.run);
             env.after(0, Event::ManagerTick { manager, run });
         }
@@ -189,12 +188,7 @@ impl Managers {
         let from = Endpoint::Manager(number);
         let to = |id: NodeId, env: &Env| env.endpoint(id);
         match action {
-            Action::Propose(command) => {
-                if matches!(command, Command::RaiseClock { step: true, .. }) {
-                    env.managers_clock.on_step(env.wall_error_ms(from));
-                }
-                self.propose(number, None, command, env);
-            }
+            Action::Propose(command) => self.propose(number, None, command, env),
             Action::AnswerHeartbeat(answer) => {
                 if let Some(endpoint) = to(answer.process.node, env) {
                     env.send(from, endpoint, Packet::HeartbeatAnswer(answer));
@@ -210,7 +204,10 @@ impl Managers {
                     env.send(from, endpoint, Packet::HandOver(request));
                 }
             }
-            Action::Warn(warning) => env.note(format_args!("{from} warns {warning:?}")),
+            Action::Warn(warning) => {
+                env.clock_was_set |= matches!(warning, Warning::ClockSet { .. });
+                env.note(format_args!("{from} warns {warning:?}"));
+            }
             Action::Restart(request) => {
                 if let Some(endpoint) = to(request.process.node, env) {
                     env.send(from, endpoint, Packet::Restart(request.launch));
@@ -229,9 +226,7 @@ impl Managers {
             Event::ManagerTick { manager, run },
         );
         let machine = member.endpoint();
-        if member.leading.is_some() {
-            env.managers_clock.on_leading(env.wall_error_ms(machine));
-        }
+
         let wall_ms = env.wall_ms_of(machine);
         self.step_controller(manager, Input::Tick { wall_ms }, env);
     }

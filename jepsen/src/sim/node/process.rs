@@ -94,6 +94,11 @@ impl Process {
         self.running().map(|running| running.id)
     }
 
+    pub fn has_cluster_time(&self) -> bool {
+        self.running()
+            .is_some_and(|it| it.control.cluster_time(Default::default()).is_some())
+    }
+
     fn running(&self) -> Option<&Running> {
         match &self.state {
             State::Running(running) => Some(running),

@@ -29,12 +29,22 @@ pub struct Args {
     /// Ask any manager, even without a leader. Its answer may be out of date
     #[arg(long, conflicts_with_all = ["heartbeat_interval_ms", "lease_ms", "slower_candidates_wait_ms", "replace_after_ms", "feature_level_max"])]
     stale: bool,
+    /// Set the cluster's clock by the majority of the nodes' wall clocks. Objects then expire early or late by the difference. Without
+    /// --yes, only shows the difference
+    #[arg(long, conflicts_with_all = ["heartbeat_interval_ms", "lease_ms", "slower_candidates_wait_ms", "replace_after_ms", "feature_level_max", "stale"])]
+    reset_clock: bool,
+    /// Confirm --reset-clock
+    #[arg(long, requires = "reset_clock")]
+    yes: bool,
     #[command(flatten)]
     client: ClientFlags,
 }
 
 pub async fn run(args: Args) -> CommandResult {
     let context = args.client.connect().await?;
+    if args.reset_clock && !args.yes {
+        return preview_reset(&context).await;
+    }
     let cluster = context.client.cluster();
     let change = v1::SettingsChange {
         heartbeat_interval_ms: args.heartbeat_interval_ms,
@@ -42,6 +52,7 @@ pub async fn run(args: Args) -> CommandResult {
         slower_candidates_wait_ms: args.slower_candidates_wait_ms,
         replace_after_ms: args.replace_after_ms,
         feature_level_max: args.feature_level_max,
+        reset_clock: args.reset_clock,
     };
     let settings = if change != v1::SettingsChange::default() {
         let changed = cluster.change_settings(change).await;
@@ -52,6 +63,26 @@ pub async fn run(args: Args) -> CommandResult {
         found.map_err(|error| CommandError::of("asking for the cluster's settings", &error))?
     };
     print_settings(&context, &settings)?;
+    Ok(Exit::Done)
+}
+
+async fn preview_reset(context: &Context) -> CommandResult {
+    let status = context.client.cluster().status().await;
+    let status =
+        status.map_err(|error| CommandError::of("asking for the cluster's status", &error))?;
+    let problems = status
+        .problems
+        .into_iter()
+        .filter(|it| it.condition == "clocks" && it.commands.is_empty());
+    let clocks: Vec<String> = problems.map(|it| it.text).collect();
+    let rows = || Rows::facts(clocks.iter().map(|text| ("clock", text.clone())));
+    context.output.print(&json!({ "clocks": clocks }), rows)?;
+    match clocks.is_empty() {
+        true => note!("nothing was changed; no wall clock is far from the cluster's clock"),
+        false => note!(
+            "nothing was changed; if the wall clocks are ahead, every time to live is shortened by the difference. To accept that, add --yes"
+        ),
+    }
     Ok(Exit::Done)
 }
 

@@ -228,7 +228,7 @@ impl Worker {
                     .degradations(clock::now(), tables)
                     .map(LeaderResponse::Degradations),
                 LeaderRequest::NodeProblems => controller
-                    .node_problems(tables)
+                    .node_problems(clock::now(), tables)
                     .map(LeaderResponse::NodeProblems),
                 LeaderRequest::Behind { revision } => controller
                     .behind(tables, revision)
@@ -405,10 +405,9 @@ impl Worker {
             Action::Seal(request) => self.dispatcher.seal(request),
             Action::HandOver(request) => self.dispatcher.hand_over(request),
             Action::Warn(warning) => match warning {
-                Warning::ClockFar { wall_ms, median_ms } => tracing::warn!(
-                    wall_ms,
-                    median_ms,
-                    "control: this manager's clock is far from the nodes' clocks; the tables' clock is not advanced"
+                Warning::ClockSet { to_ms } => tracing::info!(
+                    to = clock::utc(to_ms),
+                    "control: set the cluster time by the nodes' wall clocks"
                 ),
                 Warning::StoreFailed { process } => {
                     tracing::warn!(%process, "control: a node's store accepts no writes; restart the node or replace its disk")

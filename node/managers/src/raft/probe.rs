@@ -250,6 +250,7 @@ impl Prober {
             cluster_id: self.member.identity.to_wire().into(),
             last_index: self.member.raft.metrics().borrow_watched().last_log_index,
             caller: caller.into(),
+            wall_ms: understudy_runtime::clock::unix_ms(),
             applied,
             managers: managers.join(", "),
             feature_level: FeatureLevel::KNOWN.0,

@@ -1,214 +1,238 @@
-//! Advances the clock in the managers' tables, and renews and expires client sessions by it.
+//! The leader's *cluster time*, by which objects expire, and the tables' clock, which follows it.
 //!
-//! The tables' clock is a cluster-wide time in milliseconds. A leader *raises* it by at most the time that its own
-//! monotonic clock has measured. A new leader may also *step* it once, to its own wall clock, if that is close to the
-//! median of the nodes' clocks. One machine's wrong clock therefore cannot expire sessions. The leader expires sessions
-//! that were idle for too long, but only after every node that is not down has reported all its activity.
+//! Each process has a lower and an upper bound for the time, and continues them on its monotonic clock
+//! (`time_bounds.rs`). The leader sends its bounds to the nodes, and the nodes report theirs. A new leader continues from
+//! the nodes' bounds, or else from the tables' clock as it has seen it advance. Wall clocks set the time only if none of
+//! these has it, if no namespace exists, or if the operator requests it.
+//!
+//! # Why an object lives at least 99 % of its time to live (I15)
+//!
+//! A time to live counts from an upper bound, and an object is due by a lower bound. Monotonic clocks are within 0.5 % of
+//! real time.
+//!
+//! 1. **No lower bound in the cluster is above any upper bound.** A bound that is passed on is widened by the longest
+//!    possible delay. Only the leader moves its bounds inwards, and never past each other. All other bounds move outwards
+//!    faster than the leader's can move. A new leader starts to steer only when its predecessor has stopped responding.
+//! 2. **The highest lower bound runs at most 0.9 % fast:** 0.5 % for the clock, and 0.4 % for the steering.
+//!
+//! By 1, an object's expiry time is at least its time to live above the highest lower bound. By 2, no process reaches that
+//! time before 99 % of the time to live has passed. Lower bounds keep rising without a leader, so the object does expire.
 
 use super::controller::{Action, Warning};
 use super::leader::Leader;
-use super::message::CLIENTS_PER_HEARTBEAT_MAX;
+use super::process_status::ProcessStatus;
 use super::step_context::StepContext;
-use crate::tables::command::RENEWALS_MAX;
-use crate::tables::{Command, NodeState};
-use crate::time::{Duration, Instant};
-use std::collections::BTreeSet;
-use understudy_proto::ids::{ClientId, ProcessId};
+use super::time_bounds::TimeBounds;
+use crate::tables::clock::{self, ClockLead};
+use crate::tables::{Command, NodeRow, NodeState, Tables};
+use crate::time::{ClusterTime, Duration, Instant};
+use understudy_proto::ids::Revision;
+use understudy_proto::limits::CLIENT_ID_FUTURE_MS;
 
-/// A reading of the tables' clock, and the local time of that reading.
-#[derive(Clone, Copy, Debug)]
-struct Anchor {
-    ms: u64,
-    at: Instant,
+/// The age that is assumed for a reading whose delay cannot be measured.
+const ASSUMED_DELAY: Duration = Duration::from_millis(1_000);
+/// If the tables' clock is at most this far ahead, as after a recovery, it waits for the cluster time.
+const TABLES_WAIT_MAX_MS: u64 = 2 * CLIENT_ID_FUTURE_MS;
+
+/// The cluster time that a manager derives from the raises of the tables' clock.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct FollowedClock {
+    /// The tables' clock, and the time at which it last changed.
+    last: (u64, Instant),
+    /// The bounds, and the revision of the lead with which they were computed.
+    bounds: Option<(TimeBounds, Revision)>,
 }
 
-impl Anchor {
-    fn ms_at(self, now: Instant) -> u64 {
-        self.ms + now.since(self.at).as_millis()
+impl FollowedClock {
+    /// Only a clock that advances in step with the local one counts, because a manager that catches up applies old raises.
+    pub(super) fn observe(&mut self, tables: &Tables, interval: Duration, now: Instant) {
+        let (clock_ms, (last_ms, last_at)) = (tables.clock_ms(), self.last);
+        if clock_ms == last_ms {
+            return;
+        }
+        self.last = (clock_ms, now);
+        let (elapsed_ms, tolerance_ms) = (now.since(last_at).as_millis(), interval.as_millis() / 2);
+        if elapsed_ms >= tolerance_ms
+            && clock_ms.abs_diff(last_ms + elapsed_ms) <= tolerance_ms
+            && let ClockLead::Known { ms, revision } = tables.clock_lead()
+        {
+            let time = ClusterTime::exactly(clock_ms.saturating_sub(ms));
+            self.bounds = Some((TimeBounds::new(time, now - ASSUMED_DELAY, now), revision));
+        }
+    }
+
+    fn bounds(self, tables: &Tables) -> Option<TimeBounds> {
+        let (bounds, used) = self.bounds?;
+        matches!(tables.clock_lead(), ClockLead::Known { revision, .. } if revision == used)
+            .then_some(bounds)
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Clock {
-    /// The point from which this leader measures. It is kept across raises, because the clock would otherwise lose the
-    /// time that each raise takes to be applied.
-    anchor: Option<Anchor>,
-    /// Whether this leader has made its one step to the wall clock.
-    stepped: bool,
-    /// The target of a proposed step, and the time of the proposal. The step is done when the tables' clock reaches the
-    /// target.
-    step_to: Option<Anchor>,
-    warned: bool,
-    proposed_at: Option<Instant>,
-    /// Clients that were active since the last renewal.
-    pub(super) active: BTreeSet<ClientId>,
-    renewed_at: Option<Instant>,
-    /// Processes that have reported all their client activity to this leader.
-    reported_all: BTreeSet<ProcessId>,
-    expired_at: Option<Instant>,
-    /// True if the last scan found as many idle sessions as one command can expire.
-    more_idle: bool,
+    followed: FollowedClock,
+    bounds: Option<TimeBounds>,
+    /// The start of the current steering, and the target at that moment.
+    steering: Option<(Instant, u64)>,
+    /// The target of the proposed *step*: a raise that does not count against sessions and bindings, because clients could
+    /// not renew them without a leader. Raises are steps until one has been applied.
+    step_to_ms: Option<u64>,
+    next_update: Instant,
 }
 
-/// The interval between scans for idle sessions.
-const EXPIRE_INTERVAL: Duration = Duration::from_millis(60_000);
-/// The scan interval while there is a backlog. At this rate, sessions expire faster than nodes can register new ones.
-const BACKLOG_INTERVAL: Duration = Duration::from_millis(500);
-
 impl Clock {
-    /// Returns the time for the nodes. Returns 0 until this leader has made its step, because
-    /// the clock is behind by the time without a leader. A time to live that counted from it would end too early.
-    pub(super) fn reading(&self, ctx: &StepContext) -> u64 {
-        let (tables_ms, now) = (ctx.tables.clock_ms(), ctx.now);
-        let Some(step) = self.step_to.filter(|to| tables_ms >= to.ms) else {
-            return 0;
-        };
-        let measured = self.anchor.map_or(0, |anchor| anchor.ms_at(now));
-        // The tables' clock has lost the time that the step took to be applied, and the next leader would make it up.
-        let checked = step.ms_at(now);
-        // A recovery of the managers can put the tables' clock far ahead, without a comparison with the nodes' clocks.
-        measured
-            .max(tables_ms)
-            .clamp(checked, checked + ctx.settings.clock_skew_limit.as_millis())
+    pub(super) fn new(followed: FollowedClock) -> Clock {
+        Clock {
+            followed,
+            ..Clock::default()
+        }
     }
 
-    /// Records the active clients from a heartbeat. `knows_leader` means that the node knows about this leader, and so
-    /// repeats the activity that it had reported to an earlier one.
-    pub(super) fn on_activity(
-        &mut self,
-        process: ProcessId,
-        active: &[ClientId],
-        knows_leader: bool,
-    ) {
-        self.active.extend(active);
-        match knows_leader && active.len() < CLIENTS_PER_HEARTBEAT_MAX {
-            true => self.reported_all.insert(process),
-            false => self.reported_all.remove(&process),
+    fn bounds(&self, now: Instant) -> Option<TimeBounds> {
+        let bounds = self.bounds?;
+        Some(self.steering.map_or(bounds, |(since, target_ms)| {
+            bounds.steered(since, target_ms, now)
+        }))
+    }
+
+    /// Returns the cluster time, or `None` until this leader has found it.
+    pub(super) fn time(&self, now: Instant) -> Option<ClusterTime> {
+        Some(self.bounds(now)?.at(now))
+    }
+
+    fn set(&mut self, ctx: &mut StepContext, to_ms: u64) {
+        let bounds = TimeBounds::new(ClusterTime::exactly(to_ms), ctx.now, ctx.now);
+        (self.bounds, self.steering, self.step_to_ms) = (Some(bounds), None, None);
+        ctx.out.push(Action::Warn(Warning::ClockSet { to_ms }));
+    }
+
+    fn raise_tables(&mut self, ctx: &mut StepContext, time: ClusterTime) {
+        let from_ms = ctx.tables.clock_ms();
+        let ahead_ms = from_ms.saturating_sub(time.earliest_ms);
+        let lead_ms = match ctx.tables.clock_lead() {
+            ClockLead::Known { ms, .. } if from_ms.saturating_sub(ms) <= time.latest_ms => ms,
+            ClockLead::Known { .. } | ClockLead::ResetRequested => {
+                return ctx.propose(clock::forget_lead());
+            }
+            ClockLead::Unknown if (1..=TABLES_WAIT_MAX_MS).contains(&ahead_ms) => return,
+            ClockLead::Unknown => {
+                ctx.propose(clock::record_lead(ahead_ms));
+                ahead_ms
+            }
         };
+        let to_ms = time.earliest_ms.saturating_add(lead_ms);
+        if to_ms > from_ms {
+            let step = self.step_to_ms.is_none_or(|step_ms| from_ms < step_ms);
+            self.step_to_ms.get_or_insert(to_ms);
+            ctx.propose(Command::RaiseClock {
+                from_ms,
+                to_ms,
+                step,
+            });
+        }
     }
 }
 
 impl Leader {
+    /// `wall_ms` is this manager's wall clock.
     pub(super) fn update_clock(&mut self, ctx: &mut StepContext, wall_ms: u64) {
-        self.renew_sessions(ctx);
-        self.expire_sessions(ctx);
-        let clock = ctx.tables.clock_ms();
-        let anchor = self.anchor_clock(clock, ctx.now);
-        let interval = ctx.settings.clock_interval;
-        let proposed = self.clock.proposed_at;
-        if proposed.is_some_and(|at| ctx.now.since(at) < interval) {
+        if ctx.now < self.clock.next_update {
             return;
         }
-        self.clock.stepped |= self.clock.step_to.is_some_and(|to| clock >= to.ms);
-        if !self.clock.stepped {
-            self.step_clock(ctx, clock, wall_ms);
-            return;
+        let walls = self.majority_of_wall_clocks(ctx, wall_ms);
+        if self.clock.bounds.is_none() && self.has_heard_clocks(ctx) {
+            self.find_time(ctx, walls);
         }
-        let to_ms = anchor.ms_at(ctx.now);
-        if clock > 0 && to_ms >= clock + interval.as_millis() {
-            self.raise(ctx, clock, to_ms, false);
-        }
-    }
-
-    /// Returns the anchor. It is reset only if the tables' clock is ahead of the measured time: after a step, or when
-    /// an earlier leader's raise was applied late.
-    fn anchor_clock(&mut self, ms: u64, now: Instant) -> Anchor {
-        let measured = self.clock.anchor.filter(|anchor| ms <= anchor.ms_at(now));
-        *self
-            .clock
-            .anchor
-            .insert(measured.unwrap_or(Anchor { ms, at: now }))
-    }
-
-    fn raise(&mut self, ctx: &mut StepContext, from_ms: u64, to_ms: u64, step: bool) {
-        self.clock.proposed_at = Some(ctx.now);
-        ctx.propose(Command::RaiseClock {
-            from_ms,
-            to_ms,
-            step,
-        });
-    }
-
-    fn step_clock(&mut self, ctx: &mut StepContext, clock: u64, wall_ms: u64) {
-        let Some(median_ms) = self.median_wall(ctx) else {
+        let Some(time) = self.clock.time(ctx.now) else {
             return;
         };
-        let limit = ctx.settings.clock_skew_limit.as_millis();
-        if wall_ms.abs_diff(median_ms) > limit {
-            if !self.clock.warned {
-                self.clock.warned = true;
-                let far = Warning::ClockFar { wall_ms, median_ms };
-                ctx.out.push(Action::Warn(far));
-            }
-            return;
+        self.clock.next_update = ctx.now + ctx.settings.clock_interval;
+        let own_ms = time.middle_ms();
+        let target_ms = walls.map_or(own_ms, |it| own_ms.clamp(it.earliest_ms, it.latest_ms));
+        let is_far = own_ms.abs_diff(target_ms) > ctx.settings.clock_skew_limit.as_millis();
+        if ctx.tables.clock_lead() == ClockLead::ResetRequested
+            || is_far && ctx.tables.namespaces().next().is_none()
+        {
+            self.clock.set(ctx, target_ms);
+            return self
+                .clock
+                .raise_tables(ctx, ClusterTime::exactly(target_ms));
         }
-        self.clock.step_to = Some(Anchor {
-            ms: wall_ms,
-            at: ctx.now,
-        });
-        if wall_ms > clock {
-            self.raise(ctx, clock, wall_ms, true);
+        if ctx.now >= self.elected_at + self.election_timeout(ctx) {
+            self.clock.bounds = self.clock.bounds(ctx.now);
+            self.clock.steering = Some((ctx.now, target_ms));
+        }
+        self.clock.raise_tables(ctx, time);
+    }
+
+    /// Whether each node that is not down has reported its time with a measured delay, or has had the time to do so.
+    fn has_heard_clocks(&self, ctx: &StepContext) -> bool {
+        let is_final =
+            |status: &ProcessStatus| status.time().is_none_or(|it| it.stamp_term == self.term());
+        let is_heard = |node: &NodeRow| {
+            matches!(node.state, NodeState::Down | NodeState::Removed)
+                || self.nodes.status(node.id).is_some_and(is_final)
+        };
+        ctx.now.since(self.elected_at) >= ctx.tables.settings().down_after()
+            || ctx.tables.nodes().all(is_heard)
+    }
+
+    fn find_time(&mut self, ctx: &mut StepContext, walls: Option<ClusterTime>) {
+        let reached_ms = match ctx.tables.clock_lead() {
+            ClockLead::Known { ms, .. } => ctx.tables.clock_ms().saturating_sub(ms),
+            ClockLead::Unknown | ClockLead::ResetRequested => 0,
+        };
+        let carried = self.time_of_nodes(reached_ms, ctx.now);
+        self.clock.bounds = carried.or(self.clock.followed.bounds(ctx.tables));
+        if let (None, Some(walls)) = (self.clock.bounds, walls) {
+            self.clock.set(ctx, walls.earliest_ms.max(reached_ms));
         }
     }
 
-    /// Returns the median of the nodes' wall clocks, once every node that is not down has sent a heartbeat or has had
-    /// time to be declared down.
-    fn median_wall(&self, ctx: &StepContext) -> Option<u64> {
-        let silent = |n: &crate::tables::NodeRow| {
-            !matches!(n.state, NodeState::Down | NodeState::Removed)
-                && self.nodes.status(n.id).is_none()
-        };
-        let waited = ctx.now.since(self.elected_at) >= ctx.tables.settings().down_after();
-        if !waited && ctx.tables.nodes().any(silent) {
-            return None;
+    /// Combines the nodes' bounds. They contradict each other only if a node has missed that the time was set, or if its
+    /// monotonic clock has failed. So the median of those from the newest leader decides.
+    fn time_of_nodes(&self, reached_ms: u64, now: Instant) -> Option<TimeBounds> {
+        let reported = self.nodes.statuses().filter_map(|status| {
+            let (report, heard_at) = (status.time()?, status.heard_at());
+            let sent_after = match report.stamp_term == self.term() {
+                true => report.stamp.min(heard_at),
+                false => heard_at - ASSUMED_DELAY,
+            };
+            Some((
+                report.source_term,
+                TimeBounds::new(report.time, sent_after, heard_at),
+            ))
+        });
+        let mut reported: Vec<_> = reported
+            .filter(|(_, it)| it.at(now).latest_ms >= reached_ms)
+            .collect();
+        let newest = reported.iter().map(|(term, _)| *term).max()?;
+        reported.retain(|(term, _)| *term == newest);
+        reported.sort_by_key(|(_, bounds)| bounds.at(now).earliest_ms);
+        let (_, median) = reported[(reported.len() - 1) / 2];
+        Some(
+            reported
+                .iter()
+                .fold(median, |all, (_, it)| all.narrowed_by(*it, now)),
+        )
+    }
+
+    /// Returns the latest time that the wall clocks of a majority of all nodes have reached, and the earliest one that a
+    /// majority has not passed. A single node needs this manager's clock to agree.
+    fn majority_of_wall_clocks(&self, ctx: &StepContext, own_ms: u64) -> Option<ClusterTime> {
+        let votes =
+            |node: &&NodeRow| node.state != NodeState::Removed && !ctx.tables.is_lost(node.copy());
+        let wall = |node: &NodeRow| Some(self.running_status(node)?.wall_ms(ctx.now));
+        let mut walls: Vec<Option<u64>> = ctx.tables.nodes().filter(votes).map(wall).collect();
+        if walls.len() == 1 {
+            walls.push(Some(own_ms));
         }
-        let status = self.nodes.statuses();
-        let mut walls: Vec<u64> = status.map(|status| status.wall_ms(ctx.now)).collect();
+        let majority = walls.len() / 2 + 1;
+        let mut walls: Vec<u64> = walls.into_iter().flatten().collect();
         walls.sort_unstable();
-        walls.get(walls.len() / 2).copied()
-    }
-
-    fn expire_sessions(&mut self, ctx: &mut StepContext) {
-        let pause = match self.clock.more_idle {
-            true => BACKLOG_INTERVAL,
-            false => EXPIRE_INTERVAL,
-        };
-        let last = self.clock.expired_at;
-        let too_soon = last.is_some_and(|at| ctx.now.since(at) < pause);
-        let unreported = |n: &crate::tables::NodeRow| {
-            !matches!(n.state, NodeState::Down | NodeState::Removed)
-                && !self.clock.reported_all.contains(&n.process())
-        };
-        if too_soon || ctx.tables.nodes().any(unreported) {
-            return;
-        }
-        self.clock.expired_at = Some(ctx.now);
-        let is_newest = |process: &ProcessId| {
-            let node = ctx.tables.node(process.node);
-            node.is_some_and(|node| node.process() == *process)
-        };
-        self.clock.reported_all.retain(is_newest);
-        let mut clients = ctx.tables.idle_clients(RENEWALS_MAX);
-        self.clock.more_idle = clients.len() == RENEWALS_MAX;
-        clients.retain(|client| !self.clock.active.contains(client));
-        if !clients.is_empty() {
-            ctx.propose(Command::ExpireSessions { clients });
-        }
-    }
-
-    fn renew_sessions(&mut self, ctx: &mut StepContext) {
-        let interval = ctx.settings.renewal_interval;
-        let last = self.clock.renewed_at;
-        let too_soon = last.is_some_and(|at| ctx.now.since(at) < interval);
-        if self.clock.active.is_empty() || too_soon {
-            return;
-        }
-        self.clock.renewed_at = Some(ctx.now);
-        let active = std::mem::take(&mut self.clock.active);
-        let active: Vec<ClientId> = active.into_iter().collect();
-        for chunk in active.chunks(RENEWALS_MAX) {
-            let clients = chunk.to_vec();
-            ctx.propose(Command::RenewSessions { clients });
-        }
+        Some(ClusterTime {
+            earliest_ms: walls[walls.len().checked_sub(majority)?],
+            latest_ms: walls[majority - 1],
+        })
     }
 }

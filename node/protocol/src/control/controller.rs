@@ -3,6 +3,7 @@
 //! Every manager has a controller from startup. The controller only rejects heartbeats until the manager is elected,
 //! and drops all its state when the manager steps down. Inputs may be late, duplicated and reordered.
 
+use super::clock::FollowedClock;
 use super::features::MemberLevels;
 use super::health::Degradation;
 use super::lag::Lags;
@@ -46,7 +47,7 @@ pub struct ControlSettings {
     pub placement_timeout: Duration,
     /// The interval at which the tables' clock is raised.
     pub clock_interval: Duration,
-    /// A new leader steps the tables' clock only if its wall clock is this close to the nodes' median.
+    /// A wall clock that differs from the cluster time by more than this counts as wrong.
     pub clock_skew_limit: Duration,
     /// The interval at which session activity is written to the tables.
     pub renewal_interval: Duration,
@@ -89,7 +90,7 @@ impl Default for ControlSettings {
             joins_max: 16,
             placement_timeout: ms(1_000),
             clock_interval: ms(1_000),
-            clock_skew_limit: ms(60_000),
+            clock_skew_limit: ms(10_000),
             renewal_interval: ms(5_000),
             plans_per_step: 4_096,
             restart_after: ms(2_000),
@@ -141,6 +142,8 @@ pub enum Input {
     },
     /// The feature level that each manager, including this one, has just reported. `None` if it did not respond.
     ManagerLevels(BTreeMap<NodeId, Option<FeatureLevel>>),
+    /// The wall clock that each responding manager has just reported. Only for display.
+    ManagerClocks(Vec<(NodeId, u64)>),
     TablesChanged,
     /// A timer tick with this machine's wall clock, several times per heartbeat interval.
     Tick {
@@ -166,8 +169,8 @@ pub enum Action {
 /// A condition to report to the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Warning {
-    /// This leader's wall clock is too far from the nodes' median, so the tables' clock is not stepped.
-    ClockFar { wall_ms: u64, median_ms: u64 },
+    /// The cluster time was set by the nodes' wall clocks.
+    ClockSet { to_ms: u64 },
     /// The process's store no longer accepts writes. It needs a restart or a new disk.
     StoreFailed { process: ProcessId },
 }
@@ -177,6 +180,7 @@ pub enum Warning {
 pub struct Controller {
     settings: ControlSettings,
     role: Role,
+    clock: FollowedClock,
 }
 
 #[derive(Debug)]
@@ -190,6 +194,7 @@ impl Controller {
         Controller {
             settings,
             role: Role::Following { leader: None },
+            clock: FollowedClock::default(),
         }
     }
 
@@ -207,10 +212,12 @@ impl Controller {
     }
 
     /// Returns the problems that the nodes report, or `None` if this manager is not the leader.
-    pub fn node_problems(&self, tables: &Tables) -> Option<NodeProblems> {
+    pub fn node_problems(&self, now: Instant, tables: &Tables) -> Option<NodeProblems> {
         match &self.role {
             Role::Following { .. } => None,
-            Role::Leading(leader) => Some(leader.node_problems(tables)),
+            Role::Leading(leader) => {
+                Some(leader.node_problems(tables, self.settings.clock_skew_limit, now))
+            }
         }
     }
 
@@ -285,6 +292,8 @@ impl Controller {
 
     /// Processes one input. `tables` are this manager's tables, and must be at least as new as in the previous call.
     pub fn step(&mut self, now: Instant, tables: &Tables, input: Input, out: &mut Vec<Action>) {
+        self.clock
+            .observe(tables, self.settings.clock_interval, now);
         match &input {
             Input::Elected { term } => self.on_elected(now, *term),
             Input::SteppedDown { leader } => self.role = Role::Following { leader: *leader },
@@ -306,7 +315,7 @@ impl Controller {
             Role::Following { .. } => true,
         };
         if new {
-            self.role = Role::Leading(Box::new(Leader::new(term, now)));
+            self.role = Role::Leading(Box::new(Leader::new(term, self.clock, now)));
         }
     }
 

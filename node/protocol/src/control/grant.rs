@@ -61,7 +61,7 @@ impl Leader {
         let process = request.process;
         let needs_full_report = self.update_status(ctx, &request);
         let knows_leader = request.term == self.term();
-        self.clock
+        self.sessions
             .on_activity(request.process, &request.active, knows_leader);
         for report in &request.reports {
             self.on_report(ctx, process, *report);
@@ -76,6 +76,7 @@ impl Leader {
         let (grants, list_needed) = self.grants(process, &request);
         self.nodes.on_granted(process, ctx.now);
         let settings = ctx.tables.settings();
+        let time = self.clock.time(ctx.now);
         AcceptedHeartbeat {
             term: self.term(),
             grants,
@@ -85,7 +86,9 @@ impl Leader {
             full_report_wanted: needs_full_report,
             tables_revision: ctx.tables.revision(),
             registration_floor_ms: ctx.tables.registration_floor_ms(),
-            clock_ms: self.clock.reading(ctx),
+            clock_ms: time.map_or(0, |it| it.earliest_ms),
+            clock_spread_ms: time.map_or(0, |it| it.latest_ms.saturating_sub(it.earliest_ms)),
+            stamp: ctx.now,
             broken_links: self.health.outages.links_of(process.node),
             store_lost: ctx.tables.is_lost(process.copy()),
             deletable: self

@@ -3,14 +3,16 @@
 //! None of this state is persisted. A new leader starts empty, and waits out any leases that it cannot know about.
 
 use super::balance::Balance;
-use super::clock::Clock;
+use super::clock::{Clock, FollowedClock};
 use super::controller::{ControlSettings, Input};
 use super::health::Health;
 use super::mode_change::ModeChanges;
 use super::near_writers::NearWriters;
 use super::nodes::Nodes;
 use super::plan::Dirty;
+use super::process_status::ProcessStatus;
 use super::safety::Checkpoints;
+use super::sessions::SessionActivity;
 use super::shard_index::ShardIndex;
 use super::shards::{Proposed, Shards};
 use super::stall::Stall;
@@ -36,6 +38,9 @@ pub(super) struct Leader {
     pub(super) dirty: Dirty,
     pub(super) checkpoints: Checkpoints,
     pub(super) clock: Clock,
+    pub(super) sessions: SessionActivity,
+    /// By how many milliseconds each manager's wall clock was last ahead of the cluster time.
+    pub(super) manager_clocks: BTreeMap<NodeId, i64>,
     /// The revision of the settings, and the time since which `lower_lease` has waited under it.
     lease_wait: Option<(Revision, Instant)>,
     pub(super) balance: Balance,
@@ -47,7 +52,7 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new(term: u64, now: Instant) -> Leader {
+    pub(super) fn new(term: u64, followed: FollowedClock, now: Instant) -> Leader {
         Leader {
             term,
             elected_at: now,
@@ -59,7 +64,9 @@ impl Leader {
             shards: Shards::default(),
             dirty: Dirty::default(),
             checkpoints: Checkpoints::default(),
-            clock: Clock::default(),
+            clock: Clock::new(followed),
+            sessions: SessionActivity::default(),
+            manager_clocks: BTreeMap::new(),
             lease_wait: None,
             balance: Balance::default(),
             near_writers: NearWriters::default(),
@@ -102,6 +109,7 @@ impl Leader {
             Input::ExitReport(report) => self.on_exit_report(ctx, report),
             Input::TransferRequested { shard, target } => self.start_hand_over(ctx, shard, target),
             Input::ManagerLevels(levels) => self.on_manager_levels(ctx, levels),
+            Input::ManagerClocks(walls) => self.manager_clocks = self.clock_offsets(walls, ctx.now),
             Input::Tick { wall_ms } => self.on_tick(ctx, wall_ms),
             _ => {}
         }
@@ -182,6 +190,8 @@ impl Leader {
         self.balance(ctx);
         self.follow_writers(ctx);
         self.lower_lease(ctx);
+        self.renew_sessions(ctx);
+        self.expire_sessions(ctx);
         self.update_clock(ctx, wall_ms);
         let longest = ctx.tables.settings().lease_longest;
         self.nodes.forget_grants(longest, ctx.now);
@@ -225,6 +235,14 @@ impl Leader {
                 self.propose_node_state(ctx, node, target);
             }
         }
+    }
+
+    /// Returns the node's last report, unless the node is down or has restarted since.
+    pub(super) fn running_status(&self, node: &NodeRow) -> Option<&ProcessStatus> {
+        let runs = !matches!(node.state, NodeState::Down | NodeState::Removed);
+        self.nodes
+            .status(node.id)
+            .filter(|it| runs && it.process() == node.process())
     }
 
     pub(super) fn liveness(&self, ctx: &StepContext, node: NodeId) -> Liveness {

@@ -6,7 +6,7 @@
 
 use crate::features::FeatureLevel;
 use crate::shard::effect::SealedCopy;
-use crate::time::Duration;
+use crate::time::{ClusterTime, Duration, Instant};
 use crate::writers::WriterShares;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeSet;
@@ -255,8 +255,11 @@ pub struct HeartbeatRequest {
     pub process: ProcessId,
     /// Starts at 1, and rises with each heartbeat.
     pub sequence: u64,
-    /// The node's wall clock. Only used for the median against which a new leader checks its own clock.
+    /// The node's wall clock.
     pub wall_ms: u64,
+    /// `None` if the process does not know the cluster time.
+    #[serde(default)]
+    pub time: Option<TimeReport>,
     pub condition: Condition,
     pub claims: ClaimDigest,
     /// The full list of claims. Only sent if a response requested it.
@@ -283,6 +286,17 @@ pub struct HeartbeatRequest {
     /// The number of open conflicts at the node's primaries, for each namespace that has any. Only for display.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<(NamespaceId, u64)>,
+}
+
+/// A node's cluster time when it sent a heartbeat, from which a new leader continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimeReport {
+    pub time: ClusterTime,
+    /// The term of the leader that last sent the time.
+    pub source_term: u64,
+    /// The heartbeat was sent after this moment on the monotonic clock of the leader of `stamp_term`.
+    pub stamp: Instant,
+    pub stamp_term: u64,
 }
 
 /// The claims for which a response grants a lease.
@@ -336,9 +350,15 @@ pub struct AcceptedHeartbeat {
     /// The broken links from and to the node.
     #[serde(default)]
     pub broken_links: Vec<Link>,
-    /// The managers' clock, in milliseconds since 1970. 0 if the leader cannot tell the time yet.
+    /// The lower bound of the cluster time, in milliseconds since 1970. 0 if the leader does not know the time yet.
     #[serde(default)]
     pub clock_ms: u64,
+    /// The distance to the upper bound.
+    #[serde(default)]
+    pub clock_spread_ms: u64,
+    /// The leader's monotonic clock, for [`TimeReport::stamp`].
+    #[serde(default)]
+    pub stamp: Instant,
 }
 
 /// The reason why a heartbeat was rejected.

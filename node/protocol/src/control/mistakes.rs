@@ -4,8 +4,9 @@
 //! The plain comment above a hook tells the mutant build where to insert the call. It quotes the source file, with the
 //! hook's arguments in backticks, separated by semicolons.
 
+use super::time_bounds::TimeBounds;
 use crate::mutant::Mutant;
-use crate::time::Instant;
+use crate::time::{ClusterTime, Instant};
 use std::collections::BTreeMap;
 use understudy_proto::ids::{CopyId, LogPosition};
 
@@ -44,10 +45,26 @@ pub fn has_returned(has_returned: bool) -> bool {
 }
 
 /// Returns the time that the leader sends to a node.
-// in grant.rs: clock_ms: `self.clock.reading(ctx); ctx.tables.clock_ms()`,
-pub fn clock_reading(reading_ms: u64, tables_ms: u64) -> u64 {
-    match Mutant::ClockBeforeStep.on() {
-        true => reading_ms.max(tables_ms),
-        false => reading_ms,
+// in grant.rs: let time = `self.clock.time(ctx.now); ctx.tables.clock_ms()`;
+pub fn clock_reading(time: Option<ClusterTime>, tables_ms: u64) -> Option<ClusterTime> {
+    time.or(Mutant::ClockBeforeStep
+        .on()
+        .then_some(ClusterTime::exactly(tables_ms)))
+}
+
+/// Returns the time from which a new leader continues.
+// in clock.rs: let carried = `self.time_of_nodes(reached_ms, ctx.now); walls; ctx.now`;
+pub(super) fn carried_time(
+    carried: Option<TimeBounds>,
+    walls: Option<ClusterTime>,
+    now: Instant,
+) -> Option<TimeBounds> {
+    match walls.filter(|_| Mutant::ElectionStepsClock.on() && carried.is_some()) {
+        Some(walls) => Some(TimeBounds::new(
+            ClusterTime::exactly(walls.latest_ms),
+            now,
+            now,
+        )),
+        None => carried,
     }
 }

@@ -16,7 +16,8 @@
 //!   links, and `isolation` replaces a primary that reaches no replica.
 //! - `plan` finds a shard's next change, and `placement` chooses nodes for replicas. `balance` and `near_writers` move
 //!   replicas and primaries to better nodes. `damaged_store` decides when a damaged store may be discarded.
-//! - `agents` requests process restarts, `clock` advances the tables' clock, `features` raises the cluster's feature
+//! - `agents` requests process restarts, `clock` keeps the cluster time, `sessions` expires client sessions,
+//!   `features` raises the cluster's feature
 //!   level, and `behind` finds nodes with outdated tables. `safety` decides whether the next node may be taken down.
 //! - `nodes`, `process_status`, `shards` and `shard_index` hold the leader's in-memory state. `lag` reports replication
 //!   lag, `node_problems` the nodes' own problems, and `message` defines the messages.
@@ -27,7 +28,6 @@ mod arrivals;
 mod balance;
 mod behind;
 mod clock;
-mod clock_reading;
 mod controller;
 pub mod damaged_store;
 pub mod describe;
@@ -48,6 +48,7 @@ mod mistakes;
 mod mode_change;
 mod near_writers;
 mod node;
+mod node_clock;
 mod node_problems;
 mod nodes;
 mod outages;
@@ -56,10 +57,12 @@ mod plan;
 mod process_status;
 mod promotion;
 mod safety;
+mod sessions;
 mod shard_index;
 mod shards;
 mod stall;
 mod step_context;
+mod time_bounds;
 
 pub use arrivals::Arrival;
 pub use controller::{Action, ControlSettings, Controller, Input, Warning};

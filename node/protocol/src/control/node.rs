@@ -6,13 +6,13 @@
 //! a primary's lease request to a witness, a replica that can also grant a lease.
 
 use super::arrivals::{Arrival, Arrivals};
-use super::clock_reading::ClockReading;
 use super::lease::LeaseHolder;
 use super::message::{
     AcceptedHeartbeat, AssignmentRequest, CLIENTS_PER_HEARTBEAT_MAX, Claim, Condition, CopyReport,
     HeartbeatAnswer, HeartbeatOutcome, HeartbeatRefusal, HeartbeatRequest, Link, LinkReport,
     REPORTS_PER_HEARTBEAT_MAX, REQUESTS_PER_HEARTBEAT_MAX, WRITERS_PER_HEARTBEAT_MAX,
 };
+use super::node_clock::NodeClock;
 use crate::features::FeatureLevel;
 use crate::time::{ClusterTime, Duration, Instant};
 use crate::writers::{PERIOD, WriterShares};
@@ -75,7 +75,7 @@ pub struct NodeControl {
     /// The index of the last manager that was chosen round-robin, not by a redirect.
     rotation: usize,
     leases: LeaseHolder,
-    clock: Option<ClockReading>,
+    clock: NodeClock,
     condition: Condition,
     interval: Duration,
     /// The time of the first heartbeat to the current target since its last response.
@@ -146,7 +146,7 @@ impl NodeControl {
             target: 0,
             rotation: 0,
             leases: LeaseHolder::new(),
-            clock: None,
+            clock: NodeClock::default(),
             condition: Condition::Serving,
             interval,
             silent_since: None,
@@ -365,7 +365,7 @@ impl NodeControl {
 
     /// Returns the time on the managers' clock, or `None` until a leader has sent it.
     pub fn cluster_time(&self, now: Instant) -> Option<ClusterTime> {
-        self.clock.map(|reading| reading.at(now))
+        self.clock.time(now)
     }
 
     /// Returns whether the next heartbeat should be sent early.
@@ -414,6 +414,7 @@ impl NodeControl {
             process: self.process,
             sequence,
             wall_ms,
+            time: self.clock.report(now),
             condition: match self.store_failed {
                 true => Condition::StoreFailed,
                 false => self.condition,
@@ -609,8 +610,8 @@ impl NodeControl {
         self.silent_since = None;
         self.interval = accepted.heartbeat_interval;
         self.lease = Some(accepted.lease);
+        self.clock.on_response(&accepted, sent.at, now);
         self.broken_links = accepted.broken_links;
-        self.clock = ClockReading::new(accepted.clock_ms, sent.at, now).or(self.clock);
         self.leases
             .grant(sequence, sent.at, accepted.lease, &accepted.grants);
         self.remember_reported(now, sent.active, accepted.term != self.term);

@@ -3,7 +3,8 @@
 
 use super::leader::Leader;
 use super::message::Condition;
-use crate::tables::{NodeState, Tables};
+use crate::tables::Tables;
+use crate::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::{NamespaceId, NodeId};
@@ -17,16 +18,53 @@ pub struct NodeProblems {
     pub failed: BTreeSet<NodeId>,
     /// The number of open conflicts of each namespace that has any.
     pub conflicts: BTreeMap<NamespaceId, u64>,
+    /// The nodes with a wrong wall clock, and by how many milliseconds it is ahead of the cluster time.
+    #[serde(default)]
+    pub node_clocks: BTreeMap<NodeId, i64>,
+    /// The same for the managers.
+    #[serde(default)]
+    pub manager_clocks: BTreeMap<NodeId, i64>,
+    /// True if the leader has waited in vain for enough nodes to find the cluster time.
+    #[serde(default)]
+    pub lacks_time: bool,
 }
 
 impl Leader {
-    /// Ignores nodes that are down or have restarted, because their last heartbeat is out of date.
-    pub(super) fn node_problems(&self, tables: &Tables) -> NodeProblems {
-        let mut problems = NodeProblems::default();
+    /// Returns by how many milliseconds each of these wall clocks is ahead of the cluster time.
+    pub(super) fn clock_offsets(
+        &self,
+        walls: impl IntoIterator<Item = (NodeId, u64)>,
+        now: Instant,
+    ) -> BTreeMap<NodeId, i64> {
+        let time = self.clock.time(now);
+        let offset = |(id, wall_ms): (NodeId, u64)| {
+            Some((id, wall_ms.wrapping_sub(time?.middle_ms()).cast_signed()))
+        };
+        walls.into_iter().filter_map(offset).collect()
+    }
+
+    pub(super) fn node_problems(
+        &self,
+        tables: &Tables,
+        skew_limit: Duration,
+        now: Instant,
+    ) -> NodeProblems {
+        let walls = tables
+            .nodes()
+            .filter_map(|it| Some((it.id, self.running_status(it)?.wall_ms(now))));
+        let wrong = |mut offsets: BTreeMap<NodeId, i64>| {
+            offsets.retain(|_, ms| ms.unsigned_abs() > skew_limit.as_millis());
+            offsets
+        };
+        let has_waited = now.since(self.elected_at) > tables.settings().down_after().scale(2, 1);
+        let mut problems = NodeProblems {
+            node_clocks: wrong(self.clock_offsets(walls, now)),
+            manager_clocks: wrong(self.manager_clocks.clone()),
+            lacks_time: has_waited && self.clock.time(now).is_none() && tables.clock_ms() > 0,
+            ..NodeProblems::default()
+        };
         for node in tables.nodes() {
-            let runs = !matches!(node.state, NodeState::Down | NodeState::Removed);
-            let status = self.nodes.status(node.id);
-            let Some(status) = status.filter(|it| runs && it.process() == node.process()) else {
+            let Some(status) = self.running_status(node) else {
                 continue;
             };
             if status.store_failed().is_some() {

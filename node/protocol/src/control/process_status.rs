@@ -2,7 +2,7 @@
 //! delete.
 
 use super::message::{
-    Condition, CopyReport, DELETABLE_PER_ANSWER_MAX, HeartbeatRequest, LinkReport,
+    Condition, CopyReport, DELETABLE_PER_ANSWER_MAX, HeartbeatRequest, LinkReport, TimeReport,
 };
 use crate::features::FeatureLevel;
 use crate::time::Instant;
@@ -15,6 +15,7 @@ pub(super) struct ProcessStatus {
     sequence: u64,
     at: Instant,
     wall_ms: u64,
+    time: Option<TimeReport>,
     condition: Condition,
     conflicts: Vec<(NamespaceId, u64)>,
     feature_level: FeatureLevel,
@@ -34,6 +35,7 @@ impl ProcessStatus {
             sequence: heartbeat.sequence,
             at: now,
             wall_ms: heartbeat.wall_ms,
+            time: heartbeat.time,
             condition: heartbeat.condition,
             conflicts: heartbeat.conflicts.clone(),
             feature_level: heartbeat.knows,
@@ -96,6 +98,10 @@ impl ProcessStatus {
     /// Estimates the current time on the process's wall clock.
     pub(super) fn wall_ms(&self, now: Instant) -> u64 {
         self.wall_ms + now.since(self.at).as_millis()
+    }
+
+    pub(super) fn time(&self) -> Option<TimeReport> {
+        self.time
     }
 
     pub(super) fn links(&self) -> Option<(&LinkReport, Instant)> {

@@ -1,20 +1,18 @@
-//! I15: no object expires before its time on the managers' clock. In an in_sync shard, an expired object does not come
-//! back. The index of expiry times matches the objects.
+//! I15: an object lives at least 99 % of its time to live in real time, and then expires. In an in_sync shard, an expired
+//! object does not come back. The index of expiry times matches the objects.
 //!
-//! The driver supplies bounds on the managers' clock, which it derives without the nodes' readings. A time to live must
-//! count from no earlier than the lower bound, and a deletion needs an expiry time up to the upper bound. A driver
-//! without bounds gets all checks but these two.
+//! Lives are measured only if the driver supplies the real time. No reading of any process's clock is used.
 //!
 //! # Why it holds
 //!
-//! `shard/primary/object_expiry.rs` has the argument for deletions, and `ttl.rs` the one for the index.
+//! `control/clock.rs` has the argument for the time, `shard/primary/object_expiry.rs` for deletions, and `ttl.rs` for the
+//! index.
 
 use super::{Branches, Checked, CopyShadow, Row, Violation};
 use crate::object::Object;
 use crate::record::conflict::is_reserved;
 use crate::record::{Body, Record, RequestBody};
 use crate::request::Op;
-use crate::time::ClusterTime;
 use crate::ttl::{index_key, is_expiry_name, is_index_key};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +20,9 @@ use understudy_proto::{CopyId, LogPosition, ShardId};
 
 #[derive(Debug, Default)]
 pub(super) struct Expiries {
-    pub clock: Option<ClusterTime>,
+    /// For each object and expiry time, the real time in microseconds before which the object must not expire. `None` if
+    /// lives are not measured.
+    pub lives: Option<BTreeMap<(ShardId, Bytes, u64), u64>>,
     /// The number of objects that records deleted for their time, over all branches.
     pub expired: usize,
     /// The shards in which a record has set an expiry time.
@@ -37,45 +37,49 @@ fn violation(shard: ShardId, what: impl std::fmt::Display) -> Checked {
 
 impl Expiries {
     /// Checks a record at the moment at which its primary forms it.
-    pub(super) fn on_formed(&mut self, record: &Record, branches: &Branches) -> Checked {
+    pub(super) fn on_formed(
+        &mut self,
+        record: &Record,
+        branches: &Branches,
+        now_us: u64,
+    ) -> Checked {
         let Body::Request(body) = &record.body else {
             return Ok(());
         };
         if body.changes.iter().any(|it| it.expiry().1.is_some()) {
             self.shards.insert(record.shard);
         }
-        match record.is_expiry_of_objects() {
-            true => self.check_deletions(record, body, branches),
-            false => self.check_times_to_live(record, body),
+        if record.is_expiry_of_objects() {
+            return self.check_deletions(now_us, record, body, branches);
         }
-    }
-
-    fn check_times_to_live(&self, record: &Record, body: &RequestBody) -> Checked {
         // A reapplied request keeps the expiry times of its first run.
-        let Some(clock) = self.clock.filter(|_| body.earlier.is_empty()) else {
+        let Some(lives) = self.lives.as_mut().filter(|_| body.earlier.is_empty()) else {
             return Ok(());
         };
         for op in &body.ops {
             if let Op::Expire {
+                key,
                 after_ms: after_ms @ 1..,
                 at_ms,
                 ..
             } = op
-                && *at_ms < clock.earliest_ms + after_ms
             {
-                let (position, key) = (record.position, op.key());
-                let short_ms = clock.earliest_ms + after_ms - at_ms;
-                let what = format!(
-                    "at {position} the {after_ms} ms to live of {key:?} end at least {short_ms} ms early"
-                );
-                return violation(record.shard, what);
+                lives.insert((record.shard, key.clone(), *at_ms), now_us + after_ms * 990);
             }
         }
         Ok(())
     }
 
+    pub(super) fn end_of_life_us(&self, shard: ShardId, key: &Bytes, at_ms: u64) -> Option<u64> {
+        self.lives
+            .as_ref()?
+            .get(&(shard, key.clone(), at_ms))
+            .copied()
+    }
+
     fn check_deletions(
         &mut self,
+        now_us: u64,
         record: &Record,
         body: &RequestBody,
         branches: &Branches,
@@ -90,8 +94,11 @@ impl Expiries {
                 let what = format!("{position} expires {key:?}, which has no expiry time");
                 return violation(shard, what);
             };
-            if let Some(clock) = self.clock.filter(|clock| clock.latest_ms < at_ms) {
-                let early_ms = at_ms - clock.latest_ms;
+            if let Some(end_us) = self
+                .end_of_life_us(shard, key, at_ms)
+                .filter(|end_us| now_us < *end_us)
+            {
+                let early_ms = (end_us - now_us).div_ceil(1_000);
                 let what = format!("{position} expires {key:?} at least {early_ms} ms early");
                 return violation(shard, what);
             }

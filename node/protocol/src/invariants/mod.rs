@@ -45,7 +45,6 @@ use crate::request::Request;
 use crate::shard::ReadAnswer;
 use crate::shard::effect::WriteAnswer;
 use crate::store::{Batch, StoreChange, Stored};
-use crate::time::ClusterTime;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -132,9 +131,15 @@ impl Invariants {
         self.now_us = now_us;
     }
 
-    /// Sets bounds on what the managers' clock can show now, for drivers that know them.
-    pub fn set_managers_clock(&mut self, bounds: ClusterTime) {
-        self.expiries.clock = Some(bounds);
+    /// Forgets the times to live so far, and sets whether later ones are compared with the real time.
+    pub fn measure_lives(&mut self, is_on: bool) {
+        self.expiries.lives = is_on.then(BTreeMap::new);
+    }
+
+    /// Whether the time to live that gave the object this expiry time has passed in real time.
+    pub fn is_life_over(&self, shard: ShardId, key: &Bytes, at_ms: u64) -> bool {
+        let end_us = self.expiries.end_of_life_us(shard, key, at_ms);
+        end_us.is_some_and(|end_us| end_us <= self.now_us)
     }
 
     /// Checks a batch that a replica has emitted. Its records exist from now on, even if the batch never becomes
@@ -153,7 +158,8 @@ impl Invariants {
                     self.consents.on_formed(batch.shard, &known.record)?;
                     if is_new {
                         self.attempts.on_formed(copy, batch.shard, &known.record)?;
-                        self.expiries.on_formed(&known.record, &self.branches)?;
+                        self.expiries
+                            .on_formed(&known.record, &self.branches, self.now_us)?;
                         let body = &known.record.body;
                         let is_merged = matches!(body, Body::Request(it) if it.merged.is_some());
                         self.merged += usize::from(is_merged);

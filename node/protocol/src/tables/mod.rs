@@ -20,6 +20,7 @@ pub mod access;
 mod answers;
 mod apply;
 pub mod bindings;
+pub mod clock;
 pub mod command;
 pub mod features;
 pub mod forced;

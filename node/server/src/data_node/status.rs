@@ -246,6 +246,11 @@ impl Collector for StoreMetrics {
                 node.database.disk_usage().map_or(0, |usage| usage.free),
             ),
             (
+                "clock_skew_seconds",
+                "Difference between this machine's wall clock and the cluster's clock, in either direction",
+                clock_skew_ms(&node) / 1_000,
+            ),
+            (
                 "store_full",
                 "1 while the free disk space is below the reserve, so that writes that add data are refused",
                 u64::from(node.writer.state() == State::Full),
@@ -282,4 +287,9 @@ impl Collector for StoreMetrics {
         }
         Ok(())
     }
+}
+
+fn clock_skew_ms(node: &Node) -> u64 {
+    let time = node.control().cluster_time(clock::now());
+    time.map_or(0, |time| time.middle_ms().abs_diff(clock::unix_ms()))
 }

@@ -4,6 +4,7 @@
 //! command is complete, and one that can lose data only shows a preview. The tests in `node/tests/failure_states`
 //! run the commands as printed.
 
+mod clocks;
 mod copies;
 mod members;
 mod primaries;
@@ -35,10 +36,11 @@ pub struct Observed<'a> {
 type Check = fn(&Observed<'_>) -> Vec<String>;
 
 /// The health conditions with their checks, causes before effects.
-const CHECKS: [(&str, Check); 9] = [
+const CHECKS: [(&str, Check); 10] = [
     ("managers", members::silent_managers),
     ("nodes", members::unusable_nodes),
     ("disks", members::unusable_disks),
+    ("clocks", clocks::wrong_clocks),
     ("primaries", primaries::missing_primaries),
     ("choices", primaries::needed_promotions),
     ("in_sync", copies::too_few_in_sync),

@@ -37,6 +37,7 @@ pub use version::{
 };
 
 use super::access::{AccessUpdate, GRANTS_FROM_FOUNDING};
+use super::clock::CLOCK_LEAD;
 use super::invariants::violations;
 use super::state::Tables;
 use crate::features::{Feature, FeatureLevel};
@@ -93,6 +94,7 @@ pub fn recover_with(
     tables.advance_revision(directory.revision, inventories, jump);
     tables.set_recovery_number(jump.0);
     tables.unbind_managers(managers);
+    tables.bindings.rows.remove(CLOCK_LEAD);
     if let Some(fault) = violations(&tables).first() {
         return Err(format!(
             "the recovered tables would be inconsistent: {fault}"

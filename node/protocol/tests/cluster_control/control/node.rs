@@ -49,6 +49,8 @@ fn answer(request: &HeartbeatRequest, term: u64, grants: Grants) -> HeartbeatAns
             store_lost: false,
             registration_floor_ms: 0,
             clock_ms: 0,
+            clock_spread_ms: 0,
+            stamp: Instant::ZERO,
             broken_links: Vec::new(),
         }),
     }
@@ -394,7 +396,7 @@ fn a_node_continues_the_last_time_that_a_leader_sent() {
         Some((time.earliest_ms, time.latest_ms))
     };
     assert_eq!(exchange(1_000, 0), None);
-    assert_eq!(exchange(1_200, 70_000), Some((70_020, 70_052)));
-    assert_eq!(exchange(1_400, 0), Some((70_220, 70_252)));
-    assert_eq!(exchange(1_600, 90_000), Some((90_020, 90_052)));
+    assert_eq!(exchange(1_200, 70_000), Some((70_019, 70_052)));
+    assert_eq!(exchange(1_400, 0), Some((70_216, 70_255)));
+    assert_eq!(exchange(1_600, 90_000), Some((90_019, 90_052)));
 }

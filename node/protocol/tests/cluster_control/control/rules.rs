@@ -28,6 +28,7 @@ mod old_copies;
 mod placement;
 mod recovered_sites;
 mod safety;
+mod sessions;
 mod stall;
 mod stopping;
 mod witnesses;
@@ -199,6 +200,7 @@ impl LeaderHarness {
             process,
             sequence: *sequence,
             wall_ms: 0,
+            time: None,
             condition: Condition::Serving,
             claims: claims.collect(),
             claim_list: None,

@@ -11,6 +11,7 @@ use understudy_proto::v1::{
     SettingsResponse,
 };
 use understudy_protocol::features::FeatureLevel;
+use understudy_protocol::tables::clock::request_reset;
 use understudy_protocol::tables::{self, Command, SettingsChange, Tables, hold_feature_level};
 use understudy_protocol::time::Duration as CoreDuration;
 
@@ -36,6 +37,22 @@ impl Settings<'_> {
         timeout: Duration,
     ) -> Result<SettingsResponse, Failure> {
         let requested = req.change.unwrap_or_default();
+        if requested.reset_clock {
+            let others = v1::SettingsChange {
+                reset_clock: false,
+                ..requested
+            };
+            if others != v1::SettingsChange::default() {
+                return Err(Failure::field(
+                    "reset_clock",
+                    "reset_clock cannot be combined with another setting",
+                ));
+            }
+            self.0
+                .commit(req.request_id, request_reset(), timeout)
+                .await?;
+            return self.show(GetSettingsRequest::default(), timeout).await;
+        }
         if let Some(max) = requested.feature_level_max {
             let only_cap = v1::SettingsChange {
                 feature_level_max: Some(max),

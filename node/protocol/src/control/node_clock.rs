@@ -1,0 +1,55 @@
+//! A node's cluster time, which it gets from the leader and hands on to the next one.
+
+use super::message::{AcceptedHeartbeat, TimeReport};
+use super::time_bounds::{TimeBounds, drift};
+use crate::time::{ClusterTime, Instant};
+
+#[derive(Debug, Default)]
+pub(super) struct NodeClock {
+    /// The bounds, and the term of the leader that sent them.
+    bounds: Option<(TimeBounds, u64)>,
+    /// The term and the stamp of the last response, and the local time of its arrival.
+    stamp: (u64, Instant, Instant),
+}
+
+impl NodeClock {
+    /// Takes the response to a heartbeat that was sent at `sent`.
+    pub(super) fn on_response(
+        &mut self,
+        response: &AcceptedHeartbeat,
+        sent: Instant,
+        now: Instant,
+    ) {
+        self.stamp = (response.term, response.stamp, now);
+        if response.clock_ms == 0 {
+            return;
+        }
+        let time = ClusterTime {
+            earliest_ms: response.clock_ms,
+            // A leader of an earlier release sends no spread, and rounds down.
+            latest_ms: response
+                .clock_ms
+                .saturating_add(response.clock_spread_ms.max(1)),
+        };
+        let new = TimeBounds::new(time, sent, now);
+        let bounds = self
+            .bounds
+            .map_or(new, |(old, _)| new.narrowed_by(old, now));
+        self.bounds = Some((bounds, response.term));
+    }
+
+    pub(super) fn time(&self, now: Instant) -> Option<ClusterTime> {
+        self.bounds.map(|(bounds, _)| bounds.at(now))
+    }
+
+    pub(super) fn report(&self, now: Instant) -> Option<TimeReport> {
+        let ((bounds, source_term), (stamp_term, stamp, received)) = (self.bounds?, self.stamp);
+        let elapsed = now.since(received);
+        Some(TimeReport {
+            time: bounds.at(now),
+            source_term,
+            stamp: stamp + elapsed - drift(elapsed),
+            stamp_term,
+        })
+    }
+}
