@@ -106,7 +106,7 @@ pub enum FailedOp {
     Overflow,
     /// A value, the object or the record would exceed its size limit.
     TooLarge,
-    /// Subscribers declined the request ([`Written::declined`]), or a reason that this build does not know.
+    /// Subscribers declined the request ([`Written::declined`]), or it was [discarded](Written::discarded).
     Other,
 }
 
@@ -231,9 +231,21 @@ pub struct Written {
 }
 
 impl Written {
-    /// Whether the operations ran.
+    /// Whether the operations ran and are in effect. If the write is in [conflict](Written::conflict), this is false, but the
+    /// write must not be sent again under a new id.
     pub fn applied(&self) -> bool {
-        matches!(self.outcome, Outcome::Applied(_))
+        matches!(self.outcome, Outcome::Applied(_)) && !self.conflict
+    }
+
+    /// Whether a failover cut the write off, and the namespace's policy or the operator has discarded it.
+    pub fn discarded(&self) -> bool {
+        matches!(
+            self.outcome,
+            Outcome::Failed {
+                why: FailedOp::Other,
+                ..
+            }
+        ) && self.declined.is_none()
     }
 
     /// The results of the operations; empty when they did not run.

@@ -241,8 +241,8 @@ impl Conflict {
         ConflictId::from_wire(self.id.shard, self.cut_off.resolves.as_ref()?)
     }
 
-    /// Returns the cut-off operations, to be applied again to the current objects. A time to live among them counts
-    /// from when they run again.
+    /// Returns the cut-off operations, to be applied again to the current objects. If they resolve the conflict, the primary
+    /// uses the expiry times that the write recorded, and refuses with `NOT_ALLOWED` if one of those has passed.
     ///
     /// Returns `None` if the request changed nothing or was a decision. In the latter case the conflict that it
     /// [decided](Conflict::decided) is open again or was resolved differently, and taking both would apply one write

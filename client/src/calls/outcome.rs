@@ -45,6 +45,15 @@ pub struct Explained {
     pub reasons: Vec<String>,
     /// The pending update, if the request is waiting for the consent of subscribers.
     pub open: Option<v1::OpenUpdate>,
+    conflict_shards: Vec<u32>,
+}
+
+impl Explained {
+    /// Whether a failover cut off the write in this trace, so that it is now a conflict that waits for a decision.
+    pub fn is_in_conflict(&self, trace: &Trace) -> bool {
+        trace.place == v1::get_outcome_response::found::Where::Log
+            && self.conflict_shards.contains(&trace.shard)
+    }
 }
 
 /// One record of a request that an outcome lookup found.
@@ -53,7 +62,7 @@ pub struct Trace {
     pub shard: u32,
     /// The record's log position.
     pub pair: LogPosition,
-    /// `None` when the request expired.
+    /// `None` when the request expired. An outcome [in conflict](Explained::is_in_conflict) is not in effect.
     pub outcome: Option<Outcome>,
     /// Whether the request is in the log, is an orphan, or has expired.
     pub place: v1::get_outcome_response::found::Where,
@@ -134,6 +143,12 @@ impl From<v1::GetOutcomeResponse> for Explained {
             outcome: found.outcome.and_then(|outcome| outcome.try_into().ok()),
             node: found.node,
         };
+        let conflict_shards = answer
+            .found
+            .iter()
+            .filter(|it| it.conflict)
+            .map(|it| it.shard)
+            .collect();
         let traces = Traces {
             found: answer.found.into_iter().map(trace).collect(),
             unreachable_nodes: answer.unreachable_nodes,
@@ -142,6 +157,7 @@ impl From<v1::GetOutcomeResponse> for Explained {
         Explained {
             traces,
             reasons: answer.reasons,
+            conflict_shards,
             open: answer.open.into_iter().next(),
         }
     }

@@ -41,6 +41,9 @@ export function decodeWritten({ outcome, pair, duplicate }: ExecuteResponse, imp
   if (outcome?.status === Outcome_Status.CONDITION_FAILED) {
     return { applied: false, failedCondition: outcome.failedIndex, results: [], ...common };
   }
+  if (outcome?.discarded) {
+    throw new NotApplied({ reason: "DISCARDED", message: "a failover cut off the write, and it was discarded" });
+  }
   const { reason, problem } = OPERATION_FAILURES.get(outcome?.failed ?? Outcome_FailedOp.UNSPECIFIED) ?? { reason: "FAILED", problem: "could not run" };
   const failedIndex = outcome?.failedIndex ?? 0;
   const operation = String(failedIndex - [...implied].filter((index) => index <= failedIndex).length);

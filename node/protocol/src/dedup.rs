@@ -16,19 +16,51 @@ pub struct DedupEntry {
     /// The positions of records with this request id that a failover orphaned and that became conflicts here, earliest
     /// first.
     pub conflicts: Vec<LogPosition>,
+    /// Always `InEffect` if there are no conflicts.
+    pub fate: Fate,
+}
+
+/// Whether a request's stored outcome is in effect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fate {
+    InEffect = 1,
+    /// A failover cut the write off, and the operator has not decided yet.
+    InConflict = 2,
+    /// A failover cut the write off, and the policy or the operator has rejected it.
+    Discarded = 3,
+    /// The operator wrote something else instead, or the decision was not recorded.
+    Unknown = 4,
+}
+
+impl Fate {
+    pub(crate) fn of_tag(tag: u8) -> Result<Fate, Malformed> {
+        let all = [
+            Fate::InEffect,
+            Fate::InConflict,
+            Fate::Discarded,
+            Fate::Unknown,
+        ];
+        all.into_iter()
+            .find(|it| *it as u8 == tag)
+            .ok_or(Malformed("unknown fate of a write"))
+    }
 }
 
 const FORMAT: u8 = 1;
 /// The format of an entry that has conflicts.
 const FORMAT_WITH_CONFLICTS: u8 = 2;
+/// From feature level 16 on: the conflicts are followed by a fate other than `Unknown`.
+const FORMAT_WITH_FATE: u8 = 3;
 
 impl DedupEntry {
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(32);
-        out.put_u8(match self.conflicts.is_empty() {
+        let format = match self.conflicts.is_empty() {
             true => FORMAT,
-            false => FORMAT_WITH_CONFLICTS,
-        });
+            false if self.fate == Fate::Unknown => FORMAT_WITH_CONFLICTS,
+            false => FORMAT_WITH_FATE,
+        };
+        out.put_u8(format);
         out.put_log_position(self.position);
         out.put_u64(self.fingerprint);
         self.outcome.encode(&mut out);
@@ -38,14 +70,18 @@ impl DedupEntry {
                 out.put_log_position(*position);
             }
         }
+        if format == FORMAT_WITH_FATE {
+            out.put_u8(self.fate as u8);
+        }
         out.into()
     }
 
     pub fn decode(bytes: Bytes) -> Result<DedupEntry, Malformed> {
         let mut reader = Reader::new(bytes);
-        let with_conflicts = match reader.u8()? {
+        let format = reader.u8()?;
+        let with_conflicts = match format {
             FORMAT => false,
-            FORMAT_WITH_CONFLICTS => true,
+            FORMAT_WITH_CONFLICTS | FORMAT_WITH_FATE => true,
             _ => return Err(Malformed("dedup entry of an unknown format")),
         };
         let mut entry = DedupEntry {
@@ -53,9 +89,14 @@ impl DedupEntry {
             fingerprint: reader.u64()?,
             outcome: Outcome::decode(&mut reader)?,
             conflicts: Vec::new(),
+            fate: Fate::InEffect,
         };
         if with_conflicts {
             entry.conflicts = reader.list(Reader::log_position)?;
+            entry.fate = match format {
+                FORMAT_WITH_FATE => Fate::of_tag(reader.u8()?)?,
+                _ => Fate::Unknown,
+            };
             if entry.conflicts.is_empty() {
                 return Err(Malformed(
                     "dedup entry in the conflict format lists no conflicts",

@@ -53,6 +53,8 @@ features! {
     Operations,
     /// The etcd namespace may hold range tombstones and the remaining times of leases, and compaction trims its log.
     EtcdAtScale,
+/// Dedup entries store what became of a write that a failover cut off.
+Fates,
 }
 
 /// Nodes send records and acknowledgements to each other in a packed form.

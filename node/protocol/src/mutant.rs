@@ -85,6 +85,12 @@ mutants! {
     RelayServesOtherScope = "relay-serves-other-scope";
     /// A new leader steps the cluster time to the median of the wall clocks (I15).
     ElectionStepsClock = "election-steps-clock";
+    /// A merge discards an orphan because its retry succeeded, although the retry changed nothing (I7).
+    OutcomeProvesEffect = "outcome-proves-effect";
+    /// An orphan is applied although a later request, which found nothing to change, asked for the opposite (I8).
+    IgnoreUnmetRequests = "ignore-unmet-requests";
+    /// The retry of a write that is in a conflict or was discarded is reported as applied (I8).
+    ConflictCountsAsApplied = "conflict-counts-as-applied";
 
     // ---- Faults that clients of real processes must detect (`.ci/run black_box`).
     /// A primary acknowledges a write before its record is durable (I7).

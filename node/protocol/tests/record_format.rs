@@ -10,7 +10,7 @@ use understudy_proto::{
     ClientId, LogPosition, NamespaceId, RequestId, Revision, Sequence, ShardId, SubscriberId,
 };
 use understudy_protocol::declined::{DeclineCause, Declined, Refusal};
-use understudy_protocol::dedup::DedupEntry;
+use understudy_protocol::dedup::{DedupEntry, Fate};
 use understudy_protocol::evaluate::perform;
 use understudy_protocol::object::{Component, LastWrite, Object, Value};
 use understudy_protocol::outcome::{FailedOp, OpResult, Outcome};
@@ -460,6 +460,7 @@ fn conflict() -> Record {
         fingerprint: 0x1122_3344_5566_7788,
         outcome: Outcome::ConditionFailed(0),
         conflicts: vec![],
+        fate: Fate::InEffect,
     };
     let cut_off = put().into_request().expect("it is a request");
     let conflict = Conflict::new(
@@ -549,6 +550,7 @@ fn expiry() -> ExpiryBody {
         fingerprint: 0xf1,
         outcome: applied([OpResult::Counter(3)]),
         conflicts: Vec::new(),
+        fate: Fate::InEffect,
     };
     ExpiryBody {
         sessions: Revision(77),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use understudy_proto::limits::{KEY_BYTES_MAX, OPS_PER_REQUEST_MAX, RECORD_BYTES_MAX};
 use understudy_proto::{ClientId, LogPosition, NamespaceId, RequestId, Sequence, ShardId};
-use understudy_protocol::dedup::DedupEntry;
+use understudy_protocol::dedup::{DedupEntry, Fate};
 use understudy_protocol::evaluate::perform;
 use understudy_protocol::object::{LastWrite, Object};
 use understudy_protocol::outcome::{FailedOp, Outcome};
@@ -181,6 +181,7 @@ fn a_conflict_fits_beside_the_largest_outcome_of_another_attempt() {
         fingerprint: 0,
         outcome: request_of(&other).outcome.clone(),
         conflicts: Vec::new(),
+        fate: Fate::InEffect,
     };
     // 4 MiB of operations, 1 MiB of conditions, and almost 8 MiB of changes.
     let value = shard.objects[&key(0, 1)].components[0].value.clone();

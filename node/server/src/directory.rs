@@ -120,13 +120,9 @@ impl Clients for KnownClients {
         (is_enabled && namespace.name == name && namespace.is_distribution()).then_some(rule)
     }
 
-    /// A shard whose namespace is unknown counts as etcd's, because a conflict is always safe.
-    fn is_tied_to_position(&self, shard: ShardId, key: &[u8]) -> bool {
-        let (directory, (name, _)) = (self.directory.read(), self.compaction);
+    /// The namespace's name does not matter, because a restore can change it.
+    fn is_tied_to_position(&self, key: &[u8]) -> bool {
         [TOMBSTONES, COMPACTED].contains(&key)
-            && directory
-                .namespace_of(shard)
-                .is_none_or(|it| it.name == name)
     }
 
     /// A shard whose namespace is unknown counts as paused, because a deletion cannot be taken back.

@@ -55,6 +55,8 @@ pub fn log_record(encoded: &EncodedRecord) -> Result<v1::LogRecord, StoreError> 
             });
             fill_request(*body, &mut out);
         }
+        // Like an expiry, a decision only changes the stored outcomes.
+        Body::Conflict(body) if body.is_decision() => out.set_kind(v1::log_record::Kind::Expiry),
         Body::Conflict(body) => {
             out.set_kind(match body.change {
                 Some(_) => v1::log_record::Kind::Conflict,

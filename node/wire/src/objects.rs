@@ -15,6 +15,7 @@ use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::{NodeId, ShardId, v1};
 use understudy_protocol::computed::Call;
 use understudy_protocol::declined::{DeclineCause, Declined, Refusal};
+use understudy_protocol::dedup::Fate;
 use understudy_protocol::object::{Object, Value};
 use understudy_protocol::outcome::{FailedOp, OpResult, Outcome};
 use understudy_protocol::record::conflict::{ConflictRef, is_reserved};
@@ -408,11 +409,11 @@ pub fn execute_response(
     node: NodeId,
 ) -> v1::ExecuteResponse {
     v1::ExecuteResponse {
-        outcome: Some(outcome(answer.outcome, keys)),
+        outcome: Some(current_outcome(answer.outcome, answer.fate, keys)),
         pair: Some(log_position(answer.pair)),
         shard: shard.0,
         duplicate: answer.duplicate,
-        conflict: answer.conflict,
+        conflict: answer.fate == Fate::InConflict,
         copies_durable: answer.copies_durable,
         level: level(answer.level) as i32,
         primary_node: node.0,
@@ -485,6 +486,18 @@ pub fn outcome(outcome: Outcome, keys: &[Bytes]) -> v1::Outcome {
         }
     }
     out
+}
+
+/// Like [`outcome`], but reports a discarded write as failed, so that no client takes it for applied.
+pub fn current_outcome(stored: Outcome, fate: Fate, keys: &[Bytes]) -> v1::Outcome {
+    match (stored, fate) {
+        (Outcome::Applied(_), Fate::Discarded) => v1::Outcome {
+            status: v1::outcome::Status::Failed as i32,
+            discarded: true,
+            ..v1::Outcome::default()
+        },
+        (stored, _) => outcome(stored, keys),
+    }
 }
 
 fn declined(declined: Declined) -> v1::Declined {

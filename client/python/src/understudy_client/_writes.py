@@ -179,6 +179,8 @@ def _retryable(plan: Callable[[], Plan[T]]) -> Plan[T]:
 
 def _written(response: objects_pb2.ExecuteResponse, implied: frozenset[int]) -> Written:
     outcome = response.outcome
+    if outcome.discarded:
+        raise Refused("a failover cut off the write, and it was discarded", "DISCARDED")
     if outcome.status == Outcome.STATUS_FAILED:
         reason = _FAILED_OPERATIONS.get(outcome.failed, "")
         index = str(outcome.failed_index - sum(index <= outcome.failed_index for index in implied))

@@ -187,14 +187,7 @@ async fn resolve(
             error.what = format!("{what}: {}", error.what);
             return Ok(Handled::NothingToTake(error));
         };
-        let is_tied = |key: &Bytes| etcd::is_tied_to_log(namespace.name(), key);
-        if ops.iter().filter_map(op_key).any(is_tied) {
-            let why =
-                "a large deletion or a compaction of the etcd API cannot run at a later revision";
-            let error =
-                CommandError::new(Exit::Failed, what, why, "resolve this conflict with --keep");
-            return Ok(Handled::NothingToTake(error));
-        }
+
         if plan.take && matches!(&*conflict.reason, "outcome-conflict" | "may-have-run") {
             let why = format!("a retry of this write may have run ({})", conflict.reason);
             let todo = format!(
@@ -206,6 +199,19 @@ async fn resolve(
         }
         let write = namespace.transaction().wire(ops, []).copies(plan.copies);
         let written = write.resolve(id, conflict.pair).await;
+        if let Err(error) = &written
+            && let Some(failure) = error
+                .failure()
+                .filter(|it| it.metadata.contains_key("take"))
+        {
+            let error = CommandError::new(
+                Exit::Failed,
+                what,
+                &failure.message,
+                "the conflict stays open",
+            );
+            return Ok(Handled::NothingToTake(error));
+        }
         match written.map_err(|error| write_error(&what, &error))?.outcome {
             Outcome::Applied(_) => return Ok(Handled::Resolved),
             // The conflict itself has changed, or is gone.

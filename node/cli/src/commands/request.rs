@@ -57,6 +57,11 @@ pub async fn run(args: Args) -> CommandResult {
         .map_err(|error| CommandError::of("asking for the request", &error))?;
     let document = explained_json(id, &explained);
     context.output.print(&document, || rows(&explained))?;
+    let is_in_conflict = explained
+        .traces
+        .found
+        .iter()
+        .any(|it| explained.is_in_conflict(it));
     let Explained {
         traces,
         reasons,
@@ -89,6 +94,10 @@ pub async fn run(args: Args) -> CommandResult {
             note!("it was not cancelled: it has its outcome");
             Exit::Failed
         }
+        (false, _) if is_in_conflict => {
+            note!("{}", super::write::IN_CONFLICT);
+            Exit::Unknown
+        }
         (false, _) => Exit::Done,
         (true, true) => Exit::NotFound,
         (true, false) => Exit::Unknown,
@@ -115,7 +124,10 @@ fn rows(explained: &Explained) -> Rows {
         let outcome = outcome.map(|outcome| outcome_text(outcome, trace.declined.as_ref()));
         rows.row([
             location_text(trace).to_string(),
-            outcome.unwrap_or("-").to_string(),
+            match explained.is_in_conflict(trace) {
+                true => "conflict".to_string(),
+                false => outcome.unwrap_or("-").to_string(),
+            },
             trace.shard.to_string(),
             trace.pair.to_string(),
             trace.node.to_string(),

@@ -96,7 +96,10 @@ pub fn written_rows(written: &Written) -> Rows {
         "REQUEST ID",
     ]);
     rows.row([
-        outcome_text(&written.outcome, written.declined.as_ref()).to_string(),
+        match written.conflict {
+            true => "conflict".to_string(),
+            false => outcome_text(&written.outcome, written.declined.as_ref()).to_string(),
+        },
         written.pair.to_string(),
         level_text(written.level).to_string(),
         written.copies_durable.to_string(),

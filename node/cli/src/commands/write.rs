@@ -212,7 +212,18 @@ pub fn print_outcome(output: Output, written: &Written) -> CommandResult {
     Ok(exit_of(written))
 }
 
+pub const IN_CONFLICT: &str =
+    "a failover cut off this write, and it is now a conflict: see `understudy conflicts list`";
+
 pub fn exit_of(written: &Written) -> Exit {
+    if written.conflict {
+        note!("{IN_CONFLICT}");
+        return Exit::Unknown;
+    }
+    if written.discarded() {
+        note!("a failover cut off this write, and it was discarded; it has no effect");
+        return Exit::Failed;
+    }
     if let Some(declined) = &written.declined {
         report_declined(declined);
         return Exit::ConditionNotMet;

@@ -67,6 +67,7 @@ impl Branches {
                 let applied = matches!(body.outcome, Outcome::Applied(_));
                 self.resolved += usize::from(resolves && applied);
             }
+            Body::Conflict(body) if body.is_decision() => {}
             Body::Conflict(body) => {
                 self.conflicts += 1;
                 if body.change.is_none() {

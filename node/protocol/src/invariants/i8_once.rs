@@ -28,6 +28,7 @@ pub(super) use reapplied::check_reapplied;
 use super::i7_acknowledged::CopyShadows;
 use super::shadow::Touched;
 use super::{Branches, Checked, CopyShadow, Row, Violation};
+use crate::dedup::Fate;
 use crate::fence::is_fenced;
 use crate::record::{Body, Record};
 use crate::request::Request;
@@ -248,9 +249,36 @@ pub(super) fn answer_is_the_record(
             format!("{id} has outcome {logged:?}, but the response is {responded:?}"),
         ));
     }
-    if answer.conflict && entry.conflicts.is_empty() {
-        let what = format!("{id} is answered with {position} as a conflict, and is none");
+    let is_wrong = match answer.fate {
+        Fate::InEffect => !has_taken_effect(shard, position, branches),
+        Fate::Discarded => has_taken_effect(shard, position, branches),
+        Fate::InConflict | Fate::Unknown => entry.conflicts.is_empty(),
+    };
+    if is_wrong {
+        let what = format!(
+            "{id} is answered with {position} as {:?}, which the log contradicts",
+            answer.fate
+        );
         return Err(violation(copy, shard, what));
     }
     Ok(())
+}
+
+/// Whether the request whose entry is at `position` ran in that log, or a resolution of its conflict wrote anything.
+fn has_taken_effect(shard: ShardId, position: LogPosition, branches: &Branches) -> bool {
+    let record = |at| branches.get(shard, at).map(|known| &known.record);
+    let Some(Record {
+        body: Body::Conflict(body),
+        previous,
+        ..
+    }) = record(position)
+    else {
+        return true;
+    };
+    let writes = |it: &Record| matches!(&it.body, Body::Request(it) if it.ops.len() > 1);
+    body.is_decision() && record(*previous).is_some_and(writes)
+        || body
+            .replaced
+            .as_ref()
+            .is_some_and(|it| has_taken_effect(shard, it.position, branches))
 }

@@ -71,6 +71,11 @@ impl ObjectChange {
         !self.components.is_empty()
     }
 
+    pub fn component(&self, name: &[u8]) -> Option<&Change> {
+        let at = self.components.binary_search_by(|it| it.name[..].cmp(name));
+        at.ok().map(|at| &self.components[at].change)
+    }
+
     /// Returns the changes to the components that clients see.
     pub fn visible_components(&self) -> &[ComponentChange] {
         match self.components.split_last() {
@@ -251,6 +256,28 @@ fn object_of(components: Vec<Component>, last: Option<LastWrite>) -> Option<Obje
 }
 
 impl Change {
+    pub fn is_removal(&self) -> bool {
+        matches!(self, Change::Set { new: None, .. })
+    }
+
+    /// Returns the position of the value that the change found, or `None` if the component was absent.
+    pub fn old_position(&self) -> Option<LogPosition> {
+        match self {
+            Change::Set { old, .. } => old.as_ref().map(|(_, position)| *position),
+            Change::Add { old_position, .. } | Change::Append { old_position, .. } => *old_position,
+        }
+    }
+
+    /// Whether both write the same value, delta or data.
+    pub fn is_same_as(&self, other: &Change) -> bool {
+        match (self, other) {
+            (Change::Set { new: a, .. }, Change::Set { new: b, .. }) => a == b,
+            (Change::Add { delta: a, .. }, Change::Add { delta: b, .. }) => a == b,
+            (Change::Append { data: a, .. }, Change::Append { data: b, .. }) => a == b,
+            _ => false,
+        }
+    }
+
     fn apply(&self, old: Option<&Component>) -> Result<Option<Value>, Mismatch> {
         match self {
             Change::Set { new, .. } => Ok(new.clone()),

@@ -12,7 +12,7 @@
 //! | field | form |
 //! |---|---|
 //! | request id | the orphan's |
-//! | replaced | optional bytes: the previous dedup entry of this id. Only an outcome conflict has one |
+//! | replaced | optional bytes: the previous dedup entry of this id. Only an outcome conflict has one. From feature level 16 on, twice the tag of a [`Fate`] is added to the flag |
 //! | change | one object change, which puts the conflict as a plain value under the conflict's key |
 //!
 //! The conflict's key is `ff ff 63`, client (16), sequence (u64), and the orphan's epoch (u64) and version (u64).
@@ -40,12 +40,15 @@
 //! | request id | the orphan's |
 //! | replaced | as in kind 4 |
 //! | conflict | bytes: the value of a conflict, as in kind 4 |
+//!
+//! A record of kind 6 whose replaced entry already lists the orphan is a *decision*. It follows a resolution, and only changes
+//! the entry's fate. Its conflict has no operations or changes, and it is not resubmitted after a failover.
 
 use super::change::{Change, ComponentChange, ObjectChange};
 use super::operation_values::OperationValues;
 use super::request_record::{RequestBody, RequestRecord};
 use crate::codec::{Malformed, Put, Reader};
-use crate::dedup::DedupEntry;
+use crate::dedup::{DedupEntry, Fate};
 use crate::object::{LastWrite, Object, Value};
 use crate::request::{Op, Precondition, Request};
 use bytes::{BufMut, Bytes};
@@ -303,6 +306,8 @@ pub struct ConflictBody {
     pub change: Option<ObjectChange>,
     /// The stored or discarded conflict.
     pub conflict: Conflict,
+    /// The fate for the dedup entry. `None` below feature level 16.
+    pub fate: Option<Fate>,
 }
 
 impl ConflictBody {
@@ -329,6 +334,7 @@ impl ConflictBody {
         };
         ConflictBody {
             id: conflict.request().id,
+            fate: None,
             replaced,
             change: Some(change),
             conflict,
@@ -340,10 +346,34 @@ impl ConflictBody {
         conflict.abridge(replaced.as_ref());
         ConflictBody {
             id: conflict.request().id,
+            fate: None,
             replaced,
             change: None,
             conflict,
         }
+    }
+
+    /// Creates a body that only stores the fate of a resolved conflict, which `entry` lists.
+    pub fn decision(mut conflict: Conflict, entry: DedupEntry, fate: Fate) -> ConflictBody {
+        let request = &mut conflict.orphan.body;
+        (
+            request.ops,
+            request.preconditions,
+            request.changes,
+            conflict.last_writers,
+        ) = Default::default();
+        ConflictBody {
+            fate: Some(fate),
+            ..ConflictBody::discarded(conflict, Some(entry))
+        }
+    }
+
+    pub fn is_decision(&self) -> bool {
+        let is_listed =
+            |entry: &DedupEntry| entry.conflicts.contains(&self.conflict.orphan.position);
+        self.fate.is_some()
+            && self.change.is_none()
+            && self.replaced.as_ref().is_some_and(is_listed)
     }
 
     /// Returns the dedup entry for this record at `position`.
@@ -354,20 +384,21 @@ impl ConflictBody {
             fingerprint: orphan.fingerprint,
             outcome: orphan.outcome.clone(),
             conflicts: Vec::new(),
+            fate: Fate::InEffect,
         });
         entry.position = position;
-        entry.conflicts.push(self.conflict.orphan.position);
+        entry.fate = self.fate.unwrap_or(Fate::Unknown);
+        if !self.is_decision() {
+            entry.conflicts.push(self.conflict.orphan.position);
+        }
         entry
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_request_id(self.id);
-        match &self.replaced {
-            None => out.put_u8(0),
-            Some(entry) => {
-                out.put_u8(1);
-                out.put_bytes_field(&entry.encode());
-            }
+        out.put_u8(u8::from(self.replaced.is_some()) + 2 * self.fate.map_or(0, |fate| fate as u8));
+        if let Some(entry) = &self.replaced {
+            out.put_bytes_field(&entry.encode());
         }
         match &self.change {
             Some(change) => change.encode(&OperationValues::new(&[]), out),
@@ -378,7 +409,9 @@ impl ConflictBody {
     /// Decodes the body of a record of kind 4, or of kind 6 if `discarded`.
     pub(crate) fn decode(reader: &mut Reader, discarded: bool) -> Result<ConflictBody, Malformed> {
         let id = reader.request_id()?;
-        let replaced = match reader.bool()? {
+        let flags = reader.u8()?;
+        let fate = (flags > 1).then(|| Fate::of_tag(flags / 2)).transpose()?;
+        let replaced = match flags % 2 == 1 {
             false => None,
             true => Some(DedupEntry::decode(reader.bytes_field()?)?),
         };
@@ -389,6 +422,7 @@ impl ConflictBody {
             }
             return Ok(ConflictBody {
                 id,
+                fate,
                 replaced,
                 change: None,
                 conflict,
@@ -417,6 +451,7 @@ impl ConflictBody {
         }
         Ok(ConflictBody {
             id,
+            fate,
             replaced,
             change: Some(change),
             conflict,

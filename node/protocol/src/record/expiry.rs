@@ -37,7 +37,7 @@
 //! An idempotency key and a time mark are removed like a client whose session ended (`shard/primary/key_expiry.rs`).
 
 use crate::codec::{Malformed, Put, Reader};
-use crate::dedup::DedupEntry;
+use crate::dedup::{DedupEntry, Fate};
 use crate::outcome::Outcome;
 use bytes::BufMut;
 use understudy_proto::{ClientId, LogPosition, RequestId, Revision, Sequence, Version};
@@ -96,6 +96,7 @@ fn state_entry(position: LogPosition, number: u64) -> DedupEntry {
         fingerprint: number,
         outcome: Outcome::Applied(Default::default()),
         conflicts: Vec::new(),
+        fate: Fate::InEffect,
     }
 }
 

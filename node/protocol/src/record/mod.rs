@@ -36,7 +36,7 @@ pub use plain_put::{PlainPut, PutView};
 pub use request_record::{RequestBody, RequestRecord};
 
 use crate::codec::{Malformed, Reader};
-use crate::dedup::DedupEntry;
+use crate::dedup::{DedupEntry, Fate};
 use crate::object::Object;
 use crate::request::{INTERNAL, Op};
 use change::ObjectChange;
@@ -73,6 +73,7 @@ impl Record {
                     fingerprint: body.fingerprint,
                     outcome: body.outcome.clone(),
                     conflicts: Vec::new(),
+                    fate: Fate::InEffect,
                 },
             )),
             Body::Conflict(body) => Some((body.id, body.entry(self.position))),
@@ -147,7 +148,7 @@ impl Record {
         match &self.body {
             Body::EpochStart | Body::Expiry(_) => true,
             Body::Request(body) => body.id.client == INTERNAL,
-            Body::Conflict(_) => false,
+            Body::Conflict(body) => body.is_decision(),
         }
     }
 

@@ -11,7 +11,7 @@ use super::Record;
 use super::conflict::is_reserved;
 use super::entry::{CRC_LEN, EncodedRecord, Format, KIND_REQUEST, LogEntry};
 use crate::codec::{Put, SliceReader};
-use crate::dedup::DedupEntry;
+use crate::dedup::{DedupEntry, Fate};
 use crate::object::{Component, LastWrite, Object, Value};
 use crate::outcome::{OpResult, Outcome};
 use crate::request::{INTERNAL, Op, Request};
@@ -320,6 +320,7 @@ fn entry(position: LogPosition, fingerprint: u64, existed: bool) -> DedupEntry {
         fingerprint,
         outcome: outcome(existed),
         conflicts: Vec::new(),
+        fate: Fate::InEffect,
     }
 }
 

@@ -83,6 +83,11 @@ impl RequestBody {
         self.earlier.first().copied().unwrap_or(position)
     }
 
+    pub fn change(&self, key: &[u8]) -> Option<&ObjectChange> {
+        let at = self.changes.binary_search_by(|it| it.key[..].cmp(key));
+        at.ok().map(|at| &self.changes[at])
+    }
+
     /// Returns the approximate size of the encoded record.
     pub fn size(&self) -> usize {
         const OVERHEAD: usize = 256;

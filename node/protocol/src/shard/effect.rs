@@ -12,6 +12,7 @@ use super::subscriber_call::{SubscriberReply, SubscriberRequest};
 use crate::assignment::Assignment;
 use crate::computed::Functions;
 use crate::consent::Consent;
+use crate::dedup::Fate;
 use crate::object::Object;
 use crate::outcome::Outcome;
 use crate::policy::{
@@ -168,10 +169,10 @@ pub trait Clients {
         let _ = shard;
         None
     }
-    /// Whether a write of this key has a meaning that depends on its log position, such as the deletion of all older keys
-    /// in a range. At another position it would affect other objects, so it is never reapplied.
-    fn is_tied_to_position(&self, shard: ShardId, key: &[u8]) -> bool {
-        let _ = (shard, key);
+    /// Whether a function's write of this key has a meaning that depends on its log position, such as the deletion of all older
+    /// keys in a range. At another position it would affect other objects, so it is never reapplied.
+    fn is_tied_to_position(&self, key: &[u8]) -> bool {
+        let _ = key;
         false
     }
     /// Whether the namespace keeps objects whose time to live is over.
@@ -365,8 +366,8 @@ pub struct WriteAnswer {
     pub duplicate: bool,
     /// The number of secondaries that had the record on disk.
     pub copies_durable: u32,
-    /// Whether a failover orphaned a record of this request, and that record is now an unresolved conflict.
-    pub conflict: bool,
+    /// Whether the outcome is in effect. Never `Unknown`, which is an error.
+    pub fate: Fate,
     pub level: DurabilityLevel,
     /// Whether the write was logged. If not, it called a function that changed nothing in the state up to `pair`.
     pub recorded: bool,

@@ -141,16 +141,20 @@ impl Replica {
 
     // ---- requests
 
-    /// Returns a request's dedup entry, if it is durable and, in an `in_sync` shard, committed.
+    /// Returns a request's dedup entry with its current fate, if the entry is durable and, in an `in_sync` shard, committed.
     pub fn durable_dedup(
         &self,
         context: &Context<'_>,
         id: RequestId,
     ) -> Result<Option<DedupEntry>, StoreError> {
         let entry = self.local.dedup(context, id)?;
-        Ok(entry
-            .filter(|(batch, entry)| self.local.is_settled(*batch, entry.position))
-            .map(|(_, entry)| entry))
+        let Some((_, entry)) =
+            entry.filter(|(batch, entry)| self.local.is_settled(*batch, entry.position))
+        else {
+            return Ok(None);
+        };
+        let fate = self.local.fate(context, id, &entry)?;
+        Ok(Some(DedupEntry { fate, ..entry }))
     }
 
     /// Whether a request without a dedup entry may have run and then expired: its sequence number is at or below the

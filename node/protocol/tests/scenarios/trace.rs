@@ -5,6 +5,7 @@ use understudy_proto::failure::Failure;
 use understudy_proto::{LogPosition, NodeId, RequestId};
 use understudy_protocol::consent::{SUBSCRIBER_PREFIX, is_open_key};
 use understudy_protocol::dedup::DedupEntry;
+use understudy_protocol::dedup::Fate;
 use understudy_protocol::fence::FENCE_KEY;
 use understudy_protocol::object::{Object, Value};
 use understudy_protocol::outcome::{FailedOp, OpResult, Outcome};
@@ -370,7 +371,11 @@ pub fn answer(answer: &Result<WriteAnswer, Failure>) -> String {
                 1 => ", also at 1 secondary".to_string(),
                 copies => format!(", also at {copies} secondaries"),
             };
-            let conflict = if a.conflict { ", a conflict" } else { "" };
+            let conflict = match a.fate {
+                Fate::InConflict => ", a conflict",
+                Fate::Discarded => ", discarded",
+                _ => "",
+            };
             format!(
                 "{} at {}{duplicate}{conflict}{copies}",
                 outcome(&a.outcome),
@@ -525,6 +530,11 @@ pub fn record(record: &EncodedRecord) -> String {
                 outcome(&body.outcome)
             )
         }
+        Body::Conflict(body) if body.is_decision() => format!(
+            "fate of {}: {:?}",
+            body.conflict.orphan.position,
+            body.fate.unwrap()
+        ),
         Body::Conflict(body) => {
             let request = body.conflict.request();
             let keys = request.changes.iter().map(|change| name(&change.key));

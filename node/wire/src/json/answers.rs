@@ -88,6 +88,10 @@ pub fn outcome_text(outcome: &Outcome, declined: Option<&Declined>) -> &'static 
         _ if declined.is_some() => "declined",
         Outcome::Applied(_) => "applied",
         Outcome::ConditionFailed { .. } => "condition_failed",
+        Outcome::Failed {
+            why: FailedOp::Other,
+            ..
+        } => "discarded",
         Outcome::Failed { .. } => "failed",
     }
 }
@@ -166,8 +170,17 @@ fn result_json(result: &OpResult) -> Value {
     }
 }
 
+/// Adds the field `conflict`, and hides the outcome that a conflict has suspended.
+fn mark_conflict(map: &mut Map<String, Value>, conflict: bool) {
+    map.insert("conflict".to_string(), json!(conflict));
+    if conflict {
+        map.insert("outcome".to_string(), json!("conflict"));
+    }
+}
+
 pub fn written_json(written: &Written) -> Value {
     let mut map = outcome_fields(&written.outcome, written.declined.as_ref());
+    mark_conflict(&mut map, written.conflict);
     map.extend([
         (
             "request_id".to_string(),
@@ -176,7 +189,6 @@ pub fn written_json(written: &Written) -> Value {
         ("pair".to_string(), position_json(written.pair)),
         ("shard_id".to_string(), json!(written.shard.0)),
         ("duplicate".to_string(), json!(written.duplicate)),
-        ("conflict".to_string(), json!(written.conflict)),
         ("level".to_string(), json!(level_text(written.level))),
         ("copies_durable".to_string(), json!(written.copies_durable)),
         ("primary".to_string(), json!(written.primary.0)),
@@ -297,6 +309,7 @@ pub fn explained_json(id: RequestId, explained: &Explained) -> Value {
     let found = traces.found.iter().map(|trace| {
         let fields = |outcome| outcome_fields(outcome, trace.declined.as_ref());
         let mut map = trace.outcome.as_ref().map(fields).unwrap_or_default();
+        mark_conflict(&mut map, explained.is_in_conflict(trace));
         map.insert("where".to_string(), json!(location_text(trace)));
         map.insert("shard".to_string(), json!(trace.shard));
         map.insert("pair".to_string(), position_json(trace.pair));

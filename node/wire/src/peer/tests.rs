@@ -29,6 +29,7 @@ fn chunk() -> DeltaChunk {
         fingerprint: 7,
         outcome: Outcome::Applied(Default::default()),
         conflicts: vec![LogPosition::new(1, 8)],
+        fate: Fate::Unknown,
     };
     let object = Object::plain(Bytes::from_static(b"v"), last);
     DeltaChunk {
@@ -103,6 +104,7 @@ fn every_dedup_entry_of_a_full_copy_arrives() {
             fingerprint: 7,
             outcome: Outcome::Applied(Default::default()),
             conflicts: Vec::new(),
+            fate: Fate::InEffect,
         };
         (id, entry)
     };

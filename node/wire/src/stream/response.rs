@@ -7,6 +7,7 @@ use super::{bytes_key, varint_key};
 use crate::objects::{age_ms, level};
 use bytes::Bytes;
 use understudy_proto::{LogPosition, NodeId, ShardId, v1};
+use understudy_protocol::dedup::Fate;
 use understudy_protocol::object::{Object, Value};
 use understudy_protocol::outcome::{OpResult, Outcome};
 use understudy_protocol::shard::ReadAnswer;
@@ -31,7 +32,10 @@ pub fn encode_executed(out: &mut Vec<u8>, origin: Origin, answer: &WriteAnswer) 
         return false;
     };
     let is_object = |result: &OpResult| matches!(result, OpResult::Object(_));
-    if (results.len() + 1) * OVERHEAD_MAX > DIRECT_BYTES_MAX || results.iter().any(is_object) {
+    if (results.len() + 1) * OVERHEAD_MAX > DIRECT_BYTES_MAX
+        || results.iter().any(is_object)
+        || answer.fate != Fate::InEffect
+    {
         return false;
     }
     nested(out, 1, 0, |out| {
@@ -51,7 +55,7 @@ pub fn encode_executed(out: &mut Vec<u8>, origin: Origin, answer: &WriteAnswer) 
             pair(out, 2, answer.pair);
             number(out, 3, origin.shard.0);
             number(out, 4, u64::from(answer.duplicate));
-            number(out, 5, u64::from(answer.conflict));
+
             number(out, 6, u64::from(answer.copies_durable));
             number(out, 7, level(answer.level) as u64);
             number(out, 8, origin.node.0);

@@ -1,9 +1,9 @@
 //! I7 for discarded orphans: an acknowledged write is discarded only for a reason that the namespace's policy allows.
 
 use super::super::{Branches, Checked, Violation};
-use crate::outcome::Outcome;
 use crate::policy::ConflictPolicy;
 use crate::record::conflict::ConflictBody;
+use crate::record::conflict::is_reserved;
 use crate::record::{Body, Record};
 use understudy_proto::{CopyId, ShardId};
 
@@ -24,7 +24,7 @@ pub fn check_discard(
     let is_allowed = match policy {
         ConflictPolicy::Discard => true,
         ConflictPolicy::HoldForAPerson | ConflictPolicy::ReapplyIfUnchanged => false,
-        ConflictPolicy::Merge => was_applied_by_retry(body),
+        ConflictPolicy::Merge => was_applied_by_retry(body, shard, branches),
     };
     if is_allowed {
         return Ok(());
@@ -36,10 +36,25 @@ pub fn check_discard(
     Err(Violation::new("I7", what))
 }
 
-fn was_applied_by_retry(body: &ConflictBody) -> bool {
-    body.replaced.as_ref().is_some_and(|entry| {
-        entry.fingerprint == body.conflict.request().fingerprint
-            && entry.conflicts.is_empty()
-            && matches!(entry.outcome, Outcome::Applied(_))
-    })
+/// Whether a retry has written every object that the orphan wrote.
+fn was_applied_by_retry(body: &ConflictBody, shard: ShardId, branches: &Branches) -> bool {
+    let orphan = body.conflict.request();
+    let retry = body
+        .replaced
+        .as_ref()
+        .and_then(|it| branches.get(shard, it.position));
+    let Some(Body::Request(retry)) = retry.map(|known| &known.record.body) else {
+        return false;
+    };
+    let mut written = orphan
+        .changes
+        .iter()
+        .filter(|it| it.is_write() && !is_reserved(&it.key));
+    retry.fingerprint == orphan.fingerprint
+        && written.all(|first| {
+            retry
+                .changes
+                .iter()
+                .any(|it| it.key == first.key && it.is_write())
+        })
 }

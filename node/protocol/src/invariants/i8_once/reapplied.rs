@@ -96,7 +96,9 @@ pub fn check_reapplied(
         }
         Some(outcome) => fork.check_merged(first, reapplied, outcome),
     };
-    checked.or_else(fail)
+    checked
+        .and_then(|()| fork.check_later_requests(reapplied))
+        .or_else(fail)
 }
 
 /// The branch of an orphan, and the branch on which the orphan is logged again.
@@ -188,6 +190,39 @@ impl Fork<'_> {
             {
                 return Err("it is merged, and shortens a time that it did not see");
             }
+        }
+        Ok(())
+    }
+
+    /// Checks that the request writes nothing that a request which ran later has asked to remove.
+    fn check_later_requests(&self, again: &RequestBody) -> Result<(), &'static str> {
+        let writes = |key: &Bytes, name: Option<&Bytes>| {
+            let mut components = objects(again)
+                .filter(|it| it.key == key)
+                .flat_map(|it| it.visible_components());
+            components.any(|it| {
+                name.is_none_or(|name| it.name == name)
+                    && !matches!(it.change, Change::Set { new: None, .. })
+            })
+        };
+        let is_undone = |op: &Op| match op {
+            Op::Delete { key } => writes(key, None),
+            Op::RemoveComponent { key, name } => writes(key, Some(name)),
+            _ => false,
+        };
+        let (ran, mut at) = (self.origin(self.orphan), self.end);
+        while at > ran
+            && let Some(known) = self.branches.get(self.shard, at)
+        {
+            if let Body::Request(later) = &known.record.body
+                && matches!(later.outcome, Outcome::Applied(_))
+                && !known.record.is_internal()
+                && self.origin(at) > ran
+                && later.ops.iter().any(is_undone)
+            {
+                return Err("it undoes a later removal");
+            }
+            at = known.record.previous;
         }
         Ok(())
     }

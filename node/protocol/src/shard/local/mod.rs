@@ -25,6 +25,7 @@ mod copy;
 mod damage;
 mod delta;
 pub mod disk_space;
+mod fate;
 mod full_copy;
 mod generation;
 mod in_flight;

@@ -24,7 +24,7 @@ impl Primary {
         self.trimming.on_assignment();
         if assignment.oldest_open_cut.is_none() {
             if local.orphans() == 0 {
-                self.log.forget_deletions();
+                self.log.forget_later_writes();
             }
             let is_far_behind = |position, copy| delta::is_far_behind(local, position, copy);
             self.streams.close_deferred(is_far_behind);

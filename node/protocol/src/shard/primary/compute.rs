@@ -4,7 +4,9 @@
 //! Each key that the function reads but does not write becomes a precondition of the record. The record thus states its
 //! dependencies, so that after a failover it is reapplied only if these objects are unchanged.
 
+use super::later_writes::prefix_marker;
 use super::log::Log;
+use crate::computed::DELETE_PREFIX;
 use crate::computed::{Call, Computed, State};
 use crate::object::Object;
 use crate::record::conflict::is_reserved;
@@ -81,9 +83,16 @@ pub fn compute(
         Ok(computed) => computed,
         Err(failure) => return Ok(Err(failure)),
     };
-    let preconditions = conditions(state.read_keys, &state.read_objects, &ops);
+    let mut preconditions = conditions(state.read_keys, &state.read_objects, &ops);
     if let Err(failure) = check_content(&ops, &preconditions) {
         return Ok(Err(failure));
+    }
+    if call.function == DELETE_PREFIX
+        && call.input.len() <= KEY_BYTES_MAX
+        && log.later_writes().is_kept()
+    {
+        // Cut-off writes may have created further objects with this prefix.
+        preconditions.push(prefix_marker(&call.input));
     }
     request.preconditions = preconditions;
     request.ops = ops;

@@ -5,13 +5,13 @@
 //! transfer resumes at its last key. Every object has the position of its last write, and the records from the first
 //! chunk on make the objects consistent.
 //!
-//! If the log is not too large, the records start earlier, because the follower may later need them:
+//! The records start earlier, because the follower may later need them:
 //!
 //! - They start at the oldest *open cut* (the divergence point of a failover whose orphans may still return). If the
 //!   follower becomes primary, its log must show what happened to the objects that an orphan read.
 //! - They start at the position of the slowest failover candidate. If that candidate becomes the next primary, or the
 //!   one after it, the follower must undo the records that the candidate lacks. Any replica may fail before the
-//!   candidate has caught up.
+//!   candidate has caught up. These records are left out if they are too many.
 //!
 //! The follower rejects a chunk that was read before its records begin, which is a late chunk of an abandoned transfer.
 //! So every accepted chunk includes all writes before these records, whichever subscription it responds to.
@@ -31,8 +31,8 @@ use crate::shard::message::{CopyChunk, Message};
 use crate::store::{CopyProgress, StoreError};
 use understudy_proto::LogPosition;
 
-/// A full copy includes at most this multiple of the normally retained log size. As much again may be written during
-/// the transfer before it is abandoned.
+/// For a slow candidate, a full copy includes at most this multiple of the normally retained log size. As much again may be
+/// written during the transfer before it is abandoned.
 const LOG_FACTOR_MAX: u64 = 2;
 
 /// Sends the requested chunks, as far as the node's rate limit and the send queues allow.
@@ -148,31 +148,30 @@ fn objects_position(
 }
 
 /// Returns an earlier position for the follower's log to begin after, with its checksum. Returns `None` if none is
-/// needed, or if the log from there is unavailable or too large.
+/// needed, or if the log from there is unavailable.
 fn earlier_log_start(
     local: &LocalCopy,
     context: &Context<'_>,
     log: &Log,
     tracker: &Tracker,
 ) -> Result<Option<(LogPosition, u64)>, StoreError> {
-    // In an `in_sync` shard, the log begins at the commit point, which every candidate has. After a forced promotion or
-    // a recovery, a write becomes a conflict if only the earlier log could have reconciled or undone it. A damaged
-    // primary may be unable to read its log.
-    if local.is_in_sync() || local.is_damaged() {
+    // A damaged primary may be unable to read its log.
+    if local.is_damaged() {
         return Ok(None);
     }
-    let cut = local.assignment().oldest_open_cut;
     let bytes_max = retained_bytes(local, context).saturating_mul(LOG_FACTOR_MAX);
-    let points = log.trim_points();
-    let fits = |from: &LogPosition| {
-        branch::contains(local.epoch_starts(), local.durable(), *from)
-            && points.can_estimate(*from)
-            && points.bytes_after(*from) <= bytes_max
-    };
-    // Every candidate has the trimmed records, even one that has not reported its position yet.
-    let starts = cut.into_iter().chain(tracker.slowest(local));
-    let starts = starts.map(|from| from.max(local.base()));
-    let Some(from) = starts.filter(fits).min() else {
+    // Every candidate has the trimmed records, even one that has not reported its position yet. In an `in_sync` shard, every
+    // candidate has the committed ones.
+    let slowest = tracker.slowest(local).map(|from| from.max(local.base()));
+    let slowest = slowest
+        .filter(|from| !local.is_in_sync() && log.trim_points().bytes_after(*from) <= bytes_max);
+    let cut = local
+        .assignment()
+        .oldest_open_cut
+        .map(|from| from.max(local.base()));
+    let end = local.visible();
+    let is_in_log = |from: &LogPosition| branch::contains(local.starts_upto(end), end, *from);
+    let Some(from) = cut.into_iter().chain(slowest).filter(is_in_log).min() else {
         return Ok(None);
     };
     let checksum = log.checksum_at(local, context, from)?;

@@ -8,8 +8,8 @@
 //! already marked as damaged, and returns the error otherwise.
 
 use super::cached_record::CachedRecord;
-use super::deletions::{Coverage, Deletions};
 use super::lag::WriteTimes;
+use super::later_writes::LaterWrites;
 use super::trim_points::TrimPoints;
 use super::upcoming::Upcoming;
 use crate::evaluate::Written;
@@ -44,7 +44,7 @@ pub struct Log {
     /// An index of the keys deleted since a failover. An orphan may depend on a key being absent. If the key is absent
     /// now, only this index shows whether it was created and deleted in between. The index is kept only while orphans
     /// may still arrive.
-    deletions: Deletions,
+    later_writes: LaterWrites,
     upcoming: Upcoming,
     /// The latest position after which a read of the log has failed. A follower whose log ends at or before it cannot
     /// catch up from this log, because it would need the unreadable record.
@@ -74,9 +74,10 @@ impl Log {
                 context.wall_ms,
                 local.settings().steps.trim_bytes,
             ),
-            deletions: match local.assignment().oldest_open_cut.is_some() || local.orphans() > 0 {
-                true => Deletions::after(old_end),
-                false => Deletions::default(),
+            later_writes: match local.assignment().oldest_open_cut.is_some() || local.orphans() > 0
+            {
+                true => LaterWrites::after(old_end),
+                false => LaterWrites::default(),
             },
             upcoming: Upcoming::default(),
             unreadable_after: None,
@@ -162,7 +163,7 @@ impl Log {
             false => CachedRecord::new(encoded.clone()),
         };
         let (position, bytes) = (encoded.position, encoded.bytes.len());
-        self.deletions.on_logged(&record);
+        self.later_writes.on_logged(&record);
         self.upcoming.on_logged(&record);
         let batch = local.append(record, encoded, written, out);
         self.trim_points.on_logged(position, bytes, context.wall_ms);
@@ -185,8 +186,8 @@ impl Log {
         put: PlainPut,
         out: &mut Vec<Effect>,
     ) -> u64 {
-        if self.deletions.is_kept() {
-            self.deletions.on_logged(&put.decode());
+        if self.later_writes.is_kept() {
+            self.later_writes.on_logged(&put.decode());
         }
         let record = put.record().clone();
         self.trim_points
@@ -287,18 +288,18 @@ impl Log {
 
     // ---- lookups
 
-    /// Extends the index of deletions by one step, to cover the log after `after`.
-    pub fn index_deletions(
+    /// Extends the index of later writes by one step, to cover the log after `after`. Returns true when no step is left.
+    pub fn index_later_writes(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         after: LogPosition,
-    ) -> Result<Coverage, StoreError> {
-        self.deletions.extend_to(local, context, after)
+    ) -> Result<bool, StoreError> {
+        self.later_writes.extend_to(local, context, after)
     }
 
-    pub fn deletions(&self) -> &Deletions {
-        &self.deletions
+    pub fn later_writes(&self) -> &LaterWrites {
+        &self.later_writes
     }
 
     /// Returns the cache of the next expiry times.
@@ -310,10 +311,10 @@ impl Log {
         &mut self.upcoming
     }
 
-    /// Drops the index of deletions, because no failover is waiting for orphans. If an orphan arrives anyway, the index
+    /// Drops the index of later writes, because no failover is waiting for orphans. If an orphan arrives anyway, the index
     /// is rebuilt from the log.
-    pub fn forget_deletions(&mut self) {
-        self.deletions = Deletions::default();
+    pub fn forget_later_writes(&mut self) {
+        self.later_writes = LaterWrites::default();
     }
 
     /// Returns the running checksum at a position of this log.

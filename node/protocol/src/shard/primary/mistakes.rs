@@ -6,11 +6,10 @@
 
 use super::Primary;
 use super::log::Log;
-use crate::dedup::DedupEntry;
+use crate::dedup::{DedupEntry, Fate};
 use crate::fence::is_fenced;
 use crate::mutant::Mutant;
 use crate::object::Object;
-use crate::record::conflict::ConflictReason;
 use crate::shard::effect::Context;
 use crate::shard::local::LocalCopy;
 use crate::time::ClusterTime;
@@ -125,15 +124,35 @@ pub fn on_delta_object(_: (), objects: &mut Vec<(Bytes, Option<Object>)>) {
 }
 
 /// Checks a key that is absent now, and was absent when the orphan executed.
-// in reconcile/decide.rs: `self.check_same_absence(&change.key, position)?`
-pub fn check_not_deleted(is_same: Result<(), ConflictReason>) -> Result<(), ConflictReason> {
+// in reconcile/decide.rs: `self.check_seen(Mark::Deleted, &change.key)`
+pub fn check_not_deleted<E>(is_same: Result<(), E>) -> Result<(), E> {
     match Mutant::ApplyOverDeleted.on() {
         true => Ok(()),
         false => is_same,
     }
 }
 
-// in same_effect.rs: if !`may_be_computed(orphan)` ||
+// in reconcile/same_effect.rs: `has_changes_of(&here, orphan)`
+pub fn has_same_changes(is_same: bool) -> bool {
+    is_same || Mutant::OutcomeProvesEffect.on()
+}
+
+/// Returns the later requests that an orphan must not undo.
+// in reconcile/decide.rs: `wishes::contradicted_by(change, is_unchanged)`
+pub fn contradicted<T>(mut marks: Vec<T>) -> Vec<T> {
+    marks.retain(|_| !Mutant::IgnoreUnmetRequests.on());
+    marks
+}
+
+// in write.rs: let fate = `local.fate(context, id, &entry)?`;
+pub fn reported_fate(fate: Fate) -> Fate {
+    match Mutant::ConflictCountsAsApplied.on() {
+        true => Fate::InEffect,
+        false => fate,
+    }
+}
+
+// in reconcile/same_effect.rs: `may_be_computed(orphan)`,
 pub fn is_computed(is_computed: bool) -> bool {
     is_computed && !Mutant::CompareOnlyOutcomes.on()
 }

@@ -7,12 +7,13 @@
 //! | condition | outcome |
 //! |---|---|
 //! | The record is in the primary's log | nothing to do |
-//! | Its id has a dedup entry with the same content, outcome and effect (`same_effect.rs`), unless the entry is from an earlier use of an idempotency key | nothing to do |
-//! | Its id has a different dedup entry | conflict, `outcome-conflict`. Under `Merge` it is discarded, if it has no conditions and a retry has applied it here |
+//! | Its id has a dedup entry with the same content, outcome and effect (`reconcile/same_effect.rs`), unless the entry is from an earlier use of an idempotency key | nothing to do |
+//! | Its id has a different dedup entry | conflict, `outcome-conflict`. Under `Merge` it is discarded, if it has no conditions and a retry has made the same changes here |
 //! | The orphan is itself a conflict or a discard record | logged again as such. The reason becomes `may-have-run` if the next condition holds, because the operator may have applied it here |
 //! | The request may have run here, and its dedup entry may have expired since | conflict, `may-have-run` |
 //! | The request failed on a condition or an operation | the failed outcome is logged again |
 //! | The request wrote a key whose meaning depends on its log position, such as a range tombstone | conflict, `cannot-be-told`. No object changes, so the later writes in that range stay |
+//! | A later request asked for the opposite of a change, even if it found nothing to change (`reconcile/wishes.rs`) | conflict, `object-changed` |
 //! | All objects that the request read, tested or wrote are unchanged | reapplied at a new log position, with its original outcome |
 //! | The policy is `Merge`, and the request commutes with the later writes (`reconcile/merge.rs`) | merged at a new log position, with both outcomes |
 //! | The record that would show whether an object changed is gone | conflict, `cannot-be-told` |
@@ -41,9 +42,8 @@
 //!
 //! The last writer is the same if it has the same log position, or if the record there is the original one logged
 //! again. An absent object has no last writer: it is unchanged if this branch has not deleted it since the divergence
-//! point (`primary/deletions.rs`). An orphan that creates an object is also blocked by a later `delete` that found
-//! nothing. The primary tracks the last deletions of 65,536 objects, and earlier ones give `cannot-be-told`. The
-//! namespace's policy can change the result. An expiry is not a deletion in this sense.
+//! point (`primary/later_writes.rs`). An orphan that creates an object is also blocked by a later object that has expired.
+//! The namespace's policy can change the result.
 //!
 //! # Conflicts
 //!
@@ -54,7 +54,7 @@
 //! included in full copies. A resolution is a request (`ExecuteRequest.resolves`) whose record checks that the conflict
 //! is unchanged, writes the chosen values, and deletes the conflict. That record also contains the conflict, so the
 //! resolution of a large conflict may test only the objects that it writes. `record/abridge.rs` bounds the size of a
-//! conflict.
+//! conflict. `reconcile/resolve.rs` has the rules for taking the write.
 //!
 //! A conflict may outlive its dedup entry, and the write may then return again from a store that was declared lost. The
 //! conflict is then rewritten, by a record that has it as both old and new value. If both do not fit into one record,
@@ -64,13 +64,16 @@ mod append;
 mod decide;
 mod equivalents;
 mod merge;
+mod resolve;
+mod same_effect;
+mod wishes;
 
-use super::deletions::Coverage;
+pub use resolve::{fate_record, prepare_take};
+
 use super::distribution::Distribution;
 use super::log::Log;
 use super::object_expiry::delete_due;
 use crate::features;
-use crate::outcome::Outcome;
 use crate::policy::ConflictPolicy;
 use crate::record::{Body, Record};
 use crate::shard::branch;
@@ -193,8 +196,8 @@ impl Reconciler {
         let (position, policy) = (record.position, policy_in_force(local, context));
         let (starts, end) = (local.epoch_starts(), local.position());
         let diverged_at = branch::divergence_point(&orphan.epoch_starts, position, starts, end);
-        if needs_deletions(&record, policy)
-            && log.index_deletions(local, context, diverged_at)? == Coverage::NotYet
+        if matches!(record.body, Body::Request(_))
+            && !log.index_later_writes(local, context, diverged_at)?
         {
             return Ok(None);
         }
@@ -257,14 +260,4 @@ fn policy_in_force(local: &LocalCopy, context: &Context<'_>) -> ConflictPolicy {
         }
         policy => policy,
     }
-}
-
-/// Whether the record was applied, and either saw an object as absent or may be merged.
-fn needs_deletions(record: &Record, policy: ConflictPolicy) -> bool {
-    let Body::Request(body) = &record.body else {
-        return false;
-    };
-    let applied = matches!(body.outcome, Outcome::Applied(_));
-    applied && body.changes.iter().any(|it| it.before.is_none())
-        || policy == ConflictPolicy::Merge && merge::is_candidate(body)
 }

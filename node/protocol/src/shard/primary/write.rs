@@ -16,15 +16,16 @@ use super::dedup_expiry::DedupExpiry;
 use super::distribution::{Distribution, Opening};
 use super::log::Log;
 use super::object_expiry::{delete_due, set_expiry_times};
+use super::reconcile::{fate_record, prepare_take};
 use super::tracker::Tracker;
 use crate::computed::outcome_of;
-use crate::dedup::DedupEntry;
-use crate::evaluate::{perform, perform_computed};
+use crate::dedup::{DedupEntry, Fate};
+use crate::evaluate::{Written, perform, perform_computed};
 use crate::features::{COUNTER_BOUNDS, Feature};
 use crate::fence::{is_fence, is_fenced};
 use crate::object::{LastWrite, Object};
 use crate::outcome::Outcome;
-use crate::record::conflict::conflict_key;
+use crate::record::conflict::is_reserved;
 use crate::record::{Body, PlainPut};
 use crate::request::{Precondition, Request};
 use crate::shard::effect::{Caller, Context, DurabilityLevel, Effect, Write, WriteAnswer};
@@ -131,12 +132,16 @@ fn check_and_log(
     let keys = write.request.keys();
     let keys = keys.filter(|key| !parts.distribution.blocks_key(key));
     delete_due(local, context, parts.log, keys, out)?;
+    prepare_take(local, context, &mut write.request)?
+        .map_err(|failure| qualify_refusal(local, is_first, failure))?;
 
     let call_result = call_function(local, context, parts.log, &mut write)?
         .map_err(|failure| qualify_refusal(local, is_first, failure))?;
     // A function call that changes nothing needs no record if this is its first attempt. After a retry, another attempt
     // could still execute and get a different result, so the outcome must be logged.
-    let needs_no_record = write.request.ops.is_empty() && is_first;
+    // A deletion that found nothing is logged too while cut-off writes may return, and then has a reserved condition.
+    let is_marked = || write.request.keys().any(|key| is_reserved(key));
+    let needs_no_record = write.request.ops.is_empty() && is_first && !is_marked();
     if needs_no_record && let Some(result) = call_result {
         return Ok(Some(unlogged_answer(local, id, result)));
     }
@@ -232,17 +237,14 @@ fn duplicate_answer(
     id: RequestId,
     batch: u64,
     entry: DedupEntry,
-) -> Result<LoggedAnswer, StoreError> {
-    let mut answer = new_answer(entry.outcome, entry.position);
-    answer.duplicate = true;
-    for position in entry.conflicts {
-        // The resolution of a conflict deletes the conflict's object, while the entry still lists the conflict.
-        let key = conflict_key(id, position);
-        if local.newest(context, &key)?.is_some() {
-            answer.conflict = true;
-            break;
-        }
+) -> Result<LoggedAnswer, WriteError> {
+    let fate = local.fate(context, id, &entry)?;
+    if fate == Fate::Unknown {
+        let why = "a failover cut off this write, and it is not known whether it was applied afterwards; it will not run again";
+        return Err(Failure::unknown(Reason::RequestExpired, why).into());
     }
+    let mut answer = new_answer(entry.outcome, entry.position);
+    (answer.duplicate, answer.fate) = (true, fate);
     Ok(LoggedAnswer { batch, answer })
 }
 
@@ -382,8 +384,12 @@ fn execute_and_log(
         return Err(failure.into());
     }
     let answer = new_answer(body.outcome.clone(), position);
+    let fate = fate_record(local, context, &body)?;
     let record = local.build_record(context, position.epoch, Body::Request(Box::new(body)));
     let batch = log.append(local, context, record, written, out);
+    if let Some(fate) = fate {
+        log.append_own(local, context, fate, Written::default(), out);
+    }
     Ok(LoggedAnswer { batch, answer })
 }
 
@@ -409,7 +415,7 @@ fn new_answer(outcome: Outcome, position: LogPosition) -> WriteAnswer {
         pair: position,
         duplicate: false,
         copies_durable: 0,
-        conflict: false,
+        fate: Fate::InEffect,
         level: DurabilityLevel::Primary,
         recorded: true,
     }

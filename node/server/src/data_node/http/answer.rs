@@ -185,6 +185,7 @@ impl Executed {
 pub fn write_response(executed: &Executed) -> (StatusCode, Json<Value>) {
     let written = &executed.written;
     let status = match written.outcome {
+        _ if written.conflict => StatusCode::CONFLICT,
         _ if written.declined.is_some() => StatusCode::PRECONDITION_FAILED,
         Outcome::Applied(_) => StatusCode::OK,
         Outcome::ConditionFailed { .. } => StatusCode::PRECONDITION_FAILED,

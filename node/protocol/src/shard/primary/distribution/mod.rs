@@ -415,7 +415,7 @@ impl Distribution {
                 pair: log.next_position(local),
                 duplicate: false,
                 copies_durable: 0,
-                conflict: false,
+                fate: crate::dedup::Fate::InEffect,
                 level: DurabilityLevel::Primary,
                 recorded: true,
             };

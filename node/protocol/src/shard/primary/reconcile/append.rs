@@ -1,11 +1,13 @@
 //! Appends the record for the decision on an orphan. All reads happen before the record is logged.
 
 use super::decide::Decision;
-use crate::dedup::DedupEntry;
+use super::resolve::fate_record;
+use crate::dedup::{DedupEntry, Fate};
 use crate::evaluate::Written;
+use crate::features::Feature;
 use crate::object::LastWrite;
 use crate::record::change::ObjectChange;
-use crate::record::conflict::{Conflict, ConflictBody};
+use crate::record::conflict::{Conflict, ConflictBody, ConflictReason};
 use crate::record::{Body, Record, RequestBody};
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalCopy;
@@ -61,11 +63,32 @@ pub fn log_decision(
             )
         }
         Decision::Discard(conflict, replaced) => {
-            let body = Body::Conflict(Box::new(ConflictBody::discarded(*conflict, replaced)));
+            let body = ConflictBody::discarded(*conflict, replaced);
+            let body = Body::Conflict(Box::new(with_fate(context, body)));
             (ReconciliationKind::Discarded, body, Written::default())
         }
     };
-    Ok((kind, log.append_own(local, context, body, written, out)))
+    let fate = match &body {
+        Body::Request(body) => fate_record(local, context, body)?,
+        _ => None,
+    };
+    let position = log.append_own(local, context, body, written, out);
+    if let Some(fate) = fate {
+        log.append_own(local, context, fate, Written::default(), out);
+    }
+    Ok((kind, position))
+}
+
+fn with_fate(context: &Context<'_>, mut body: ConflictBody) -> ConflictBody {
+    let may_have_run = body.conflict.reason == ConflictReason::MayHaveRun;
+    let fate = match body.replaced.as_ref().map(|entry| entry.fate) {
+        None if may_have_run => Fate::Unknown,
+        None | Some(Fate::Discarded) if body.change.is_some() => Fate::InConflict,
+        None => Fate::Discarded,
+        Some(of_other_attempt) => of_other_attempt,
+    };
+    body.fate = context.stored.may_use(Feature::Fates).then_some(fate);
+    body
 }
 
 /// Returns the orphan's request, with the orphan as its newest earlier position.
@@ -112,7 +135,10 @@ fn log_conflict(
         ReconciliationKind::Conflict(conflict.reason),
     );
     let before = local.newest(context, &key)?;
-    let body = ConflictBody::new(conflict, replaced, before.as_ref());
+    let body = with_fate(
+        context,
+        ConflictBody::new(conflict, replaced, before.as_ref()),
+    );
     let change = body.change.as_ref().expect("a conflict writes its object");
     let after = change
         .apply(before.clone(), log.next_position(local), body.id)

@@ -2,21 +2,22 @@
 
 use super::equivalents::{Equivalent, EquivalentRecords};
 use super::merge::{self, History, Merged};
+use super::same_effect::{has_same_effect, may_be_computed};
+use super::wishes;
 use crate::consent::is_open_key;
 use crate::dedup::DedupEntry;
 use crate::object::{LastWrite, Object};
 use crate::outcome::Outcome;
 use crate::policy::ConflictPolicy;
 use crate::record::change::{Change, ComponentChange, ObjectChange};
-use crate::record::conflict::{Conflict, ConflictReason, is_conflict_key};
+use crate::record::conflict::{Conflict, ConflictReason, is_conflict_key, is_reserved};
 use crate::record::{Body, Record, RequestBody, RequestRecord};
 use crate::shard::branch;
 use crate::shard::effect::Context;
 use crate::shard::local::LocalCopy;
 use crate::shard::primary::dedup_expiry::may_have_run;
-use crate::shard::primary::deletions::Removals;
+use crate::shard::primary::later_writes::{Mark, Marks, Unknown};
 use crate::shard::primary::log::Log;
-use crate::shard::primary::same_effect::has_same_effect;
 use crate::store::StoreError;
 use bytes::Bytes;
 use understudy_proto::LogPosition;
@@ -34,6 +35,26 @@ pub enum Decision {
     Conflict(Box<Conflict>, Option<DedupEntry>),
     /// Discard the orphan, and log a record that documents this.
     Discard(Box<Conflict>, Option<DedupEntry>),
+}
+
+/// The reason why an orphan is not applied.
+pub enum Misfit {
+    Conflict(ConflictReason),
+    Store(StoreError),
+}
+
+const CHANGED: Misfit = Misfit::Conflict(ConflictReason::ObjectChanged);
+
+impl From<Unknown> for Misfit {
+    fn from(_: Unknown) -> Misfit {
+        Misfit::Conflict(ConflictReason::Undecidable)
+    }
+}
+
+impl From<StoreError> for Misfit {
+    fn from(error: StoreError) -> Misfit {
+        Misfit::Store(error)
+    }
 }
 
 /// The state against which one orphan is checked.
@@ -67,7 +88,7 @@ impl OrphanCheck<'_> {
             Body::EpochStart | Body::Expiry(_) => return Ok(Decision::Present(LogPosition::ZERO)),
         };
         let merges = self.policy == ConflictPolicy::Merge;
-        let applies = merges || self.policy == ConflictPolicy::ReapplyIfUnchanged;
+
         // An orphan that is already a conflict or a discard stays one, whatever the current policy is.
         let discards = prior.map_or(self.policy == ConflictPolicy::Discard, |prior| {
             prior.change.is_none()
@@ -88,11 +109,19 @@ impl OrphanCheck<'_> {
                 return Ok(Decision::Present(entry.position));
             }
             let is_retry = !self.is_earlier_use_of_key(record, body, &entry)?;
-            if is_retry && has_same_effect(body, is_salvaged, &entry, |at| self.record_at(at))? {
+            let is_there =
+                is_retry && has_same_effect(body, is_salvaged, &entry, |at| self.record_at(at))?;
+            if is_there && entry.outcome.is_same_as(&body.outcome) {
                 return Ok(Decision::Present(entry.position));
             }
             let conflict = self.conflict_of(record, prior, ConflictReason::OutcomeConflict)?;
-            if merges && is_retry && prior.is_none() && merge::is_applied_by(body, &entry) {
+            // An entry with conflicts may describe an attempt that was never applied.
+            if is_there
+                && merges
+                && merge::is_candidate(body)
+                && prior.is_none()
+                && entry.conflicts.is_empty()
+            {
                 return Ok(Decision::Discard(Box::new(conflict), Some(entry)));
             }
             return decision(conflict, Some(entry));
@@ -116,25 +145,77 @@ impl OrphanCheck<'_> {
         if !matches!(body.outcome, Outcome::Applied(_)) {
             return Ok(Decision::OutcomeOnly);
         }
-        let (clients, shard) = (self.context.clients, self.local.shard());
-        let mut writes = body.changes.iter().filter(|change| change.is_write());
-        if writes.any(|change| clients.is_tied_to_position(shard, &change.key)) {
-            let conflict = self.conflict_of(record, None, ConflictReason::Undecidable)?;
-            return decision(conflict, None);
+        match self.judge(body) {
+            Ok(fits) => Ok(fits),
+            Err(Misfit::Conflict(reason)) => {
+                decision(self.conflict_of(record, None, reason)?, None)
+            }
+            Err(Misfit::Store(error)) => Err(error),
         }
-        let reason = match self.rebase_if_unchanged(body, position)? {
-            Ok(changes) if applies => return Ok(Decision::Apply(changes)),
-            Ok(_) => ConflictReason::ByPolicy,
-            Err(reason) => reason,
+    }
+
+    /// Compares the orphan's recorded changes with everything that was acknowledged since the cut, under every policy.
+    fn judge(&self, body: &RequestBody) -> Result<Decision, Misfit> {
+        if is_tied_to_position(self.context, body) {
+            return Err(Unknown.into());
+        }
+        let may_merge = self.policy == ConflictPolicy::Merge && merge::is_candidate(body);
+        let rebased = match self.rebase_if_unchanged(body) {
+            Err(Misfit::Conflict(_)) if may_merge => None,
+            rebased => Some(rebased?),
         };
-        if merges
-            && self.log.deletions().covers_removals(self.diverged_at)
-            && let Some(merged) = merge::merge(body, self.log.next_position(self.local), self)?
+        for change in body
+            .changes
+            .iter()
+            .filter(|it| it.is_write() && !is_reserved(&it.key))
         {
-            return Ok(Decision::Merge(Box::new(merged)));
+            self.check_later_requests(change, body.ran_at(self.position), rebased.is_some())?;
         }
-        let conflict = self.conflict_of(record, None, reason)?;
-        decision(conflict, None)
+        match (rebased, self.policy) {
+            (_, ConflictPolicy::HoldForAPerson | ConflictPolicy::Discard) => {
+                Err(Misfit::Conflict(ConflictReason::ByPolicy))
+            }
+            (Some(changes), _) => Ok(Decision::Apply(changes)),
+            (None, _) => {
+                let marks = self.marks()?;
+                for mark in merge::MARKS {
+                    marks.check_complete(mark, self.diverged_at)?;
+                }
+                let merged = merge::merge(body, self.log.next_position(self.local), marks, self)?;
+                Ok(Decision::Merge(Box::new(merged.ok_or(CHANGED)?)))
+            }
+        }
+    }
+
+    fn marks(&self) -> Result<&Marks, Unknown> {
+        self.log.later_writes().since(self.diverged_at)
+    }
+
+    /// Checks the later requests that have left no trace in the object: those that changed nothing, and those whose object
+    /// has expired.
+    fn check_later_requests(
+        &self,
+        change: &ObjectChange,
+        ran: LogPosition,
+        is_unchanged: bool,
+    ) -> Result<(), Misfit> {
+        for (mark, name) in wishes::contradicted_by(change, is_unchanged) {
+            if self
+                .marks()?
+                .last_after(mark, &change.key, name, ran)?
+                .is_some()
+            {
+                return Err(CHANGED);
+            }
+        }
+        let time = self.context.lease.cluster_time(self.context.now);
+        let is_over = time
+            .zip(change.expiry().1)
+            .is_some_and(|(time, at_ms)| time.has_reached(at_ms));
+        match change.before.is_none() && !is_over {
+            true => self.check_seen(Mark::Expired, &change.key),
+            false => Ok(()),
+        }
     }
 
     /// Whether the entry belongs to a record that precedes the orphan in the orphan's own log. The idempotency key then
@@ -164,13 +245,8 @@ impl OrphanCheck<'_> {
 
     /// Returns the request's changes rebased onto the current objects, or a conflict reason if any object differs from
     /// the state that the request saw.
-    fn rebase_if_unchanged(
-        &self,
-        body: &RequestBody,
-        position: LogPosition,
-    ) -> Result<Result<Vec<ObjectChange>, ConflictReason>, StoreError> {
+    fn rebase_if_unchanged(&self, body: &RequestBody) -> Result<Vec<ObjectChange>, Misfit> {
         let mut changes = Vec::with_capacity(body.changes.len());
-        let (deletions, ran_at) = (self.log.deletions(), body.ran_at(position));
         for change in &body.changes {
             let current = self.local.newest(self.context, &change.key)?;
             let last_write = current.as_ref().map(|object| object.last);
@@ -179,19 +255,12 @@ impl OrphanCheck<'_> {
                 // The record closes an open update. That decision stands, whether or not the opening record was
                 // orphaned too.
                 false if is_open_key(&change.key) => Ok(()),
-                false
-                    if creates(change) && deletions.has_noop_delete_after(ran_at, &change.key) =>
-                {
-                    Err(ConflictReason::ObjectChanged)
-                }
                 false if change.before.is_none() && last_write.is_none() => {
-                    self.check_same_absence(&change.key, position)?
+                    self.check_seen(Mark::Deleted, &change.key)
                 }
-                false => self.check_same_write(change.before, last_write)?,
+                false => self.check_same_write(change.before, last_write),
             };
-            if let Err(reason) = unchanged {
-                return Ok(Err(reason));
-            }
+            unchanged?;
             let rebased = rebase(change, current.as_ref());
             // A record from another replica may be well-formed and still describe an impossible change.
             if rebased.is_write()
@@ -199,38 +268,19 @@ impl OrphanCheck<'_> {
                     .apply(current, self.log.next_position(self.local), body.id)
                     .is_err()
             {
-                return Ok(Err(ConflictReason::Undecidable));
+                return Err(Unknown.into());
             }
             changes.push(rebased);
         }
-        Ok(Ok(changes))
+        Ok(changes)
     }
 
-    /// Checks that an object which the orphan saw as absent is unchanged: this branch has not deleted it since the
-    /// divergence point, except by an equivalent of a record that precedes the orphan.
-    fn check_same_absence(
-        &self,
-        key: &[u8],
-        position: LogPosition,
-    ) -> Result<Result<(), ConflictReason>, StoreError> {
-        let deletions = self.log.deletions();
-        if !deletions.covers(self.diverged_at) {
-            return Ok(Err(ConflictReason::Undecidable));
+    /// Checks that the object has no such mark since the divergence point, except from a write that precedes the orphan.
+    fn check_seen(&self, mark: Mark, key: &[u8]) -> Result<(), Misfit> {
+        match self.marks()?.last_after(mark, key, b"", self.diverged_at)? {
+            Some(here) if !self.was_seen(here)? => Err(CHANGED),
+            _ => Ok(()),
         }
-        let Some(deleted) = deletions.last_after(self.diverged_at, key) else {
-            return Ok(Ok(()));
-        };
-        let is_before = |earlier: &LogPosition| branch::contains(self.branch, position, *earlier);
-        if self.equivalents.orphans_of(deleted).any(is_before) {
-            return Ok(Ok(()));
-        }
-        let Some(record) = self.record_at(deleted)? else {
-            return Ok(Err(ConflictReason::Undecidable));
-        };
-        Ok(match record.body {
-            Body::Request(body) if body.earlier.iter().any(is_before) => Ok(()),
-            _ => Err(ConflictReason::ObjectChanged),
-        })
     }
 
     /// Checks that the object's last writer is the one that the orphan saw: the same record, or that record logged
@@ -240,39 +290,32 @@ impl OrphanCheck<'_> {
         &self,
         expected: Option<LastWrite>,
         actual: Option<LastWrite>,
-    ) -> Result<Result<(), ConflictReason>, StoreError> {
+    ) -> Result<(), Misfit> {
         let (expected, actual) = match (expected, actual) {
-            (expected, actual) if expected == actual => return Ok(Ok(())),
+            (expected, actual) if expected == actual => return Ok(()),
             (Some(expected), Some(actual)) if expected.request == actual.request => {
                 (expected, actual)
             }
-            _ => return Ok(Err(ConflictReason::ObjectChanged)),
+            _ => return Err(CHANGED),
         };
         self.check_same_record(expected, actual)
     }
 
     /// Checks that the record which last wrote the object here is equivalent to the one that the orphan saw. A merged
     /// record is not, because its object also has the changes of other writes.
-    fn check_same_record(
-        &self,
-        expected: LastWrite,
-        here: LastWrite,
-    ) -> Result<Result<(), ConflictReason>, StoreError> {
+    fn check_same_record(&self, expected: LastWrite, here: LastWrite) -> Result<(), Misfit> {
         let equivalent = self.equivalents.between(expected.pair, here.pair);
         if equivalent.is_some_and(|it| !it.is_merged) {
-            return Ok(Ok(()));
+            return Ok(());
         }
-        let Some(record) = self.record_at(here.pair)? else {
-            return Ok(Err(ConflictReason::Undecidable));
-        };
-        Ok(match record.body {
+        match self.record_at(here.pair)?.ok_or(Unknown)?.body {
             Body::Request(body)
                 if body.merged.is_none() && body.earlier.contains(&expected.pair) =>
             {
                 Ok(())
             }
-            _ => Err(ConflictReason::ObjectChanged),
-        })
+            _ => Err(CHANGED),
+        }
     }
 
     /// Returns the record at `outcome_at` if it and the orphan both derive from one original record, logged again on two
@@ -355,18 +398,6 @@ impl History for OrphanCheck<'_> {
         Ok(request.is_some_and(|body| body.earlier.iter().any(precedes)))
     }
 
-    fn removals(&self) -> &Removals {
-        self.log.deletions().removals()
-    }
-
-    fn ran_at(&self, body: &RequestBody) -> LogPosition {
-        body.ran_at(self.position)
-    }
-
-    fn has_noop_delete_after(&self, ran: LogPosition, key: &[u8]) -> bool {
-        self.log.deletions().has_noop_delete_after(ran, key)
-    }
-
     fn may_have_reached(&self, at_ms: u64) -> bool {
         let time = self.context.lease.cluster_time(self.context.now);
         time.is_none_or(|time| time.latest_ms >= at_ms)
@@ -382,8 +413,13 @@ fn as_original(record: &Record) -> RequestRecord {
         .into_original()
 }
 
-fn creates(change: &ObjectChange) -> bool {
-    change.before.is_none() && change.is_write()
+/// Whether a function wrote a key whose meaning depends on the log position, such as etcd's range tombstones.
+pub fn is_tied_to_position(context: &Context<'_>, body: &RequestBody) -> bool {
+    may_be_computed(body)
+        && body
+            .ops
+            .iter()
+            .any(|op| context.clients.is_tied_to_position(op.key()))
 }
 
 /// Checks that the conflict which an orphaned resolution saw still exists. Any object under its key describes the same
@@ -392,11 +428,10 @@ fn creates(change: &ObjectChange) -> bool {
 fn check_same_conflict(
     expected: Option<LastWrite>,
     actual: Option<LastWrite>,
-) -> Result<(), ConflictReason> {
-    if expected.is_some() == actual.is_some() {
-        return Ok(());
-    }
-    Err(ConflictReason::ObjectChanged)
+) -> Result<(), Misfit> {
+    (expected.is_some() == actual.is_some())
+        .then_some(())
+        .ok_or(CHANGED)
 }
 
 /// Rebases a change onto the current object. The new values are kept, and the old values are taken from this branch, so

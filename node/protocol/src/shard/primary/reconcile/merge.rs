@@ -16,7 +16,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::dedup::DedupEntry;
+use super::same_effect::may_be_computed;
 use crate::evaluate::{Evaluated, Written, evaluate};
 use crate::object::{Object, Value};
 use crate::outcome::Outcome;
@@ -24,8 +24,7 @@ use crate::record::RequestBody;
 use crate::record::change::{Change, ComponentChange, ObjectChange};
 use crate::record::conflict::is_reserved;
 use crate::request::{Op, Request};
-use crate::shard::primary::deletions::Removals;
-use crate::shard::primary::same_effect::may_be_computed;
+use crate::shard::primary::later_writes::{Mark, Marks};
 use crate::store::StoreError;
 use crate::ttl;
 use bytes::Bytes;
@@ -51,15 +50,6 @@ pub trait History {
     /// Whether the record's write precedes the orphan in the orphan's log, at any position.
     fn was_seen(&self, here: LogPosition) -> Result<bool, StoreError>;
 
-    /// Returns the removals, which must be complete since the divergence point.
-    fn removals(&self) -> &Removals;
-
-    /// Returns the position at which the orphan's request first ran.
-    fn ran_at(&self, body: &RequestBody) -> LogPosition;
-
-    /// Whether a request that ran after `ran` tried to delete the object while it was absent.
-    fn has_noop_delete_after(&self, ran: LogPosition, key: &[u8]) -> bool;
-
     /// Whether the managers' clock may have reached the time.
     fn may_have_reached(&self, at_ms: u64) -> bool;
 }
@@ -80,20 +70,15 @@ pub fn is_candidate(body: &RequestBody) -> bool {
         && !body.ops.iter().any(|op| is_reserved(op.key()))
 }
 
-/// Whether the attempt behind `entry` has applied the orphan's operations on this branch, perhaps with other results. An
-/// entry with conflicts may describe an attempt that was never applied.
-pub fn is_applied_by(body: &RequestBody, entry: &DedupEntry) -> bool {
-    is_candidate(body)
-        && entry.fingerprint == body.fingerprint
-        && entry.conflicts.is_empty()
-        && matches!(entry.outcome, Outcome::Applied(_))
-}
+/// The kinds of marks that must be complete since the divergence point.
+pub const MARKS: [Mark; 3] = [Mark::Replaced, Mark::ComponentRemoved, Mark::Shortened];
 
 /// Returns the orphan's effect as the record at `position`, or `None` if the orphan cannot be merged. The orphan's
 /// changes must not include those to the index of expiry times.
 pub fn merge(
     body: &RequestBody,
     position: LogPosition,
+    marks: &Marks,
     history: &impl History,
 ) -> Result<Option<Merged>, StoreError> {
     if !is_candidate(body) {
@@ -102,7 +87,7 @@ pub fn merge(
     let mut times_to_keep = BTreeMap::new();
     for change in body.changes.iter().filter(|change| change.is_write()) {
         let current = history.object(&change.key)?;
-        if !commutes(change, current.as_ref(), history.ran_at(body), history)? {
+        if !commutes(change, current.as_ref(), marks, history)? {
             return Ok(None);
         }
         let (seen, left) = change.expiry();
@@ -168,14 +153,14 @@ fn with_later_times(ops: &[Op], times: &BTreeMap<&Bytes, Option<u64>>) -> Vec<Op
     ops
 }
 
-/// Whether the orphan's write of one object commutes with the writes since. `ran` is the position at which it first ran.
+/// Whether the orphan's write of one object commutes with the writes since.
 fn commutes(
     change: &ObjectChange,
     current: Option<&Object>,
-    ran: LogPosition,
+    marks: &Marks,
     history: &impl History,
 ) -> Result<bool, StoreError> {
-    let (key, removals) = (&change.key, history.removals());
+    let key = &change.key;
     let is_unseen = |write: Option<LogPosition>| match write {
         Some(here) => history.was_seen(here).map(|was_seen| !was_seen),
         None => Ok(false),
@@ -183,16 +168,14 @@ fn commutes(
     // A put that replaces only a plain value removes no component, but its value shows it.
     let plain = current.and_then(|object| object.component(b""));
     let put = plain.filter(|it| matches!(it.value, Value::Data(_)));
-    if may_have_expired(change, current, history)
-        || history.has_noop_delete_after(ran, key)
-        || is_unseen(removals.of_object(key))?
+    if may_have_expired(change, current, marks, history)
+        || is_unseen(marks.last(Mark::Replaced, key, b""))?
         || is_unseen(put.map(|it| it.pair))?
     {
         return Ok(false);
     }
     for component in change.visible_components() {
-        if removals.has_noop_removal_after(ran, key, &component.name)
-            || is_unseen(removals.of_component(key, &component.name))?
+        if is_unseen(marks.last(Mark::ComponentRemoved, key, &component.name))?
             || !fits_component(component, current, history)?
         {
             return Ok(false);
@@ -205,6 +188,7 @@ fn commutes(
 fn may_have_expired(
     change: &ObjectChange,
     current: Option<&Object>,
+    marks: &Marks,
     history: &impl History,
 ) -> bool {
     let (seen, left) = change.expiry();
@@ -218,9 +202,7 @@ fn may_have_expired(
                 .iter()
                 .any(|it| history.is_shared(it.pair))
     };
-    let mut times = seen
-        .into_iter()
-        .chain(history.removals().shortened_to_ms(&change.key));
+    let mut times = seen.into_iter().chain(marks.shortened_to_ms(&change.key));
     match current {
         Some(object) if is_same_object(object) => false,
         // The orphan would create the object without its expiry time.
@@ -236,10 +218,7 @@ fn fits_component(
     history: &impl History,
 ) -> Result<bool, StoreError> {
     let here = current.and_then(|object| object.component(&component.name));
-    let seen = match &component.change {
-        Change::Set { old, .. } => old.as_ref().map(|(_, position)| *position),
-        Change::Add { old_position, .. } | Change::Append { old_position, .. } => *old_position,
-    };
+    let seen = component.change.old_position();
     let Some(here) = here else {
         return Ok(seen.is_none());
     };
@@ -263,13 +242,7 @@ fn fits_component(
 /// Whether two changes write the same values, deltas and data to the same visible components.
 fn has_same_changes(first: &ObjectChange, now: &ObjectChange) -> bool {
     let is_same = |(a, b): (&ComponentChange, &ComponentChange)| {
-        a.name == b.name
-            && match (&a.change, &b.change) {
-                (Change::Set { new: a, .. }, Change::Set { new: b, .. }) => a == b,
-                (Change::Add { delta: a, .. }, Change::Add { delta: b, .. }) => a == b,
-                (Change::Append { data: a, .. }, Change::Append { data: b, .. }) => a == b,
-                _ => false,
-            }
+        a.name == b.name && a.change.is_same_as(&b.change)
     };
     let (a, b) = (first.visible_components(), now.visible_components());
     first.key == now.key

@@ -23,6 +23,7 @@ use understudy_proto::limits::{OUTCOME_NODES_MAX, OUTCOME_SHARDS_MAX};
 use understudy_proto::v1::get_outcome_response::{Found, found::Where};
 use understudy_proto::v1::op_result;
 use understudy_proto::{NodeId, RequestId, ShardId, v1};
+use understudy_protocol::dedup::Fate;
 use understudy_protocol::features::Feature;
 use understudy_protocol::fence::{fence, has_outcome_of, is_fenced};
 use understudy_protocol::shard::ReadLevel;
@@ -327,14 +328,15 @@ async fn search_shard(
         let node_id = node.me.node.0;
         match lookup {
             DedupLookup::Entry(entry) if is_fenced(&entry) => absent = true,
-            DedupLookup::Entry(entry) => found.push(Found {
+            DedupLookup::Entry(entry) if entry.fate != Fate::Unknown => found.push(Found {
                 shard: index,
                 pair: Some(wire::log_position(entry.position)),
-                outcome: Some(wire::outcome(entry.outcome, &[])),
+                outcome: Some(wire::current_outcome(entry.outcome, entry.fate, &[])),
+                conflict: entry.fate == Fate::InConflict,
                 r#where: Where::Log as i32,
                 node: node_id,
             }),
-            DedupLookup::Forgotten => found.push(Found {
+            DedupLookup::Entry(_) | DedupLookup::Forgotten => found.push(Found {
                 shard: index,
                 r#where: Where::Expired as i32,
                 node: node_id,
@@ -354,6 +356,7 @@ async fn search_shard(
             pair: record.pair,
             outcome: record.outcome,
             r#where: Where::Orphan as i32,
+            conflict: false,
             node: node.me.node.0,
         });
     }

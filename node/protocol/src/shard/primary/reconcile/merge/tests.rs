@@ -12,7 +12,7 @@ const KEY: Bytes = Bytes::from_static(b"cart");
 #[derive(Default)]
 struct Branch {
     objects: BTreeMap<Bytes, Object>,
-    removals: Removals,
+    marks: Marks,
     /// The position of each merged record, and that of its orphan.
     merged: BTreeMap<LogPosition, LogPosition>,
     version: u64,
@@ -36,7 +36,7 @@ impl Branch {
         let request = Request::new(id, NamespaceId(1), ops.to_vec(), Vec::new(), Sequence(0));
         let (mut body, written) = perform(request, position, |key| self.object(key)).unwrap();
         self.store(written);
-        self.removals.add_request(&body, position);
+        self.marks.add_request(&body, position);
         body.changes.retain(|it| !ttl::is_index_key(&it.key));
         body
     }
@@ -54,10 +54,13 @@ impl Branch {
     fn merge(&mut self, orphan: &RequestBody) -> Option<Outcome> {
         self.version += 1;
         let position = LogPosition::new(3, self.version);
-        let merged = merge(orphan, position, self).unwrap()?;
+        let merged = merge(orphan, position, &self.marks, self).unwrap()?;
         let mut body = orphan.clone();
-        (body.changes, body.earlier) = (merged.changes, vec![self.ran_at(orphan)]);
-        self.removals.add_request(&body, position);
+        (body.changes, body.earlier) = (
+            merged.changes,
+            vec![LogPosition::new(2, orphan.id.sequence.0)],
+        );
+        self.marks.add_request(&body, position);
         self.merged.insert(position, body.earlier[0]);
         self.store(merged.written);
         Some(merged.outcome)
@@ -79,18 +82,6 @@ impl History for Branch {
 
     fn was_seen(&self, here: LogPosition) -> Result<bool, StoreError> {
         Ok(self.is_shared(here) || self.merged.contains_key(&here))
-    }
-
-    fn removals(&self) -> &Removals {
-        &self.removals
-    }
-
-    fn ran_at(&self, body: &RequestBody) -> LogPosition {
-        LogPosition::new(2, body.id.sequence.0)
-    }
-
-    fn has_noop_delete_after(&self, _: LogPosition, _: &[u8]) -> bool {
-        false
     }
 
     fn may_have_reached(&self, at_ms: u64) -> bool {

@@ -3,25 +3,23 @@
 //!
 //! # Why no write is dropped silently (I7)
 //!
-//! The fingerprint of an ordinary request covers its operations. So two attempts with the same fingerprint and outcome
-//! had the same effect.
+//! An outcome says that a request succeeded, not what it changed: a retry may have found no object. So the orphan's
+//! recorded changes are compared with those in the record behind the dedup entry. That record is not needed if the content
+//! and the results determine the changes. They do not for a computed request, whose fingerprint covers only the function
+//! and its input, nor for an expiry time that is set only if there is none.
 //!
-//! The fingerprint of a computed request covers only the function and its input, and the outcome is only the function's result. Two prefix
-//! deletions can both return "1" for different keys. So a computed orphan counts as a duplicate only if one of these holds:
-//!
-//! 1. The outcomes are identical, including the log position at which the function ran. Both describe one execution.
-//! 2. The orphan has no operations, so dropping it loses nothing.
-//! 3. The record behind the dedup entry has the same operations.
-//!
-//! If that record was trimmed, was replaced by a full copy or a delta, or was salvaged without its operations, equality cannot be shown.
-//! The orphan then becomes a conflict, which loses nothing and runs nothing twice (I8). The rule needs no field that older versions did not
-//! write.
+//! If the record was trimmed, was replaced by a full copy or a delta, or was salvaged, equality cannot be shown. The orphan
+//! then becomes a conflict, which loses nothing and runs nothing twice (I8).
 
 use crate::computed::answer_of;
 use crate::dedup::DedupEntry;
+use crate::outcome::Outcome;
+use crate::record::change::{Change, ObjectChange};
+use crate::record::conflict::is_reserved;
 use crate::record::{Body, Record, RequestBody};
 use crate::request::Op;
 use crate::store::StoreError;
+use std::collections::BTreeSet;
 use understudy_proto::LogPosition;
 
 /// Whether the orphan had the same effect as the attempt behind `entry`. `is_salvaged` means that the orphan was
@@ -36,19 +34,73 @@ pub fn has_same_effect(
     if is_salvaged && orphan.fingerprint == 0 {
         return Ok(false);
     }
-    if entry.fingerprint != orphan.fingerprint || !entry.outcome.is_same_as(&orphan.outcome) {
+    if entry.fingerprint != orphan.fingerprint {
         return Ok(false);
     }
-    if !may_be_computed(orphan) || entry.outcome == orphan.outcome {
-        return Ok(true);
+    let (is_computed, has_same_results) = (
+        may_be_computed(orphan),
+        entry.outcome.is_same_as(&orphan.outcome),
+    );
+    if !matches!(
+        (&entry.outcome, &orphan.outcome),
+        (Outcome::Applied(_), Outcome::Applied(_))
+    ) {
+        return Ok(has_same_results);
     }
-    if is_salvaged {
-        return Ok(false);
+    let is_conditional = |op: &Op| {
+        matches!(
+            op,
+            Op::Expire {
+                only_if_unset: true,
+                ..
+            }
+        )
+    };
+    let results_suffice = match is_computed {
+        // The result names the position at which the function ran, so both describe one execution.
+        true => entry.outcome == orphan.outcome,
+        false => has_same_results && !orphan.ops.iter().any(is_conditional),
+    };
+    if results_suffice || is_salvaged {
+        return Ok(results_suffice);
     }
     if orphan.ops.is_empty() {
         return Ok(true);
     }
-    Ok(operations_behind(entry, record_at)?.is_some_and(|ops| ops == orphan.ops))
+    Ok(
+        attempt_behind(entry, record_at)?.is_some_and(|here| match is_computed {
+            true => here.ops == orphan.ops,
+            false => has_changes_of(&here, orphan),
+        }),
+    )
+}
+
+/// Whether `here`, which ran the orphan's operations, has made each of the orphan's changes.
+pub fn has_changes_of(here: &RequestBody, orphan: &RequestBody) -> bool {
+    let replaces = |op: &&Op| matches!(op, Op::Put { .. } | Op::Delete { .. });
+    let replaced: BTreeSet<_> = orphan.ops.iter().filter(replaces).map(Op::key).collect();
+    let mut writes = orphan
+        .changes
+        .iter()
+        .filter(|it| it.is_write() && !is_reserved(&it.key));
+    writes.all(|first| {
+        let now = here.change(&first.key).filter(|it| it.is_write());
+        // A put or a delete leaves the same object, whichever components it found.
+        now.is_some_and(|now| replaced.contains(&first.key) || has_change(now, first))
+    })
+}
+
+fn has_change(now: &ObjectChange, first: &ObjectChange) -> bool {
+    let components = first.visible_components();
+    let is_made =
+        |name, change: &Change| now.component(name).is_some_and(|it| it.is_same_as(change));
+    // Each attempt computes its own expiry time.
+    let has_time = match (first.expiry(), now.expiry()) {
+        ((seen, left), _) if seen == left => true,
+        ((_, Some(left)), (old, Some(new))) => old != Some(new) || new >= left,
+        ((_, left), (_, new)) => left == new,
+    };
+    has_time && components.iter().all(|it| is_made(&it.name, &it.change))
 }
 
 /// Whether the request may have called a function. Records do not name the function. But an ordinary request returns an
@@ -58,25 +110,26 @@ pub fn may_be_computed(request: &RequestBody) -> bool {
     answer_of(&request.outcome).is_some() && !reads
 }
 
-/// Returns the operations of the attempt whose outcome the entry has, or `None` if they are no longer known.
-fn operations_behind(
+/// Returns the attempt whose outcome the entry has, or `None` if its record is no longer known.
+fn attempt_behind(
     entry: &DedupEntry,
     record_at: impl Fn(LogPosition) -> Result<Option<Record>, StoreError>,
-) -> Result<Option<Vec<Op>>, StoreError> {
+) -> Result<Option<RequestBody>, StoreError> {
     let mut position = entry.position;
     // Each conflict moved the entry to its own record, and names the entry that it replaced.
-    for _ in 0..=entry.conflicts.len() {
+    loop {
         match record_at(position)?.map(|record| record.body) {
-            Some(Body::Request(body)) => return Ok(Some(body.ops)),
+            Some(Body::Request(body)) => return Ok(Some(*body)),
             Some(Body::Conflict(body)) => match &body.replaced {
-                Some(replaced) => position = replaced.position,
-                None if body.conflict.lacks_its_record() => break,
-                None => return Ok(Some(body.conflict.orphan.body.ops)),
+                Some(replaced) if replaced.position < position => position = replaced.position,
+                None if !body.conflict.lacks_its_record() => {
+                    return Ok(Some(body.conflict.orphan.body));
+                }
+                _ => return Ok(None),
             },
-            Some(Body::EpochStart | Body::Expiry(_)) | None => break,
+            Some(Body::EpochStart | Body::Expiry(_)) | None => return Ok(None),
         }
     }
-    Ok(None)
 }
 
 #[cfg(test)]

@@ -1,0 +1,31 @@
+//! Determines what became of a write, for its retries and lookups.
+
+use super::copy::LocalCopy;
+use crate::dedup::{DedupEntry, Fate};
+use crate::record::conflict::conflict_key;
+use crate::shard::effect::Context;
+use crate::store::StoreError;
+use understudy_proto::RequestId;
+
+impl LocalCopy {
+    /// A write is in conflict exactly while one of its conflicts exists, even if a retry is in effect.
+    pub fn fate(
+        &self,
+        context: &Context<'_>,
+        id: RequestId,
+        entry: &DedupEntry,
+    ) -> Result<Fate, StoreError> {
+        for position in &entry.conflicts {
+            if self
+                .newest(context, &conflict_key(id, *position))?
+                .is_some()
+            {
+                return Ok(Fate::InConflict);
+            }
+        }
+        Ok(match entry.fate {
+            Fate::InConflict => Fate::Unknown,
+            fate => fate,
+        })
+    }
+}

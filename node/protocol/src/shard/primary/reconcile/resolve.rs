@@ -1,0 +1,160 @@
+//! The primary's part in resolving a conflict, for every client and command.
+//!
+//! A resolution that repeats the conflict's operations *takes* the write. It may overwrite later values, but gets the expiry
+//! times that the write recorded. So a taken write revives no expired object, and makes no expiring one permanent.
+//!
+//! A second record then stores the write's fate in its dedup entry. If a failover separates the two records, the entry still
+//! says "in conflict" while the conflict is gone, and that is reported as unknown.
+
+use super::decide::is_tied_to_position;
+use super::same_effect::has_changes_of;
+use crate::dedup::Fate;
+use crate::features::Feature;
+use crate::outcome::Outcome;
+use crate::record::conflict::{Conflict, ConflictBody, conflict_key, is_conflict_key, is_reserved};
+use crate::record::{Body, RequestBody};
+use crate::request::{Op, Request};
+use crate::shard::effect::Context;
+use crate::shard::local::LocalCopy;
+use crate::shard::primary::object_expiry::deletion_time;
+use crate::store::StoreError;
+use std::collections::BTreeMap;
+use understudy_proto::failure::{Failure, Reason};
+
+/// Returns the open conflict that the operations resolve.
+fn resolved_by(
+    local: &LocalCopy,
+    context: &Context<'_>,
+    ops: &[Op],
+) -> Result<Option<Conflict>, StoreError> {
+    let Some(key) = ops.last().map(Op::key).filter(|key| is_conflict_key(key)) else {
+        return Ok(None);
+    };
+    Ok(local
+        .newest(context, key)?
+        .and_then(|it| Conflict::of_object(&it).ok()))
+}
+
+fn writes(ops: &[Op]) -> impl Iterator<Item = &Op> {
+    ops.iter()
+        .filter(|op| !is_reserved(op.key()) && !matches!(op, Op::Get { .. }))
+}
+
+/// Returns the operation as a client sent it.
+fn as_sent(op: &Op) -> Op {
+    let mut op = op.clone();
+    if let Op::Expire {
+        after_ms: 1..,
+        at_ms,
+        ..
+    } = &mut op
+    {
+        *at_ms = 0;
+    }
+    op
+}
+
+/// Gives a request that takes a conflict the recorded expiry times, or refuses it. Other requests stay as they are.
+pub fn prepare_take(
+    local: &LocalCopy,
+    context: &Context<'_>,
+    request: &mut Request,
+) -> Result<Result<(), Failure>, StoreError> {
+    let Some(conflict) = resolved_by(local, context, &request.ops)? else {
+        return Ok(Ok(()));
+    };
+    let orphan = conflict.request();
+    if !writes(&request.ops)
+        .map(as_sent)
+        .eq(writes(&orphan.ops).map(as_sent))
+    {
+        return Ok(Ok(()));
+    }
+    let refuse = |why: &str| {
+        let message = format!("{why}; resolve this conflict with --keep, or with other operations");
+        Ok(Err(
+            Failure::no(Reason::NotAllowed, message).with("take", "refused")
+        ))
+    };
+    if is_tied_to_position(context, orphan) {
+        return refuse(
+            "a large deletion or a compaction of the etcd API cannot run at a later revision",
+        );
+    }
+    let times = orphan
+        .changes
+        .iter()
+        .filter_map(|it| Some((&it.key, it.expiry().1?)));
+    let times: BTreeMap<_, _> = times.collect();
+    let removal = request.ops.pop();
+    for (key, at_ms) in &times {
+        if local.newest(context, key)?.is_none() {
+            request.ops.push(Op::Expire {
+                key: (*key).clone(),
+                after_ms: 0,
+                at_ms: *at_ms,
+                only_if_unset: true,
+            });
+        }
+    }
+    request.ops.extend(removal);
+    let now = deletion_time(local, context);
+    for op in &mut request.ops {
+        if let Op::Expire {
+            key,
+            after_ms,
+            at_ms: at_ms @ 1..,
+            ..
+        } = op
+            && let Some(recorded_ms) = times.get(&*key)
+        {
+            if now.is_some_and(|now| now.has_reached(*recorded_ms)) {
+                return refuse(
+                    "nothing was written, because an object of the cut-off write has expired",
+                );
+            }
+            (*after_ms, *at_ms) = (0, *recorded_ms);
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// Returns the record that must follow `body`, if that resolves a conflict. Call this before `body` is logged.
+pub fn fate_record(
+    local: &LocalCopy,
+    context: &Context<'_>,
+    body: &RequestBody,
+) -> Result<Option<Body>, StoreError> {
+    let Some(conflict) = resolved_by(local, context, &body.ops)? else {
+        return Ok(None);
+    };
+    let (orphan, position) = (conflict.request(), conflict.orphan.position);
+    let is_resolved =
+        matches!(body.outcome, Outcome::Applied(_)) && context.stored.may_use(Feature::Fates);
+    // The entry may have expired, and an idempotency key may have been used again since.
+    let entry = local.dedup(context, orphan.id)?.map(|(_, entry)| entry);
+    let Some(entry) = entry.filter(|it| is_resolved && it.conflicts.contains(&position)) else {
+        return Ok(None);
+    };
+    let mut is_last = true;
+    for other in entry.conflicts.iter().filter(|it| **it != position) {
+        is_last &= local
+            .newest(context, &conflict_key(orphan.id, *other))?
+            .is_none();
+    }
+    let is_value = |op: &&Op| !matches!(op, Op::Expire { .. });
+    let is_kept = writes(&body.ops).next().is_none();
+    let is_taken = writes(&body.ops)
+        .filter(is_value)
+        .eq(writes(&orphan.ops).filter(is_value))
+        && has_changes_of(body, orphan);
+    let was_applied = matches!(entry.outcome, Outcome::Applied(_));
+    let fate = match entry.fate {
+        Fate::InConflict if is_kept && is_last => Fate::Discarded,
+        fate if is_kept || entry.fingerprint != orphan.fingerprint => fate,
+        fate if was_applied && (is_taken || fate == Fate::InEffect) => Fate::InEffect,
+        _ => Fate::Unknown,
+    };
+    Ok((fate != entry.fate)
+        .then(|| Body::Conflict(Box::new(ConflictBody::decision(conflict, entry, fate)))))
+}
