@@ -19,8 +19,9 @@ pub struct Assignment {
     /// The divergence point of the oldest *open cut*: a failover after which some store may still have orphans (records
     /// that the new primary lacks). No record after this position may be trimmed.
     pub oldest_open_cut: Option<LogPosition>,
-    /// Whether an open cut lists this replica's store as one that may have orphans.
-    pub open_cut_lists_me: bool,
+    /// The open cuts that list this replica's store as one that may have orphans: each divergence point, with the epoch that
+    /// began there.
+    pub own_cuts: Vec<(LogPosition, Epoch)>,
     /// The in-sync set, or `None` for a `lazy` shard.
     pub in_sync: Option<InSyncSet>,
     /// The replicas whose responses the primary's witness lease requires. If the set is empty, there is no such lease.
@@ -67,12 +68,16 @@ impl Assignment {
             joining: Vec::new(),
             leaving: Vec::new(),
             oldest_open_cut: None,
-            open_cut_lists_me: false,
+            own_cuts: Vec::new(),
             in_sync: None,
             witnesses: BTreeSet::new(),
             forced: None,
             deleted: true,
         }
+    }
+
+    pub fn open_cut_lists_me(&self) -> bool {
+        !self.own_cuts.is_empty()
     }
 
     /// Whether this assignment replaces `known`. Every change of the tables has a higher revision than all earlier

@@ -171,7 +171,7 @@ impl Copies {
     /// Returns whether a replica must be opened: it is not open yet, and the assignment names this store or waits for
     /// its orphans.
     pub fn must_open(&self, shard: ShardId, assignment: &Assignment) -> bool {
-        let needed = assignment.lists(self.me.copy()) || assignment.open_cut_lists_me;
+        let needed = assignment.lists(self.me.copy()) || assignment.open_cut_lists_me();
         needed && !self.slots.contains_key(&shard)
     }
 
@@ -181,7 +181,7 @@ impl Copies {
         let me = self.me.copy();
         let assignment = self.get(shard).and_then(Replica::assignment);
         let needed = assignment
-            .is_some_and(|assignment| assignment.lists(me) || assignment.open_cut_lists_me);
+            .is_some_and(|assignment| assignment.lists(me) || assignment.open_cut_lists_me());
         if needed || self.claim(shard).is_some() {
             return false;
         }

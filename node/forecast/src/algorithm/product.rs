@@ -361,7 +361,7 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
             joining: copies(joining),
             leaving: Vec::new(),
             oldest_open_cut: None,
-            open_cut_lists_me: false,
+            own_cuts: Vec::new(),
             in_sync: IN_SYNC.then(|| InSyncSet {
                 members: state.members.clone(),
                 eligible: BTreeSet::new(),

@@ -225,6 +225,8 @@ pub enum Input {
     Read(Read),
     Scrub(ScrubPage),
     Subscriber(SubscriberCall),
+    /// A read outside a step has found the replica's data corrupt.
+    Corrupt(String),
 }
 
 /// A client's write, from its arrival until the response.

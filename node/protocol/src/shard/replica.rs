@@ -145,6 +145,8 @@ impl Replica {
                 self.on_delete(revision, out);
                 Ok(())
             }
+            Input::Corrupt(_) if self.local.is_damaged() || !self.local.is_present() => Ok(()),
+            Input::Corrupt(what) => Err(StepDown::Broken(StoreError::Corrupt(what))),
             Input::Tick => self.on_tick(context, out),
             Input::Read(mut read) => {
                 let prepared = self.expire_before_read(context, &mut read, out);

@@ -90,6 +90,11 @@ impl Replica {
         }
     }
 
+    /// Returns the positions after which and up to which the log has orphans that are not undone yet.
+    pub fn cut_off_tail(&self) -> Option<(LogPosition, LogPosition)> {
+        self.local.cut_off_tail()
+    }
+
     pub fn assignment(&self) -> Option<&Assignment> {
         self.local.try_assignment()
     }

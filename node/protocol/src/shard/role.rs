@@ -49,6 +49,14 @@ impl Role {
     /// Checks that the replica's contents may be read.
     pub fn check_readable(&self, local: &LocalCopy) -> Result<(), Failure> {
         self.check_contents(local)?;
+        if !self.is_primary()
+            && local
+                .cut_off_after()
+                .is_some_and(|cut| cut < local.visible())
+        {
+            let why = "this copy still has writes that a failover cut off; try another";
+            return Err(Failure::no(Reason::Starting, why));
+        }
         // A damaged primary serves reads, because no healthy replica was available.
         let is_usable = local.is_complete() || self.is_primary();
         let assignment = local.try_assignment();

@@ -158,7 +158,12 @@ impl ShardRow {
             joining: self.joining.iter().copied().collect(),
             leaving: self.leaving.iter().copied().collect(),
             oldest_open_cut: self.open_cuts.iter().map(|cut| cut.cut).min(),
-            open_cut_lists_me: self.is_in_open_cut(copy),
+            own_cuts: self
+                .open_cuts
+                .iter()
+                .filter(|it| it.stores.contains(&copy))
+                .map(|it| (it.cut, it.new_epoch))
+                .collect(),
             in_sync: self.min_in_sync.map(|min| InSyncSet {
                 members: self.in_sync.clone(),
                 eligible: self.eligible.clone(),

@@ -111,7 +111,7 @@ pub fn assignment(
         joining: Vec::new(),
         leaving: Vec::new(),
         oldest_open_cut: None,
-        open_cut_lists_me: false,
+        own_cuts: Vec::new(),
         in_sync: None,
         witnesses: Default::default(),
         forced: None,

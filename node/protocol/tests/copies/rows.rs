@@ -100,7 +100,7 @@ fn a_copy_that_an_open_cut_lists_is_reported_though_it_holds_nothing() {
     let named = assignment(1, 4, process(2, 1), &[process(1, 1).copy()]);
     empty.assign(named);
     let listed = Assignment {
-        open_cut_lists_me: true,
+        own_cuts: vec![Default::default()],
         oldest_open_cut: Some(LogPosition::ZERO),
         ..assignment(2, 5, process(2, 1), &[])
     };
@@ -336,7 +336,7 @@ fn replica_is_closed_only_if_the_assignment_does_not_need_it() {
     process1.assign(assignment(1, 1, other, &[me.copy()]));
     assert!(!process1.copies.close(SHARD, &mut notices));
     process1.assign(Assignment {
-        open_cut_lists_me: true,
+        own_cuts: vec![Default::default()],
         ..assignment(2, 1, other, &[])
     });
     assert!(!process1.copies.close(SHARD, &mut notices) && notices.is_empty());

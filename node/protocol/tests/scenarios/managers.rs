@@ -68,7 +68,7 @@ impl World {
             joining: self.copies_of(&joining)?,
             leaving: Vec::new(),
             oldest_open_cut: cuts.iter().map(|(cut, _)| *cut).min(),
-            open_cut_lists_me: false,
+            own_cuts: Vec::new(),
             in_sync: in_sync.clone(),
             witnesses: self.copies_of(&witnesses)?.into_iter().collect(),
             forced,
@@ -114,7 +114,8 @@ impl World {
     pub(super) fn send_assignment(&mut self, node: NodeId) -> Parsed<()> {
         let row = self.row.clone().ok_or("there is no row yet")?;
         let mut assignment = row.assignment;
-        assignment.open_cut_lists_me = listed(&row.cuts).contains(&node);
+        let own = row.cuts.iter().filter(|(_, nodes)| nodes.contains(&node));
+        assignment.own_cuts = own.map(|(cut, _)| (*cut, assignment.epoch)).collect();
         self.log(format!(
             "n{node} hears of the row of epoch {}",
             assignment.epoch

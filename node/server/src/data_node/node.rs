@@ -411,6 +411,17 @@ impl Node {
         self.control.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Like `read_store`, for the data of one replica. If that is corrupt, the replica is marked as damaged.
+    pub(super) async fn read_copy<T: Send + 'static>(
+        &self,
+        shard: ShardId,
+        read: impl FnOnce(&Database) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<Result<T, StoreError>, Failure> {
+        let report = self.host.corruption_reporter(shard);
+        self.read_store(move |database| read(database).inspect_err(report))
+            .await
+    }
+
     /// Reads the store off the threads that serve requests, because a disk may hang.
     pub(super) async fn read_store<T: Send + 'static>(
         &self,
@@ -429,14 +440,16 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Node {
     /// Reads the store on a blocking thread, and streams the pieces at the consumer's pace. An aborted stream ends
-    /// without an error, so a complete stream needs its own end marker.
+    /// without an error, so a complete stream needs its own end marker. Corruption is reported to the replica of `shard`.
     pub(super) fn stream_store<T: Send + 'static>(
         &self,
+        shard: Option<ShardId>,
         read: impl FnOnce(&Database, &mut dyn FnMut(T) -> bool) -> Result<(), StoreError>
         + Send
         + 'static,
     ) -> mpsc::Receiver<Result<T, Failure>> {
         let (pieces, receiver) = mpsc::channel(PIECE_BUFFER);
+        let report = shard.map(|shard| self.host.corruption_reporter(shard));
         let (database, runtime) = (self.database.clone(), Handle::current());
         tokio::task::spawn_blocking(move || {
             let send = |piece| {
@@ -444,6 +457,9 @@ impl Node {
                 matches!(runtime.block_on(sending), Ok(Ok(())))
             };
             if let Err(error) = read(&database, &mut |piece| send(Ok(piece))) {
+                if let Some(report) = report {
+                    report(&error);
+                }
                 send(Err(store_failure(&error)));
             }
         });

@@ -2,12 +2,11 @@
 //! compared with their logs and repaired. An unusable store is set aside.
 //!
 //! - An object or dedup entry that differs from the last records of its log is repaired, counted and logged.
-//! - A store is *set aside*, which means renamed and kept, if it does not open, if its records fail verification, or if
-//!   the log cannot repair its objects. One such replica sets the whole store aside, because the disk may have damaged
-//!   others too. The node then starts with an empty store under a new store id, so that it is not trusted with the old
-//!   store's promises.
-//! - If the store is already marked as damaged, only its damaged replicas are discarded, because other nodes may depend
-//!   on the rest.
+//! - A replica whose records fail verification, or whose objects the log cannot repair, is marked as damaged and rebuilt.
+//! - A replica that cannot even be opened cannot be rebuilt in place. The store is then marked as damaged: it keeps serving
+//!   its other replicas until other nodes have them (`damage.rs`).
+//! - A store that does not open, or of which no replica opens, is *set aside*, which means renamed and kept. The node then
+//!   starts with an empty store under a new store id, so that it is not trusted with the old store's promises.
 //! - A store that is merely locked, of another format, or on a failing disk is left untouched.
 //!
 //! Nothing is deleted here.
@@ -40,7 +39,7 @@ pub struct StartCheck {
     pub records: u64,
     /// The repairs of each shard that needed any.
     pub repairs: BTreeMap<ShardId, Repairs>,
-    /// The damaged replicas of a store that is kept nevertheless.
+    /// The damaged replicas.
     pub damaged: BTreeMap<ShardId, StoreError>,
     /// The newest revision of the tables from which a replica learned that a session had ended, and so dropped the
     /// session's dedup entries.
@@ -138,6 +137,21 @@ fn open_and_check(dir: &DataDir, options: &Options) -> Result<CheckedStore, Unus
         database.ensure_id(store).map_err(unusable_to_open)?;
     }
     let start = check_copies(&database)?;
+    let unopened: Vec<_> = start
+        .damaged
+        .iter()
+        .filter(|(shard, _)| database.open_shard(**shard).is_err())
+        .collect();
+    if let Some((_, error)) = unopened.first().filter(|_| database.damage().is_none()) {
+        if unopened.len() as u64 == start.copies {
+            return Err(unusable_to_read((*error).clone()));
+        }
+        let marked = database.mark_damaged(&error.to_string());
+        marked.map_err(|error| unusable_to_read(StoreError::Io(error.to_string())))?;
+        // The mark takes effect when the store is opened.
+        drop(database);
+        return open_and_check(dir, options);
+    }
     Ok(CheckedStore { database, start })
 }
 
@@ -160,7 +174,7 @@ fn check_copies(database: &Database) -> Result<StartCheck, Unusable> {
     for shard in shards {
         start.copies += 1;
         match check_copy(database, shard, window, &mut start) {
-            Err(Unusable::Damaged(why)) if database.damage().is_some() => {
+            Err(Unusable::Damaged(why)) => {
                 tracing::error!(%shard, why, "startup check: a copy is damaged");
                 start.damaged.insert(shard, StoreError::Corrupt(why));
             }

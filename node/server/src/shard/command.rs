@@ -27,6 +27,8 @@ use understudy_store::storage::Report as StoreReport;
 pub struct ShardView {
     pub log: LogView,
     pub report: Report,
+    /// The positions after which and up to which the log has orphans that are not undone yet.
+    pub cut_off_tail: Option<(LogPosition, LogPosition)>,
 }
 
 /// The freshness that a read requires, and whether it may wait for it.
@@ -124,6 +126,11 @@ pub(super) enum Command {
     Delete {
         shard: ShardId,
         revision: Revision,
+    },
+    /// Reports that a read has found the replica's data corrupt.
+    Corrupt {
+        shard: ShardId,
+        what: String,
     },
     /// Returns the state of a replica's log.
     View {

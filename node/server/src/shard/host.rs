@@ -122,6 +122,18 @@ impl ShardHost {
         &self.threads[thread_of(shard, self.threads.len())].mailbox
     }
 
+    /// Returns a function that passes the error of a read to the replica, if the error shows corruption.
+    pub fn corruption_reporter(&self, shard: ShardId) -> impl Fn(&StoreError) + Send + use<> {
+        let mailbox = self.threads[thread_of(shard, self.threads.len())]
+            .mailbox
+            .clone();
+        move |error| {
+            if let StoreError::Corrupt(what) = error.clone() {
+                mailbox.push(Command::Corrupt { shard, what });
+            }
+        }
+    }
+
     /// Returns the time at which the slowest thread last made progress.
     pub fn last_progress(&self) -> Instant {
         Instant(

@@ -250,7 +250,7 @@ impl LocalCopy {
     pub fn is_present(&self) -> bool {
         let assignment = self.assignment.as_ref();
         assignment
-            .is_some_and(|assignment| assignment.lists(self.id()) || assignment.open_cut_lists_me)
+            .is_some_and(|assignment| assignment.lists(self.id()) || assignment.open_cut_lists_me())
             || self.meta.live != Contents::default()
             || self.meta.staging.is_some()
             || self.live.position > LogPosition::ZERO

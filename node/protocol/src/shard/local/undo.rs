@@ -173,6 +173,27 @@ impl LocalCopy {
         is_committed || self.assignment().forced.is_some()
     }
 
+    /// Returns the position after which the log counts as cut off: an open cut lists this replica, and no later primary has
+    /// confirmed its log yet.
+    pub fn cut_off_after(&self) -> Option<LogPosition> {
+        let confirmed = self.followed().max(self.position().epoch);
+        let cuts = self.try_assignment()?.own_cuts.iter();
+        cuts.filter(|(_, new_epoch)| confirmed < *new_epoch)
+            .map(|(cut, _)| *cut)
+            .min()
+    }
+
+    /// Returns the positions after which and up to which records are cut off, may have been acknowledged, and are not yet in
+    /// the orphan log.
+    pub fn cut_off_tail(&self) -> Option<(LogPosition, LogPosition)> {
+        let after = self.cut_off_after()?.max(self.base());
+        let upto = match self.may_be_acked(self.durable()) {
+            true => self.durable(),
+            false => self.visible(),
+        };
+        (after < upto).then_some((after, upto))
+    }
+
     /// Whether an undo must move the record to the orphan log.
     pub(super) fn must_keep(&self, record: &Record) -> bool {
         !record.is_internal() && self.may_be_acked(record.position)

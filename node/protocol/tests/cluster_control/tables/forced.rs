@@ -182,7 +182,7 @@ fn later_failovers_know_that_one_was_forced() {
     assert_eq!((after.epoch, after.forced), (Epoch(3), Some(Epoch(2))));
     let assignment = after.assignment(nodes[0].copy());
     assert_eq!(assignment.forced, Some(Epoch(2)));
-    assert!(assignment.open_cut_lists_me);
+    assert!(assignment.open_cut_lists_me());
 }
 
 /// n2 got a new disk while n3 was away, so the row still names the old store. Then the primary is lost before the new

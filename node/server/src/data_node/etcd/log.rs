@@ -69,7 +69,7 @@ impl EtcdServer {
         bytes: usize,
     ) -> Option<Vec<v1::LogRecord>> {
         let (shard, generation) = self.copy_with(committed).await?;
-        let read = self.node.read_store(move |database| {
+        let read = self.node.read_copy(shard, move |database| {
             let stored = database.records(shard, generation, Version(from), bytes)?;
             let numbered = stored.iter().zip(from..=last);
             numbered

@@ -55,7 +55,7 @@ impl EtcdServer {
         let shard = self.node.namespace(NAMESPACE).ok()?.first_shard;
         let base = self
             .node
-            .read_store(move |database| database.log_base(shard));
+            .read_copy(shard, move |database| database.log_base(shard));
         let base = base.await.ok()?.ok()??;
         Some(base.version.next().0.cast_signed())
     }

@@ -94,7 +94,7 @@ impl EtcdServer {
         let generation = view.log.generation;
         let read = self
             .node
-            .read_store(move |it| it.object(shard, generation, TOMBSTONES));
+            .read_copy(shard, move |it| it.object(shard, generation, TOMBSTONES));
         Some(!Tombstone::all_in(&read.await.ok()?.ok()??).is_empty())
     }
 

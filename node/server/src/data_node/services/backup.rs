@@ -64,7 +64,7 @@ impl Backup for BackupServer {
         _: Request<ReadOrphansRequest>,
     ) -> Result<Response<Parts>, Status> {
         let permit = acquire_permit(&self.node)?;
-        let receiver = self.node.stream_store(move |database, emit| {
+        let receiver = self.node.stream_store(None, move |database, emit| {
             let _permit = permit;
             database.save_orphans(COPY_CHUNK_BYTES_MAX, emit)
         });
@@ -105,7 +105,7 @@ pub async fn read_from_primary(
     let view = node.host.view(shard, ReadLevel::Primary).await;
     let view = view.map_err(|failure| node.with_primary(shard, failure))?;
     let min_end = view.report.durable;
-    let receiver = node.stream_store(move |database, emit| {
+    let receiver = node.stream_store(Some(shard), move |database, emit| {
         let _permit = permit;
         // The replica may have been deleted since, or truncated under another primary. The stream then ends early,
         // and the client retries.

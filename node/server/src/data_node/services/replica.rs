@@ -121,7 +121,7 @@ async fn describe(node: &Node, request: DescribeRequest) -> Result<Option<Descri
     };
     let local_end = log_end.clone();
     let result = node
-        .read_store(move |database| {
+        .read_copy(request.shard, move |database| {
             let stored: &dyn Stored = database;
             list_beyond(
                 stored,

@@ -56,6 +56,7 @@ impl Driver {
             Command::Delete { shard, revision } => {
                 self.step(shard, Input::Delete { revision });
             }
+            Command::Corrupt { shard, what } => drop(self.step(shard, Input::Corrupt(what))),
             Command::View {
                 shard,
                 level,

@@ -1,7 +1,7 @@
 //! Read-only queries of a replica: objects, the state of its log, and the outcome of a request.
 
 use super::{Driver, PendingReply};
-use crate::shard::command::{DedupLookup, ReadMode, ShardView};
+use crate::shard::command::{Command, DedupLookup, ReadMode, ShardView};
 use crate::shard::counts::ReadKind;
 use crate::shard::environment::{ControlLease, context};
 use crate::shard::responder::ReadResponder;
@@ -39,8 +39,18 @@ impl Driver {
                 }
             }
         };
+        self.report_corruption(shard, &answer);
         self.environment.counts.reads.record(kind, &answer);
         responder.send(answer);
+    }
+
+    fn report_corruption<T>(&self, shard: ShardId, result: &Result<T, Failure>) {
+        if let Err(failure) = result
+            && failure.reason == Reason::StorageCorrupt
+        {
+            let what = failure.message.clone();
+            self.mailbox.push(Command::Corrupt { shard, what });
+        }
     }
 
     /// Whether the primary should delete one of the objects first. No clock is read unless an object expires.
@@ -112,6 +122,7 @@ impl Driver {
             _ => Ok(()),
         };
         let answer = checked.and(answer);
+        self.report_corruption(shard, &answer);
         self.environment.counts.reads.record(kind, &answer);
         responder.send(answer);
     }
@@ -130,6 +141,7 @@ impl Driver {
         Ok(ShardView {
             log: replica.log_view(),
             report: replica.report(),
+            cut_off_tail: replica.cut_off_tail(),
         })
     }
 
@@ -142,13 +154,15 @@ impl Driver {
                 None => DedupLookup::Nothing,
             })
         });
-        lookup.map_err(|error| {
+        let lookup = lookup.map_err(|error| {
             let reason = match error {
                 StoreError::Io(_) => Reason::StorageFailed,
                 StoreError::Corrupt(_) => Reason::StorageCorrupt,
             };
             Failure::new(reason, Applied::No, error.to_string())
-        })
+        });
+        self.report_corruption(shard, &lookup);
+        lookup
     }
 
     pub(super) fn follow(&mut self, shard: ShardId) -> Result<watch::Receiver<LogView>, Failure> {

@@ -111,8 +111,17 @@ pub(super) fn shards(database: &Database) -> Result<Vec<ShardId>, StoreError> {
     let changed = BTreeSet::from_iter(database.deferred.changed());
     let (mut shards, mut undecided) = (BTreeSet::new(), Vec::from_iter(changed.clone()));
     for family in Family::ALL {
-        let stored = shards_in_rocksdb(database, family)?.into_iter();
-        shards.extend(stored.filter(|shard| !changed.contains(&(*shard, family))));
+        let mut stored = Vec::new();
+        match shards_in_rocksdb(database, family, &mut stored) {
+            // The metadata lists every replica. The other families only add remains, such as those of an aborted restore.
+            Err(StoreError::Corrupt(_)) if family != Family::Meta => {}
+            listed => listed?,
+        }
+        shards.extend(
+            stored
+                .into_iter()
+                .filter(|shard| !changed.contains(&(*shard, family))),
+        );
     }
     // A log is only read if nothing else shows the shard, because its last record may be corrupt.
     undecided.sort_by_key(|(_, family)| *family == Family::Log);
@@ -125,7 +134,11 @@ pub(super) fn shards(database: &Database) -> Result<Vec<ShardId>, StoreError> {
     Ok(Vec::from_iter(shards))
 }
 
-fn shards_in_rocksdb(database: &Database, family: Family) -> Result<Vec<ShardId>, StoreError> {
+fn shards_in_rocksdb(
+    database: &Database,
+    family: Family,
+    shards: &mut Vec<ShardId>,
+) -> Result<(), StoreError> {
     // Keys before the first shard id belong to no shard.
     let all = KeyRange {
         from: keys::meta(keys::FIRST_SHARD).to_vec(),
@@ -134,14 +147,14 @@ fn shards_in_rocksdb(database: &Database, family: Family) -> Result<Vec<ShardId>
     let (handle, options) = (database.family(family), bounds(&all, true));
     let mut iterator = database.db.raw_iterator_cf_opt(handle, options);
     iterator.seek_to_first();
-    let mut shards = Vec::new();
+
     while let Some((key, _)) = current(&iterator, family)? {
         let shard = keys::shard_of(key).map_err(|e| unknown_key(family, key, e))?;
         let shard = shard.expect("the range ends before NO_SHARD");
         shards.push(shard);
         iterator.seek(keys::of_shard(shard).to);
     }
-    Ok(shards)
+    Ok(())
 }
 
 fn count_orphans(database: &Database, shard: ShardId) -> Result<u64, StoreError> {

@@ -72,7 +72,7 @@ impl EtcdServer {
         };
         for batch in batches(slots) {
             let keys = keys_of(&batch);
-            let read = self.node.read_store(move |database| {
+            let read = self.node.read_copy(shard, move |database| {
                 let objects = keys
                     .iter()
                     .map(|key| database.object(shard, generation, key));

@@ -55,14 +55,16 @@ impl Source for ServedCopy {
             at: known.at,
             scope: known.scope.clone(),
         });
-        self.copy.node.stream_store(move |database, emit| {
-            let mut state = Update::default();
-            let mut next = |piece| match to_piece(&mut state, piece) {
-                Some(piece) => emit(piece),
-                None => true,
-            };
-            database.catch_up(shard, &scope, held.as_ref(), PART_BYTES, &mut next)
-        })
+        self.copy
+            .node
+            .stream_store(Some(shard), move |database, emit| {
+                let mut state = Update::default();
+                let mut next = |piece| match to_piece(&mut state, piece) {
+                    Some(piece) => emit(piece),
+                    None => true,
+                };
+                database.catch_up(shard, &scope, held.as_ref(), PART_BYTES, &mut next)
+            })
     }
 
     fn file(
@@ -130,7 +132,7 @@ impl StoredCopy {
         &self,
         read: impl FnOnce(&Database) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Failure> {
-        let read = self.node.read_store(read).await?;
+        let read = self.node.read_copy(self.shard, read).await?;
         read.map_err(|error| store_failure(&error))
     }
 

@@ -81,7 +81,7 @@ pub(super) async fn read_local<T: Send + 'static>(
     if required.is_some_and(|required| view.log.durable < required) {
         wait_until_durable(node, shard, required.unwrap_or(LogPosition::ZERO), until).await?;
     }
-    let scanned = node.read_store(read).await?;
+    let scanned = node.read_copy(shard, read).await?;
     let scanned = scanned.map_err(|error| store_failure(&error))?;
     if level == ReadLevel::Primary {
         // A later read of a key must see everything that the scan has returned.

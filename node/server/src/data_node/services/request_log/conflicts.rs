@@ -155,7 +155,7 @@ async fn list_shard(
     let mut done = false;
     while !done && conflicts.len() < limit {
         let from = after.unwrap_or(Bytes::from_static(CONFLICT_PREFIX));
-        let reading = node.read_store(move |database| {
+        let reading = node.read_copy(shard, move |database| {
             summarize(
                 index,
                 database.objects_after(shard, generation, Some(&from[..]), READ_BYTES)?,

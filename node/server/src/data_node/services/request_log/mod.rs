@@ -5,6 +5,7 @@
 
 mod conflicts;
 mod follow;
+mod orphan_reader;
 mod orphans;
 mod outcome;
 mod records;

@@ -4,6 +4,7 @@
 //! Fences (records that keep a request id from ever running) are omitted. A fence would look like the request with that
 //! id, failed on a precondition.
 
+use super::orphan_reader::OrphanReader;
 use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded, store_failure};
 use prost::Message;
 use understudy_proto::failure::Failure;
@@ -11,9 +12,6 @@ use understudy_proto::limits::{ORPHANS_PAGE_BYTES_MAX, RECORD_BYTES_MAX};
 use understudy_proto::v1::list_orphans_response::Orphan as Listed;
 use understudy_proto::{LogPosition, NodeId, ShardId, v1};
 use understudy_protocol::fence::is_about_fence;
-use understudy_protocol::record::Record;
-use understudy_protocol::shard::{ReadLevel, branch};
-use understudy_protocol::store::{Orphan, StoreError};
 use understudy_protocol::tables::Namespace;
 use understudy_wire as wire;
 use understudy_wire::log_record::log_record;
@@ -21,8 +19,6 @@ use understudy_wire::log_record::log_record;
 /// The default and the maximum number of orphans per response.
 const DEFAULT_LIMIT: usize = 1_000;
 const LIMIT_MAX: usize = 10_000;
-/// The number of bytes of orphans per disk read.
-const READ_BYTES: usize = 256 * 1024;
 
 /// A response under construction. It always accepts the first orphan, and accepts none after one that did not fit.
 struct Page {
@@ -138,70 +134,20 @@ async fn at_this_node(
 async fn list_shard(
     node: &Node,
     shard: ShardId,
-    mut after: Option<LogPosition>,
+    after: Option<LogPosition>,
     page: &mut Page,
 ) -> Result<(), Failure> {
-    // The divergence point is unknown while the replica has no contents.
-    let log = node.host.view(shard, ReadLevel::Any).await;
-    let log = log.ok().map(|view| view.log);
-    loop {
-        let reading = node.read_store(move |database| database.orphans(shard, after, READ_BYTES));
-        let read = reading.await?.map_err(|error| store_failure(&error))?;
-        after = read.items.last().map(|orphan| orphan.record.position);
-        for orphan in read.items {
-            let record = decode(&orphan).map_err(|error| store_failure(&error))?;
-            if is_about_fence(&record) {
-                continue;
-            }
+    let mut reader = OrphanReader::open(node, shard, after.unwrap_or_default()).await;
+    while !page.is_full
+        && let Some(orphans) = reader.next_page(node).await?
+    {
+        for (orphan, _) in orphans.iter().filter(|(_, record)| !is_about_fence(record)) {
             page.push(Listed {
                 node: node.me.node.0,
                 record: Some(log_record(&orphan.record).map_err(|error| store_failure(&error))?),
-                cut: log.as_ref().map(|log| {
-                    let end = orphan.record.position;
-                    let starts = &orphan.epoch_starts;
-                    wire::log_position(branch::divergence_point(
-                        &log.epoch_starts,
-                        log.durable,
-                        starts,
-                        end,
-                    ))
-                }),
+                cut: reader.cut_of(orphan).map(wire::log_position),
             });
         }
-        if read.done || after.is_none() || page.is_full {
-            return Ok(());
-        }
     }
-}
-
-fn decode(orphan: &Orphan) -> Result<Record, StoreError> {
-    let (record, _) = Record::decode(&orphan.record.bytes)
-        .map_err(|malformed| StoreError::Corrupt(malformed.to_string()))?;
-    Ok(record)
-}
-
-/// Returns up to `limit` orphans of a shard that satisfy `predicate`.
-pub(super) async fn orphans_of(
-    node: &Node,
-    shard: ShardId,
-    limit: usize,
-    predicate: impl Fn(&Record) -> bool + Send + 'static,
-) -> Result<Vec<Orphan>, Failure> {
-    let reading = node.read_store(move |database| {
-        let mut found = Vec::new();
-        let mut after = None;
-        loop {
-            let page = database.orphans(shard, after, READ_BYTES)?;
-            after = page.items.last().map(|orphan| orphan.record.position);
-            for orphan in page.items {
-                if predicate(&decode(&orphan)?) && found.len() < limit {
-                    found.push(orphan);
-                }
-            }
-            if page.done || after.is_none() || found.len() >= limit {
-                return Ok::<_, StoreError>(found);
-            }
-        }
-    });
-    reading.await?.map_err(|error| store_failure(&error))
+    Ok(())
 }

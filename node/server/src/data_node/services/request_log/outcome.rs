@@ -8,7 +8,7 @@
 //! the consent of subscribers. The time limit of each round of queries grows with the number of shards, and is capped
 //! by the caller's timeout.
 
-use super::orphans::orphans_of;
+use super::orphan_reader::OrphanReader;
 use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded, store_failure};
 use crate::request_ids;
 use crate::shard::{ClientWrite, DedupLookup, Responder};
@@ -22,7 +22,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{OUTCOME_NODES_MAX, OUTCOME_SHARDS_MAX};
 use understudy_proto::v1::get_outcome_response::{Found, found::Where};
 use understudy_proto::v1::op_result;
-use understudy_proto::{NodeId, RequestId, ShardId, v1};
+use understudy_proto::{LogPosition, NodeId, RequestId, ShardId, v1};
 use understudy_protocol::dedup::Fate;
 use understudy_protocol::features::Feature;
 use understudy_protocol::fence::{fence, has_outcome_of, is_fenced};
@@ -345,11 +345,15 @@ async fn search_shard(
             DedupLookup::Nothing => absent = true,
         }
     }
-    let orphans = orphans_of(node, shard, usize::MAX, move |record| {
-        has_outcome_of(record, id)
-    })
-    .await?;
-    for orphan in orphans {
+    let mut reader = OrphanReader::open(node, shard, LogPosition::ZERO).await;
+    let mut orphans = Vec::new();
+    while let Some(page) = reader.next_page(node).await? {
+        orphans.extend(
+            page.into_iter()
+                .filter(|(_, record)| has_outcome_of(record, id)),
+        );
+    }
+    for (orphan, _) in orphans {
         let record = log_record(&orphan.record).map_err(|error| store_failure(&error))?;
         found.push(Found {
             shard: index,

@@ -153,7 +153,9 @@ impl RecordReader {
         let (shard, from) = (self.shard, self.version.next());
         let records = self
             .node
-            .read_store(move |database| database.records(shard, generation, from, MESSAGE_BYTES))
+            .read_copy(shard, move |database| {
+                database.records(shard, generation, from, MESSAGE_BYTES)
+            })
             .await?;
         let mut records = records.map_err(|error| store_failure(&error))?;
         records.retain(|record| record.position <= view.durable);
