@@ -19,6 +19,7 @@ pub mod fence;
 pub mod flow;
 pub mod histogram;
 pub mod invariants;
+pub mod lost_outcomes;
 pub mod mutant;
 pub mod object;
 pub mod outcome;

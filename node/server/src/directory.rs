@@ -56,6 +56,7 @@ const FORGET_SESSIONS_EVERY_MS: u64 = 600_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownSession {
     pub open: bool,
+    pub revision: Revision,
     /// The identity that opened the session, if known.
     pub owner: Option<Box<str>>,
 }
@@ -65,6 +66,7 @@ impl From<Session> for KnownSession {
         KnownSession {
             open: session.state == SessionState::Open,
             owner: session.owner,
+            revision: session.revision,
         }
     }
 }
@@ -79,6 +81,13 @@ pub struct KnownClients {
 impl Clients for KnownClients {
     fn session(&self, client: ClientId) -> ClientSession {
         self.directory.read().client_session(client)
+    }
+
+    fn is_registered_after(&self, client: ClientId, revision: Revision) -> bool {
+        self.directory
+            .read()
+            .session(client)
+            .is_some_and(|it| it.open && it.revision > revision)
     }
 
     fn revision(&self) -> Revision {

@@ -90,7 +90,7 @@ pub fn time_mark_version(client: ClientId) -> Option<Version> {
     u64::try_from(client.0 ^ TIME_MARKS).ok().map(Version)
 }
 
-fn state_entry(position: LogPosition, number: u64) -> DedupEntry {
+pub(crate) fn state_entry(position: LogPosition, number: u64) -> DedupEntry {
     DedupEntry {
         position,
         fingerprint: number,

@@ -145,6 +145,11 @@ impl Pace for Unbounded {
 /// The process's view of the managers' tables: client sessions and namespace settings.
 pub trait Clients {
     fn session(&self, client: ClientId) -> ClientSession;
+    /// Whether the client's session is known to have been registered after this revision.
+    fn is_registered_after(&self, client: ClientId, revision: Revision) -> bool {
+        let _ = (client, revision);
+        false
+    }
     /// The revision of the tables behind this view.
     fn revision(&self) -> Revision;
     /// How many outcomes the shard's namespace keeps, and for how long.

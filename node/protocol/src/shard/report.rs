@@ -170,6 +170,10 @@ impl Replica {
         context: &Context<'_>,
         id: RequestId,
     ) -> Result<bool, StoreError> {
+        let lost = self.local.lost_outcomes(context)?;
+        if lost.is_some_and(|it| it.may_include(context, self.local.shard(), id.client)) {
+            return Ok(true);
+        }
         if id.client.is_keyed() {
             return Ok(false);
         }

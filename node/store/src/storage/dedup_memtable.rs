@@ -10,7 +10,8 @@
 //! from new records of the *live generation*, the set of data that the replica currently serves.
 //!
 //! Replay skips an unreadable record, and loses only that record's entries. The replica is then damaged, but may be the
-//! only one and keep serving. Every lost entry would then let a repeated request run again.
+//! only one and keep serving. So the replay adds a mark that keeps the lost requests from running again
+//! (`understudy_protocol::lost_outcomes`).
 
 mod tail;
 

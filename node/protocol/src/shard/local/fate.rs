@@ -2,12 +2,19 @@
 
 use super::copy::LocalCopy;
 use crate::dedup::{DedupEntry, Fate};
+use crate::lost_outcomes::{LOST_OUTCOMES, LostOutcomes};
 use crate::record::conflict::conflict_key;
 use crate::shard::effect::Context;
 use crate::store::StoreError;
 use understudy_proto::RequestId;
 
 impl LocalCopy {
+    pub fn lost_outcomes(&self, context: &Context<'_>) -> Result<Option<LostOutcomes>, StoreError> {
+        Ok(self
+            .dedup(context, LOST_OUTCOMES)?
+            .map(|(_, entry)| LostOutcomes::from_entry(&entry)))
+    }
+
     /// A write is in conflict exactly while one of its conflicts exists, even if a retry is in effect.
     pub fn fate(
         &self,

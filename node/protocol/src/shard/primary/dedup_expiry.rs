@@ -17,6 +17,7 @@
 use super::client_sequences::ClientSequences;
 use super::key_expiry::KeyExpiry;
 use crate::dedup::DedupEntry;
+use crate::lost_outcomes::LostOutcomes;
 use crate::policy::{CompactionRule, DedupRetention};
 use crate::record::expiry::{
     ClientExpiry, ClientState, ExpiryBody, SESSIONS_END, ShardState, client_state_id,
@@ -72,6 +73,10 @@ pub struct DedupExpiry {
     keys: KeyExpiry,
     /// The cached expiry state of the whole shard.
     shard: Option<ShardState>,
+    /// The cached mark of lost outcomes.
+    lost: Option<Option<LostOutcomes>>,
+    /// The revision of the tables when this primary began.
+    began_at: Revision,
     retention: DedupRetention,
     /// The newest compaction: its first kept version, and its rule.
     compacted: Option<(Version, CompactionRule)>,
@@ -107,7 +112,12 @@ struct ClientScan {
 }
 
 impl DedupExpiry {
-    pub fn new(position: LogPosition, now: Instant, retention: DedupRetention) -> DedupExpiry {
+    pub fn new(
+        position: LogPosition,
+        began_at: Revision,
+        now: Instant,
+        retention: DedupRetention,
+    ) -> DedupExpiry {
         DedupExpiry {
             activity: BTreeMap::new(),
             due: VecDeque::new(),
@@ -120,6 +130,8 @@ impl DedupExpiry {
             sequences: ClientSequences::default(),
             keys: KeyExpiry::default(),
             shard: None,
+            lost: None,
+            began_at,
             retention,
             compacted: None,
             next: now,
@@ -171,6 +183,12 @@ impl DedupExpiry {
         id: RequestId,
         mark: Sequence,
     ) -> Result<Result<(), Failure>, StoreError> {
+        if self.may_be_lost(local, context, id.client)? {
+            let why = "this shard has lost outcomes on a damaged disk, so it cannot tell whether the request has run; it will not run now";
+            return Ok(Err(
+                Failure::no(Reason::RequestExpired, why).for_this_attempt(true)
+            ));
+        }
         if id.client.is_keyed() {
             return Ok(self.keys.check_capacity(local, context));
         }
@@ -200,6 +218,22 @@ impl DedupExpiry {
         }
         self.track(id.client, 0, mark);
         Ok(Ok(()))
+    }
+
+    fn may_be_lost(
+        &mut self,
+        local: &LocalCopy,
+        context: &Context<'_>,
+        client: ClientId,
+    ) -> Result<bool, StoreError> {
+        let lost = match self.lost {
+            Some(lost) => lost,
+            None => *self.lost.insert(local.lost_outcomes(context)?),
+        };
+        Ok(
+            lost.is_some_and(|it| it.may_include(context, local.shard(), client))
+                && !context.clients.is_registered_after(client, self.began_at),
+        )
     }
 
     fn shard_state(
@@ -592,7 +626,8 @@ pub fn may_have_run(
         && context.clients.session(client) == ClientSession::Open
         && context.clients.revision() >= shard.sessions;
     let removed = if is_open { own } else { own.max(shard.removed) };
-    Ok(diverged_at < removed)
+    let lost = local.lost_outcomes(context)?;
+    Ok(diverged_at < removed || lost.is_some_and(|it| diverged_at < it.before))
 }
 
 fn shard_state(local: &LocalCopy, context: &Context<'_>) -> Result<ShardState, StoreError> {

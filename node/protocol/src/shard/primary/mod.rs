@@ -159,7 +159,12 @@ impl Primary {
             scrubs: Scrubs::default(),
             reconciler: Reconciler::default(),
             distribution: Distribution::default(),
-            expiry: DedupExpiry::new(log.start(), context.now, retention),
+            expiry: DedupExpiry::new(
+                log.start(),
+                context.clients.revision(),
+                context.now,
+                retention,
+            ),
             sweeps: Sweeps::default(),
             trimming: Trimming::default(),
             log,

@@ -5,6 +5,7 @@ use crate::storage::by_request::ByRequest;
 use bytes::Bytes;
 use understudy_proto::{RequestId, Sequence, Version};
 use understudy_protocol::dedup::DedupEntry;
+use understudy_protocol::lost_outcomes::{LOST_OUTCOMES, LostOutcomes};
 use understudy_protocol::object::{Component, Object, Value};
 use understudy_protocol::outcome::{OpResult, Outcome};
 use understudy_protocol::record::{EncodedRecord, Record};
@@ -168,11 +169,23 @@ impl Tail {
         for encoded in records {
             let damaged =
                 |what: &str| StoreError::Corrupt(format!("record {}: {what}", encoded.position));
-            if encoded.position.version != self.end.next() {
+            let follows_gap = encoded.position.version != self.end.next();
+            if follows_gap {
                 self.damage = Some(damaged("records before it are missing, or cannot be read"));
             }
             self.advance(std::iter::once(encoded), limits);
-            match Record::decode(&encoded.bytes) {
+            let decoded = Record::decode(&encoded.bytes);
+            if follows_gap || decoded.is_err() {
+                let before_ms = decoded
+                    .as_ref()
+                    .map_or(u64::MAX, |(record, _)| record.time_ms);
+                let lost = LostOutcomes {
+                    before: encoded.position,
+                    before_ms,
+                };
+                self.set(self.end, LOST_OUTCOMES, Some(lost.entry()), true);
+            }
+            match decoded {
                 Ok((record, _)) => {
                     for (id, entry) in record.dedup_after() {
                         // The entry may have been flushed already.

@@ -1,0 +1,53 @@
+//! Remembers that a replica has lost dedup entries, because it could not read the records from which it rebuilds them.
+//!
+//! The lost request ids are unknown. So a request without an entry is refused as "unknown" if it can be one of them (I8):
+//!
+//! - A request of a session can be, unless the session was registered after the primary began, or its id is dated more than
+//!   a day after the loss. Client libraries continue with a new session.
+//! - A request with an idempotency key can be, until the lost keys would have expired.
+//!
+//! # Stored form
+//!
+//! The mark is the dedup entry of client 0 with sequence 1, so it survives restarts, and reaches every copy and backup that
+//! is made from this replica. Its position and, as the fingerprint, its time are those of the first record after the loss.
+
+use crate::dedup::DedupEntry;
+use crate::record::expiry::state_entry;
+use crate::shard::effect::Context;
+use understudy_proto::limits::SESSION_HORIZON_MS;
+use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, ShardId};
+
+pub const LOST_OUTCOMES: RequestId = RequestId {
+    client: ClientId(0),
+    sequence: Sequence(1),
+};
+
+/// The record before which outcomes were lost.
+#[derive(Clone, Copy, Debug)]
+pub struct LostOutcomes {
+    pub before: LogPosition,
+    pub before_ms: u64,
+}
+
+impl LostOutcomes {
+    pub fn from_entry(entry: &DedupEntry) -> LostOutcomes {
+        LostOutcomes {
+            before: entry.position,
+            before_ms: entry.fingerprint,
+        }
+    }
+
+    pub fn entry(self) -> DedupEntry {
+        state_entry(self.before, self.before_ms)
+    }
+
+    /// Whether the times allow that a request of this client is among the lost ones.
+    pub fn may_include(self, context: &Context<'_>, shard: ShardId, client: ClientId) -> bool {
+        if !client.is_keyed() {
+            return client.unix_ms() <= self.before_ms.saturating_add(SESSION_HORIZON_MS);
+        }
+        let age_ms = context.clients.dedup_retention(shard).age.as_millis();
+        let time = context.lease.cluster_time(context.now);
+        time.is_none_or(|time| !time.has_reached(self.before_ms.saturating_add(age_ms)))
+    }
+}
