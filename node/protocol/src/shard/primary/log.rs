@@ -131,12 +131,12 @@ impl Log {
     }
 
     /// Samples one more record to estimate the age and size of the log inherited from earlier primaries.
-    pub fn sample_inherited(
+    pub fn measure_inherited(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
     ) -> Result<(), StoreError> {
-        self.trim_points.sample_inherited(local, context)
+        self.trim_points.measure_inherited(local, context)
     }
 
     // ---- new records

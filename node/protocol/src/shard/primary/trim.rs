@@ -58,7 +58,7 @@ impl Trimming {
             return Ok(());
         }
         self.next_trim = context.now.next_beat(TRIM_EVERY);
-        log.sample_inherited(local, context)?;
+        log.measure_inherited(local, context)?;
         let mut lagging = BTreeSet::new();
         let compacted = self.compactions.released();
         let upto = trim_target(local, context, log, tracker, compacted, &mut lagging);

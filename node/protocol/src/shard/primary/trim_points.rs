@@ -1,24 +1,23 @@
 //! Tracks *trim points*: positions to which the log could be trimmed, each with its age and the size of the log after
 //! it.
 //!
-//! A primary counts the records that it writes itself. For the log that it inherited, it samples a few records, one at
-//! a time. Otherwise a shard whose primary changes more often than its log grows old or large would never be trimmed.
-//!
-//! An unreadable sample is skipped. So a damaged record that no follower needs is harmless, and disappears when the log
-//! is trimmed.
+//! A primary counts the records that it writes itself. It also measures the log that it inherited. Otherwise a shard whose
+//! primary changes more often than its log grows old or large would never be trimmed.
 
-use crate::record::Record;
+mod inherited;
+
 use crate::shard::effect::Context;
 use crate::shard::local::LocalCopy;
 use crate::store::StoreError;
+use inherited::InheritedLog;
 use std::collections::VecDeque;
 use understudy_proto::{LogPosition, Version};
 
 /// The maximum time between trim points while records are written. A point is also added every `step_bytes`. Trimming
 /// moves from one point to the next.
 const POINT_MS: u64 = 10 * 60 * 1_000;
-/// The number of evenly spaced samples taken from the inherited log.
-const SAMPLES: u64 = 16;
+/// The bytes of the inherited log that one step counts. Under load a step counts more, up to the upper bound.
+const COUNT_BYTES: (u64, u64) = (512 * 1024, 4 * 1024 * 1024);
 
 #[derive(Debug)]
 pub struct TrimPoints {
@@ -27,21 +26,10 @@ pub struct TrimPoints {
     points: VecDeque<(LogPosition, u64, u64)>,
     /// The number of bytes logged in this epoch.
     bytes: u64,
+    /// The value of `bytes` at the last measuring step.
+    measured_at_bytes: u64,
     /// The number of logged bytes after which a new point is added.
     step_bytes: u64,
-}
-
-/// The log as it was when this process became primary.
-#[derive(Debug)]
-struct InheritedLog {
-    end: LogPosition,
-    /// The versions that are still to be sampled, oldest first.
-    unsampled: VecDeque<Version>,
-    /// The samples taken so far: the record's position and its timestamp.
-    samples: VecDeque<(LogPosition, u64)>,
-    /// The total size of the sampled records. `records` is their number.
-    bytes: u64,
-    records: u64,
 }
 
 /// A trim point, with the current size of the log after it.
@@ -67,16 +55,20 @@ impl TrimPoints {
             points: VecDeque::from([(start, 0, wall_ms)]),
             bytes: 0,
             step_bytes,
+            measured_at_bytes: 0,
         }
     }
 
-    /// Samples one more record of the inherited log.
-    pub fn sample_inherited(
+    /// Measures a further part of the inherited log.
+    pub fn measure_inherited(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
     ) -> Result<(), StoreError> {
-        self.inherited.sample_next(local, context)
+        let logged = self.bytes - std::mem::replace(&mut self.measured_at_bytes, self.bytes);
+        let budget = logged.clamp(COUNT_BYTES.0, COUNT_BYTES.1);
+        self.inherited
+            .measure(local, context, budget, self.step_bytes)
     }
 
     pub fn on_logged(&mut self, position: LogPosition, bytes: usize, wall_ms: u64) {
@@ -89,16 +81,8 @@ impl TrimPoints {
     }
 
     /// Returns all trim points, oldest first.
-    fn all_points(&self) -> impl DoubleEndedIterator<Item = TrimPoint> {
-        let inherited = self
-            .inherited
-            .samples
-            .iter()
-            .map(|(position, written_ms)| TrimPoint {
-                position: *position,
-                bytes_after: self.inherited.bytes_after(*position) + self.bytes,
-                written_ms: *written_ms,
-            });
+    fn all_points(&self) -> impl Iterator<Item = TrimPoint> {
+        let inherited = self.inherited.points(self.bytes);
         let written = self
             .points
             .iter()
@@ -126,16 +110,11 @@ impl TrimPoints {
 
     /// Returns the last point before `end`.
     pub fn last_before(&self, end: LogPosition) -> Option<LogPosition> {
-        let mut points = self.all_points().rev().map(|point| point.position);
-        points.find(|position| *position < end)
+        let points = self.all_points().map(|point| point.position);
+        points.take_while(|position| *position < end).last()
     }
 
-    /// Whether the size of the log after `position` can be estimated yet.
-    pub fn can_estimate(&self, position: LogPosition) -> bool {
-        position >= self.inherited.end || self.inherited.records > 0
-    }
-
-    /// Returns the estimated size of the log after `position`.
+    /// Returns a lower bound on the size of the log after `position`.
     pub fn bytes_after(&self, position: LogPosition) -> u64 {
         if position < self.inherited.end {
             return self.inherited.bytes_after(position) + self.bytes;
@@ -151,10 +130,7 @@ impl TrimPoints {
     pub fn interpolate_bytes_after(&self, version: Version, end: Version) -> u64 {
         let inherited_end = self.inherited.end;
         if version <= inherited_end.version {
-            return self.inherited.bytes_after(LogPosition {
-                version,
-                ..inherited_end
-            }) + self.bytes;
+            return self.inherited.estimate_bytes_after(version) + self.bytes;
         }
         let point = |index: usize| {
             self.points
@@ -181,55 +157,6 @@ impl TrimPoints {
         {
             self.points.pop_front();
         }
-    }
-}
-
-impl InheritedLog {
-    fn new(base: LogPosition, end: LogPosition) -> InheritedLog {
-        let (first, records) = (base.version.0, end.version.0 - base.version.0);
-        let ends_of_parts = (1..=SAMPLES).map(|part| first + records * part / SAMPLES);
-        let mut unsampled: Vec<Version> = ends_of_parts.map(Version).collect();
-        unsampled.dedup();
-        unsampled.retain(|version| version.0 > first);
-        InheritedLog {
-            end,
-            unsampled: unsampled.into(),
-            samples: VecDeque::new(),
-            bytes: 0,
-            records: 0,
-        }
-    }
-
-    fn sample_next(&mut self, local: &LocalCopy, context: &Context<'_>) -> Result<(), StoreError> {
-        let Some(version) = self.unsampled.pop_front() else {
-            return Ok(());
-        };
-        let stored = context.stored;
-        // Skip a corrupt record, because another sample is as good. Code that needs the record will detect the damage.
-        let encoded = match stored.record(local.shard(), local.generation(), version) {
-            Err(StoreError::Corrupt(_)) => None,
-            read => read?,
-        };
-        if let Some(encoded) = encoded
-            && let Ok((record, _)) = Record::decode(&encoded.bytes)
-        {
-            self.bytes += encoded.bytes.len() as u64;
-            self.records += 1;
-            self.samples.push_back((record.position, record.time_ms));
-        }
-        Ok(())
-    }
-
-    /// Estimates the size of the inherited log after `position`, from the mean size of the samples.
-    fn bytes_after(&self, position: LogPosition) -> u64 {
-        let records = self.end.version.0.saturating_sub(position.version.0);
-        let bytes = u128::from(records) * u128::from(self.bytes) / u128::from(self.records.max(1));
-        u64::try_from(bytes).unwrap_or(u64::MAX)
-    }
-
-    fn on_trimmed(&mut self, base: LogPosition) {
-        self.unsampled.retain(|version| *version > base.version);
-        self.samples.retain(|(position, _)| *position > base);
     }
 }
 
