@@ -1,6 +1,6 @@
 //! Recovery from the loss of a majority of the managers. It reads one manager's data directory and the inventories of
 //! all nodes, then rewrites that directory so that a single manager can continue. Nothing changes before
-//! [`Recovery::apply`].
+//! [`Recovery::fence`].
 //!
 //! `understudy_protocol::tables::recovery` computes the new tables, and `raft` stores them.
 
@@ -15,7 +15,7 @@ use understudy_proto::v1::replica_client::ReplicaClient;
 use understudy_proto::v1::{ControlRequest, ManagersVersion};
 use understudy_proto::{ClusterId, NodeId};
 use understudy_protocol::tables::recovery::{
-    Inventory, Overrides, Recovered, TablesSource, recover_with,
+    Inventory, Overrides, Recovered, TablesSource, check_not_rolled_back, recover_with,
 };
 use understudy_protocol::tables::{NodeState, Tables};
 use understudy_runtime::channels::Channels;
@@ -25,6 +25,7 @@ use understudy_runtime::data_dir::{DataDir, Role, replacement};
 use understudy_runtime::identity::ServerId;
 use understudy_runtime::process::RoleError;
 use understudy_server::data_node::inventory::{InventorySource, load_tables};
+use understudy_server::data_node::recovery_fence::RecoveryFence;
 use understudy_server::data_node::services::inventory;
 use understudy_store::storage::{Database, Options};
 use understudy_wire::manager_calls::MANAGER_BINDINGS;
@@ -75,6 +76,8 @@ pub struct Recovery {
     pub running: Vec<(u64, String)>,
     /// The addresses that returned no inventory, each with the error.
     pub unreachable: Vec<(String, String)>,
+    /// The nodes whose version cannot be fenced.
+    pub outdated: Vec<NodeId>,
 }
 
 impl Recovery {
@@ -87,6 +90,21 @@ impl Recovery {
             .ok_or_else(|| unusable(dir.path(), "its manager never belonged to a cluster"))?;
         let lost = LostManager::read(dir.path(), old).await;
         let lost = lost.map_err(|error| unusable(dir.path(), &error.to_string()))?;
+        Recovery::compute(dir, lost, options, None).await
+    }
+
+    /// Makes the nodes refuse the old managers for good, and computes the tables again from what the nodes have then.
+    pub async fn fence(self, options: &RecoveryOptions) -> Result<Recovery, RoleError> {
+        let number = self.tables.version().recovery;
+        Recovery::compute(self.dir, self.lost, options, Some(number)).await
+    }
+
+    async fn compute(
+        dir: DataDir,
+        lost: LostManager,
+        options: &RecoveryOptions,
+        fence: Option<u64>,
+    ) -> Result<Recovery, RoleError> {
         let cluster = lost.tables.cluster();
         let cluster = cluster.ok_or_else(|| {
             unusable(
@@ -95,9 +113,9 @@ impl Recovery {
             )
         })?;
         let (mut inventories, unreachable) =
-            fetch_inventories(&lost.tables, cluster, options).await;
+            fetch_inventories(&lost.tables, cluster, options, fence.unwrap_or(0)).await;
         for path in &options.node_dirs {
-            inventories.push(read_node(path)?);
+            inventories.push(read_node(path, fence.unwrap_or(0))?);
         }
         let source = options.tables_from.as_deref();
         let overrides = Overrides {
@@ -106,16 +124,22 @@ impl Recovery {
                 .transpose()?,
             force: options.force,
         };
+        let now_ms = clock::unix_ms();
+        let number = fence.unwrap_or_else(|| lost.tables.next_recovery(&inventories, now_ms));
         let Recovered { tables, report } = recover_with(
             lost.tables.clone(),
             &inventories,
             MANAGER_BINDINGS,
-            clock::unix_ms(),
+            (number, now_ms),
             overrides,
         )
         .map_err(RoleError::Failed)?;
+        if source.is_none() {
+            check_not_rolled_back(&lost.tables, &lost.terms, &inventories)
+                .map_err(RoleError::Failed)?;
+        }
         let id = new_id(options.id, &lost, &inventories)?;
-        let previous = lost.managers.get(&old).cloned().unwrap_or_default();
+        let previous = lost.managers.get(&lost.id).cloned().unwrap_or_default();
         let known = managers_known_to_nodes(&report, cluster, &options.connector).await;
         Ok(Recovery {
             running: lost.find_running(known, &options.connector).await,
@@ -133,6 +157,11 @@ impl Recovery {
             report,
             id,
             unreachable,
+            outdated: inventories
+                .iter()
+                .filter(|it| it.fence.is_none())
+                .filter_map(|it| it.node)
+                .collect(),
         })
     }
 
@@ -208,6 +237,7 @@ async fn fetch_inventories(
     tables: &Tables,
     cluster: ClusterId,
     options: &RecoveryOptions,
+    fence: u64,
 ) -> (Vec<Inventory>, Vec<(String, String)>) {
     let channels = Channels::new(options.connector.clone());
     let listed = tables
@@ -223,7 +253,7 @@ async fn fetch_inventories(
         let calls = next.iter().map(|address| async move {
             let channel = channels.get(address, ServerId::any_member(cluster));
             let answer = match channel {
-                Ok(channel) => inventory::fetch(channel, cluster, INVENTORY_TIMEOUT).await,
+                Ok(channel) => inventory::fetch(channel, cluster, fence, INVENTORY_TIMEOUT).await,
                 Err(why) => Err(why),
             };
             (address.clone(), answer)
@@ -276,7 +306,7 @@ async fn managers_known_to_nodes(
 }
 
 /// Reads the inventory of a stopped node from its data directory.
-fn read_node(path: &Path) -> Result<Inventory, RoleError> {
+fn read_node(path: &Path, fence: u64) -> Result<Inventory, RoleError> {
     let dir = open(path, Role::Node)?;
     let identity = dir.identity();
     let store = identity.store.filter(|_| identity.to_set_aside.is_none());
@@ -293,8 +323,11 @@ fn read_node(path: &Path) -> Result<Inventory, RoleError> {
         process: None,
         directory: None,
         saved_tables: load_tables(path),
+        fence: Arc::new(
+            RecoveryFence::open(path).map_err(|error| unusable(path, &error.to_string()))?,
+        ),
     };
-    let read = source.inventory();
+    let read = source.inventory(fence);
     read.map_err(|error| unusable(path, &error.to_string()))
 }
 

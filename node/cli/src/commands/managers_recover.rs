@@ -84,11 +84,7 @@ pub async fn run(args: Args) -> CommandResult {
     let refused = refusal(&plan, &without);
     if !args.yes {
         show(output, &plan)?;
-        if plan.report.sessions_closed {
-            note!(
-                "recover no sooner than a minute after the old majority stopped, or a client whose clock is ahead may run a request twice"
-            );
-        }
+
         let next = match refused {
             Some((why, todo)) => format!("It cannot be done yet: {why}; {todo}."),
             None => "To do it, add: --yes".to_string(),
@@ -101,6 +97,28 @@ pub async fn run(args: Args) -> CommandResult {
     if let Some((why, todo)) = refused {
         let what = "the managers were not recovered; nothing was changed";
         return Err(CommandError::new(Exit::Failed, what, why, todo));
+    }
+    let unfinished = "the recovery is unfinished, and nodes already refuse the old managers";
+    let was_forced = plan.report.forced;
+    let fenced = plan.fence(&options).await;
+    let plan = fenced.map_err(|error| {
+        CommandError::new(
+            Exit::Failed,
+            unfinished,
+            error.to_string(),
+            "run the recovery again",
+        )
+    })?;
+    let changed = || {
+        (
+            "the recovery has become a forced one".to_string(),
+            "do another dry run".to_string(),
+        )
+    };
+    if let Some((why, todo)) =
+        refusal(&plan, &without).or((plan.report.forced && !was_forced).then(changed))
+    {
+        return Err(CommandError::new(Exit::Failed, unfinished, why, todo));
     }
     let mut done = document(&plan);
     let (id, internal) = (plan.id, plan.node.internal_address.clone());
@@ -167,6 +185,11 @@ fn refusal(plan: &Recovery, without: &BTreeSet<u64>) -> Option<(String, String)>
     if plan.node.internal_address.is_empty() {
         let why = "the address of the new manager is unknown".to_string();
         return Some((why, "name it with --internal and --public".to_string()));
+    }
+    if let Some(node) = plan.outdated.first() {
+        let why =
+            format!("node {node} runs an older version, which would still obey the old managers");
+        return Some((why, "restart the node with this version".to_string()));
     }
     let missing = plan.missing();
     if &missing != without {

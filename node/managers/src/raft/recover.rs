@@ -44,6 +44,8 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 pub struct LostManager {
     pub id: u64,
     pub tables: Tables,
+    /// The Raft terms in which the tables were built.
+    pub terms: Terms,
     /// The number of entries at the end of the log that are left out of the tables, because they were not known to be committed.
     pub uncommitted: u64,
     /// The last known membership, including this manager.
@@ -188,7 +190,7 @@ async fn read(mut log: Log, snapshots: Snapshots, id: u64) -> io::Result<LostMan
     let committed_end = committed.map_or(0, |id| id.index + 1);
     apply_before(committed_end, &mut log, &mut machine).await?;
     let view = machine.view();
-    let tables = view.with(Tables::clone);
+    let (tables, terms) = (view.with(Tables::clone), view.terms(Terms::clone));
     apply_before(u64::MAX, &mut log, &mut machine).await?;
     let (applied, members) = machine.applied_state().await?;
     let applied = applied.ok_or_else(|| {
@@ -198,6 +200,7 @@ async fn read(mut log: Log, snapshots: Snapshots, id: u64) -> io::Result<LostMan
     Ok(LostManager {
         id,
         uncommitted: view.with(Tables::applied) - tables.applied(),
+        terms,
         tables,
         managers: nodes.map(|(id, node)| (*id, node.clone())).collect(),
         ever: view.all_ids(),

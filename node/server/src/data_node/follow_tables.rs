@@ -64,8 +64,10 @@ pub(super) async fn run(node: Arc<Node>) {
                         break;
                     }
                     Ok(Some(update)) => {
+                        if !apply_update(&node, update) {
+                            break;
+                        }
                         (has_tables, failures) = (true, 0);
-                        apply_update(&node, update);
                     }
                     Ok(None) => break,
                     Err(failure) => {
@@ -119,13 +121,22 @@ fn removed_restores(node: &Node, update: &TablesUpdate) -> Vec<Arc<Reservation>>
     removed.cloned().collect()
 }
 
-fn apply_update(node: &Arc<Node>, update: TablesUpdate) {
+/// Returns false if the update is from managers that a recovery has replaced.
+fn apply_update(node: &Arc<Node>, update: TablesUpdate) -> bool {
     let removed_restores = removed_restores(node, &update);
     let deleted = match &update {
         TablesUpdate::Tables(tables) => deleted_shards(node, tables),
         TablesUpdate::Changes(..) => Vec::new(),
     };
     let mut directory = node.directory.write();
+    let version = match &update {
+        TablesUpdate::Tables(tables) => tables.version(),
+        TablesUpdate::Changes(..) => directory.version(),
+    };
+    // This is checked under the lock, so the inventory that follows a fence has every update that was applied.
+    if version.recovery < node.inventory_source.fence.number() {
+        return false;
+    }
     let nodes_changed = match &update {
         TablesUpdate::Tables(_) => true,
         TablesUpdate::Changes(_, changes) => {
@@ -144,7 +155,7 @@ fn apply_update(node: &Arc<Node>, update: TablesUpdate) {
     let old_grants = directory.access().revision();
     let changed: Vec<ShardId> = match update {
         // A manager that is behind has nothing new.
-        TablesUpdate::Tables(tables) if tables.revision() < directory.revision => return,
+        TablesUpdate::Tables(tables) if tables.revision() < directory.revision => return true,
         TablesUpdate::Tables(tables) => directory.replace(&tables),
         TablesUpdate::Changes(revision, changes) => {
             let current = directory.revision;
@@ -194,4 +205,5 @@ fn apply_update(node: &Arc<Node>, update: TablesUpdate) {
     if grants_changed {
         node.wake_heartbeat.notify_one();
     }
+    true
 }

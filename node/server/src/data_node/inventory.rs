@@ -5,6 +5,7 @@
 //! The file is optional: if it is missing or corrupt, the node acts as if it had never followed any tables.
 
 use super::manager_client::ManagerClient;
+use super::recovery_fence::RecoveryFence;
 use crate::directory::Directory;
 use parking_lot::RwLock;
 use std::collections::BTreeSet;
@@ -41,11 +42,17 @@ pub struct InventorySource {
     pub directory: Option<Arc<RwLock<Directory>>>,
     /// The tables that an earlier process saved.
     pub saved_tables: Option<CachedTables>,
+    pub fence: Arc<RecoveryFence>,
 }
 
 impl InventorySource {
-    /// Builds the inventory, which reads the tail of every replica's log.
-    pub fn inventory(&self) -> Result<Inventory, StoreError> {
+    /// Builds the inventory, which reads the tail of every replica's log. The node is first fenced for the recovery
+    /// `fence`, unless that is 0.
+    pub fn inventory(&self, fence: u64) -> Result<Inventory, StoreError> {
+        let raised = self.fence.raise(fence);
+        raised.map_err(|error| {
+            StoreError::Io(format!("cannot store the recovery's number: {error}"))
+        })?;
         let mut copies = Vec::new();
         let mut newest_client_ms = 0;
         let mut forgot = Revision::ZERO;
@@ -72,6 +79,8 @@ impl InventorySource {
             forgot_by: forgot,
             tables: live_tables.or_else(|| self.saved_tables.clone()),
             feature_level: self.database.feature_level(),
+            fence: Some(self.fence.number()),
+            cluster_time_ms: 0,
         })
     }
 }

@@ -5,11 +5,13 @@
 //! heartbeats. A registration or request tries each known manager once, and any further retry is up to the caller. Each
 //! response may carry a newer list of managers.
 
+use super::recovery_fence::RecoveryFence;
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::RwLock;
 use serde::{Serialize, de::DeserializeOwned};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -23,7 +25,7 @@ use understudy_proto::{ClusterId, NodeId, Revision};
 use understudy_protocol::control::message::{
     self, HeartbeatAnswer, HeartbeatOutcome, HeartbeatRequest,
 };
-use understudy_protocol::tables::recovery::SeenTables;
+use understudy_protocol::tables::recovery::{SeenTables, TablesVersion};
 use understudy_protocol::tables::{TableChange, Tables};
 use understudy_runtime::channels::Channels;
 use understudy_runtime::identity::{Channel, MemberId, ServerId};
@@ -51,6 +53,7 @@ pub struct ManagerClient {
     /// The newest tables that this process, or an earlier one in the same data directory, has heard of. Requests carry
     /// this, so that managers with older tables notice.
     seen: RwLock<SeenTables>,
+    fence: Arc<RecoveryFence>,
 }
 
 /// An item of the stream of the tables: a snapshot, or changes.
@@ -73,7 +76,11 @@ pub struct TableStream {
 }
 
 impl ManagerClient {
-    pub fn new(channels: Channels, known: KnownManagers) -> ManagerClient {
+    pub fn new(
+        channels: Channels,
+        known: KnownManagers,
+        fence: Arc<RecoveryFence>,
+    ) -> ManagerClient {
         ManagerClient {
             channels,
             cluster: RwLock::new(None),
@@ -81,6 +88,7 @@ impl ManagerClient {
             reported_edition: AtomicU64::new(0),
             leader_address: RwLock::default(),
             seen: RwLock::default(),
+            fence,
         }
     }
 
@@ -89,7 +97,9 @@ impl ManagerClient {
     }
 
     pub fn seen(&self) -> SeenTables {
-        *self.seen.read()
+        let mut seen = *self.seen.read();
+        seen.add(TablesVersion::fence(self.fence.number()).into());
+        seen
     }
 
     pub fn known(&self) -> &KnownManagers {

@@ -20,6 +20,7 @@ mod manager_client;
 mod memory;
 mod metrics;
 mod node;
+pub mod recovery_fence;
 mod registration;
 mod safety;
 mod scouts;
@@ -147,7 +148,9 @@ async fn run_node(config: NodeConfig, process: Process) -> Result<(), RoleError>
     let connector = process.transport.connector().with_timeouts(&config.network);
     let channels = Channels::new(connector).in_runtime(Handle::current());
     let known = KnownManagers::open(&config.managers, dir.path());
-    let managers = Arc::new(ManagerClient::new(channels.clone(), known));
+    let fence = recovery_fence::RecoveryFence::open(dir.path());
+    let fence = Arc::new(fence.map_err(|error| RoleError::DirUnusable(error.to_string()))?);
+    let managers = Arc::new(ManagerClient::new(channels.clone(), known, fence.clone()));
     let start_check::CheckedStore {
         database,
         start: checked,
@@ -167,6 +170,7 @@ async fn run_node(config: NodeConfig, process: Process) -> Result<(), RoleError>
         process: None,
         directory: None,
         saved_tables: inventory::load_tables(dir.path()),
+        fence,
     };
     if let Some(remembered) = &source.saved_tables {
         managers.record_seen(remembered.seen());

@@ -6,15 +6,17 @@
 //! revision does not count, because managers that were rolled back issue revisions twice.
 //!
 //! Otherwise all sessions are closed, and no client id from before the recovery may register. An id may be dated up to
-//! `CLIENT_ID_FUTURE_MS` ahead, so the old managers must have been stopped for that long. Raising the floor by that time
-//! instead would also advance the cluster's clock, and objects and locks with a time to live would expire early.
+//! `CLIENT_ID_FUTURE_MS` ahead of the old managers' clock, so the floor rises by that much. The tables' clock then waits for
+//! the cluster time, which does not move (`control/clock.rs`).
 
 use super::source::newest_cached;
 use super::{CachedTables, Inventory};
+use crate::tables::clock::ClockLead;
 use crate::tables::sessions::{Session, SessionState};
 use crate::tables::state::Tables;
 use std::collections::BTreeMap;
 use understudy_proto::ids::ClientId;
+use understudy_proto::limits::CLIENT_ID_FUTURE_MS;
 
 impl Tables {
     /// Adds the sessions of a node's tables, including the tombstones.
@@ -51,6 +53,12 @@ impl Tables {
         let close_all = forced
             || has_lost_revisions
             || inventories.iter().any(|it| it.forgot_by > cached.revision);
+        let lead_ms = match self.clock_lead() {
+            ClockLead::Known { ms, .. } => ms,
+            ClockLead::Unknown | ClockLead::ResetRequested => 0,
+        };
+        let times = inventories.iter().map(|it| it.cluster_time_ms);
+        let old_clock_ms = (times.fold(now_ms, u64::max) + lead_ms).max(self.sessions.clock_ms);
         let sessions = &mut self.sessions;
         sessions.unremembered.clear();
         let is_open: BTreeMap<ClientId, bool> = cached.sessions.iter().copied().collect();
@@ -68,7 +76,7 @@ impl Tables {
         sessions.floor_ms = (without_row.map(|id| id.unix_ms()))
             .chain(tables.map(|it| it.registration_floor_ms))
             .chain(inventories.iter().map(|it| it.newest_client_ms))
-            .chain(close_all.then_some(now_ms.max(sessions.clock_ms)))
+            .chain(close_all.then_some(old_clock_ms + CLIENT_ID_FUTURE_MS))
             .fold(sessions.floor_ms, u64::max);
         // A client whose id is rejected generates its next id from this clock.
         let clock_ms = sessions.clock_ms.max(sessions.floor_ms + 1);

@@ -31,6 +31,10 @@ pub struct Inventory {
     pub tables: Option<CachedTables>,
     /// The highest level of data that the store may hold, as allowed by the lost managers.
     pub feature_level: FeatureLevel,
+    /// The number of the newest recovery that has fenced the node, or 0. `None` if the node's version has no fence.
+    pub fence: Option<u64>,
+    /// An upper bound for the cluster time, or 0 if the process has none.
+    pub cluster_time_ms: u64,
 }
 
 impl Inventory {

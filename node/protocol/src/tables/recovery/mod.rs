@@ -2,8 +2,12 @@
 //!
 //! The inputs are the tables in one manager's directory, and an *inventory* from each store that responds. All tables
 //! among them may be stale, and a recovery never tries to infer what an unresponsive store has done since. It makes one
-//! distinction: the recovery is *complete* if every known store responded, and *forced* otherwise (`stores`). In both
-//! cases the operator guarantees that the old managers and all unresponsive stores are stopped.
+//! distinction: the recovery is *complete* if every known store responded, and *forced* otherwise (`stores`). The
+//! operator guarantees that all unresponsive stores are stopped.
+//!
+//! Each node stores the recovery's number as its *fence* before it reads its inventory. From then on it applies no older
+//! tables, and a manager that hears of the number exits. So old managers that return cannot change anything that the
+//! inventories describe, and of two recoveries only the later one continues.
 //!
 //! 1. **A complete recovery loses no acknowledged write.** Each shard continues with its running primary or with the
 //!    longest log, and the other replicas resubmit the records that this log lacks (`rows`). A namespace that no
@@ -31,7 +35,7 @@ pub use held::{CachedTables, HeldCopy, Inventory};
 pub use report::{
     CopyFound, NodeFound, NodeResponse, RecoveryAction, RecoveryReport, ShardFound, UnknownShard,
 };
-pub use source::TablesSource;
+pub use source::{TablesSource, check_not_rolled_back};
 pub use version::{
     Freshness, LeaderMark, RECOVERY, SeenTables, TablesVersion, Terms, recovery_number,
 };
@@ -67,19 +71,35 @@ pub fn recover(
     managers: &str,
     now_ms: u64,
 ) -> Result<Recovered, String> {
-    recover_with(tables, inventories, managers, now_ms, Overrides::default())
+    let number = tables.next_recovery(inventories, now_ms);
+    recover_with(
+        tables,
+        inventories,
+        managers,
+        (number, now_ms),
+        Overrides::default(),
+    )
 }
 
-/// Like [`recover`], with the operator's corrections.
+/// Like [`recover`], with the recovery's number from [`Tables::next_recovery`], and the operator's corrections.
 pub fn recover_with(
     directory: Tables,
     inventories: &[Inventory],
     managers: &str,
-    now_ms: u64,
+    (number, now_ms): (u64, u64),
     overrides: Overrides,
 ) -> Result<Recovered, String> {
     check_cluster(&directory, inventories)?;
-    let jump = Jump(directory.next_recovery(inventories, now_ms));
+    let is_later = |it: &&Inventory| {
+        it.fence > Some(number) || it.tables.as_ref().is_some_and(|it| it.recovery >= number)
+    };
+    if let Some(later) = inventories.iter().find(is_later) {
+        return Err(format!(
+            "another recovery has reached node {} meanwhile",
+            later.node.unwrap_or_default()
+        ));
+    }
+    let jump = Jump(number);
     let mut tables = directory.clone();
     let newer = tables.adopt_source(inventories, overrides.source)?;
     tables.recover_feature_level(directory.feature_level(), inventories)?;

@@ -4,7 +4,8 @@
 //! Managers that were rolled back may have given one id to two namespaces. The wrong source would then attribute
 //! replicas to another namespace, so the recovery refuses, and the operator chooses the source.
 
-use super::{CachedTables, Inventory};
+use super::{CachedTables, Inventory, Terms};
+use crate::features::Feature;
 use crate::tables::naming::Namespace;
 use crate::tables::state::Tables;
 use understudy_proto::ids::{NodeId, Revision};
@@ -25,7 +26,52 @@ pub(super) fn newest_cached(inventories: &[Inventory]) -> Option<(NodeId, &Cache
     cached(inventories).max_by_key(|(node, tables)| (tables.version(), *node))
 }
 
+/// Fails if the directory would be the source, although a node has seen tables that are not among its earlier states. The
+/// directory was then rolled back, and has issued revisions twice.
+pub fn check_not_rolled_back(
+    directory: &Tables,
+    terms: &Terms,
+    inventories: &[Inventory],
+) -> Result<(), String> {
+    let own = directory.version();
+    if newest_cached(inventories).is_some_and(|(_, it)| it.version() > own) {
+        return Ok(());
+    }
+    // Managers of release 558b942 allowed two leaders in one term.
+    let has_leader = |it: &CachedTables| {
+        !directory.may_use(Feature::Consent) || terms.admit(own.revision, it.led)
+    };
+    let diverges = |it: &CachedTables| {
+        it.recovery == own.recovery && !(has_leader(it) && directory.may_follow(it))
+    };
+    match cached(inventories).find(|(_, it)| diverges(it)) {
+        None => Ok(()),
+        Some((node, _)) => Err(format!(
+            "the manager's directory was rolled back, and lacks changes that node {node} has seen: use another directory, or choose the \
+             tables that the nodes last worked with (--tables-from {node}, or --tables-from directory)"
+        )),
+    }
+}
+
 impl Tables {
+    /// Whether these tables can be a later state of `earlier`. Each row is then as it was, or has a later revision.
+    fn may_follow(&self, earlier: &CachedTables) -> bool {
+        let fits = |now: Revision, then: Revision| now == then || now > earlier.revision;
+        let has_namespace = |then: &Namespace| match self.namespace(then.id) {
+            Some(now) => fits(now.revision, then.revision),
+            None => then.id <= self.naming.last_namespace,
+        };
+        earlier.namespaces.iter().all(has_namespace)
+            && earlier.shards.iter().all(|(id, then)| {
+                self.shard(*id)
+                    .is_none_or(|now| fits(now.revision, then.revision) && now.epoch >= then.epoch)
+            })
+            && earlier.nodes.iter().all(|then| {
+                self.node(then.id)
+                    .is_none_or(|now| fits(now.revision, then.revision))
+            })
+    }
+
     /// Replaces the directory's tables by the source. If that is a node's cache, returns the node and the revision.
     pub(super) fn adopt_source(
         &mut self,

@@ -28,6 +28,16 @@ pub struct TablesVersion {
     pub revision: Revision,
 }
 
+impl TablesVersion {
+    /// Returns the oldest version that a node accepts after this recovery has fenced it.
+    pub fn fence(recovery: u64) -> TablesVersion {
+        TablesVersion {
+            recovery,
+            revision: Revision::ZERO,
+        }
+    }
+}
+
 impl fmt::Display for TablesVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.recovery {
@@ -100,6 +110,17 @@ impl Terms {
         later.is_none_or(|(_, start)| *start >= leader.revision)
     }
 
+    /// Whether tables with these terms, which end at `revision`, can have had the observed leader.
+    pub fn admit(&self, revision: Revision, leader: LeaderMark) -> bool {
+        // The leader began with every change of an earlier term.
+        let from_earlier_terms = match self.0.range(leader.term..).next() {
+            _ if self.0.range(..leader.term).next().is_none() => Revision::ZERO,
+            Some((_, start)) => *start,
+            None => revision,
+        };
+        self.is_consistent_with(leader) && from_earlier_terms <= leader.revision
+    }
+
     pub fn last(&self) -> u64 {
         self.0.last_key_value().map_or(0, |(term, _)| *term)
     }
@@ -147,9 +168,12 @@ impl Tables {
     /// Returns the next recovery number. It is normally the wall-clock time, so that two independent recoveries differ.
     /// Epochs are derived from the number's seconds. So if the clock has not passed the last number, the result exceeds
     /// that number by the margin for unknown epochs, and still varies with the time.
-    pub(super) fn next_recovery(&self, stores: &[Inventory], now_ms: u64) -> u64 {
+    pub fn next_recovery(&self, stores: &[Inventory], now_ms: u64) -> u64 {
         let known = stores.iter().filter_map(|it| it.tables.as_ref());
-        let known = known.map(|known| known.recovery).max();
+        let known = known
+            .map(|known| known.recovery)
+            .chain(stores.iter().filter_map(|it| it.fence))
+            .max();
         let last = self.version().recovery.max(known.unwrap_or_default());
         match now_ms / 1_000 > last / 1_000 {
             true => now_ms,

@@ -56,7 +56,8 @@ impl InventoryService for InventoryServer {
     type TakeStream = Parts;
 
     async fn take(&self, request: Request<InventoryRequest>) -> Result<Response<Parts>, Status> {
-        let cluster = ClusterId::from_slice(&request.into_inner().cluster_id);
+        let InventoryRequest { cluster_id, fence } = request.into_inner();
+        let cluster = ClusterId::from_slice(&cluster_id);
         let cluster =
             cluster.ok_or_else(|| Failure::field("cluster_id", "cluster_id has 16 bytes"))?;
         if self.source.cluster.is_some_and(|own| own != cluster) {
@@ -64,12 +65,16 @@ impl InventoryService for InventoryServer {
             return Err(Failure::no(Reason::NotAllowed, why).into());
         }
         let source = self.source.clone();
-        let reading = tokio::task::spawn_blocking(move || source.inventory());
+        let reading = tokio::task::spawn_blocking(move || source.inventory(fence));
         let inventory = reading.await.map_err(|_| stopping())?;
         let mut inventory = inventory.map_err(|error| store_failure(&error))?;
         if let Some(node) = &self.node {
             let reports: BTreeMap<_, _> = node.host.reports().await.into_iter().collect();
             inventory.mask_deleted(|shard| Some(reports.get(&shard)?.position));
+            let time = node
+                .control()
+                .cluster_time(understudy_runtime::clock::now());
+            inventory.cluster_time_ms = time.map_or(0, |time| time.latest_ms);
         }
         let mut rest = Bytes::from(message::encode(&inventory));
         let mut parts = Vec::new();
@@ -135,11 +140,13 @@ async fn serve(port: Listener, connections_max: usize, source: InventorySource, 
 pub async fn fetch(
     channel: Channel,
     cluster: ClusterId,
+    fence: u64,
     limit: Duration,
 ) -> Result<Inventory, String> {
     let download = async {
         let request = InventoryRequest {
             cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
+            fence,
         };
         let mut stream = InventoryClient::new(channel)
             .take(request)

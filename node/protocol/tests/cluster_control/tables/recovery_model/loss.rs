@@ -5,6 +5,7 @@
 //! surviving tables do not name such a store, the operator forces the recovery.
 
 use super::super::recovery::MANAGERS;
+use super::events::ALL_CHANGES;
 use super::store::{Life, Store, View, index};
 use super::world::{World, abbreviate};
 use std::collections::BTreeSet;
@@ -36,7 +37,7 @@ impl Loss {
 impl World {
     pub fn lose_managers(&mut self) {
         self.trace(format_args!("THE MANAGERS ARE LOST"));
-        self.now_ms += HOUR_MS;
+        self.now_ms += self.pick(&[2_000, HOUR_MS]).unwrap();
         let answering = self.draw_answers();
         let dir = self.draw_dir(&answering);
         let reported = answering
@@ -73,6 +74,7 @@ impl World {
                 abbreviate(self.is_verbose, row)
             ));
         }
+        self.let_old_managers_return(&loss);
         self.managers.tables = tables;
         self.truth.chosen.clear();
         self.newcomer = None;
@@ -180,7 +182,52 @@ impl World {
             force,
             ..Overrides::default()
         };
-        recover_with(dir.clone(), &inventories, MANAGERS, self.now_ms, overrides)
+        check_not_rolled_back(dir, &Terms::default(), &inventories)?;
+        let number = dir.next_recovery(&inventories, self.now_ms);
+        let recovered = recover_with(
+            dir.clone(),
+            &inventories,
+            MANAGERS,
+            (number, self.now_ms),
+            overrides,
+        )?;
+        for s in &loss.answering {
+            self.stores[*s].fence = number;
+        }
+        Ok(recovered)
+    }
+
+    /// Sometimes lets the old managers run before the new one starts. They exit when a node with a fence calls them, so they
+    /// work only with the other nodes. No write under their newer tables may be acknowledged.
+    fn let_old_managers_return(&mut self, loss: &Loss) {
+        if !self.rng.percent(30) {
+            return;
+        }
+        self.trace(format_args!("THE OLD MANAGERS RETURN"));
+        self.reached.insert("the old managers return");
+        let (writes, tables) = (self.truth.writes.len(), &self.managers.tables);
+        for store in &mut self.stores {
+            store.lacks_managers |=
+                tables.freshness(TablesVersion::fence(store.fence)) == Freshness::Recovered;
+        }
+        self.create();
+        self.lead(ALL_CHANGES);
+        for s in 0..self.stores.len() {
+            self.follow(s);
+            for shard in self
+                .shards()
+                .into_iter()
+                .filter(|it| loss.last.row(*it).is_none())
+            {
+                self.write(s, shard);
+            }
+        }
+        if self.truth.writes.len() > writes {
+            self.fail(
+                "(a)",
+                "a write is acknowledged in a namespace that the recovery lacks".to_string(),
+            );
+        }
     }
 
     /// Lets the primaries that still have a lease from their witnesses take writes after the inventories were read.

@@ -160,6 +160,7 @@ impl World {
         self.stores[old].end_process(Life::Gone);
         let s = self.add_store(self.stores[old].name.clone(), self.stores[old].site);
         let [retired, new] = self.stores.get_disjoint_mut([old, s]).unwrap();
+        new.fence = retired.fence;
         (new.node, new.persisted) = (retired.node, retired.persisted.clone());
         (new.is_partitioned, new.lacks_managers) = (retired.is_partitioned, retired.lacks_managers);
         self.trace_store(old, format_args!("is set aside for store {}", s + 1));

@@ -32,6 +32,7 @@ const HISTORIES: u64 = 5_000;
 /// The situations that the histories must reach to prove anything.
 const SITUATIONS: &[&str] = &[
     "a second recovery",
+    "the old managers return",
     "all stores answer",
     "a store is missing",
     "the operator forces a recovery",

@@ -5,6 +5,7 @@ use super::store::Store;
 use super::world::World;
 use understudy_proto::ids::ClientId;
 use understudy_proto::limits::CLIENT_ID_FUTURE_MS;
+use understudy_protocol::tables::clock::{ClockLead, record_lead};
 use understudy_protocol::tables::{Command, SessionState, Tables};
 
 impl Store {
@@ -22,6 +23,7 @@ impl World {
     pub fn use_session(&mut self) -> Option<()> {
         self.now_ms += 10;
         self.managers.clock(self.now_ms).ok()?;
+        self.run(record_lead(0));
         let ahead_ms = self.pick(&[0, CLIENT_ID_FUTURE_MS])?;
         let client = ClientId::from_parts(self.now_ms + ahead_ms, 1);
         self.run(Command::RegisterSession { client });
@@ -43,7 +45,7 @@ impl World {
         if let Some(client) = forgotten.find(is_accepted) {
             return self.fail("(h)", format!("requests of {client} can run twice"));
         }
-        if tables.clock_ms() > self.now_ms + 1 {
+        if tables.clock_lead() != ClockLead::Unknown {
             return self.fail("(c)", "objects expire before their time".to_string());
         }
         if (tables.sessions().values()).any(|it| it.state == SessionState::Open) {

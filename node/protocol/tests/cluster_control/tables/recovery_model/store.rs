@@ -128,6 +128,8 @@ pub struct Store {
     /// The clients whose dedup entries the store has deleted, and the revision at which it last deleted some.
     pub forgotten: BTreeSet<ClientId>,
     pub forgot_by: Revision,
+    /// The file `RECOVERY`.
+    pub fence: u64,
 }
 
 /// Store ids are displayed by their top bits, so the index is shifted there.
@@ -153,6 +155,7 @@ impl Store {
             copies: BTreeMap::new(),
             forgotten: BTreeSet::new(),
             forgot_by: Revision::ZERO,
+            fence: 0,
         }
     }
 
@@ -214,6 +217,7 @@ impl Store {
             copies: copies.map(|(shard, it)| it.held(*shard)).collect(),
             tables: self.reported_tables().map(|view| view.known.clone()),
             forgot_by: self.forgot_by,
+            fence: Some(self.fence),
             ..Inventory::default()
         }
     }
