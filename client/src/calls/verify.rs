@@ -84,12 +84,17 @@ impl Namespace {
     /// Compares all copies of the shard with this index against its primary, without blocking writes. Copies that
     /// differ are rebuilt.
     pub async fn verify(&self, shard: u32) -> Result<Verified, Error> {
-        verify(self, shard).await
+        verify(self, shard, false).await
+    }
+
+    /// Like [`Namespace::verify`], but the primary wins a tie, as with two copies. The other version is then lost.
+    pub async fn verify_trusting_primary(&self, shard: u32) -> Result<Verified, Error> {
+        verify(self, shard, true).await
     }
 }
 
 /// Verifies all pages of a shard. Each request gets the full `deadline` setting.
-async fn verify(namespace: &Namespace, shard: u32) -> Result<Verified, Error> {
+async fn verify(namespace: &Namespace, shard: u32, primary_wins: bool) -> Result<Verified, Error> {
     check::name("namespace", namespace.name()).map_err(Error::Invalid)?;
     let shared = namespace.shared();
     let (mut verified, mut copies) = (Verified::default(), BTreeMap::new());
@@ -104,6 +109,7 @@ async fn verify(namespace: &Namespace, shard: u32) -> Result<Verified, Error> {
             after: after.take(),
             deadline_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1),
             refuse_forwarding: false,
+            primary_wins,
         };
         let part = any_server::call(shared, call.long_running(), move |channel| {
             let request = request.clone();

@@ -57,6 +57,9 @@ features! {
 Fates,
 }
 
+/// A scrub also compares dedup entries.
+pub const SCRUBBED_OUTCOMES: Feature = Feature::Fates;
+
 /// Nodes send records and acknowledgements to each other in a packed form.
 pub const PACKED_MESSAGES: Feature = Feature::PackedLog;
 

@@ -146,6 +146,7 @@ impl Running {
             let deadline = platform.now() + INTERVAL.scale(10, 1);
             let bytes_max = PAGE_BYTES;
             let input = Input::Scrub(effect::ScrubPage {
+                primary_wins: false,
                 caller,
                 after,
                 bytes_max,

@@ -14,6 +14,9 @@ use understudy_client::{Verified, VerifiedCopy};
 pub struct Args {
     /// Only this shard of the namespace (index)
     shard: Option<u32>,
+    /// Rebuild a differing copy even in a tie, as with two copies. Its version is then lost
+    #[arg(long, requires = "shard")]
+    primary_wins: bool,
     #[command(flatten)]
     client: ClientFlags,
 }
@@ -29,7 +32,10 @@ pub async fn run(args: Args) -> CommandResult {
     };
     let mut compared: Vec<Compared> = Vec::new();
     for shard in shards {
-        let result = context.namespace().verify(shard).await;
+        let result = match args.primary_wins {
+            true => context.namespace().verify_trusting_primary(shard).await,
+            false => context.namespace().verify(shard).await,
+        };
         let what = || format!("comparing the copies of shard {shard}");
         let result = result.map_err(|error| CommandError::of(what(), &error));
         match result {
@@ -59,6 +65,11 @@ pub async fn run(args: Args) -> CommandResult {
                 }
             }
         }
+    }
+    if exit == Exit::Failed && !args.primary_wins {
+        note!(
+            "an outvoted copy is rebuilt. In a tie both versions stay: move the primary to the right copy, and verify that shard with --primary-wins"
+        );
     }
     Ok(exit)
 }

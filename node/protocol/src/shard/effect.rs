@@ -278,6 +278,8 @@ pub struct ScrubPage {
     pub after: Option<Bytes>,
     /// The size limit of the page. A page includes at least one object, however large.
     pub bytes_max: usize,
+    /// Whether the operator has decided that the primary is right if as many replicas disagree as agree with it.
+    pub primary_wins: bool,
     pub deadline: Instant,
 }
 

@@ -26,6 +26,7 @@ mod secondary;
 pub mod subscriber_call;
 
 pub use crate::shard::effect::{Freshness, ReadAnswer, ReadLevel, ScrubbedCopy, ScrubbedPage};
+pub use local::scrub::request_of as scrubbed_request;
 pub use local::{LogView, Settings, Steps};
 pub use primary::Lag;
 pub use replica::Replica;

@@ -386,6 +386,7 @@ impl World {
         self.step(
             node,
             Input::Scrub(effect::ScrubPage {
+                primary_wins,
                 caller,
                 after,
                 bytes_max,

@@ -29,17 +29,18 @@ pub(super) async fn compare(
     node: &Node,
     shard: ShardId,
     after: Option<Bytes>,
+    primary_wins: bool,
 ) -> Result<ScrubbedPage, Failure> {
     let page = node
         .host
-        .scrub(shard, after, SCRUB_PAGE_BYTES, PAGE_TIMEOUT)
+        .scrub(shard, after, SCRUB_PAGE_BYTES, primary_wins, PAGE_TIMEOUT)
         .await?;
     node.counts.scrubs.objects.fetch_add(page.objects, Relaxed);
     node.counts.scrubs.bytes.fetch_add(page.bytes, Relaxed);
     for (copy, result) in &page.copies {
         if let ScrubbedCopy::Differs { objects, keys } = result {
             node.counts.scrubs.differing.fetch_add(*objects, Relaxed);
-            tracing::error!(%shard, node = %copy.node, store = %copy.store, objects, ?keys, "scrub: a copy has other objects than its primary; it will be rebuilt, unless the missing votes could prove it right");
+            tracing::error!(%shard, node = %copy.node, store = %copy.store, objects, ?keys, "scrub: a copy has other objects than its primary; it will be rebuilt if most copies agree with the primary, and otherwise `understudy cluster verify` says how to decide");
         }
     }
     if !page.primary_differs.is_empty() {
@@ -114,7 +115,7 @@ async fn pass(
 ) -> PassResult {
     let mut different = false;
     loop {
-        let page = match compare(node, shard, after.clone()).await {
+        let page = match compare(node, shard, after.clone(), false).await {
             Ok(page) => page,
             Err(failure) => {
                 tracing::debug!(%shard, %failure, "scrub: pass interrupted; it resumes later");

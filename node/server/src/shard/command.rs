@@ -172,6 +172,7 @@ pub(super) enum Command {
         shard: ShardId,
         after: Option<Bytes>,
         bytes_max: usize,
+        primary_wins: bool,
         deadline: Instant,
         reply: oneshot::Sender<Result<ScrubbedPage, Failure>>,
     },

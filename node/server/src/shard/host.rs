@@ -247,6 +247,7 @@ impl ShardHost {
         shard: ShardId,
         after: Option<Bytes>,
         bytes_max: usize,
+        primary_wins: bool,
         timeout: std::time::Duration,
     ) -> Result<ScrubbedPage, Failure> {
         let (reply, answer) = oneshot::channel();
@@ -255,6 +256,7 @@ impl ShardHost {
             shard,
             after,
             bytes_max,
+            primary_wins,
             deadline,
             reply,
         });

@@ -1,4 +1,4 @@
-//! The *scrub*: compares the objects of all replicas, one page of keys at a time, and repairs replicas that differ.
+//! The *scrub*: compares the objects and dedup entries of all replicas, page by page, and repairs replicas that differ.
 //!
 //! The primary reads a page from its disk, and requests the same key range from each secondary. Writes continue, so no
 //! two replicas are read at the same version. The log positions of the reads determine which differences are
@@ -9,17 +9,23 @@
 //! - If the primary has an object, the follower must have the same or a newer one, unless it was deleted since. A
 //!   second read at the primary checks for that.
 //!
-//! The minority is wrong, and the primary wins a tie. Wrong followers are rebuilt by a full copy, one at a time, once
+//! A tie is only reported, and both versions stay until the operator decides.
+//!
+//! The minority is wrong. Wrong followers are rebuilt by a full copy, one at a time, once
 //! no missing vote could make them right. An outvoted primary requests a hand-over to a replica of the majority, and
 //! the new primary's scrub then finds it wrong.
 
 use super::joining::too_far_behind;
 use super::replication::Streams;
 use super::tracker::Tracker;
+use crate::features::SCRUBBED_OUTCOMES;
 use crate::shard::effect::{
-    AssignmentRequest, Caller, Context, Effect, ScrubPage, ScrubbedCopy, ScrubbedPage,
+    AssignmentRequest, Caller, ClientSession, Context, Effect, ScrubPage, ScrubbedCopy,
+    ScrubbedPage,
 };
-use crate::shard::local::scrub::{digest, entry};
+use crate::shard::local::scrub::{
+    OUTCOMES, digest, is_in_outcomes, outcome_entry, read_page, request_of,
+};
 use crate::shard::local::{LocalCopy, storage_failure};
 use crate::shard::message::{Message, Scrub, ScrubEntry, Scrubbed};
 use crate::store::StoreError;
@@ -28,7 +34,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::{SCRUB_KEYS_TOLD_MAX, SCRUB_PAGE_BYTES, SCRUB_PAGES_MAX};
-use understudy_proto::{CopyId, LogPosition};
+use understudy_proto::{ClientId, CopyId, LogPosition, Sequence};
 
 /// The primary's scrubs in progress, and the repairs that result from them.
 #[derive(Debug, Default)]
@@ -50,6 +56,9 @@ pub struct Scrubs {
 struct PageScrub {
     caller: Caller,
     deadline: Instant,
+    primary_wins: bool,
+    /// Whether the page has dedup entries instead of objects.
+    has_outcomes: bool,
     /// The primary's visible log position when it read the page.
     from: LogPosition,
     /// The last key of the page, or `None` for the last page.
@@ -105,13 +114,16 @@ impl Scrubs {
             caller,
             after,
             bytes_max,
+            primary_wins,
             deadline,
         } = request;
-        let (shard, generation) = (local.shard(), local.generation());
-        let stored = context.stored;
-        let bytes_max = bytes_max.min(SCRUB_PAGE_BYTES);
-        let read = stored.objects_after(shard, generation, after.as_deref(), bytes_max);
-        let read = match read {
+        let has_outcomes = is_in_outcomes(after.as_deref());
+        let read = match read_page(
+            local,
+            context,
+            after.as_deref(),
+            bytes_max.min(SCRUB_PAGE_BYTES),
+        ) {
             Ok(read) => read,
             Err(error) => {
                 let answer = Err(storage_failure(&error));
@@ -119,14 +131,19 @@ impl Scrubs {
                 return local.ignore_if_damaged(error);
             }
         };
-        let listed = read.items.iter().map(|(key, object)| entry(key, object));
-        let (entries, sizes): (Vec<ScrubEntry>, Vec<usize>) = listed.unzip();
-        let last = read.items.last().map(|(key, _)| key.clone());
+        let (entries, sizes): (Vec<ScrubEntry>, Vec<usize>) = read.items.into_iter().unzip();
+        let last = entries
+            .last()
+            .filter(|_| !read.done)
+            .map(|it| it.key.clone());
+        let outcomes_follow = !has_outcomes && context.stored.may_use(SCRUBBED_OUTCOMES);
         let mut page = PageScrub {
             caller,
             deadline,
             from: local.visible(),
-            next: last.filter(|_| !read.done),
+            next: last.or(outcomes_follow.then_some(Bytes::from_static(OUTCOMES))),
+            primary_wins,
+            has_outcomes,
             entries,
             bytes: sizes.into_iter().sum::<usize>() as u64,
             replies: BTreeMap::new(),
@@ -154,7 +171,12 @@ impl Scrubs {
                 number: self.last_page,
                 after: after.clone(),
                 last: page.next.clone(),
-                at: local.objects_upto(),
+                // Dedup entries do not wait for the commit point.
+                at: if has_outcomes {
+                    local.position()
+                } else {
+                    local.objects_upto()
+                },
                 digest,
             };
             out.push(Effect::Send {
@@ -185,6 +207,7 @@ impl Scrubs {
         }
         let differs = match scrubbed.same {
             true => BTreeMap::new(),
+            false if page.has_outcomes => page.differing_outcomes(local, context, &scrubbed)?,
             false => page.differences(local, context, &scrubbed)?,
         };
         page.replies
@@ -336,6 +359,45 @@ impl PageScrub {
         Ok(differs)
     }
 
+    /// Like `differences`, for dedup entries. The follower has read its entries after the page and before now. So an entry
+    /// that is still as in the page must be the same there, unless it has come and gone in between.
+    fn differing_outcomes(
+        &self,
+        local: &LocalCopy,
+        context: &Context<'_>,
+        scrubbed: &Scrubbed,
+    ) -> Result<Differences, StoreError> {
+        let listed: BTreeMap<_, _> = scrubbed.entries.iter().map(|it| (&it.key, it)).collect();
+        let upto = scrubbed
+            .entries
+            .last()
+            .map(|it| &it.key)
+            .filter(|_| scrubbed.more);
+        let own = self
+            .entries
+            .iter()
+            .filter(|it| upto.is_none_or(|upto| it.key <= upto));
+        let mut differs = BTreeMap::new();
+        for ScrubEntry { key, pair, .. } in own.chain(&scrubbed.entries) {
+            let (mine, theirs) = (self.entry(key), listed.get(key).copied());
+            let Some(id) = request_of(key).filter(|_| mine != theirs) else {
+                continue;
+            };
+            // The position in a client's state is not that of its last change, and the state goes when the session ends.
+            let is_permanent = id.client == ClientId(0)
+                || id.client.is_uuid_v7()
+                    && context.clients.session(id.client) == ClientSession::Open;
+            let may_be_new = *pair > self.from || id.sequence == Sequence(0) && !is_permanent;
+            let current = local
+                .dedup(context, id)?
+                .map(|(_, it)| outcome_entry(id, &it).0);
+            if current.as_ref() == mine && (mine.is_some() || !may_be_new) {
+                differs.insert(key.clone(), theirs.cloned());
+            }
+        }
+        Ok(differs)
+    }
+
     /// Counts, for each key on which a follower differs, the replicas that agree with each other.
     fn vote(&self) -> VoteResult {
         let mut votes: BTreeMap<&Bytes, BTreeMap<&Option<ScrubEntry>, BTreeSet<CopyId>>> =
@@ -363,8 +425,10 @@ impl PageScrub {
                 result.majority.extend(majority.flatten());
                 continue;
             }
-            // This group loses if it could not outnumber the primary's group even with all missing votes.
-            let lost = |voters: &BTreeSet<CopyId>| voters.len() + missing <= with_the_primary;
+            // This group loses if it stays smaller than the primary's group even with all missing votes.
+            let lost = |voters: &BTreeSet<CopyId>| {
+                voters.len() + missing < with_the_primary + usize::from(self.primary_wins)
+            };
             result
                 .minority
                 .extend(others.into_values().filter(lost).flatten());
@@ -383,7 +447,11 @@ impl PageScrub {
         };
         ScrubbedPage {
             next: self.next,
-            objects: self.entries.len() as u64,
+            objects: if self.has_outcomes {
+                0
+            } else {
+                self.entries.len() as u64
+            },
             bytes: self.bytes,
             copies: self
                 .replies
@@ -410,6 +478,10 @@ mod tests {
     /// Votes on one key. Each character is a follower: `s` agrees with the primary, `-` did not respond, and any other
     /// letter is a different value.
     fn vote(followers: &str) -> (bool, Vec<u64>, Vec<u64>) {
+        vote_with(followers, true)
+    }
+
+    fn vote_with(followers: &str, primary_wins: bool) -> (bool, Vec<u64>, Vec<u64>) {
         let key = Bytes::from_static(b"k");
         let replies = followers.chars().zip(1..).map(|(what, n)| {
             let other = ScrubEntry {
@@ -427,6 +499,8 @@ mod tests {
         let page = PageScrub {
             caller: Caller(1),
             deadline: Instant::ZERO,
+            primary_wins,
+            has_outcomes: false,
             from: LogPosition::ZERO,
             next: None,
             entries: Vec::new(),
@@ -443,7 +517,15 @@ mod tests {
     }
 
     #[test]
-    fn minority_is_wrong_and_the_primary_wins_ties() {
+    fn a_tie_rebuilds_no_replica() {
+        for tie in ["x", "xy", "xxs", "x-s"] {
+            assert_eq!(vote_with(tie, false), (false, vec![], vec![]), "{tie}");
+        }
+        assert_eq!(vote_with("xs", false), (false, vec![], vec![1]));
+    }
+
+    #[test]
+    fn minority_is_wrong_and_the_operator_can_let_the_primary_win_ties() {
         assert_eq!(vote("ss"), (false, vec![], vec![]));
         assert_eq!(vote("xs"), (false, vec![], vec![1]));
         assert_eq!(vote("xx"), (true, vec![1, 2], vec![]));

@@ -4,7 +4,7 @@
 use super::subscription::{Phase, Subscription};
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalCopy;
-use crate::shard::local::scrub::{digest, entry};
+use crate::shard::local::scrub::{digest, read_page};
 use crate::shard::message::{Message, Scrub, ScrubEntry, Scrubbed};
 use crate::store::StoreError;
 use bytes::Bytes;
@@ -50,18 +50,14 @@ impl ScrubQueue {
 }
 
 fn compare(local: &LocalCopy, context: &Context<'_>, scrub: Scrub) -> Result<Scrubbed, StoreError> {
-    let (shard, generation) = (local.shard(), local.generation());
     let inside = |key: &Bytes| scrub.last.as_ref().is_none_or(|last| key <= last);
     let (mut entries, mut bytes): (Vec<ScrubEntry>, usize) = (Vec::new(), 0);
     let mut after = scrub.after.clone();
     // A follower with extra keys in the range lists at most one and a half pages.
     let more = loop {
-        let stored = context.stored;
-        let page =
-            stored.objects_after(shard, generation, after.as_deref(), SCRUB_PAGE_BYTES / 2)?;
-        let end = page.done || page.items.last().is_none_or(|(key, _)| !inside(key));
-        for (key, object) in page.items.iter().filter(|(key, _)| inside(key)) {
-            let (entry, size) = entry(key, object);
+        let page = read_page(local, context, after.as_deref(), SCRUB_PAGE_BYTES / 2)?;
+        let end = page.done || page.items.last().is_none_or(|(it, _)| !inside(&it.key));
+        for (entry, size) in page.items.into_iter().filter(|(it, _)| inside(&it.key)) {
             bytes += size;
             entries.push(entry);
         }

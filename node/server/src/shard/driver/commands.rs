@@ -97,6 +97,7 @@ impl Driver {
                 shard,
                 after,
                 bytes_max,
+                primary_wins,
                 deadline,
                 reply,
             } => {
@@ -105,6 +106,7 @@ impl Driver {
                     caller,
                     after,
                     bytes_max,
+                    primary_wins,
                     deadline,
                 });
                 if !self.step(shard, input) {

@@ -37,7 +37,7 @@ pub(super) async fn run(
     let mut total = v1::VerifyResponse::default();
     let mut copies: BTreeMap<CopyId, Copy> = BTreeMap::new();
     loop {
-        let page = match scrub::compare(node, shard, after.clone()).await {
+        let page = match scrub::compare(node, shard, after.clone(), request.primary_wins).await {
             Ok(page) => page,
             // Return the results so far. The caller resumes after them.
             Err(_) if total.pages > 0 => break,
@@ -70,6 +70,9 @@ pub(super) async fn run(
 
 /// Returns the key to report for a difference. An entry of the expiry index is reported under its object's key.
 fn shown_key(key: Bytes) -> Bytes {
+    if let Some(id) = understudy_protocol::shard::scrubbed_request(&key) {
+        return format!("(outcome of {id})").into();
+    }
     parse_index_key(&key).map_or(key, |(_, object_key)| object_key)
 }
 
