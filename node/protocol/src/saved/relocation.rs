@@ -5,8 +5,8 @@
 //! - Records contain their shard's id, and may have keys of several targets. So they are applied and not stored. Each
 //!   target ends like a replica whose log is fully trimmed: its base is the source's last position, with the source's
 //!   checksum and epoch starts. Log positions in objects, conditions and tokens therefore keep their meaning.
-//! - The base may skip versions. The target then looks as if its last epoch had more records, which changed nothing and
-//!   were trimmed. No other replica exists that could disagree.
+//! - The base may skip versions. The target then looks as if a further epoch had records that changed nothing and were
+//!   trimmed. That epoch lies between the source's and the first new one, so no lost write has a position in the log (I9).
 //! - The uncommitted records of an `in_sync` shard are applied too, as a promotion of this replica would commit them.
 //! - A dedup entry does not name its keys, so every target gets all entries and floors. A retry finds its entry in
 //!   whichever target it reaches (I8).
@@ -23,10 +23,10 @@ use crate::object::Object;
 use crate::record::conflict::is_conflict_key;
 use crate::record::expiry::{ShardState, shard_state_id};
 use crate::store::{StoreChange, StoreError, Stored};
-use crate::tables::{ReplicationMode, Reservation};
+use crate::tables::{EPOCH_MARGIN, ReplicationMode, Reservation};
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use understudy_proto::{Revision, ShardId};
+use understudy_proto::{LogPosition, Revision, ShardId};
 
 /// Converts the parts of one source shard into store changes for its targets.
 #[derive(Debug)]
@@ -117,7 +117,17 @@ impl Relocation {
             return Err(Malformed("too many skipped versions"));
         }
         let (mut meta, mut last) = (self.source.final_meta()?, self.source.last);
-        last.position.version.0 += skipped_versions;
+        if skipped_versions > 0 {
+            let (epoch, version) = (
+                last.position.epoch.0 + EPOCH_MARGIN - 1,
+                last.position.version.0,
+            );
+            meta.live
+                .epoch_starts
+                .push(LogPosition::new(epoch, version + 1));
+            last.position = LogPosition::new(epoch, version + skipped_versions);
+            meta.promise = meta.promise.max(last.position.epoch);
+        }
         (meta.live.base, meta.live.base_checksum) = (last.position, last.checksum);
         meta.live.applied = (self.mode == ReplicationMode::InSync).then_some(last.position);
         Ok(self.distribute(vec![StoreChange::PutMeta(Box::new(meta))]))

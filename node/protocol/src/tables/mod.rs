@@ -60,3 +60,5 @@ pub use settings::{ClusterSettings, SettingsChange};
 pub use snapshot::SnapshotError;
 pub use state::Tables;
 pub use watch::{Changed, Compacted, TableChange};
+
+pub(crate) use apply::EPOCH_MARGIN;

@@ -23,6 +23,9 @@ pub struct Args {
     /// How many bytes are read in a second, so that clients are not slowed down. 0: no limit
     #[arg(long, value_name = "NUMBER", default_value_t = RATE_DEFAULT, value_parser = parse_rate)]
     bytes_per_second: u64,
+    /// Exit with status 0 even if the backup may lack writes that a failover cut off
+    #[arg(long)]
+    allow_gaps: bool,
     #[command(flatten)]
     client: ClientFlags,
 }
@@ -52,7 +55,13 @@ pub async fn run(args: Args) -> CommandResult {
     for lacking in &manifest.lacks {
         note!("{lacking}");
     }
-    Ok(Exit::Done)
+    if manifest.lacks.is_empty() || args.allow_gaps {
+        return Ok(Exit::Done);
+    }
+    note!(
+        "the backup can be restored, but may lack acknowledged writes: make another one when `understudy cluster status` shows no open cut, or accept this with --allow-gaps"
+    );
+    Ok(Exit::Failed)
 }
 
 fn check_cluster(previous: &Previous, manifest: &Manifest) -> Result<(), CommandError> {

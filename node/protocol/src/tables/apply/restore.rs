@@ -25,7 +25,7 @@ use understudy_proto::ids::{
 };
 
 /// The margin for epochs that the lost cluster may have used beyond those of the backup.
-pub(in crate::tables) const EPOCH_MARGIN: u64 = 1 << 32;
+pub(crate) const EPOCH_MARGIN: u64 = 1 << 32;
 /// An upper bound that no real counter reaches. Adding margins to a number below it cannot overflow, however often a
 /// cluster is restored.
 pub(in crate::tables) const COUNTER_MAX: u64 = 1 << 62;
