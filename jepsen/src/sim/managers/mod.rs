@@ -12,7 +12,7 @@ use crate::sim::network::Endpoint;
 use crate::sim::sites::Sites;
 use former::Former;
 use raft::COMMIT_MAX_US;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tables_check::{TablesCheck, rows_after};
 use understudy_proto::{ClientId, NodeId, RequestId, ShardId};
 use understudy_protocol::control::{Action, ControlSettings, Controller, Input, Warning};
@@ -45,6 +45,8 @@ pub struct Managers {
     last_quorum_us: u64,
     /// The managers from before a recovery, while they still run.
     former: Option<Former>,
+    /// The clients that any node was told to have ended.
+    once_ended: BTreeSet<ClientId>,
 }
 
 #[derive(Debug)]
@@ -135,6 +137,7 @@ impl Managers {
             blank_max_us,
             last_quorum_us: 0,
             former: None,
+            once_ended: BTreeSet::new(),
         }
     }
 
@@ -250,13 +253,12 @@ impl Managers {
             Packet::Fetch { after } => {
                 let rows = rows_after(&self.members[manager].tables, after);
                 if let Some(rows) = rows {
-                    let sessions = self.members[manager].tables.sessions().iter();
-                    let ended = sessions.filter(|(_, session)| session.state != SessionState::Open);
+                    let ended_clients = self.ended_clients(manager);
                     let packet = Packet::Rows {
                         after,
                         version: self.members[manager].tables.version(),
                         rows,
-                        ended_clients: ended.map(|(client, _)| *client).collect(),
+                        ended_clients,
                         feature_level: self.members[manager].tables.feature_level(),
                     };
                     env.send(Endpoint::Manager(manager), from, packet);
@@ -273,6 +275,22 @@ impl Managers {
             }
             _ => {}
         }
+    }
+
+    /// Returns the clients that a real node would refuse by this manager's tables. The tables drop a closed session when the
+    /// registration floor has passed its id. Simulated clients do not register, so all others count as open.
+    fn ended_clients(&mut self, manager: usize) -> BTreeSet<ClientId> {
+        let tables = &self.members[manager].tables;
+        let closed = tables
+            .sessions()
+            .iter()
+            .filter(|(_, it)| it.state != SessionState::Open);
+        self.once_ended.extend(closed.map(|(client, _)| *client));
+        let has_ended = |client: &ClientId| match tables.session(*client) {
+            Some(session) => session.state != SessionState::Open,
+            None => client.unix_ms() <= tables.registration_floor_ms(),
+        };
+        self.once_ended.iter().copied().filter(has_ended).collect()
     }
 
     fn on_propose(
