@@ -2,7 +2,7 @@
 //! data (its live *generation*), which they do not change yet.
 
 use crate::codec::{Malformed, Reader};
-use crate::dedup::{DedupEntry, Fate};
+use crate::dedup::DedupEntry;
 use crate::object::Object;
 use bytes::{BufMut, Bytes};
 use understudy_proto::{ClientId, RequestId, Sequence};
@@ -116,7 +116,7 @@ mod tests {
             fingerprint: 7,
             outcome: Outcome::Applied(Default::default()),
             conflicts: Vec::new(),
-            fate: Fate::InEffect,
+            fate: crate::dedup::Fate::InEffect,
         };
         let key = Bytes::from_static(b"\x02k");
         let object = Object::plain(Bytes::from_static(b"v"), last);

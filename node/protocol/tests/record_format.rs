@@ -223,6 +223,7 @@ fn dedup_entry() -> impl Strategy<Value = DedupEntry> {
             position: pair,
             fingerprint,
             outcome,
+            fate: [Fate::InEffect, Fate::Unknown, Fate::Discarded][conflicts.len()],
             conflicts,
         })
 }

@@ -47,7 +47,7 @@
 //! | `lose n2 x`, `alter n2 x`, `garble n2 x` | makes object x on n2's disk missing, different or unreadable. `garble n2 1.4` corrupts record 1.4, with `staged=1` in a delta or a full copy. `garble n2 subscriber=s1` corrupts the stored entry of s1 |
 //! | `again n2` | reopens a failed replica |
 //! | `room short left=90000 n1` | sets free disk space below the reserve; writes that free space may use 90000 bytes. Also `tight`, `enough` |
-//! | `scrub n1 after=x bytes=100 within=1000` | lets the primary compare a page of its objects with the other replicas |
+//! | `scrub n1 after=x bytes=100 within=1000` | lets the primary compare a page of its objects with the other replicas. With `primary-wins=1` the primary wins a tie |
 //! | `show n1 log`, `compare n1 n2`, `network` | prints the disk contents (also `objects`, `dedup`, `orphans`, `position`, `age`); whether the disks are equal; the messages in flight |
 //! | `quietly COMMAND` | prints only the messages to clients and managers |
 

@@ -446,7 +446,11 @@ mod tests {
         let ended_above = ClientId::from_parts(floor_ms + 1, 3);
         let mut directory = Directory::default();
         for (client, open) in [(open, true), (ended, false), (ended_above, false)] {
-            let session = KnownSession { open, owner: None };
+            let session = KnownSession {
+                revision: Revision::ZERO,
+                open,
+                owner: None,
+            };
             directory.sessions.insert(client, session);
         }
         assert!(directory.may_forget_sessions(floor_ms));

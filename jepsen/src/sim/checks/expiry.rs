@@ -26,7 +26,10 @@ impl Simulation {
         if has_objects && 2 * carriers > self.hosts.len() {
             let what =
                 format!("wall clocks set the cluster time, although {carriers} nodes have it");
-            self.env.check(Err(Violation::new("I15", what)));
+            self.env.check(Err(Violation {
+                invariant: "I15",
+                what,
+            }));
         }
     }
 

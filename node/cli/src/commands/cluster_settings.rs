@@ -4,6 +4,7 @@
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::Rows;
+use super::output::note;
 use serde_json::json;
 use understudy_client::v1;
 

@@ -7,7 +7,6 @@
 
 use super::client::Context;
 use super::conflicts::nothing_to_take;
-use super::etcd;
 use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::output::{Progress, Rows, note};
 use super::show::failed_text;

@@ -3,6 +3,7 @@
 mod bounds;
 mod catching_up;
 mod compaction;
+mod cut_off;
 mod memory;
 mod process;
 mod rows;

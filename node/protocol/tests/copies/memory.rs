@@ -43,3 +43,32 @@ fn a_follower_behind_a_full_send_queue_gets_one_message_for_each_acknowledgement
     assert_eq!(primary.sent.len(), 10);
     assert_eq!(follower.log_bytes(SHARD), primary.log_bytes(SHARD));
 }
+
+/// The samples hit the large records in the first case, and miss them in the second.
+#[test]
+fn an_inherited_log_is_trimmed_by_its_real_size() {
+    for (large, is_trimmed) in [(49..=50, false), (760..=775, true)] {
+        let me = process(1, 1);
+        let mut primary = Process::new(me);
+        primary.assign(assignment(1, 4, me, &[]));
+        for sequence in 1..800 {
+            primary.write(
+                SHARD,
+                sequence,
+                vec![put(if large.contains(&sequence) {
+                    100_000
+                } else {
+                    10
+                })],
+            );
+        }
+        let before = primary.log_bytes(SHARD);
+        primary.assign(assignment(2, 5, me, &[]));
+        for _ in 0..20 {
+            primary.pass_a_second();
+        }
+        let after = primary.log_bytes(SHARD);
+        assert_eq!(after < before, is_trimmed, "{before} bytes became {after}");
+        assert!(after >= before.min(1 << 20));
+    }
+}

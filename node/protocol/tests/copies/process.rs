@@ -18,18 +18,23 @@ use understudy_protocol::shard::effect::{
 use understudy_protocol::shard::message::{Message, Subscribe};
 use understudy_protocol::store::Stored;
 use understudy_protocol::testing::{KnownClients, LimitedLink, MemoryStore};
-use understudy_protocol::time::{Duration, Instant};
+use understudy_protocol::time::{ClusterTime, Duration, Instant};
 
 pub const SHARD: ShardId = ShardId(7);
 
 /// A lease that always holds.
 struct AlwaysLease {
     sends_beacons: bool,
+    time_ms: u64,
 }
 
 impl Lease for AlwaysLease {
     fn holds(&self, _: ShardId, _: Epoch, _: Instant) -> bool {
         true
+    }
+
+    fn cluster_time(&self, _: Instant) -> Option<ClusterTime> {
+        Some(ClusterTime::exactly(self.time_ms))
     }
 
     fn beacon_lease(&self, _: Instant) -> Option<Duration> {
@@ -87,6 +92,8 @@ pub struct Process {
     pub link: Option<LimitedLink>,
     /// The notices that ticks produced.
     pub notices: Vec<Notice>,
+    /// The response to the last write.
+    pub reply: Option<Result<effect::WriteAnswer, understudy_proto::failure::Failure>>,
 }
 
 pub fn process(node: u64, incarnation: u64) -> ProcessId {
@@ -153,6 +160,7 @@ impl Process {
             outbox: VecDeque::new(),
             link: None,
             notices: Vec::new(),
+            reply: None,
         }
     }
 
@@ -179,6 +187,7 @@ impl Process {
             stored: &self.store,
             lease: &AlwaysLease {
                 sends_beacons: self.link.is_some(),
+                time_ms: self.wall_ms,
             },
             clients: &self.clients,
             pace: &LinkPace(self.link.as_ref(), self.is_short_of_memory),
@@ -199,6 +208,8 @@ impl Process {
                     Some(link) => link.send(shard, message),
                     None => self.outbox.push_back((to, shard, message)),
                 }
+            } else if let Effect::Reply { answer, .. } = effect {
+                self.reply = Some(answer);
             } else if let Effect::Persist(batch) = effect {
                 let number = batch.number;
                 self.batches += 1;
@@ -270,10 +281,14 @@ impl Process {
             sequence: Sequence(sequence),
         };
         let request = Request::new(id, NamespaceId(1), ops, vec![], Sequence(0));
+        self.submit(shard, request);
+    }
+
+    pub fn submit(&mut self, shard: ShardId, request: Request) {
         self.step_of(
             shard,
             Input::Write(effect::Write {
-                caller: Caller(sequence),
+                caller: Caller(request.id.sequence.0),
                 request,
                 copies: 0,
                 deadline: self.now + Duration::from_millis(8_000),

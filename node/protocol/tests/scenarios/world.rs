@@ -380,6 +380,7 @@ impl World {
             .map(|key| Bytes::copy_from_slice(key.as_bytes()));
         let within_ms = args.number_option("within")?.unwrap_or(1_000);
         let bytes_max = args.number_option("bytes")?.unwrap_or(65_536);
+        let primary_wins = args.option("primary-wins").is_some();
         self.log(format!("n{node} is to compare objects"));
         let caller = self.call("the scrub".to_string(), None);
         let deadline = self.now + Duration::from_millis(within_ms);

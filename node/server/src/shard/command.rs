@@ -27,6 +27,7 @@ use understudy_store::storage::Report as StoreReport;
 pub struct ShardView {
     pub log: LogView,
     pub report: Report,
+    pub is_damaged: bool,
     /// The positions after which and up to which the log has orphans that are not undone yet.
     pub cut_off_tail: Option<(LogPosition, LogPosition)>,
 }

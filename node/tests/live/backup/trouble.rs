@@ -54,7 +54,13 @@ async fn a_shard_whose_primary_dies_is_read_again() {
     // Throttle the backup, so that the primary dies before its shard has been read.
     let targets = endpoints.clone();
     let making = tokio::spawn(async move {
-        let slowly = ["--bytes-per-second", "1048576", "-o", "json"];
+        let slowly = [
+            "--bytes-per-second",
+            "1048576",
+            "--allow-gaps",
+            "-o",
+            "json",
+        ];
         let args = [&["backup", "create", &*backup_path][..], &slowly].concat();
         run(&targets, &args).await
     });
@@ -97,7 +103,7 @@ async fn backup_names_shards_with_outstanding_orphans() {
             "json",
         ];
         let made = run(&endpoints, &args).await;
-        assert_eq!(made.status, 0, "{}", made.stderr);
+        assert_eq!(made.status, i32::from(name == "open"), "{}", made.stderr);
         serde_json::from_str::<Value>(&made.stdout).unwrap()["lacks"].to_string()
     };
     client.namespace("n").put("k", "v").copies(1).await.unwrap();

@@ -2,6 +2,7 @@
 
 use super::*;
 use understudy_proto::{NodeId, StoreId};
+use understudy_protocol::dedup::Fate;
 use understudy_protocol::object::LastWrite;
 use understudy_protocol::outcome::Outcome;
 use understudy_protocol::record::expiry::{client_state_id, shard_state_id};

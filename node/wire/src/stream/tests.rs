@@ -7,6 +7,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use understudy_proto::v1::{self, op, stream_answer, stream_item::Kind};
 use understudy_proto::{ClientId, LogPosition, NodeId, RequestId, Sequence, ShardId};
+use understudy_protocol::dedup::Fate;
 use understudy_protocol::object::{Component, LastWrite, Object, Value};
 use understudy_protocol::outcome::{OpResult, Outcome};
 use understudy_protocol::shard::ReadAnswer;
@@ -285,7 +286,10 @@ fn responses_to_writes_encode_like_prost() {
             pair: random.position(),
             duplicate: random.flag(),
             copies_durable: random.number() as u32,
-            conflict: random.flag(),
+            fate: [Fate::InConflict, Fate::Discarded]
+                .into_iter()
+                .nth(random.below(20))
+                .unwrap_or(Fate::InEffect),
             level: levels[random.below(3)],
             recorded: true,
         };

@@ -99,13 +99,27 @@ impl<'a> BackupJob<'a> {
 
     async fn read_all(&mut self, inventory: &Inventory) -> Result<(), CommandError> {
         for node in &inventory.nodes {
-            self.save_orphans(node).await?;
+            let mut cuts = inventory.shards.iter().flat_map(|it| &it.open_cuts);
+            if !self.save_orphans(node).await? && cuts.any(|cut| cut.nodes.contains(&node.node)) {
+                self.manifest.lacks.push(format!(
+                    "node {} does not answer: what failovers cut off there is not in the backup",
+                    node.node
+                ));
+            }
         }
         let listed: BTreeSet<&str> = inventory
             .namespaces
             .iter()
             .map(|it| it.name.as_str())
             .collect();
+        let in_sync = inventory.namespaces.iter().filter(|it| {
+            it.shards_changing_mode == 0
+                && it
+                    .policy
+                    .as_ref()
+                    .is_some_and(|it| it.mode() == v1::namespace_policy::Mode::InSync)
+        });
+        let in_sync: BTreeSet<&str> = in_sync.map(|it| it.name.as_str()).collect();
         let count = inventory.shards.len();
         for (number, shard) in inventory.shards.iter().enumerate() {
             // A namespace that was created after the listing is left to the next backup.
@@ -114,7 +128,9 @@ impl<'a> BackupJob<'a> {
                     .update(|| format!("shard {} of {count}", number + 1));
                 self.save_shard(shard).await?;
                 self.note_open_cut(shard);
-                self.note_failover(shard);
+                if !in_sync.contains(shard.namespace.as_str()) {
+                    self.note_failover(shard);
+                }
             }
         }
         self.save_tables().await?;
@@ -161,9 +177,10 @@ impl<'a> BackupJob<'a> {
         }
     }
 
-    async fn save_orphans(&mut self, node: &v1::NodeInfo) -> Result<(), CommandError> {
+    /// Returns false if the node does not respond.
+    async fn save_orphans(&mut self, node: &v1::NodeInfo) -> Result<bool, CommandError> {
         if node.state == "removed" {
-            return Ok(());
+            return Ok(true);
         }
         let name = format!("orphans-{}", node.node);
         let address = public_address(node, &self.client.settings().site);
@@ -178,17 +195,13 @@ impl<'a> BackupJob<'a> {
                 sleep(RETRY_DELAY).await;
             }
             match self.try_orphans(address, &name).await {
-                Ok(()) => return Ok(()),
+                Ok(()) => return Ok(true),
                 Err(ReadError::Disk(error)) => return Err(cannot_write(error)),
                 Err(ReadError::Cluster(error)) if is_too_old(&error) => return Err(too_old_error()),
                 Err(_) => self.dir.drop_file(&name).map_err(cannot_write)?,
             }
         }
-        self.manifest.lacks.push(format!(
-            "node {} does not answer: what failovers cut off there is not in the backup",
-            node.node
-        ));
-        Ok(())
+        Ok(false)
     }
 
     async fn try_orphans(&mut self, address: &str, name: &str) -> Result<(), ReadError> {

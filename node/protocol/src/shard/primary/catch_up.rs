@@ -150,10 +150,6 @@ impl Primary {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        if self.streams.has_chunk_requests() && !self.log.trim_points().can_estimate(local.base()) {
-            // A new primary has not sampled the size of its log yet, and a full copy may need the whole log.
-            self.log.measure_inherited(local, context)?;
-        }
         let (log, tracker) = (&self.log, &self.tracker);
         full_copy::send_chunks(local, context, log, tracker, &mut self.streams, out)
     }

@@ -11,7 +11,8 @@ mod restore;
 mod sessions;
 mod shards;
 
-pub(super) use restore::{COUNTER_MAX, EPOCH_MARGIN};
+pub(super) use restore::COUNTER_MAX;
+pub(crate) use restore::EPOCH_MARGIN;
 
 use super::answers::CommandResult;
 use super::command::{Answer, Command, Envelope};

@@ -4,7 +4,7 @@ use crate::builders::create_namespace;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::*;
 use understudy_protocol::control::message::*;
-use understudy_protocol::control::{Action, ControlSettings, Controller, Input, Warning};
+use understudy_protocol::control::{Action, ControlSettings, Controller, Input};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::*;
 use understudy_protocol::time::{Duration, Instant};

@@ -84,7 +84,13 @@ fn a_repeated_recovery_leaves_the_loss_to_the_operator() {
         source: None,
         force: true,
     };
-    let first = recover_with(harness.tables, &found, MANAGERS, NOW - 60_000, overrides);
+    let first = recover_with(
+        harness.tables,
+        &found,
+        MANAGERS,
+        (NOW - 60_000, NOW - 60_000),
+        overrides,
+    );
     harness.tables = first.unwrap().tables;
     let Recovered { tables, report } = recovered(&harness, &found);
     assert!(report.forced && tables.shard(shard).unwrap().awaits_operator());

@@ -17,7 +17,13 @@ fn recover_from(
         source: Some(source),
         force: false,
     };
-    recover_with(dir.clone(), found, MANAGERS, NOW + 60_000, overrides)
+    recover_with(
+        dir.clone(),
+        found,
+        MANAGERS,
+        (NOW + 60_000, NOW + 60_000),
+        overrides,
+    )
 }
 
 #[test]
@@ -115,4 +121,41 @@ fn the_feature_level_rises_only_as_far_as_the_rows_need() {
     found[0].registration.as_mut().unwrap().knows = FeatureLevel::RELEASED;
     let why = recover(harness.tables, &found, MANAGERS, NOW).unwrap_err();
     assert!(why.contains("install this version"), "{why}");
+}
+
+#[test]
+fn a_directory_that_was_rolled_back_and_used_again_is_refused() {
+    let (mut harness, _, nodes) = placed(ReplicationMode::Lazy);
+    let snapshot = harness.tables.clone();
+    let shard = create(&mut harness, "orders", ReplicationMode::Lazy);
+    let mut found = [remembers(nodes[0], shard, (1, 9), &harness.tables)];
+    let (start, seen) = (snapshot.revision(), harness.tables.revision());
+    found[0].tables.as_mut().unwrap().led = LeaderMark {
+        term: 2,
+        revision: seen,
+        process: 1,
+    };
+    let check = |tables: &Tables, starts: &[(u64, Revision)]| {
+        let mut terms = Terms::default();
+        starts
+            .iter()
+            .for_each(|(term, revision)| terms.record(*term, *revision));
+        check_not_rolled_back(tables, &terms, &found).is_ok()
+    };
+    assert!(check(&snapshot, &[(1, Revision(0))]));
+    create(&mut harness, "later", ReplicationMode::Lazy);
+    assert!(check(
+        &harness.tables,
+        &[(1, Revision(0)), (2, start), (3, seen)]
+    ));
+    assert!(!check(&harness.tables, &[(2, Revision(0)), (3, start)]));
+    assert!(!check(&harness.tables, &[(1, Revision(0))]));
+
+    harness.tables = snapshot;
+    for ms in 0..20 {
+        harness
+            .run(understudy_protocol::tables::clock::record_lead(ms))
+            .unwrap();
+    }
+    assert!(!check(&harness.tables, &[(1, Revision(0)), (2, start)]));
 }

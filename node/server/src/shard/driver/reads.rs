@@ -141,6 +141,7 @@ impl Driver {
         Ok(ShardView {
             log: replica.log_view(),
             report: replica.report(),
+            is_damaged: replica.is_damaged(),
             cut_off_tail: replica.cut_off_tail(),
         })
     }

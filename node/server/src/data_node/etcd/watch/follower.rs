@@ -68,7 +68,7 @@ impl Follower {
     }
 
     /// Continues at the end of the log. The watches catch up by themselves, which cancels exactly those that need a
-    /// trimmed record.
+    /// trimmed or unreadable record.
     async fn skip_trimmed(&mut self) {
         let node_identity = self.server.node.access.own_principal();
         if let Ok(newest) = self.server.newest(&node_identity).await

@@ -132,11 +132,7 @@ impl ShardWatch {
                     self.after = None;
                     self.gap_pending = true;
                 }
-                // The shard may have no copy on which the records can be read.
-                Reason::StorageCorrupt => {
-                    self.gap_pending |= self.after.take().is_some();
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
+
                 _ => tokio::time::sleep(RETRY_DELAY).await,
             }
         }

@@ -13,7 +13,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{LogPosition, ShardId, Version};
 use understudy_protocol::record::EncodedRecord;
 use understudy_protocol::shard::{LogView, ReadLevel, branch};
-use understudy_protocol::store::Stored;
+use understudy_protocol::store::{StoreError, Stored};
 
 /// The number of bytes of records per message to a follower.
 const MESSAGE_BYTES: usize = 256 * 1024;
@@ -111,7 +111,7 @@ impl RecordReader {
             let newer = self.checked_view().await?;
             if (newer.base, newer.generation) == (view.base, view.generation) {
                 let why = format!("the record after version {} is missing", self.version);
-                return Err(Failure::no(Reason::StorageCorrupt, why));
+                return Err(self.on_unreadable(&StoreError::Corrupt(why)).await);
             }
             view = newer;
         }
@@ -153,11 +153,12 @@ impl RecordReader {
         let (shard, from) = (self.shard, self.version.next());
         let records = self
             .node
-            .read_copy(shard, move |database| {
-                database.records(shard, generation, from, MESSAGE_BYTES)
-            })
+            .read_store(move |database| database.records(shard, generation, from, MESSAGE_BYTES))
             .await?;
-        let mut records = records.map_err(|error| store_failure(&error))?;
+        let mut records = match records {
+            Ok(records) => records,
+            Err(error) => return Err(self.on_unreadable(&error).await),
+        };
         records.retain(|record| record.position <= view.durable);
         if records.first().map(|first| first.position.version) != Some(from) {
             return Ok(None);
@@ -167,6 +168,21 @@ impl RecordReader {
             self.last = Some(last.position);
         }
         Ok(Some(records))
+    }
+
+    /// Reports corruption to the replica, so that a healthy one takes over. A damaged replica is primary only if there is none.
+    /// A retry would then fail for ever, so the reader gets a gap up to the end of the log.
+    async fn on_unreadable(&self, error: &StoreError) -> Failure {
+        let view = self.node.host.view(self.shard, ReadLevel::Primary).await;
+        self.node.host.corruption_reporter(self.shard)(error);
+        if !matches!(error, StoreError::Corrupt(_)) || !view.is_ok_and(|it| it.is_damaged) {
+            return store_failure(error);
+        }
+        let first = self.end.version.next();
+        let message = format!(
+            "the log cannot be read ({error}); begin at version {first}, and read the objects again"
+        );
+        Failure::no(Reason::Compacted, message).with("first", first.to_string())
     }
 
     /// Skips all records up to `upto`, which the caller knows to be irrelevant.
@@ -225,6 +241,8 @@ mod tests {
     fn acknowledged_records_are_visible_before_the_commit_point_is_stored() {
         let visible_end = |durable, committed| {
             let seen = ShardView {
+                cut_off_tail: None,
+                is_damaged: false,
                 log: LogView {
                     generation: 0,
                     base: LogPosition::ZERO,
