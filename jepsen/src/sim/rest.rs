@@ -6,6 +6,7 @@ use crate::dice::SeededRng;
 use std::collections::BTreeSet;
 use understudy_proto::{CopyId, Epoch, ShardId};
 use understudy_protocol::invariants::Violation;
+use understudy_protocol::tables::clock::ClockLead;
 use understudy_protocol::tables::{Command, SettingsChange};
 use understudy_protocol::time::Duration;
 
@@ -111,7 +112,10 @@ impl Simulation {
         }
         self.env.tick_factor = 1;
         let lasted_ms = (self.env.now_us() - began_us) / 1_000;
-        let drift_ms = self.clock_lag_ms().abs_diff(behind_ms);
+        let drift_ms = self
+            .clock_lag_ms()
+            .zip(behind_ms)
+            .map_or(0, |(now, then)| now.abs_diff(then));
         if drift_ms > lasted_ms * CLOCK_PERMILLE / 1_000 + CLOCK_STEP_MS {
             self.report_unstable(format!(
                 "the tables' clock is {drift_ms} ms off after {lasted_ms} ms"
@@ -146,8 +150,13 @@ impl Simulation {
         self.managers.tables().encode().len()
     }
 
-    fn clock_lag_ms(&self) -> i64 {
-        let wall_ms = super::env::wall_ms(self.env.now_us());
-        wall_ms as i64 - self.managers.tables().clock_ms() as i64
+    /// After a recovery, the tables' clock waits for the cluster time. That wait is no lag.
+    fn clock_lag_ms(&self) -> Option<i64> {
+        let (wall_ms, tables) = (
+            super::env::wall_ms(self.env.now_us()),
+            self.managers.tables(),
+        );
+        let is_waiting = tables.version().recovery > 0 && tables.clock_lead() == ClockLead::Unknown;
+        (!is_waiting).then(|| wall_ms as i64 - tables.clock_ms() as i64)
     }
 }

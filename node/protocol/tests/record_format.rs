@@ -249,10 +249,13 @@ fn conflict_body() -> impl Strategy<Value = ConflictBody> {
             |(cut_off, reason, mut stands, replaced, before, discarded)| {
                 stands.truncate(cut_off.body.changes.len());
                 let conflict = Conflict::new(reason, cut_off, stands);
-                match discarded {
+                let fate = [None, Some(Fate::InConflict), Some(Fate::Discarded)]
+                    [(conflict.orphan.position.version.0 % 3) as usize];
+                let body = match discarded {
                     true => ConflictBody::discarded(conflict, replaced),
                     false => ConflictBody::new(conflict, replaced, before.as_ref()),
-                }
+                };
+                ConflictBody { fate, ..body }
             },
         )
 }
@@ -342,7 +345,7 @@ proptest! {
 
     #[test]
     fn every_dedup_entry_survives_its_stored_form(entry in dedup_entry()) {
-        prop_assert_eq!(entry.encode()[0], if entry.conflicts.is_empty() { 1 } else { 2 });
+        prop_assert_eq!(entry.encode()[0], entry.conflicts.len() as u8 + 1);
         prop_assert_eq!(DedupEntry::decode(entry.encode()), Ok(entry));
     }
 

@@ -44,10 +44,10 @@
 //! | `settle` | runs disks and network until nothing is pending |
 //! | `time 100`, `tick n1` | advances time by 100 ms; ticks n1 (by default all nodes) |
 //! | `crash n1 keep=1`, `start n1` | kills the process, with one unsynced batch reaching the disk; restarts it |
-//! | `lose n2 x`, `alter n2 x`, `garble n2 x` | makes object x on n2's disk missing, different or unreadable. `garble n2 1.4` corrupts record 1.4, with `staged=1` in a delta or a full copy. `garble n2 subscriber=s1` corrupts the stored entry of s1 |
+//! | `lose n2 x`, `alter n2 x`, `garble n2 x` | makes object x on n2's disk missing, different or unreadable. `garble n2 1.4` corrupts record 1.4, with `staged=1` in a delta or a full copy. `alter n2 c1:5` changes a dedup entry. `garble n2 subscriber=s1` corrupts the stored entry of s1 |
 //! | `again n2` | reopens a failed replica |
 //! | `room short left=90000 n1` | sets free disk space below the reserve; writes that free space may use 90000 bytes. Also `tight`, `enough` |
-//! | `scrub n1 after=x bytes=100 within=1000` | lets the primary compare a page of its objects with the other replicas. With `primary-wins=1` the primary wins a tie |
+//! | `scrub n1 after=x bytes=100 within=1000` | lets the primary compare a page of its objects with the other replicas. With `after=outcomes` it compares dedup entries. With `primary-wins=1` the primary wins a tie |
 //! | `show n1 log`, `compare n1 n2`, `network` | prints the disk contents (also `objects`, `dedup`, `orphans`, `position`, `age`); whether the disks are equal; the messages in flight |
 //! | `quietly COMMAND` | prints only the messages to clients and managers |
 
@@ -104,6 +104,7 @@ stories! {
     nobody_is_asked_about_a_conflict_alone
     a_level_is_heard_of_by_one_copy_after_the_other
     a_lease_that_was_given_up_stays_so
+    a_scrub_compares_outcomes_and_keeps_a_tie
     a_scrub_finds_what_a_copy_lost
     an_only_copy_goes_on_where_consent_meets_damage
     an_only_copy_is_read_though_it_cannot_read_a_subscriber
@@ -223,6 +224,7 @@ stories! {
     a_policy_discards
     a_delta_brings_a_copy_up_that_missed_many_updates
     a_delta_carries_what_was_forgotten_and_what_conflicts
+    a_copy_that_was_built_late_merges
     a_delta_carries_what_was_decided
     a_delta_in_an_in_sync_shard
     a_delta_takes_back_what_was_not_committed
@@ -303,6 +305,7 @@ stories! {
     a_write_first_deletes_all_of_its_due_objects
     cut_off_renewals_are_applied_after_the_first_time_is_over
     a_merged_record_that_is_cut_off_counts_once
+    a_write_that_is_tied_to_its_position_is_never_taken
     an_addition_does_not_reach_the_next_window
     nothing_is_merged_below_the_feature_level
     a_retried_addition_is_not_merged

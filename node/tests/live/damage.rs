@@ -30,3 +30,20 @@ pub fn find(data: &Path, family: Family, is: impl Fn(&[u8]) -> bool) -> Vec<u8> 
     });
     found.expect("it was written")
 }
+
+/// Flips one bit in the log record that contains `marker`.
+pub fn flip_record(data: &Path, marker: &str) {
+    raw(data, |db| {
+        let log = db.cf_handle(Family::Log.name()).unwrap();
+        let mut runs = db.iterator_cf(log, rocksdb::IteratorMode::Start).flatten();
+        let found = runs.find_map(|(key, run)| {
+            let at = run
+                .windows(marker.len())
+                .position(|it| it == marker.as_bytes())?;
+            Some((key, run, at))
+        });
+        let (key, mut run, at) = found.expect("it was written");
+        run[at] ^= 1;
+        db.put_cf(log, key, run).unwrap();
+    });
+}

@@ -3,7 +3,8 @@
 //! Each archive in `recorded/format-N` holds the directories of three managers and three nodes (`data`), each
 //! namespace's expected export (`NAMESPACE.jsonl`), and the id of a request that ran (`id`). From format 8 on, it also
 //! holds the id of a request that was waiting for consent when all processes were killed (`open`), and from
-//! format 11 on an idempotency key (`key`). From format 12 on, the export has an object with an expiry time. The
+//! format 11 on an idempotency key (`key`). From format 12 on, the export has an object with an expiry time. From
+//! format 16 on, `fates` has the keys of cut-off writes, each named after the outcome that a retry gets. The
 //! managers' Raft group knows its members by address, so the recording's ports must be free. `record.sh` records a new
 //! format.
 
@@ -109,6 +110,14 @@ async fn data_of_format_15_opens_intact_after_a_clean_stop_and_after_a_kill() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; the gate's part `released` runs it"]
+async fn data_of_format_16_opens_intact_after_a_clean_stop_and_after_a_kill() {
+    for name in ["clean", "killed"] {
+        opens_whole(&format!("format-16/{name}.tar.gz")).await;
+    }
+}
+
 /// Checks the namespace `etcd`, given the response to its range deletion.
 async fn check_etcd(deleted: &str) {
     let deleted: serde_json::Value = serde_json::from_str(deleted).unwrap();
@@ -172,9 +181,15 @@ async fn opens_whole(archive: &str) {
         assert_eq!(exported.status, 0, "{archive}: {}", exported.stderr);
         assert_eq!(exported.stdout, expected, "{archive}: {namespace}");
     }
-    if ["format-12/", "format-13/", "format-14/", "format-15/"]
-        .iter()
-        .any(|it| archive.starts_with(it))
+    if [
+        "format-12/",
+        "format-13/",
+        "format-14/",
+        "format-15/",
+        "format-16/",
+    ]
+    .iter()
+    .any(|it| archive.starts_with(it))
     {
         let exported = ask(&endpoints, &["export", "session/"], b"").stdout;
         assert!(exported.contains("expires_at_ms"), "{archive}: {exported}");
@@ -230,6 +245,27 @@ async fn opens_whole(archive: &str) {
         assert_eq!(again.status, 0, "{archive}: {}", again.stderr);
         let answer: serde_json::Value = serde_json::from_str(&again.stdout).unwrap();
         assert_eq!(answer["duplicate"], true, "{archive}: {answer}");
+    }
+    if let Ok(fates) = fs::read_to_string(dir.path().join("fates")) {
+        for fate in fates.lines() {
+            let retry = [
+                "put",
+                fate,
+                "1",
+                "--idempotency-key",
+                fate,
+                "-n",
+                "held",
+                "-o",
+                "json",
+            ];
+            let response: serde_json::Value =
+                serde_json::from_str(&ask(&endpoints, &retry, b"").stdout).unwrap();
+            assert!(
+                response["outcome"] == fate && response["duplicate"] == true,
+                "{archive}: {response}"
+            );
+        }
     }
     if let Ok(open) = fs::read_to_string(dir.path().join("open")) {
         let cancel = ["request", open.trim(), "-n", "rollout", "--cancel"];

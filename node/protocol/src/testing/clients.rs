@@ -67,6 +67,10 @@ impl Clients for KnownClients {
         self.expiry_paused
     }
 
+    fn is_tied_to_position(&self, key: &[u8]) -> bool {
+        key == b"tombstones"
+    }
+
     fn is_distribution(&self, shard: ShardId) -> bool {
         self.distributions.contains(&shard)
     }

@@ -31,7 +31,7 @@ impl World {
             self.settings.delta_records_min = records;
         }
         if let Some(level) = args.number_option("level")? {
-            self.level = FeatureLevel(level);
+            self.level = self.level.min(FeatureLevel(level));
         }
         for node in args.all_nodes()? {
             if self.machines.contains_key(&node) {

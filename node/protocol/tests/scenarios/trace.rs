@@ -531,7 +531,8 @@ pub fn record(record: &EncodedRecord) -> String {
             )
         }
         Body::Conflict(body) if body.is_decision() => format!(
-            "fate of {}: {:?}",
+            "{} fate of {}: {:?}",
+            record.position,
             body.conflict.orphan.position,
             body.fate.unwrap()
         ),

@@ -375,9 +375,10 @@ impl World {
     /// Lets the primary compare a page of objects with the other replicas.
     fn scrub(&mut self, args: &mut Args) -> Parsed<()> {
         let node = args.next_node()?;
-        let after = args
-            .option("after")
-            .map(|key| Bytes::copy_from_slice(key.as_bytes()));
+        let after = args.option("after").map(|key| match key {
+            "outcomes" => Bytes::from_static(&[0xff; 3]),
+            key => Bytes::copy_from_slice(key.as_bytes()),
+        });
         let within_ms = args.number_option("within")?.unwrap_or(1_000);
         let bytes_max = args.number_option("bytes")?.unwrap_or(65_536);
         let primary_wins = args.option("primary-wins").is_some();
@@ -408,7 +409,10 @@ impl World {
         let generation = generation + args.number_option("staged")?.unwrap_or(0);
         let part = match position(&String::from_utf8_lossy(&key)) {
             Ok(record) => Part::Record(generation, record.version),
-            Err(_) => Part::Object(generation, key.clone()),
+            Err(_) => match request_id(&String::from_utf8_lossy(&key)) {
+                Ok(id) => Part::Dedup(generation, id),
+                Err(_) => Part::Object(generation, key.clone()),
+            },
         };
         let flip = |bytes: &mut Vec<u8>| *bytes.last_mut().expect("no object is empty") ^= 1;
         let done = match how {

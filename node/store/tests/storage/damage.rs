@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use understudy_proto::failure::Reason;
 use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, Version};
 use understudy_protocol::features::FeatureLevel;
+use understudy_protocol::lost_outcomes::LOST_OUTCOMES;
 use understudy_protocol::store::{StoreChange, StoreError, Stored};
 use understudy_protocol::testing::{MemoryStore, Part};
 use understudy_store::storage::keys::{self, Family, StoreKey};
@@ -206,8 +207,8 @@ fn corrupt_record_does_not_lose_other_dedup_entries() {
         let database = open(dir.path());
         assert!(database.log_damage(SHARD).is_some());
         let known = database.dedup_after(SHARD, 0, None, usize::MAX).unwrap();
-        let known = known
-            .items
+        assert_eq!(known.items[0].0, LOST_OUTCOMES);
+        let known = known.items[1..]
             .iter()
             .map(|(_, entry)| entry.position.version.0);
         let readable = (2..=11).filter(|version| !versions.contains(version));
@@ -238,7 +239,10 @@ fn a_corrupt_record_in_a_run_hides_no_other_record() {
         }
     }
     let known = database.dedup_after(SHARD, 0, None, usize::MAX).unwrap();
-    assert_eq!(known.items.len(), 9);
+    assert_eq!(
+        (known.items[0].0, known.items[1..].len()),
+        (LOST_OUTCOMES, 9)
+    );
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! Tests a primary that reads corrupt data while it serves. Another replica takes over, no client notices, and the
 //! corrupt replica is rebuilt without a restart.
 
-use crate::damage::{find, overwrite};
+use crate::damage::{find, flip_record, overwrite};
 use crate::polling::{Polling, pause};
-use crate::serving;
+use crate::{asked, serving};
 use std::future::IntoFuture;
 use std::time::Duration;
-use understudy_client::Client;
+use understudy_client::{Client, Error};
 use understudy_devcluster::local_cluster::LocalCluster;
 use understudy_devcluster::local_cluster::ready::wait_healthy;
 use understudy_store::storage::keys::Family;
@@ -58,7 +58,50 @@ async fn make_primary(client: &Client, node: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn failed_primary_is_replaced_and_rebuilt() {
+async fn an_only_copy_with_an_unreadable_record_runs_no_retry_twice() {
+    let (mut cluster, dir, client) = serving::cluster(1, 1, NAMESPACE, 1).await;
+    let objects = client.namespace(NAMESPACE);
+    let pay = |key: &'static str| objects.add(key, "", 1);
+    let id = pay("paid by id").await.unwrap().request_id;
+    pay("paid by key").idempotency_key("17").await.unwrap();
+    cluster.kill("node-1").await.unwrap();
+    serving::restart(&mut cluster, "node-1", LIMIT).await;
+    objects.put("later", "v").await.unwrap();
+    cluster.kill("node-1").await.unwrap();
+    for key in ["paid by id", "paid by key"] {
+        flip_record(&dir.path().join("node-1"), key);
+    }
+    for _ in 0..2 {
+        serving::restart(&mut cluster, "node-1", LIMIT).await;
+        for retry in [
+            pay("paid by id").request_id(id),
+            pay("paid by key").idempotency_key("17"),
+        ] {
+            let refused = retry.await;
+            assert!(matches!(refused, Err(Error::Expired { .. })), "{refused:?}");
+        }
+        let paid = objects.get("paid by id").await.unwrap().unwrap();
+        assert_eq!(paid.counter(""), Some(1));
+        objects.put("new", "v").await.unwrap();
+        cluster.kill("node-1").await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn corruption_that_a_backup_finds_moves_the_primary() {
+    let (cluster, dir, client, broken) = with_a_corrupt_primary().await;
+    let backup = dir.path().join("backup");
+    let args = ["backup", "create", backup.to_str().unwrap(), "--allow-gaps"];
+    let polling = Polling::every_ms(100, LIMIT);
+    while asked::ask(&cluster.endpoints().join(","), &args, b"").status != 0 {
+        pause!(polling, "no backup succeeds");
+    }
+    assert_ne!(primary(&client).await, broken);
+}
+
+/// Also returns the id of the primary's node.
+async fn with_a_corrupt_primary() -> (LocalCluster, tempfile::TempDir, Client, u64) {
     let (mut cluster, dir, client) = with_an_old_object(3).await;
     let nodes = client.cluster().nodes().await.unwrap().nodes;
     let broken = nodes
@@ -71,7 +114,13 @@ async fn failed_primary_is_replaced_and_rebuilt() {
     alter(&mut cluster, &dir, "node-2").await;
     wait_healthy(&client, 3, LIMIT).await.unwrap();
     make_primary(&client, broken).await;
+    (cluster, dir, client, broken)
+}
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn failed_primary_is_replaced_and_rebuilt() {
+    let (mut cluster, _dir, client, broken) = with_a_corrupt_primary().await;
     // The new value depends on the old one, which cannot be read there.
     client.namespace(NAMESPACE).put(KEY, "later").await.unwrap();
     assert_ne!(primary(&client).await, broken);

@@ -169,21 +169,32 @@ fn assert_set_aside(data: &Path, what: &str) {
     assert_eq!(dir.identity().store, store, "{what}: it keeps its new id");
 }
 
+/// Starts on the corrupt store, and asserts that it stays in use with one damaged replica.
+fn assert_only_damaged(data: &Path, shard: ShardId, what: &str) {
+    let ready = start(data).0.unwrap();
+    assert!(!ready.start.replaced, "{what}");
+    assert_eq!(
+        Vec::from_iter(ready.start.damaged.keys()),
+        [&shard],
+        "{what}"
+    );
+}
+
 #[test]
-fn a_log_that_does_not_verify_sets_the_store_aside() {
+fn a_log_that_does_not_verify_marks_only_its_replica() {
     let [shard, other] = SHARDS;
     let record = |version| keys::record(shard, 0, Version(version));
 
     let data = filled();
     overwrite(data.path(), Family::Log, &record(9), b"\x01garbage");
-    assert_set_aside(data.path(), "a record's bytes");
+    assert_only_damaged(data.path(), shard, "a record's bytes");
 
     let data = filled();
     raw(data.path(), |db| {
         db.delete_cf(db.cf_handle("log").unwrap(), record(6))
             .unwrap();
     });
-    assert_set_aside(data.path(), "a gap");
+    assert_only_damaged(data.path(), shard, "a gap");
 
     // A valid record from another history. Only the running checksum reveals it.
     let data = filled();
@@ -194,15 +205,15 @@ fn a_log_that_does_not_verify_sets_the_store_aside() {
     }
     let foreign = history.records[7].bytes.clone();
     overwrite(data.path(), Family::Log, &record(8), &foreign);
-    assert_set_aside(data.path(), "a foreign record");
+    assert_only_damaged(data.path(), shard, "a foreign record");
 
     let data = filled();
     overwrite(data.path(), Family::Meta, &keys::meta(other), b"\xff");
-    assert_set_aside(data.path(), "what a copy knows of itself");
+    assert_only_damaged(data.path(), other, "its metadata");
 }
 
 #[test]
-fn object_that_the_log_cannot_repair_sets_the_store_aside() {
+fn object_that_the_log_cannot_repair_marks_its_replica() {
     let data = tempfile::tempdir().unwrap();
     let dir = DataDir::open(data.path(), Role::Node).unwrap();
     let database = Database::open(data.path(), &options()).unwrap();
@@ -234,7 +245,7 @@ fn object_that_the_log_cannot_repair_sets_the_store_aside() {
         db.delete_cf(db.cf_handle("objects").unwrap(), &key)
             .unwrap();
     });
-    assert_set_aside(data.path(), "a counter");
+    assert_only_damaged(data.path(), shard, "a counter");
 }
 
 #[test]
@@ -496,10 +507,15 @@ async fn node_repairs_its_store_at_startup_or_gets_its_replicas_again() {
     let log = std::fs::read_to_string(&world.cluster.member("node-2").unwrap().log).unwrap();
     assert!(log.contains("repaired at start"), "{log}");
 
-    // The end of a log is damaged.
+    // The end of a log is damaged, so its replica cannot be opened. The node exits when other nodes have all its replicas.
     world.cluster.kill("node-2").await.unwrap();
     let record = find(&data, Family::Log, |_| true);
     overwrite(&data, Family::Log, &record, b"damaged");
+    world.cluster.restart("node-2").unwrap();
+    let polling = Polling::every_ms(100, LIMIT);
+    while world.cluster.take_exited().is_empty() {
+        pause!(polling, "{:#}", world.status("node-2").await);
+    }
     world.restart("node-2").await;
     let status = world.status("node-2").await;
     assert_eq!(status["node"], node, "it is the same node");

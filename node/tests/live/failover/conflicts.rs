@@ -179,6 +179,52 @@ async fn orphans_are_held_or_discarded_by_namespace_policy() {
         values.push(value(space).await);
     }
     assert_eq!(values, ["cut off", "before", "before"]);
+    let reports = [
+        (0, 200, "applied"),
+        (6, 409, "conflict"),
+        (1, 422, "discarded"),
+    ];
+    for (((name, _), write), (status, http_status, outcome)) in
+        policies.iter().zip(&cut_off).zip(reports)
+    {
+        let id = write.request_id.to_string();
+        let ask = |args: &[&str]| {
+            asked::ask(
+                &cluster.endpoints().join(","),
+                &[args, &["-n", name, "-o", "json"]].concat(),
+                b"",
+            )
+        };
+        let retried = ask(&["put", "x", "cut off", "--request-id", &id]);
+        assert_eq!(retried.status, status, "{}", retried.stderr);
+        let url = format!(
+            "{}/v1/{name}/objects/x?request_id={id}",
+            cluster.member(&other).unwrap().endpoint()
+        );
+        let mut curl = std::process::Command::new("curl");
+        curl.args([
+            "-si",
+            "--noproxy",
+            "*",
+            "-XPUT",
+            "--json",
+            r#"{"value": "cut off"}"#,
+            &url,
+        ]);
+        let response = asked::run(&mut curl, b"").stdout;
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {http_status}")),
+            "{response}"
+        );
+        for report in [retried.stdout, ask(&["request", &id]).stdout, response] {
+            assert!(
+                report
+                    .replace(' ', "")
+                    .contains(&format!(r#""outcome":"{outcome}""#)),
+                "{report}"
+            );
+        }
+    }
     let held = run_in(&cluster, "held", &["list"]).document;
     let id = format!("0/{}@{}", cut_off[1].request_id, cut_off[1].pair);
     assert_eq!(held["conflicts"][0]["id"], json!(id), "{held}");

@@ -81,6 +81,44 @@ async fn the_old_managers_end_when_they_come_back() {
     lost.read_back().await;
 }
 
+/// The nodes restart in between, so only their disks know of the recovery.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn old_managers_end_even_if_they_return_before_the_new_one() {
+    let mut lost = Lost::start().await;
+    for manager in ["manager-1", "manager-2", "manager-3"] {
+        lost.cluster.kill(manager).await.unwrap();
+    }
+    let dir = lost.dir("manager-3");
+    let data_dir = format!("--data-dir={}", dir.display());
+    run_json(&[
+        "cluster", "managers", "recover", &data_dir, "--yes", "-o", "json",
+    ])
+    .unwrap();
+    for node in lost.nodes() {
+        lost.cluster.kill(&node).await.unwrap();
+        lost.cluster.restart(&node).unwrap();
+    }
+    for old in ["manager-1", "manager-2"] {
+        lost.cluster.restart(old).unwrap();
+    }
+    let (polling, mut ended) = (Polling::every_ms(50, START_TIMEOUT), Vec::new());
+    while ended.len() < 2 {
+        ended.extend(
+            lost.cluster
+                .take_exited()
+                .iter()
+                .map(|(_, status)| status.code()),
+        );
+        pause!(polling, "only {ended:?} ended");
+    }
+    assert_eq!(ended, [Some(4); 2]);
+    let _new = start_manager(4, &dir, lost.cluster.member("manager-3").unwrap().ports);
+    lost.client = control_client(lost.cluster.endpoints()).await.unwrap();
+    serving::until_healthy(&lost.client, NODES, START_TIMEOUT).await;
+    lost.read_back().await;
+}
+
 /// Nodes that keep running have seen leaders that the directory does not know, and terms that a recovered manager would
 /// reuse.
 #[tokio::test(flavor = "multi_thread")]

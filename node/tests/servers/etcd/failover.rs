@@ -318,7 +318,7 @@ async fn forced_promotion() {
     }
     assert!(refused > 0);
     let taken = command(&public, "conflicts resolve --all --take -n etcd").await;
-    assert!(taken.contains("cannot run at a later revision"), "{taken}");
+    assert!(taken.contains("with --keep"), "{taken}");
     assert!(!taken.contains("were skipped"), "{taken}");
     // An export omits the tombstones, because an import of them would be refused.
     caller

@@ -94,6 +94,8 @@ async fn a_snapshot_replaces_the_namespace_of_a_running_cluster() {
         let file = save(caller, "").await.unwrap();
         let saved = all_keys(caller).await;
         let (_, lost) = put_random(caller, "a", 10, false).await;
+        let native = async || client(addresses).await.namespace("etcd");
+        let lost_position = native().await.get("a").await.unwrap().unwrap().pair;
         assert!(
             command(manager, "backup verify", &file, 0)
                 .await
@@ -138,6 +140,13 @@ async fn a_snapshot_replaces_the_namespace_of_a_running_cluster() {
                 .unwrap();
             assert!(response.compact_revision > BUMP, "{response:?}");
         }
+        let forked = native()
+            .await
+            .get("a")
+            .token(lost_position)
+            .await
+            .unwrap_err();
+        assert_eq!(forked.class(), understudy_client::Class::Forked);
         assert!(put_random(caller, "a", 10, false).await.1 > BUMP);
         assert!(
             caller

@@ -196,11 +196,8 @@ impl Reconciler {
         let (position, policy) = (record.position, policy_in_force(local, context));
         let (starts, end) = (local.epoch_starts(), local.position());
         let diverged_at = branch::divergence_point(&orphan.epoch_starts, position, starts, end);
-        if matches!(record.body, Body::Request(_))
-            && !log.index_later_writes(local, context, diverged_at)?
-        {
-            return Ok(None);
-        }
+        let is_indexing = matches!(record.body, Body::Request(_))
+            && !log.index_later_writes(local, context, diverged_at)?;
         // An object that the orphan saw absent may have expired on its branch. The others are left alone, because the orphan
         // may renew them.
         let absent = record.changes().iter().filter(|it| it.before.is_none());
@@ -223,6 +220,10 @@ impl Reconciler {
             diverged_at,
         };
         let decision = check.decision(&record)?;
+        // A check that needs the unfinished index rejects the orphan, so only an acceptance is final.
+        if is_indexing && matches!(decision, Decision::Conflict(..) | Decision::Discard(..)) {
+            return Ok(None);
+        }
         if let Decision::Present(outcome_at) = decision
             && let Some(equivalent) = check.equivalent_at(&record, outcome_at)?
         {

@@ -12,7 +12,7 @@ use understudy_protocol::tables::*;
 fn accepted(nodes_remember: bool) -> [bool; 4] {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     harness.clock(NOW - 10_000).unwrap();
-    let clients = [NOW - 9_000, NOW - 8_000, NOW - 9_500, NOW + 1];
+    let clients = [NOW - 9_000, NOW - 8_000, NOW - 9_500, NOW + 60_001];
     let clients = clients.map(|ms| ClientId::from_parts(ms, 1));
     let [early, late, stays, _] = clients;
     for client in [early, stays] {

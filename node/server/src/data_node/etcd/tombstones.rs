@@ -36,7 +36,7 @@ pub fn check_native_write(namespace: &str, ops: &[Op]) -> Result<(), Failure> {
         |op: &Op| op.key() == TOMBSTONES && !matches!(op, Op::Get { .. } | Op::Delete { .. });
     if namespace == NAMESPACE && ops.iter().any(changes_tombstones) {
         let why = "only the etcd API may write the state of its range deletions; resolve a conflict of such a deletion with --keep";
-        return Err(Failure::field("ops", why));
+        return Err(Failure::field("ops", why).with("take", "refused"));
     }
     Ok(())
 }

@@ -116,7 +116,7 @@ pub fn merge(
         && outcome.size() + body.outcome.size() <= OUTCOMES_BYTES_MAX
         && objects.len() == body.changes.len()
         && pairs.all(|(first, now)| has_same_changes(first, now))
-        && shortens_no_life(body, &written);
+        && keeps_the_longer_life(body, &written);
     Ok(is_merged.then_some(Merged {
         outcome,
         changes,
@@ -124,9 +124,9 @@ pub fn merge(
     }))
 }
 
-/// Whether each object that remains lives as long as it would on either branch alone. An earlier time would delete the
+/// Whether each object that remains has the later of its expiry times on the two branches. An earlier time would delete the
 /// orphan's write or the later ones.
-fn shortens_no_life(body: &RequestBody, written: &Written) -> bool {
+fn keeps_the_longer_life(body: &RequestBody, written: &Written) -> bool {
     let end = |at_ms: Option<u64>| at_ms.unwrap_or(u64::MAX);
     let changes = body.changes.iter().filter(|change| change.is_write());
     let states = written.before.iter().zip(&written.after);
@@ -135,7 +135,7 @@ fn shortens_no_life(body: &RequestBody, written: &Written) -> bool {
         let needed = here.max(end(change.expiry().1));
         after
             .as_ref()
-            .is_none_or(|it| end(it.expires_at_ms()) >= needed)
+            .is_none_or(|it| end(it.expires_at_ms()) == needed)
     })
 }
 

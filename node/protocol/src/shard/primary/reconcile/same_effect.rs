@@ -6,7 +6,7 @@
 //! An outcome says that a request succeeded, not what it changed: a retry may have found no object. So the orphan's
 //! recorded changes are compared with those in the record behind the dedup entry. That record is not needed if the content
 //! and the results determine the changes. They do not for a computed request, whose fingerprint covers only the function
-//! and its input, nor for an expiry time that is set only if there is none.
+//! and its input, nor for an expiry time that depends on the object.
 //!
 //! If the record was trimmed, was replaced by a full copy or a delta, or was salvaged, equality cannot be shown. The orphan
 //! then becomes a conflict, which loses nothing and runs nothing twice (I8).
@@ -47,14 +47,11 @@ pub fn has_same_effect(
     ) {
         return Ok(has_same_results);
     }
-    let is_conditional = |op: &Op| {
-        matches!(
-            op,
-            Op::Expire {
-                only_if_unset: true,
-                ..
-            }
-        )
+    // An object loses its expiry time with its last component, even if the next operation creates the object again.
+    let is_conditional = |op: &Op| match op {
+        Op::Expire { only_if_unset, .. } => *only_if_unset,
+        Op::RemoveComponent { .. } => orphan.ops.len() > 1,
+        _ => false,
     };
     let results_suffice = match is_computed {
         // The result names the position at which the function ran, so both describe one execution.

@@ -37,7 +37,7 @@ impl Loss {
 impl World {
     pub fn lose_managers(&mut self) {
         self.trace(format_args!("THE MANAGERS ARE LOST"));
-        self.now_ms += self.pick(&[2_000, HOUR_MS]).unwrap();
+        self.now_ms += self.pick(&[30_000, HOUR_MS]).unwrap();
         let answering = self.draw_answers();
         let dir = self.draw_dir(&answering);
         let reported = answering

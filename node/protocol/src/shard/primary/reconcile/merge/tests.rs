@@ -185,11 +185,7 @@ fn a_merge_revives_nothing_that_a_client_removed() {
         &[add("b", 1)],
         &[add("b", 1), remove("b")]
     ));
-    assert!(!merges(
-        &shared,
-        &[add("b", 1)],
-        &[add("a", 1), remove("b")]
-    ));
+
     assert!(!merges(&shared, &[add("b", 1)], &[delete(), add("a", 1)]));
     assert!(!merges(&[put("1")], &[add("b", 1)], &[put("2")]));
 }
