@@ -248,11 +248,11 @@ impl Written {
         ) && self.declined.is_none()
     }
 
-    /// The results of the operations; empty when they did not run.
+    /// The results of the operations; empty unless they are [in effect](Written::applied).
     pub fn results(&self) -> &[OpResult] {
         match &self.outcome {
-            Outcome::Applied(results) => results,
-            Outcome::ConditionFailed { .. } | Outcome::Failed { .. } => &[],
+            Outcome::Applied(results) if !self.conflict => results,
+            _ => &[],
         }
     }
 

@@ -109,7 +109,7 @@ reasons! {
     TooLarge = "TOO_LARGE", InvalidArgument, Stop;
     /// The keys of an atomic request are in more than one shard.
     ///
-    /// - Applied: no
+    /// - Applied: no, or unknown in a restored namespace, whose keys may once have shared a shard
     /// - What to do: Give keys that belong together the same [tag in braces](limits.md#data-model), or send several requests.
     CrossShard = "CROSS_SHARD", InvalidArgument, Stop;
     /// The request id or idempotency key was already used for a request with other content. The error also occurs if
@@ -272,9 +272,10 @@ reasons! {
     /// - What to do: Check the disk and the kernel log. If the shard has a healthy copy, the damaged one is [rebuilt
     ///   automatically](repair.md#a-damaged-store).
     StorageCorrupt = "STORAGE_CORRUPT", Internal, TryElsewhere;
-    /// The shard no longer keeps the outcome of this request, or the client id has expired. In a rare third case, an
-    /// [outcome lookup](cli.md#request) blocked the request id, and the write later returned from a failed primary as a
-    /// [conflict](cli.md#conflicts).
+    /// The shard no longer keeps the outcome of this request, or the client id has expired. In rare cases, a failover cut
+    /// off the write and [its fate is unknown](consistency.md#what-a-retry-reports), a [damaged
+    /// copy](repair.md#an-only-copy-that-is-damaged) may have lost the outcome, or an [outcome lookup](cli.md#request)
+    /// blocked the request id before the write returned from a failed primary as a [conflict](cli.md#conflicts).
     ///
     /// - Applied: unknown
     /// - Metadata: `floor`, if present, is the highest sequence number of this client whose outcome the shard has

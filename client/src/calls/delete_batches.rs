@@ -20,7 +20,8 @@ pub struct DeleteBatches {
     copies: u32,
     /// The shards that remain to be scanned, in reverse order. `None` until the route is loaded.
     shards: Option<Vec<u32>>,
-    scan: Option<Scan>,
+    /// The current shard, and its scan.
+    scan: Option<(u32, Scan)>,
     /// Keys that were scanned but not yet deleted. The last batch is deleted next.
     batches: Vec<Vec<Bytes>>,
 }
@@ -69,7 +70,11 @@ impl DeleteBatches {
             let write = keys
                 .iter()
                 .fold(write, |write, key| write.delete(key.clone()));
-            if let Outcome::Applied(results) = write.await?.outcome {
+            let written = write.await?;
+            if written.discarded() {
+                continue;
+            }
+            if let Outcome::Applied(results) = written.outcome {
                 self.batches.pop();
                 let existed = results.iter().filter(|it| **it == OpResult::Existed(true));
                 return Ok(Some(existed.count() as u64));
@@ -88,6 +93,27 @@ impl DeleteBatches {
         }
     }
 
+    fn scan(&self, shard: u32) -> Scan {
+        let scan = self.namespace.scan().prefix(self.prefix.clone());
+        scan.shard(shard)
+            .keys_only()
+            .page_size(OPS_PER_REQUEST_MAX as u32)
+    }
+
+    /// Deletes the emptied prefix as a whole, so that no write that a failover cut off brings a key back.
+    async fn record_prefix(&self, shard: u32) -> Result<(), Error> {
+        let rest = self.scan(shard).page_size(1).next_page().await?;
+        if rest.is_some_and(|page| !page.objects.is_empty()) {
+            return Ok(());
+        }
+        let write = self.namespace.delete_prefix_in(shard, self.prefix.clone());
+        match write.copies(self.copies).await {
+            // The first releases cannot delete a prefix.
+            Ok(_) | Err(Error::Invalid(_) | Error::Refused(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Reads the next page of keys. Returns false when all shards are scanned.
     async fn scan_page(&mut self) -> Result<bool, Error> {
         if self.shards.is_none() {
@@ -96,18 +122,21 @@ impl DeleteBatches {
             self.shards = Some(shards);
         }
         if self.scan.is_none() {
-            self.scan = self.shards.as_mut().and_then(Vec::pop).map(|shard| {
-                let scan = self.namespace.scan().prefix(self.prefix.clone());
-                scan.shard(shard)
-                    .keys_only()
-                    .page_size(OPS_PER_REQUEST_MAX as u32)
-            });
+            self.scan = self
+                .shards
+                .as_mut()
+                .and_then(Vec::pop)
+                .map(|shard| (shard, self.scan(shard)));
         }
-        let Some(scan) = &mut self.scan else {
+        let Some((shard, scan)) = &mut self.scan else {
             return Ok(false);
         };
         match scan.next_page().await? {
-            None => self.scan = None,
+            None => {
+                let shard = *shard;
+                self.record_prefix(shard).await?;
+                self.scan = None;
+            }
             Some(page) if page.objects.is_empty() => {}
             Some(page) => {
                 let keys = page.objects.into_iter().map(|object| object.key);

@@ -58,8 +58,7 @@ impl Namespace {
             let expected = current.map_or(Expected::Absent, |object| Expected::Pair(object.pair));
             let write = self.compare_and_set(key.clone(), expected, value);
             let written = write.send().await?;
-            // The operator may still apply a write that is in conflict, so another round could change the object twice.
-            if written.applied() || written.conflict {
+            if written.applied() {
                 return Ok(Some(written));
             }
             let pause = self.shared().settings.backoff.after(round, rand::random());

@@ -7,7 +7,7 @@ mod request;
 
 use super::conflicts::{Conflict, ConflictId};
 use crate::check;
-use crate::error::Error;
+use crate::error::{AttemptError, Error};
 use crate::expiry::ttl_ms;
 use crate::idempotency;
 use crate::namespace::Namespace;
@@ -119,7 +119,12 @@ impl Namespace {
         let prefix = prefix.into();
         let mut deleted = 0;
         for shard in self.shards_of_prefix(&prefix).await? {
-            let written = self.delete_prefix_in(shard, prefix.clone()).await?;
+            let written = loop {
+                let written = self.delete_prefix_in(shard, prefix.clone()).await?;
+                if !written.discarded() {
+                    break written;
+                }
+            };
             let in_shard = written.deleted().ok_or_else(|| {
                 let why = format!(
                     "the objects in shard {shard} do not fit into one record; use `delete_prefix_in_batches`"
@@ -166,6 +171,19 @@ impl Namespace {
             None => write.if_absent(current.key.clone()),
         })
     }
+}
+
+/// A caller that does not choose its request ids would repeat a write that is not applied under a new id. The operator may
+/// still apply the first one.
+fn unknown_if_in_conflict(written: Written) -> Result<Written, Error> {
+    if !written.conflict {
+        return Ok(written);
+    }
+    let why = "a failover cut off this write, and it is now a conflict that the operator decides";
+    Err(Error::OutcomeUnknown {
+        request_id: Some(written.request_id),
+        last: AttemptError::Failure(Failure::unknown(Reason::NotAllowed, why)),
+    })
 }
 
 impl Write {
@@ -426,7 +444,7 @@ impl Write {
         self.request_id = idempotency::chosen_id(self.request_id, self.idempotency_key.as_deref())
             .map_err(Error::Invalid)?;
         let Some(id) = self.request_id else {
-            return self.send_attempts().await;
+            return self.send_attempts().await.and_then(unknown_if_in_conflict);
         };
         let session = self.namespace.session();
         let is_first = !id.client.is_keyed() && session.begin_write(id);

@@ -222,3 +222,14 @@ tests:
           - {labels: '{alertname="UnderstudyCertificateEndsSoon"}', value: 1}
           - {labels: '{alertname="UnderstudyCertificateEnds"}', value: 1}
           - {labels: '{alertname="UnderstudyCertificateFiles"}', value: 1}
+
+  - name: a wrong clock
+    interval: 1m
+    input_series:
+      - {series: 'understudy_condition{instance="m1",name="clocks"}', values: 1x30}
+    promql_expr_test:
+      - {eval_time: 10m, exp_samples: [], expr: *firing }
+      - eval_time: 20m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="UnderstudyWrongClock"}', value: 1}

@@ -287,6 +287,16 @@ groups:
           description: "The last lines of its log say why."
           manual: "repair.md: When something is wrong"
 
+      - alert: UnderstudyWrongClock
+        expr: max by (name) (understudy_condition{name="clocks"}) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A server's wall clock differs from the cluster's clock"
+          description: "`understudy cluster status` names the server. Check its time synchronisation."
+          manual: "repair.md: A wrong clock"
+
       - alert: UnderstudyCertificateEndsSoon
         expr: understudy_condition{name="certificate"} == 1
         for: 1h

@@ -4,7 +4,7 @@
 //!
 //! - A request of a session can be, unless the session was registered after the primary began, or its id is dated more than
 //!   a day after the loss. Client libraries continue with a new session.
-//! - A request with an idempotency key can be, until the lost keys would have expired.
+//! - A request with an idempotency key can be, until the lost keys would have expired by the shard's clock.
 //!
 //! # Stored form
 //!
@@ -13,9 +13,8 @@
 
 use crate::dedup::DedupEntry;
 use crate::record::expiry::state_entry;
-use crate::shard::effect::Context;
 use understudy_proto::limits::SESSION_HORIZON_MS;
-use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, ShardId};
+use understudy_proto::{ClientId, LogPosition, RequestId, Sequence};
 
 pub const LOST_OUTCOMES: RequestId = RequestId {
     client: ClientId(0),
@@ -41,13 +40,8 @@ impl LostOutcomes {
         state_entry(self.before, self.before_ms)
     }
 
-    /// Whether the times allow that a request of this client is among the lost ones.
-    pub fn may_include(self, context: &Context<'_>, shard: ShardId, client: ClientId) -> bool {
-        if !client.is_keyed() {
-            return client.unix_ms() <= self.before_ms.saturating_add(SESSION_HORIZON_MS);
-        }
-        let age_ms = context.clients.dedup_retention(shard).age.as_millis();
-        let time = context.lease.cluster_time(context.now);
-        time.is_none_or(|time| !time.has_reached(self.before_ms.saturating_add(age_ms)))
+    /// Whether the session's id is old enough to have been in use before the loss.
+    pub fn may_include_session(self, client: ClientId) -> bool {
+        client.unix_ms() <= self.before_ms.saturating_add(SESSION_HORIZON_MS)
     }
 }

@@ -77,6 +77,30 @@ LINES
     understudy restore backup --only strict --as split --shards 4
 }
 
+# Three writes that a failover cut off: one is taken, one is discarded, and one stays a conflict.
+cut_off() {
+    understudy namespace create held --shards 1 --cut-off hold
+    understudy cluster wait
+    understudy cluster transfer 0 --to node-1 -n held
+    understudy put before 1 --copies 2 -n held
+    local primary others fate
+    primary=$(<data/node-1/LOCK)
+    others=("$(<data/node-2/LOCK)" "$(<data/node-3/LOCK)")
+    kill -STOP "${others[@]}"
+    for fate in applied discarded conflict; do
+        understudy put $fate 1 --idempotency-key $fate -n held
+        echo $fate >>fates
+    done
+    kill -STOP "$primary"
+    kill -KILL "${others[@]}"
+    wait_for 'applied' put after 1 -n held
+    kill -CONT "$primary"
+    wait_for '"conflict"' conflicts list -n held -o json
+    understudy conflicts resolve --all --take --prefix applied -n held
+    understudy conflicts resolve --all --keep --prefix discarded -n held
+    understudy cluster wait
+}
+
 etcd() { # PATH BODY
     curl --fail --silent --show-error "http://127.0.0.1:42030/v3/$1" --data-binary @- <<<"$2"
 }
@@ -125,12 +149,13 @@ pack() { # NAME SIGNAL
     end "$2"
     local waits=()
     [[ ! -e open ]] || waits=(open)
-    tar -czf "$to/$1.tar.gz" data id key deleted.json "${waits[@]}" ./*.jsonl
+    tar -czf "$to/$1.tar.gz" data id key fates deleted.json "${waits[@]}" ./*.jsonl
 }
 
 start
 fill
 fill_etcd
+cut_off
 subscribe
 pack clean -TERM
 start

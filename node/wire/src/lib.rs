@@ -27,8 +27,8 @@ pub use ids::{
     conflict_id, log_position, request_id, subscriber_id, to_client_id, to_conflict_id,
     to_log_position, to_request_id, to_store_id,
 };
-pub use objects::{current_outcome, 
-    check_key, check_prefix, common_shard, execute_response, key_of, object, object_or_absent,
-    outcome, read_response, to_call, to_conflict_ref, to_content, to_resolution,
+pub use objects::{
+    check_key, check_prefix, common_shard, current_outcome, execute_response, key_of, object,
+    object_or_absent, outcome, read_response, to_call, to_conflict_ref, to_content, to_resolution,
 };
 pub use unix_time::check_unix_ms;

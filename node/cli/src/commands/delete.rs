@@ -6,7 +6,7 @@ use super::client::{ClientFlags, Context};
 use super::consent::ConsentFlags;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Progress, Rows, note};
-use super::write::{ConditionFlags, WriteFlags, describe, failed, send};
+use super::write::{ConditionFlags, WriteFlags, cut_off, describe, failed, send};
 use bytes::Bytes;
 use serde_json::json;
 use understudy_client::Error;
@@ -85,12 +85,13 @@ async fn delete_all(
     let mut deleted = 0;
     for shard in shards {
         let write = flags.apply(namespace.delete_prefix_in(shard, prefix.clone()));
-        let mut error = match write.await.map(|written| written.deleted()) {
-            Ok(Some(more)) => {
+        let mut error = match write.await.map(|it| (it.deleted(), cut_off(&it))) {
+            Ok((_, Some((exit, why)))) => CommandError::new(exit, what, why, ""),
+            Ok((Some(more), _)) => {
                 deleted += more;
                 continue;
             }
-            Ok(None) => {
+            Ok((None, _)) => {
                 let why = format!("the objects in shard {shard} do not fit into one record");
                 CommandError::new(Exit::Failed, what, why, USE_BATCHES)
             }

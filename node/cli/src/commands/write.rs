@@ -215,14 +215,19 @@ pub fn print_outcome(output: Output, written: &Written) -> CommandResult {
 pub const IN_CONFLICT: &str =
     "a failover cut off this write, and it is now a conflict: see `understudy conflicts list`";
 
-pub fn exit_of(written: &Written) -> Exit {
-    if written.conflict {
-        note!("{IN_CONFLICT}");
-        return Exit::Unknown;
+/// Returns the exit status and the explanation, if a failover cut off the write and it is not in effect.
+pub fn cut_off(written: &Written) -> Option<(Exit, &'static str)> {
+    let discarded = "a failover cut off this write, and it was discarded; it has no effect";
+    match written.conflict {
+        true => Some((Exit::Unknown, IN_CONFLICT)),
+        false => written.discarded().then_some((Exit::Failed, discarded)),
     }
-    if written.discarded() {
-        note!("a failover cut off this write, and it was discarded; it has no effect");
-        return Exit::Failed;
+}
+
+pub fn exit_of(written: &Written) -> Exit {
+    if let Some((exit, why)) = cut_off(written) {
+        note!("{why}");
+        return exit;
     }
     if let Some(declined) = &written.declined {
         report_declined(declined);

@@ -170,12 +170,12 @@ impl Replica {
         context: &Context<'_>,
         id: RequestId,
     ) -> Result<bool, StoreError> {
-        let lost = self.local.lost_outcomes(context)?;
-        if lost.is_some_and(|it| it.may_include(context, self.local.shard(), id.client)) {
-            return Ok(true);
-        }
         if id.client.is_keyed() {
-            return Ok(false);
+            return super::primary::has_lost_keys(&self.local, context);
+        }
+        let lost = self.local.lost_outcomes(context)?;
+        if lost.is_some_and(|it| it.may_include_session(id.client)) {
+            return Ok(true);
         }
         let state = self.local.dedup(context, client_state_id(id.client))?;
         let below_floor =

@@ -10,10 +10,13 @@ use oracle::Act::{self, *};
 use oracle::Model;
 use understudy_protocol::dedup::Fate;
 use understudy_protocol::policy::ConflictPolicy::{self, *};
+use understudy_protocol::time::Duration;
 
 const SHARED: u64 = 1;
 const CUT_OFF: u64 = 2;
 const LATER: u64 = 4;
+/// A request with an idempotency key.
+const KEYED: u64 = 16;
 
 const POLICIES: [ConflictPolicy; 4] = [ReapplyIfUnchanged, Merge, HoldForAPerson, Discard];
 const STATES: [&[Act]; 6] = [
@@ -209,4 +212,31 @@ fn a_replaced_primary_treats_its_tail_as_cut_off_before_the_undo() {
     assert_eq!(view(&pair), (false, Some(orphan)));
     pair.reconcile();
     assert_eq!(view(&pair), (true, None));
+}
+
+#[test]
+fn a_renewal_of_an_object_that_is_gone_cannot_be_taken() {
+    for acts in [[Persist], [Expire(900)]] {
+        let mut pair = Failover::after(HoldForAPerson, &[Put, Expire(500)]);
+        let orphan = send(&mut pair.old, CUT_OFF, &acts).unwrap().pair;
+        pair.new.wall_ms = 600;
+        pair.reconcile();
+        assert!(pair.resolve(CUT_OFF, orphan, &acts).is_err());
+    }
+}
+
+#[test]
+fn an_idempotency_key_expires_only_after_its_conflict() {
+    let mut pair = Failover::after(HoldForAPerson, &[Get]);
+    pair.new.clients.dedup_retention.age = Duration::from_millis(1_000);
+    let orphan = send(&mut pair.old, KEYED, &[Add]).unwrap().pair;
+    pair.reconcile();
+    pair.close_cut_and_wait();
+    assert_eq!(
+        send(&mut pair.new, KEYED, &[Add]).unwrap().fate,
+        Fate::InConflict
+    );
+    pair.resolve(KEYED, orphan, &[]).unwrap();
+    pair.close_cut_and_wait();
+    assert!(!send(&mut pair.new, KEYED, &[Add]).unwrap().duplicate);
 }

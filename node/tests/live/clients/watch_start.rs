@@ -39,7 +39,6 @@ async fn next(watch: &mut Streaming<WatchResponse>) -> Kind {
 async fn a_watch_misses_no_write_that_begins_after_its_headers() {
     let (cluster, _dir) = real::cluster(1, 2, &[]).await;
     let client = serving::client(&cluster, TIMEOUT).await;
-    serving::until_healthy(&client, 2, TIMEOUT).await;
     serving::create(&client, 2, "shop", serving::policy(SHARDS, 1)).await;
     let shop = client.namespace("shop");
     for number in 0..30 {

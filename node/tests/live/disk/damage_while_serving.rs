@@ -62,8 +62,9 @@ async fn an_only_copy_with_an_unreadable_record_runs_no_retry_twice() {
     let (mut cluster, dir, client) = serving::cluster(1, 1, NAMESPACE, 1).await;
     let objects = client.namespace(NAMESPACE);
     let pay = |key: &'static str| objects.add(key, "", 1);
-    let id = pay("paid by id").await.unwrap().request_id;
     pay("paid by key").idempotency_key("17").await.unwrap();
+    let id = pay("paid by id").await.unwrap().request_id;
+
     cluster.kill("node-1").await.unwrap();
     serving::restart(&mut cluster, "node-1", LIMIT).await;
     objects.put("later", "v").await.unwrap();
@@ -84,6 +85,16 @@ async fn an_only_copy_with_an_unreadable_record_runs_no_retry_twice() {
         assert_eq!(paid.counter(""), Some(1));
         objects.put("new", "v").await.unwrap();
         cluster.kill("node-1").await.unwrap();
+    }
+    let alter = ["namespace", "alter", NAMESPACE, "--dedup-age-ms", "1000"];
+    assert_eq!(
+        asked::ask(&cluster.endpoints().join(","), &alter, b"").status,
+        0
+    );
+    serving::restart(&mut cluster, "node-1", LIMIT).await;
+    let polling = Polling::every_ms(100, LIMIT);
+    while let Err(error) = pay("next").idempotency_key("18").await {
+        pause!(polling, "the lost key never expires: {error}");
     }
 }
 

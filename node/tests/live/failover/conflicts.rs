@@ -11,8 +11,9 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use understudy_client::Client;
 use understudy_devcluster::local_cluster::{LocalCluster, MemberRole, http_get};
-use understudy_proto::v1::NamespacePolicy;
 use understudy_proto::v1::namespace_policy::CutOff;
+use understudy_proto::v1::request_log_client::RequestLogClient;
+use understudy_proto::v1::{ListOrphansRequest, NamespacePolicy};
 
 const NODES: u16 = 2;
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -197,6 +198,13 @@ async fn orphans_are_held_or_discarded_by_namespace_policy() {
         };
         let retried = ask(&["put", "x", "cut off", "--request-id", &id]);
         assert_eq!(retried.status, status, "{}", retried.stderr);
+        let import = ["import", "--request-id", &id, "-n", name];
+        let imported = asked::ask(
+            &cluster.endpoints().join(","),
+            &import,
+            br#"{"key": "x", "value": "cut off"}"#,
+        );
+        assert_eq!(imported.status, status, "{}", imported.stderr);
         let url = format!(
             "{}/v1/{name}/objects/x?request_id={id}",
             cluster.member(&other).unwrap().endpoint()
@@ -234,6 +242,62 @@ async fn orphans_are_held_or_discarded_by_namespace_policy() {
         assert_eq!(none["conflicts"], json!([]));
     }
     assert_eq!(cluster.stop().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_deletion_in_batches_counts_against_a_cut_off_write() {
+    let (mut cluster, _dir) = real::cluster(1, NODES, &[]).await;
+    let client = with_namespaces(&cluster, &[("orders", CutOff::Unspecified)]).await;
+    let orders = client.namespace("orders");
+    let (primary, other) = kill_secondary(&mut cluster, &client).await;
+    orders.put("cart/1", "cut off").await.unwrap();
+    cluster.kill(&primary).await.unwrap();
+    serving::restart(&mut cluster, &other, TIMEOUT).await;
+    assert_eq!(orders.delete_prefix_in_batches("cart/").all().await, Ok(0));
+    serving::restart(&mut cluster, &primary, TIMEOUT).await;
+    until_conflicts(&cluster, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_replaced_primary_lists_its_writes_before_it_hears_from_the_new_one() {
+    let (mut cluster, _dir) = real::cluster(1, NODES, &[]).await;
+    let client = with_namespaces(&cluster, &[("orders", CutOff::Unspecified)]).await;
+    let orders = client.namespace("orders");
+    let (primary, other) = kill_secondary(&mut cluster, &client).await;
+    let id = orders.put("x", "cut off").await.unwrap().request_id;
+    cluster.kill(&primary).await.unwrap();
+    serving::restart(&mut cluster, &other, TIMEOUT).await;
+    orders.put("y", "here").await.unwrap();
+
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let flag = format!("--advertise-internal={}", silent.local_addr().unwrap());
+    cluster.add_flag(&primary, flag).unwrap();
+    serving::restart(&mut cluster, &primary, TIMEOUT).await;
+    let mut log = RequestLogClient::connect(cluster.member(&primary).unwrap().endpoint())
+        .await
+        .unwrap();
+    let request = ListOrphansRequest {
+        namespace: "orders".into(),
+        local_only: true,
+        ..Default::default()
+    };
+    let polling = Polling::every_ms(100, TIMEOUT);
+    let orphan = loop {
+        match log
+            .list_orphans(request.clone())
+            .await
+            .unwrap()
+            .into_inner()
+            .orphans
+            .pop()
+        {
+            Some(orphan) => break orphan.record.unwrap(),
+            None => pause!(polling, "no orphan is listed"),
+        }
+    };
+    assert_eq!(orphan.request_id, Some(understudy_wire::request_id(id)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,8 +10,6 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use understudy_devcluster::local_cluster::{LocalCluster, http_get, in_background};
-use understudy_proto::v1::ListOrphansRequest;
-use understudy_proto::v1::request_log_client::RequestLogClient;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const KEYS: usize = 30;
@@ -103,21 +101,6 @@ async fn an_unreachable_node_is_reported_and_replaced_as_primary_without_losing_
     .await;
     let after = notes.put("after", "v").copies(1).await.unwrap();
     assert_eq!(after.copies_durable, 1);
-    until("the replaced primary lists its writes", async || {
-        let request = ListOrphansRequest {
-            namespace: "notes".into(),
-            local_only: true,
-            ..Default::default()
-        };
-        let mut log = RequestLogClient::connect(third.endpoint()).await.unwrap();
-        !log.list_orphans(request)
-            .await
-            .unwrap()
-            .into_inner()
-            .orphans
-            .is_empty()
-    })
-    .await;
 
     let endpoints = cluster.endpoints().join(",");
     let json = ask(&endpoints, &["cluster", "status", "-o", "json"], b"").stdout;

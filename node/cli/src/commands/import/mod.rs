@@ -110,6 +110,13 @@ async fn send(namespace: Namespace, window: Arc<SendWindow>, job: Job) -> Result
         .send(bytes as u64, write.send())
         .await
         .map_err(|error| line_error(&what, &error))?;
+    if let Some((exit, why)) = super::write::cut_off(&written) {
+        let error = CommandError::new(exit, what, why, "");
+        return Err(LineError {
+            error,
+            stops: false,
+        });
+    }
     match written.outcome {
         Outcome::Applied(_) => Ok(written.duplicate),
         Outcome::ConditionFailed { .. } | Outcome::Failed { .. } => {

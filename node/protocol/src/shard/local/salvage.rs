@@ -15,6 +15,7 @@
 
 use super::copy::LocalCopy;
 use crate::dedup::DedupEntry;
+use crate::lost_outcomes::LOST_OUTCOMES;
 use crate::object::{Component, LastWrite, Object, Value};
 use crate::outcome::Outcome;
 use crate::record::change::{Change, ComponentChange, ObjectChange};
@@ -191,6 +192,7 @@ impl LocalCopy {
         for (id, entry) in page.items {
             // Sequence number 0 stores client or shard state, not a request.
             if id.sequence.0 == 0
+                || id == LOST_OUTCOMES
                 || entry.position <= after
                 || !self.may_be_acked(entry.position)
                 || self.saved_record(context, entry.position)?.is_some()

@@ -15,7 +15,7 @@
 //! is logged. Rejected writes and reads leave no entry, and are not counted.
 
 use super::client_sequences::ClientSequences;
-use super::key_expiry::KeyExpiry;
+use super::key_expiry::{KeyExpiry, has_lost_keys};
 use crate::dedup::DedupEntry;
 use crate::lost_outcomes::LostOutcomes;
 use crate::policy::{CompactionRule, DedupRetention};
@@ -75,6 +75,7 @@ pub struct DedupExpiry {
     shard: Option<ShardState>,
     /// The cached mark of lost outcomes.
     lost: Option<Option<LostOutcomes>>,
+    have_lost_keys_expired: bool,
     /// The revision of the tables when this primary began.
     began_at: Revision,
     retention: DedupRetention,
@@ -131,6 +132,7 @@ impl DedupExpiry {
             keys: KeyExpiry::default(),
             shard: None,
             lost: None,
+            have_lost_keys_expired: false,
             began_at,
             retention,
             compacted: None,
@@ -230,10 +232,16 @@ impl DedupExpiry {
             Some(lost) => lost,
             None => *self.lost.insert(local.lost_outcomes(context)?),
         };
-        Ok(
-            lost.is_some_and(|it| it.may_include(context, local.shard(), client))
-                && !context.clients.is_registered_after(client, self.began_at),
-        )
+        let Some(lost) = lost else {
+            return Ok(false);
+        };
+        if client.is_keyed() {
+            self.have_lost_keys_expired =
+                self.have_lost_keys_expired || !has_lost_keys(local, context)?;
+            return Ok(!self.have_lost_keys_expired);
+        }
+        Ok(lost.may_include_session(client)
+            && !context.clients.is_registered_after(client, self.began_at))
     }
 
     fn shard_state(

@@ -18,6 +18,7 @@
 //! records. So marks are replicated, undone, copied and backed up together with the entries that they date.
 
 use super::dedup_expiry::{SWEEPS_PER_AGE, expirable_upto, shard_entry};
+use crate::dedup::Fate;
 use crate::record::expiry::{
     ClientExpiry, ClientState, ExpiryBody, client_state_id, time_mark_client, time_mark_version,
 };
@@ -205,7 +206,12 @@ impl KeyExpiry {
             if !id.client.is_keyed() {
                 continue;
             }
-            if entry.position.version > upto {
+            // The operator may still apply a write that is in conflict, so its retry must not run.
+            if entry.position.version > upto
+                || !local
+                    .fate(context, id, &entry)
+                    .is_ok_and(|it| it != Fate::InConflict)
+            {
                 sweep.counted += 1;
             } else if entry.position > expirable || local.is_dedup_in_flight(id) {
                 // The entry is after a cut of an earlier epoch, or the stored one is outdated. A later sweep decides.
@@ -230,12 +236,21 @@ impl KeyExpiry {
     }
 }
 
-/// Whether the store has the entry of at least one key.
+/// Whether the replica has lost entries that would not have expired yet.
+pub fn has_lost_keys(local: &LocalCopy, context: &Context<'_>) -> Result<bool, StoreError> {
+    let Some(lost) = local.lost_outcomes(context)? else {
+        return Ok(false);
+    };
+    let age = context.clients.dedup_retention(local.shard()).age;
+    Ok(ShardClock::load(local, context)?.old_upto(context.now, age) < lost.before.version)
+}
+
+/// Whether any key has yet to expire.
 fn has_keys(local: &LocalCopy, context: &Context<'_>) -> Result<bool, StoreError> {
     let after = Some(client_state_id(ClientId::FIRST_KEYED));
     let (shard, generation) = (local.shard(), local.generation());
     let page = context.stored.dedup_after(shard, generation, after, 1)?;
-    Ok(page.items.iter().any(|(id, _)| id.client.is_keyed()))
+    Ok(page.items.iter().any(|(id, _)| id.client.is_keyed()) || has_lost_keys(local, context)?)
 }
 
 impl ShardClock {

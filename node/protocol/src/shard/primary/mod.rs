@@ -74,6 +74,7 @@ use delta::Deltas;
 use distribution::Distribution;
 use hand_over::HandingOver;
 use joining::Joining;
+pub use key_expiry::has_lost_keys;
 pub use lag::Lag;
 use lease::Witnesses;
 use log::Log;

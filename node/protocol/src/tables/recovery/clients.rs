@@ -15,7 +15,7 @@ use crate::tables::clock::ClockLead;
 use crate::tables::sessions::{Session, SessionState};
 use crate::tables::state::Tables;
 use std::collections::BTreeMap;
-use understudy_proto::ids::ClientId;
+use understudy_proto::ids::{ClientId, Revision};
 use understudy_proto::limits::CLIENT_ID_FUTURE_MS;
 
 impl Tables {
@@ -29,7 +29,8 @@ impl Tables {
                     true => SessionState::Open,
                     false => SessionState::Closed,
                 },
-                revision: cached.revision,
+                // The session must not pass for a new one (`crate::lost_outcomes`).
+                revision: Revision::ZERO,
                 registered_ms: clock,
                 active_ms: clock,
                 owner: owners.remove(client),

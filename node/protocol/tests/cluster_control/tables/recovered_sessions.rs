@@ -12,7 +12,13 @@ use understudy_protocol::tables::*;
 fn accepted(nodes_remember: bool) -> [bool; 4] {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     harness.clock(NOW - 10_000).unwrap();
-    let clients = [NOW - 9_000, NOW - 8_000, NOW - 9_500, NOW + 60_001];
+    // If all sessions end, so do those whose ids were dated up to a minute ahead.
+    let new_ms = if nodes_remember {
+        NOW + 1
+    } else {
+        NOW + 60_001
+    };
+    let clients = [NOW - 9_000, NOW - 8_000, NOW - 9_500, new_ms];
     let clients = clients.map(|ms| ClientId::from_parts(ms, 1));
     let [early, late, stays, _] = clients;
     for client in [early, stays] {

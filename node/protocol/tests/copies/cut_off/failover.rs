@@ -24,7 +24,10 @@ pub struct Failover {
 
 fn id(number: u64) -> RequestId {
     RequestId {
-        client: ClientId(number.into()),
+        client: match number {
+            super::KEYED => ClientId::FIRST_KEYED,
+            _ => ClientId(number.into()),
+        },
         sequence: Sequence(1),
     }
 }
@@ -130,6 +133,13 @@ impl Failover {
         self.tell_old_primary();
         self.settle();
         assert_eq!(self.old.copies.get(SHARD).unwrap().report().orphans, 0);
+    }
+
+    pub fn close_cut_and_wait(&mut self) {
+        for it in [&mut self.old, &mut self.new] {
+            it.assign(assignment(3, 2, process(2, 1), &[process(1, 1).copy()]));
+        }
+        (0..20).for_each(|_| self.settle());
     }
 
     fn settle(&mut self) {

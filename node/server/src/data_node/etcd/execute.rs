@@ -110,6 +110,16 @@ impl EtcdServer {
             };
             let may_defer = can_defer && command.reads() != Reads::Deferred;
             let failure = match self.objects.execute_for(&caller.identity, req).await {
+                Ok(answer)
+                    if answer.conflict
+                        || answer.outcome.as_ref().is_some_and(|it| it.discarded) =>
+                {
+                    let why = "a forced promotion cut off this call, and it was not applied again";
+                    return Err(CommandError::Failed(Failure::unknown(
+                        Reason::DeadlinePassed,
+                        why,
+                    )));
+                }
                 // The logged outcome says that the record would be too large. No attempt under this id can run any more.
                 Ok(answer)
                     if may_defer && answer.outcome.as_ref().and_then(answer_of).is_none() =>

@@ -81,6 +81,17 @@ pub fn prepare_take(
             "a large deletion or a compaction of the etcd API cannot run at a later revision",
         );
     }
+    for change in orphan
+        .changes
+        .iter()
+        .filter(|it| it.is_write() && it.visible_components().is_empty())
+    {
+        if change.expiry().0 != change.expiry().1 && local.newest(context, &change.key)?.is_none() {
+            return refuse(
+                "nothing was written, because the cut-off write changes the expiry time of an object that is gone",
+            );
+        }
+    }
     let times = orphan
         .changes
         .iter()
