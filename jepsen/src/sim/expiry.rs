@@ -1,7 +1,9 @@
 //! The situation in which objects expire, counters are merged, and wall clocks are wrong.
 
+use super::faults::{Fault, FaultKind};
 use super::network::Endpoint;
 use crate::dice::SeededRng;
+use std::ops::Range;
 use understudy_protocol::policy::ConflictPolicy;
 
 const SMALL_ERRORS_MS: [i64; 4] = [-2_000, -300, 300, 2_000];
@@ -13,6 +15,10 @@ pub struct Expiry {
     pub ttl_max_ms: u64,
     /// Each machine's errors are in the order in which they begin.
     wall_errors: Vec<WallError>,
+    /// A period in which all machines follow a wrong time server, and its error.
+    shared_error: Option<(Range<u64>, i64)>,
+    /// Whether most clients only log in, set a time to live, and log out. Each such write depends on the one before.
+    pub has_logins: bool,
     /// The time from which all wall clocks are right.
     right_from_us: u64,
 }
@@ -32,7 +38,7 @@ impl Expiry {
         matches!(seed % 23, 1 | 3 | 4 | 8 | 9 | 10)
     }
 
-    /// In a third of the worlds all wall clocks are right, and in another third only those of the managers are.
+    /// In a third of the worlds no wall clock has its own error, and in another third only those of the nodes have.
     pub fn draw(rng: &mut SeededRng, nodes: usize, managers: usize, until_us: u64) -> Expiry {
         let ttl_max_ms = *rng.pick(&[200, 1_000, 4_000]);
         let (nodes, managers) = *rng.pick(&[(0, 0), (nodes, 0), (nodes, managers)]);
@@ -54,11 +60,44 @@ impl Expiry {
                 from_us = rng.between(from_us, until_us);
             }
         }
+        let shared_error = rng.permille(400).then(|| {
+            let from_us = rng.below(2) * rng.below(until_us);
+            (
+                from_us..rng.between(from_us, until_us),
+                *rng.pick(&[LARGE_ERROR_MS, -LARGE_ERROR_MS]),
+            )
+        });
         Expiry {
             ttl_max_ms,
+            shared_error,
+            has_logins: rng.permille(500),
             wall_errors,
             right_from_us: until_us,
         }
+    }
+
+    /// Returns faults that cut off logins, early enough for the clients to see the writes return. The two shards belong to
+    /// different namespaces.
+    pub fn faults(&self, shards: u32) -> impl Iterator<Item = Fault> {
+        let cut_off = |(at_us, shard)| {
+            [
+                Fault {
+                    at_us,
+                    lasts_us: 400_000,
+                    what: FaultKind::PrimaryAlone { shard },
+                },
+                Fault {
+                    at_us: at_us + 300_000,
+                    lasts_us: 700_000,
+                    what: FaultKind::CrashPrimary { shard, seen: true },
+                },
+            ]
+        };
+        let times = [(100_000, 0), (1_800_000, shards - 1)];
+        times
+            .into_iter()
+            .filter(|_| self.has_logins)
+            .flat_map(cut_off)
     }
 
     /// Gives two of three namespaces the policy that merges orphans.
@@ -73,6 +112,10 @@ impl Expiry {
         let has_begun = |it: &&WallError| it.machine == machine && it.from_us <= now_us;
         let current = self.wall_errors.iter().rfind(has_begun);
         let current = current.filter(|_| now_us < self.right_from_us);
-        current.map_or(0, |it| it.ahead_ms)
+        let shared = self
+            .shared_error
+            .as_ref()
+            .filter(|(period, _)| period.contains(&now_us));
+        current.map_or(0, |it| it.ahead_ms) + shared.map_or(0, |(_, ahead_ms)| *ahead_ms)
     }
 }

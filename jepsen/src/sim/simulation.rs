@@ -134,6 +134,10 @@ impl Simulation {
             }
             Distribution::new(seed, shard, nodes)
         });
+        if let Some(expiry) = env.world.expiry.as_ref().filter(|_| plan.faults.len() > 1) {
+            plan.faults.extend(expiry.faults(shards));
+            plan.faults.sort_by_key(|fault| fault.at_us);
+        }
         if env.world.recreations > 0 {
             setup.push(cluster.recreated_namespace());
             for number in 0..env.world.recreations {

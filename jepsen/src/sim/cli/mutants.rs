@@ -64,13 +64,14 @@ impl Mutants {
 /// longer catches its mutant, the normal search runs.
 const CAUGHT_BY: &[(Mutant, u64)] = &[
     (Mutant::LeaselessBeaconResets, 186),
-    (Mutant::JudgeMembersByOwnCommit, 181),
-    (Mutant::TrimWhatJoiningCopyLacks, 296),
+    (Mutant::JudgeMembersByOwnCommit, 657),
+    (Mutant::TrimWhatJoiningCopyLacks, 37),
     (Mutant::ForgetWhatWasAsked, 431),
     (Mutant::PlaceOnLostStores, 68),
     (Mutant::AnswerIsProgress, 69),
-    (Mutant::BelieveOldTables, 59),
-    (Mutant::RelayDeltaFromAnyPosition, 83),
+    (Mutant::BelieveOldTables, 87),
+    (Mutant::RelayDeltaFromAnyPosition, 190),
+    (Mutant::OutcomeProvesEffect, 717),
 ];
 
 /// Runs seeds with a mutant in a child process. Returns its exit status and the failure that it printed.

@@ -119,6 +119,9 @@ impl Client {
         if world.fresh_readers && number >= READERS_FROM {
             workload.read_fresh();
         }
+        if number > 0 && world.expiry.as_ref().is_some_and(|it| it.has_logins) {
+            workload.login_steps = Some(0);
+        }
         workload.ttl_max_ms = world.expiry.as_ref().map(|expiry| expiry.ttl_max_ms);
         let mut rng = SeededRng::new(seed, Purpose::Clients, 500 + number as u64);
         Client {
@@ -200,8 +203,14 @@ impl Client {
         if !planned && self.rng.permille(END_PERMILLE) {
             self.end_session(env);
         }
-        let late = !planned && self.rng.permille(LATE_PERMILLE);
-        let chosen = match late.then(|| self.late_duplicate()).flatten() {
+        // A client that logs in retries its conflict before the shard drops the outcome.
+        let is_conflict = |id| env.conflicts.iter().any(|it| it.reference.request == id);
+        let conflict = self
+            .workload
+            .login_steps
+            .and_then(|_| self.past.iter().position(|(_, it, _)| is_conflict(it.id)));
+        let late = !planned && (self.rng.permille(LATE_PERMILLE) || conflict.is_some());
+        let chosen = match late.then(|| self.late_duplicate(conflict)).flatten() {
             Some(late) => Some((Step::Again, late)),
             None if planned => None,
             None => self.resolve_conflict(env),
@@ -415,7 +424,8 @@ impl Client {
     /// Keeps an update so that it can be resent late.
     fn remember(&mut self, past: (ShardId, Request, Vec<String>)) {
         self.past.push_back(past);
-        if self.past.len() > PAST_MAX {
+        // A client that logs in keeps its updates until those that were cut off have returned.
+        if self.past.len() > PAST_MAX && self.workload.login_steps.is_none() {
             self.past.pop_front();
         }
     }

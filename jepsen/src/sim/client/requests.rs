@@ -39,10 +39,16 @@ impl ClusterLayout {
 }
 
 impl Client {
-    /// Picks an old request to resend, as if the network delivered it late.
-    pub(super) fn late_duplicate(&mut self) -> Option<(ShardId, PreparedStep)> {
+    /// Picks an old request to resend, as if the network delivered it late. A chosen one is resent only once.
+    pub(super) fn late_duplicate(
+        &mut self,
+        chosen: Option<usize>,
+    ) -> Option<(ShardId, PreparedStep)> {
         let index = self.rng.index(self.past.len().max(1));
-        let (shard, request, keys) = self.past.get(index).cloned()?;
+        let (shard, request, keys) = match chosen {
+            Some(chosen) => self.past.remove(chosen)?,
+            None => self.past.get(index).cloned()?,
+        };
         let prepared = PreparedStep::Write {
             request,
             copies: 0,

@@ -73,7 +73,7 @@ struct Manager {
     /// The leader that this manager last learned of.
     known_leader: Option<usize>,
     /// The endpoints that wait for the results of commands.
-    callers: BTreeMap<RequestId, Endpoint>,
+    callers: BTreeMap<RequestId, (Endpoint, RequestId)>,
 }
 
 impl Manager {
@@ -306,7 +306,12 @@ impl Managers {
             env.send(Endpoint::Manager(manager), from, Packet::NotLeading { id });
             return;
         }
-        member.callers.insert(id, from);
+        // Like a real manager, this one gives a node's command an id that the tables accept.
+        let (sent_id, mut id) = (id, id);
+        if matches!(from, Endpoint::Node(_)) {
+            id.client = member.tables.id_of_server(id.client);
+        }
+        member.callers.insert(id, (from, sent_id));
         if member.proposals.iter().all(|proposal| proposal.id != id) {
             self.propose(manager, Some(id), command, env);
         }

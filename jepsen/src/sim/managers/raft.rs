@@ -190,7 +190,7 @@ impl Managers {
         member.leading = None;
         member.known_leader = None;
         member.proposals.clear();
-        for (id, endpoint) in std::mem::take(&mut member.callers) {
+        for (endpoint, id) in std::mem::take(&mut member.callers).into_values() {
             env.send(
                 Endpoint::Manager(number),
                 endpoint,
@@ -246,7 +246,7 @@ impl Managers {
     ) {
         self.sequence += 1;
         let own = RequestId {
-            client: self.client,
+            client: self.members[leader].tables.id_of_server(self.client),
             sequence: Sequence(self.sequence),
         };
         let id = id.unwrap_or(own);
@@ -297,8 +297,8 @@ impl Managers {
                 .tables_check
                 .apply(&mut member.tables, at, envelope, env);
             changed |= !applied.changes.is_empty();
-            if let Some(endpoint) = member.callers.remove(&envelope.id) {
-                let (id, answer) = (envelope.id, applied.answer);
+            if let Some((endpoint, id)) = member.callers.remove(&envelope.id) {
+                let answer = applied.answer;
                 env.send(
                     Endpoint::Manager(number),
                     endpoint,

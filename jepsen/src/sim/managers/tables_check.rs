@@ -60,7 +60,9 @@ impl TablesCheck {
         {
             env.invariants.on_declared_lost(*copy);
         }
-        if tables.may_use(Feature::StrictTables) {
+        // Tables whose clock is hours ahead cannot tell that an evicted id was dated in the future.
+        let is_clock_right = tables.clock_ms() < wall_ms(env.now_us()) + 3_600_000;
+        if tables.may_use(Feature::StrictTables) && is_clock_right {
             env.check(check_new_client(envelope, &applied, env.now_us()));
         }
         for (shard, revision) in stale {

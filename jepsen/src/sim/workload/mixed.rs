@@ -31,6 +31,8 @@ pub struct MixedWorkload {
     last_key: Option<String>,
     /// The longest time to live, if the workload uses any.
     pub ttl_max_ms: Option<u64>,
+    /// The number of updates so far, if the client only logs in and out.
+    pub login_steps: Option<u64>,
 }
 
 impl MixedWorkload {
@@ -68,6 +70,7 @@ impl MixedWorkload {
             last_writes: BTreeMap::new(),
             last_key: None,
             ttl_max_ms: None,
+            login_steps: None,
         }
     }
 
@@ -100,6 +103,10 @@ impl MixedWorkload {
     }
 
     fn update(&mut self, operations: u64) -> Step {
+        if let Some(step) = self.login_steps {
+            self.login_steps = Some(step + 1);
+            return self.login_update(step);
+        }
         let tag = self.rng.pick(&self.tags).clone();
         if let Some(ttl_max_ms) = self.ttl_max_ms.filter(|_| self.rng.permille(550)) {
             return self.expiring_update(&tag, ttl_max_ms);
@@ -119,6 +126,34 @@ impl MixedWorkload {
             operations,
             conditions,
             copies,
+        }
+    }
+
+    /// Returns the next of the three updates of a login. The first login stays, so that any jump of the time would end it.
+    fn login_update(&mut self, step: u64) -> Step {
+        const TTL_MS: u64 = 1_800_000;
+        let (login, tag) = (
+            step / 3,
+            &self.tags[self.client as usize % 2 * (self.tags.len() - 1)],
+        );
+        let key = format!("login/{}/{login}{{{tag}}}", self.client);
+        self.last_key = Some(key.clone());
+        let operation = match step % 3 {
+            0 => Operation::Put {
+                key,
+                value: self.value(),
+            },
+            2 if login > 0 => Operation::Delete { key },
+            _ => Operation::Expire {
+                key,
+                ttl_ms: TTL_MS,
+                only_if_unset: false,
+            },
+        };
+        Step::Update {
+            operations: vec![operation],
+            conditions: Vec::new(),
+            copies: 0,
         }
     }
 

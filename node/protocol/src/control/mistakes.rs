@@ -53,7 +53,7 @@ pub fn clock_reading(time: Option<ClusterTime>, tables_ms: u64) -> Option<Cluste
 }
 
 /// Returns the time from which a new leader continues.
-// in clock.rs: let carried = `self.time_of_nodes(reached_ms, ctx.now); walls; ctx.now`;
+// in clock.rs: let carried = `self.time_of_nodes(reached_ms, ctx.now); walls, ctx.now`;
 pub(super) fn carried_time(
     carried: Option<TimeBounds>,
     walls: Option<ClusterTime>,

@@ -92,13 +92,21 @@ fn all_hooks(sources: &BTreeMap<PathBuf, String>, src: &Path) -> Result<Vec<Hook
                 let hook = parse(dir, quote);
                 pending
                     .push(hook.ok_or(format!("{}: malformed quotation: {line}", path.display()))?);
-            } else if let Some(rest) = line.strip_prefix("pub fn ") {
+            } else if line.starts_with("pub")
+                && let Some((_, rest)) = line.split_once(" fn ")
+            {
                 let name = rest.split(['(', '<']).next().unwrap_or_default();
                 for hook in &mut pending {
                     hook.function = format!("{module}::{name}");
                 }
                 hooks.append(&mut pending);
             }
+        }
+        if !pending.is_empty() {
+            return Err(format!(
+                "{}: a quotation has no public function",
+                path.display()
+            ));
         }
     }
     Ok(hooks)
