@@ -1,6 +1,6 @@
 //! Deletes a prefix of any size, with one request for each page of a scan.
 //!
-//! Each batch is atomic, the whole deletion is not. A key that is created behind the scan's position stays, so the deletion ends even
+//! Each batch is atomic, the whole deletion is not. A key that is created behind the scan's position may stay, so the deletion ends even
 //! while other clients write.
 
 use super::scan::Scan;
@@ -62,8 +62,8 @@ impl DeleteBatches {
         loop {
             let Some(keys) = self.batches.last_mut() else {
                 match self.scan_page().await? {
-                    true => continue,
-                    false => return Ok(None),
+                    Some(0) => continue,
+                    deleted => return Ok(deleted),
                 }
             };
             let write = self.namespace.transaction().copies(self.copies);
@@ -100,22 +100,27 @@ impl DeleteBatches {
             .page_size(OPS_PER_REQUEST_MAX as u32)
     }
 
-    /// Deletes the emptied prefix as a whole, so that no write that a failover cut off brings a key back.
-    async fn record_prefix(&self, shard: u32) -> Result<(), Error> {
+    /// Deletes the emptied prefix as a whole, so that no write that a failover cut off brings a key back. Returns the number of
+    /// objects that were created just before.
+    async fn record_prefix(&self, shard: u32) -> Result<u64, Error> {
         let rest = self.scan(shard).page_size(1).next_page().await?;
         if rest.is_some_and(|page| !page.objects.is_empty()) {
-            return Ok(());
+            return Ok(0);
         }
-        let write = self.namespace.delete_prefix_in(shard, self.prefix.clone());
-        match write.copies(self.copies).await {
-            // The first releases cannot delete a prefix.
-            Ok(_) | Err(Error::Invalid(_) | Error::Refused(_)) => Ok(()),
-            Err(error) => Err(error),
+        loop {
+            let write = self.namespace.delete_prefix_in(shard, self.prefix.clone());
+            match write.copies(self.copies).await {
+                Ok(written) if written.discarded() => {}
+                Ok(written) => return Ok(written.deleted().unwrap_or(0)),
+                // The first releases cannot delete a prefix, and a reader may run a deletion that finds nothing.
+                Err(Error::Invalid(_) | Error::Refused(_)) => return Ok(0),
+                Err(error) => return Err(error),
+            }
         }
     }
 
-    /// Reads the next page of keys. Returns false when all shards are scanned.
-    async fn scan_page(&mut self) -> Result<bool, Error> {
+    /// Reads the next page of keys. Returns the number of objects deleted at the end of a shard, or `None` after the last shard.
+    async fn scan_page(&mut self) -> Result<Option<u64>, Error> {
         if self.shards.is_none() {
             let mut shards = self.namespace.shards_of_prefix(&self.prefix).await?;
             shards.reverse();
@@ -129,13 +134,14 @@ impl DeleteBatches {
                 .map(|shard| (shard, self.scan(shard)));
         }
         let Some((shard, scan)) = &mut self.scan else {
-            return Ok(false);
+            return Ok(None);
         };
         match scan.next_page().await? {
             None => {
                 let shard = *shard;
-                self.record_prefix(shard).await?;
+                let deleted = self.record_prefix(shard).await?;
                 self.scan = None;
+                return Ok(Some(deleted));
             }
             Some(page) if page.objects.is_empty() => {}
             Some(page) => {
@@ -143,6 +149,6 @@ impl DeleteBatches {
                 self.batches.push(keys.collect());
             }
         }
-        Ok(true)
+        Ok(Some(0))
     }
 }

@@ -210,7 +210,9 @@ async fn show(context: &Context, id: ConflictId) -> CommandResult {
             "`understudy conflicts resolve {id} --keep --shown {state} {namespace}` keeps what is here, and discards the write"
         );
         if conflict.cut_off_ops().is_some() {
-            note!("with --take instead of --keep, the write is applied");
+            note!(
+                "with --take instead of --keep, the write is applied unless its object has expired"
+            );
         }
         return Ok(Exit::Done);
     }

@@ -240,3 +240,17 @@ fn an_idempotency_key_expires_only_after_its_conflict() {
     pair.close_cut_and_wait();
     assert!(!send(&mut pair.new, KEYED, &[Add]).unwrap().duplicate);
 }
+
+#[test]
+fn a_write_is_taken_into_a_renewed_object_but_not_into_a_new_one() {
+    for (later_ms, is_taken) in [(100, true), (600, false)] {
+        let mut pair = Failover::after(HoldForAPerson, &[Set("a"), Expire(500)]);
+        let orphan = send(&mut pair.old, CUT_OFF, &[Add]).unwrap().pair;
+        pair.new.wall_ms = later_ms;
+        send(&mut pair.new, LATER, &[Add, Expire(900)]).unwrap();
+        pair.new.wall_ms = 600;
+        pair.reconcile();
+        assert_eq!(pair.resolve(CUT_OFF, orphan, &[Add]).is_ok(), is_taken);
+        assert_eq!(pair.state().expires, Some(900));
+    }
+}

@@ -95,11 +95,24 @@ pub fn prepare_take(
     let times = orphan
         .changes
         .iter()
+        .filter(|it| it.is_write())
         .filter_map(|it| Some((&it.key, it.expiry().1?)));
     let times: BTreeMap<_, _> = times.collect();
+    let now = deletion_time(local, context);
+    let has_passed = |at_ms: u64| now.is_some_and(|now| now.has_reached(at_ms));
+    let expired = "nothing was written, because an object of the cut-off write has expired";
     let removal = request.ops.pop();
     for (key, at_ms) in &times {
-        if local.newest(context, key)?.is_none() {
+        let current = local.newest(context, key)?;
+        // As in a merge, only an older component shows that the object was renewed, and not created again.
+        let is_renewed = current
+            .iter()
+            .flat_map(|it| &it.components)
+            .any(|it| it.pair < conflict.orphan.position);
+        if has_passed(*at_ms) && !is_renewed {
+            return refuse(expired);
+        }
+        if current.is_none() {
             request.ops.push(Op::Expire {
                 key: (*key).clone(),
                 after_ms: 0,
@@ -109,7 +122,6 @@ pub fn prepare_take(
         }
     }
     request.ops.extend(removal);
-    let now = deletion_time(local, context);
     for op in &mut request.ops {
         if let Op::Expire {
             key,
@@ -119,10 +131,8 @@ pub fn prepare_take(
         } = op
             && let Some(recorded_ms) = times.get(&*key)
         {
-            if now.is_some_and(|now| now.has_reached(*recorded_ms)) {
-                return refuse(
-                    "nothing was written, because an object of the cut-off write has expired",
-                );
+            if has_passed(*recorded_ms) {
+                return refuse(expired);
             }
             (*after_ms, *at_ms) = (0, *recorded_ms);
         }
