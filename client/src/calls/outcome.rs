@@ -45,7 +45,8 @@ pub struct Explained {
     pub reasons: Vec<String>,
     /// The pending update, if the request is waiting for the consent of subscribers.
     pub open: Option<v1::OpenUpdate>,
-    conflict_shards: Vec<u32>,
+    /// The shards in which the write is a conflict that waits for a decision.
+    pub conflict_shards: Vec<u32>,
 }
 
 impl Explained {

@@ -35,6 +35,12 @@ impl ConvergenceTimeout {
         }
     }
 
+    /// From then on, packets arrive in order, as on a real connection. Each reordered record restarts its stream, so a
+    /// long log that is sent one record at a time would otherwise need minutes.
+    pub fn is_half_over(&self, now_us: u64) -> bool {
+        now_us - self.began_us >= CONVERGE_US / 2
+    }
+
     /// Returns whether the limit has passed. Must be called repeatedly while the cluster has not converged, because it
     /// takes the samples.
     pub fn poll_expired(&mut self, simulation: &Simulation) -> bool {

@@ -82,7 +82,8 @@ impl Simulation {
             .all_shards()
             .find_map(|shard| match tables.shard(shard) {
                 None => Some(format!("shard {shard} does not exist")),
-                Some(row) if tables.is_changing_mode(row) => {
+                // A change of mode needs intact secondaries.
+                Some(row) if tables.is_changing_mode(row) && !self.are_all_damaged(row, shard) => {
                     Some(format!("shard {shard} has not changed its mode"))
                 }
                 Some(row) => self
@@ -137,21 +138,19 @@ impl Simulation {
     /// Reports a corrupt replica that has not been rebuilt. If all replicas are corrupt, none is discarded, so none is
     /// reported.
     fn damaged_copy(&self, shard: ShardId, row: &ShardRow) -> Option<String> {
-        let is_damaged = |host: &Host| {
-            let process = host.process.as_ref();
-            process.is_some_and(|process| process.is_damaged(shard))
-        };
-        let mut complete = row.complete_copies();
-        let has_intact = complete.any(|copy| {
-            let host = self.env.hosts.get(&copy.node);
-            host.is_some_and(|host| !is_damaged(&self.hosts[*host]))
-        });
-        let damaged = self.hosts.iter().find(|host| is_damaged(host));
-        let host = damaged.filter(|_| has_intact)?;
+        let damaged = self.hosts.iter().find(|host| is_damaged(host, shard));
+        let host = damaged.filter(|_| !self.are_all_damaged(row, shard))?;
         Some(format!(
             "{} has a damaged copy of s{shard}",
             host.endpoint()
         ))
+    }
+
+    fn are_all_damaged(&self, row: &ShardRow, shard: ShardId) -> bool {
+        row.complete_copies().all(|copy| {
+            let host = self.env.hosts.get(&copy.node);
+            host.is_none_or(|host| is_damaged(&self.hosts[*host], shard))
+        })
     }
 
     /// Reports an unassigned replica that has not been deleted.
@@ -229,4 +228,9 @@ impl Simulation {
             }));
         }
     }
+}
+
+fn is_damaged(host: &Host, shard: ShardId) -> bool {
+    let process = host.process.as_ref();
+    process.is_some_and(|process| process.is_damaged(shard))
 }

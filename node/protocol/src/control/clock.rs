@@ -140,7 +140,11 @@ impl Leader {
             return;
         }
         let walls = self.majority_of_wall_clocks(ctx, wall_ms);
-        if self.clock.bounds.is_none() && self.has_heard_clocks(ctx) {
+        // A leader that was replaced during a pause has only old heartbeats.
+        if self.clock.bounds.is_none()
+            && self.may_grant(ctx.now, ctx.tables, ctx.settings)
+            && self.has_heard_clocks(ctx)
+        {
             self.find_time(ctx, walls);
         }
         let Some(time) = self.clock.time(ctx.now) else {

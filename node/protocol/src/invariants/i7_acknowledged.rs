@@ -176,9 +176,9 @@ impl<'a> AcknowledgedOutcome<'a> {
         shard: ShardId,
         branches: &Branches,
     ) -> bool {
-        let entry = copy.any_entry(self.id);
+        let mut entries = copy.all_entries(self.id);
         copy.marks_lost(position, shard, branches)
-            || entry.is_some_and(|entry| self.is_in(entry, shard, branches))
+            || entries.any(|entry| self.is_in(entry, shard, branches))
     }
 
     /// Returns whether a log with this dedup entry has the outcome, either applied or as a conflict.

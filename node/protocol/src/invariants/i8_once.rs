@@ -129,7 +129,7 @@ pub(super) fn takes_effect_once(
             Err(violation(copy, shard, what))
         }
         (_, None) if id.client.is_keyed() => Ok(()),
-        (_, None) => match shadow.expired.get(&id) {
+        (_, None) => match shadow.expired_entries(id).next() {
             None => Ok(()),
             Some(first) => {
                 let (first, second) = (first.position, record.position);

@@ -28,8 +28,8 @@ pub struct CopyShadow {
     pub(super) undo_log: Vec<Vec<(Bytes, Option<Object>)>>,
     pub(super) objects: BTreeMap<Bytes, Object>,
     pub(super) dedup: BTreeMap<RequestId, DedupEntry>,
-    /// The dedup entries that expiry records removed.
-    pub(super) expired: BTreeMap<RequestId, DedupEntry>,
+    /// The dedup entries that expiry records removed, oldest first. A late orphan gives a forgotten id a new entry.
+    pub(super) expired: BTreeMap<RequestId, Vec<DedupEntry>>,
     pub(super) orphans: BTreeSet<LogPosition>,
     /// The time at which the log last grew.
     pub(super) advanced_us: u64,
@@ -200,7 +200,7 @@ impl CopyShadow {
     pub(super) fn push(&mut self, record: &Record) {
         self.put_dedup(record.dedup_after());
         for (id, entry) in expired_by(record) {
-            self.expired.insert(id, entry.clone());
+            self.expired.entry(id).or_default().push(entry.clone());
         }
         self.path.push(record.position);
         if !self.is_in_sync() {
@@ -219,7 +219,19 @@ impl CopyShadow {
 
     /// Returns the log's dedup entry for `id`, even if it has expired.
     pub(super) fn any_entry(&self, id: RequestId) -> Option<&DedupEntry> {
-        self.dedup.get(&id).or_else(|| self.expired.get(&id))
+        self.all_entries(id).next()
+    }
+
+    /// Returns the log's dedup entry for `id` and its expired ones, newest first.
+    pub(super) fn all_entries(&self, id: RequestId) -> impl Iterator<Item = &DedupEntry> {
+        self.dedup
+            .get(&id)
+            .into_iter()
+            .chain(self.expired_entries(id))
+    }
+
+    pub(super) fn expired_entries(&self, id: RequestId) -> impl Iterator<Item = &DedupEntry> {
+        self.expired.get(&id).into_iter().flatten().rev()
     }
 
     /// Returns whether the log marks the record at `position` as lost.
@@ -231,8 +243,12 @@ impl CopyShadow {
     ) -> bool {
         let ids =
             id_of_unreadable(position)..id_of_unreadable(LogPosition::new(u64::MAX, u64::MAX));
-        let entries = self.dedup.range(ids.clone()).chain(self.expired.range(ids));
-        let logged = entries.filter_map(|(_, entry)| branches.get(shard, entry.position));
+        let expired = self
+            .expired
+            .range(ids.clone())
+            .flat_map(|(_, entries)| entries);
+        let entries = self.dedup.range(ids).map(|(_, entry)| entry).chain(expired);
+        let logged = entries.filter_map(|entry| branches.get(shard, entry.position));
         let mut lost = logged.filter_map(|logged| logged.record.lost_after());
         lost.any(|before| before < position)
     }
@@ -326,7 +342,7 @@ impl CopyShadow {
             touched.ids.extend(entries.iter().map(|(id, _)| *id));
             self.put_dedup(entries);
             for (id, _) in expired_by(&known.record) {
-                self.expired.remove(&id);
+                self.expired.get_mut(&id).and_then(Vec::pop);
             }
         }
         touched.undone.push(position);
