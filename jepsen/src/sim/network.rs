@@ -65,8 +65,6 @@ pub struct Network {
     noises: Vec<Noise>,
     delay_min_us: u64,
     delay_max_us: u64,
-    /// Whether all packets get the same base delay, so that they arrive in order.
-    pub is_ordered: bool,
 }
 
 impl Network {
@@ -83,7 +81,6 @@ impl Network {
             noises: Vec::new(),
             delay_min_us,
             delay_max_us,
-            is_ordered: false,
         }
     }
 
@@ -97,11 +94,6 @@ impl Network {
         // The number of draws is constant, so that a partition does not shift later draws.
         let (loss, repeat) = (self.rng.below(1_000), self.rng.below(1_000));
         let first = self.rng.between(self.delay_min_us, self.delay_max_us);
-        let first = if self.is_ordered {
-            self.delay_max_us
-        } else {
-            first
-        };
         let extra_delays = self.slow.get(&(from, to));
         let first = first + extra_delays.map_or(0, |extra_delays| extra_delays.iter().sum());
         let (extra, second) = (self.rng.next_u64(), self.rng.next_u64());

@@ -395,9 +395,7 @@ impl Simulation {
             self.revoke_lost_stores();
             self.declare_lost_primaries_stopped();
             self.promote_waiting_shards();
-            self.env.network.is_ordered = timeout.is_half_over(self.env.now_us());
             self.run_until(self.env.now_us() + POLL_US);
-            self.env.network.is_ordered = false;
             let previous = std::mem::replace(&mut pending, self.pending_reason());
             if let Some(what) = pending.as_ref().filter(|_| pending != previous) {
                 self.env.note(format_args!("MISSING {what}"));

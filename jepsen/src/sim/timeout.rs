@@ -1,7 +1,7 @@
 //! The time limit for a cluster to converge after its last fault.
 //!
 //! With chunks of two entries and a disk that needs 200 ms for each, one full copy takes minutes. So the limit is
-//! doubled if a full copy began early and is still making progress. A full copy that restarts or stalls earns no extra
+//! doubled if a full copy began in the first half and is still making progress. A full copy that restarts or stalls earns no extra
 //! time.
 
 use super::simulation::Simulation;
@@ -12,11 +12,11 @@ use understudy_protocol::store::CopyProgress;
 /// The time within which the cluster must converge after the last fault. It covers lease expiry, elections, retries and
 /// full copies.
 pub(super) const CONVERGE_US: u64 = 60_000_000;
-/// Full copies are sampled this long after the start and this long before the limit.
+/// Full copies are sampled at half of the limit, and this long before the limit.
 const MARGIN_US: u64 = 5_000_000;
 
 /// The progress of each running full copy, by host, shard and starting position.
-type FullCopies = BTreeMap<(usize, ShardId, LogPosition), CopyProgress>;
+type FullCopies = BTreeMap<(usize, ShardId, LogPosition), (CopyProgress, Option<LogPosition>)>;
 
 pub(super) struct ConvergenceTimeout {
     pub began_us: u64,
@@ -35,12 +35,6 @@ impl ConvergenceTimeout {
         }
     }
 
-    /// From then on, packets arrive in order, as on a real connection. Each reordered record restarts its stream, so a
-    /// long log that is sent one record at a time would otherwise need minutes.
-    pub fn is_half_over(&self, now_us: u64) -> bool {
-        now_us - self.began_us >= CONVERGE_US / 2
-    }
-
     /// Returns whether the limit has passed. Must be called repeatedly while the cluster has not converged, because it
     /// takes the samples.
     pub fn poll_expired(&mut self, simulation: &Simulation) -> bool {
@@ -48,7 +42,7 @@ impl ConvergenceTimeout {
         if self.doubled {
             return passed_us >= 2 * CONVERGE_US;
         }
-        if passed_us < MARGIN_US {
+        if passed_us < CONVERGE_US / 2 {
             return false;
         }
         let early = self.early.get_or_insert_with(|| full_copies(simulation));
@@ -72,10 +66,14 @@ fn full_copies(simulation: &Simulation) -> FullCopies {
         // The store is cloned, because opening a shard resets its batch numbers.
         let mut store = host.disk.store.clone();
         for shard in store.shards().unwrap_or_default() {
-            let staging = store.open_shard(shard).ok().and_then(|it| it.meta.staging);
-            if let Some(staging) = staging {
+            if let Ok(saved) = store.open_shard(shard)
+                && let Some(staging) = saved.meta.staging
+            {
                 let copy = (host.number, shard, staging.contents.base);
-                copies.insert(copy, staging.progress);
+                copies.insert(
+                    copy,
+                    (staging.progress, saved.staged_last.map(|it| it.position)),
+                );
             }
         }
     }
