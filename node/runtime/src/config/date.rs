@@ -8,10 +8,18 @@ pub fn parse_time(text: &str) -> Result<Option<OffsetDateTime>, String> {
     if text.is_empty() {
         return Ok(None);
     }
-    let timestamp = match text.contains(['T', 't', ' ']) {
+    let mut timestamp = match text.contains(['T', 't', ' ']) {
         true => text.to_string(),
         false => format!("{text}T00:00:00Z"),
     };
+    // ISO 8601 also has the offsets `+0100`, which `date +%z` prints, and `+01`.
+    match timestamp.as_bytes() {
+        [.., b'+' | b'-', _, _, b'0'..=b'9', b'0'..=b'9'] => {
+            timestamp.insert(timestamp.len() - 2, ':')
+        }
+        [.., b'+' | b'-', _, _] => timestamp.push_str(":00"),
+        _ => {}
+    }
     let parsed = OffsetDateTime::parse(&timestamp, &Rfc3339);
     parsed
         .map(Some)
@@ -31,6 +39,14 @@ mod tests {
         assert_eq!(parse_time(""), Ok(None));
         for wrong in ["tomorrow", "2027-13-01", "2027-01-31T18:00", "31.1.2027"] {
             assert!(parse_time(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn offsets_need_no_colon() {
+        let expected = parse_time("2027-01-31T18:00:00Z").unwrap();
+        for time in ["18:00:00+0000", "16:30:00-0130", "20:00:00+02"] {
+            assert_eq!(parse_time(&format!("2027-01-31T{time}")), Ok(expected));
         }
     }
 }
