@@ -59,7 +59,7 @@ fn check(
     preconditions: &[v1::Precondition],
     count_max: usize,
 ) -> Result<usize, Failure> {
-    let count = ops.len() + preconditions.len();
+    let count = ops.len().max(preconditions.len());
     at_most("ops", count, count_max)?;
     let mut bytes = 0;
     for each in ops {

@@ -154,10 +154,9 @@ reasons! {
     /// - What to do: Ask an admin for the grant or certificate that the message names.
     PermissionDenied = "PERMISSION_DENIED", PermissionDenied, Stop;
     /// The cluster's current state does not allow the request, for example because a feature needs an upgrade that is
-    /// not finished. In a gRPC stream, the error can also mean that a write has run, but its response is too large to
-    /// send.
+    /// not finished.
     ///
-    /// - Applied: no, or unknown if the response was too large
+    /// - Applied: no
     /// - Metadata: `revision` is the current revision, if a conditional change of the cluster's metadata expected
     ///   another one.
     /// - What to do: Remove the cause that the message names. If the response was too large, read the objects instead

@@ -12,6 +12,7 @@ pub mod failure;
 pub mod ids;
 pub mod large_file;
 pub mod limits;
+pub mod member_name;
 #[cfg(feature = "grpc")]
 pub mod no_answer;
 pub mod scope;

@@ -22,7 +22,7 @@ pub const COMPONENTS_PER_OBJECT_MAX: usize = 1_024;
 /// Total size of the keys, component names and values in the operations of one write request.
 /// If exceeded: The request is refused with `TOO_LARGE`.
 pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Operations plus conditions in one write request.
+/// Operations, and likewise conditions, in one write request.
 /// If exceeded: The request is refused with `TOO_LARGE`.
 pub const OPS_PER_REQUEST_MAX: usize = 1_000;
 /// Keys in one read request.
@@ -47,7 +47,7 @@ pub const COMPUTED_CONTENT_BYTES_MAX: usize = 5 * 1024 * 1024;
 /// Size of the response to an etcd request that writes, below feature level 15.
 /// If exceeded: The request is refused with `TOO_LARGE`.
 pub const COMPUTED_ANSWER_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Operations plus conditions in a request that resolves a [conflict](consistency.md#deciding-a-conflict).
+/// Operations, and likewise conditions, in a request that resolves a [conflict](consistency.md#deciding-a-conflict).
 /// If exceeded: The request is refused with `TOO_LARGE`.
 pub const RESOLUTION_OPS_MAX: usize = 21_000;
 /// Total size of a conflict and of the objects named by the request that resolves it.
@@ -85,7 +85,7 @@ pub const ORPHANS_PAGE_BYTES_MAX: usize = 1024 * 1024;
 pub const BINDINGS_PAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Size of a gRPC message from a client, or of one response in a stream of requests.
 /// If exceeded: A larger message from a client gets the gRPC status `OUT_OF_RANGE`. If a response is too large, a read
-/// gets `TOO_LARGE`, and a write gets `NOT_ALLOWED` although it has run.
+/// of several keys gets `TOO_LARGE`. The response to a write, or to a read of one key, is always sent.
 pub const PUBLIC_MESSAGE_BYTES_MAX: usize = 5 * 1024 * 1024;
 /// Size of a gRPC message between servers, which also limits the objects returned by one read outside a stream.
 /// If exceeded: The read is refused with `TOO_LARGE`.
@@ -203,8 +203,8 @@ pub const TABLE_CHANGES_MAX: usize = 16_384;
 /// Total size of the metadata changes that a manager keeps for watchers.
 /// If exceeded: A watcher that needs older changes gets `COMPACTED`.
 pub const TABLE_CHANGES_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Size of one metadata change. This limits a [backup](backup.md) to about 5,000 namespaces.
-/// If exceeded: The change or the backup is refused with `TOO_LARGE`.
+/// Size of one metadata change.
+/// If exceeded: The change is refused with `TOO_LARGE`.
 pub const COMMAND_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Sites whose writes are counted separately to place a [primary near its writers](manager.md#near-its-writers).
 /// If exceeded: Writes from further sites count only towards the total.

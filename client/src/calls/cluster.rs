@@ -139,8 +139,22 @@ impl Cluster {
 
     pub async fn namespaces(&self) -> Result<v1::ListNamespacesResponse, Error> {
         let stale = self.stale;
-        let request = v1::ListNamespacesRequest { stale };
+        let request = v1::ListNamespacesRequest {
+            stale,
+            name: String::new(),
+        };
         rpc!(self, Idempotent::Read, list_namespaces, request).await
+    }
+
+    /// Returns one namespace, if it exists. The admin right on that namespace is enough.
+    pub async fn find_namespace(&self, name: &str) -> Result<Option<v1::NamespaceInfo>, Error> {
+        let request = v1::ListNamespacesRequest {
+            stale: self.stale,
+            name: name.to_string(),
+        };
+        let listed: v1::ListNamespacesResponse =
+            rpc!(self, Idempotent::Read, list_namespaces, request).await?;
+        Ok(listed.namespaces.into_iter().find(|it| it.name == name))
     }
 
     /// Creates a namespace. With `if_not_exists`, an existing namespace with the same name and policy is not an error.

@@ -10,7 +10,7 @@ use crate::expiry::ObjectWithExpiry;
 use crate::namespace::Namespace;
 use crate::object::{Object, pair, wire_pair};
 use crate::routing::any_server;
-use crate::transport::stubs::large_objects;
+use crate::transport::stubs::objects;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use std::collections::BTreeMap;
@@ -170,7 +170,7 @@ impl Scan {
             let mut request = request.clone();
             let left = deadline.saturating_duration_since(tokio::time::Instant::now());
             request.deadline_ms = (left.min(timeout).as_millis() as u32).max(1);
-            async move { large_objects(channel).scan(request).await }
+            async move { objects(channel).scan(request).await }
         })
         .await?;
         if self.request.reverse && !answer.reversed {

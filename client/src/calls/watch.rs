@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::object::{pair, request_id, wire_pair};
 use crate::routing::long_stream::{LongStream, Next};
-use crate::transport::stubs::large_objects;
+use crate::transport::stubs::objects;
 use bytes::Bytes;
 use futures::{Stream, stream};
 use std::collections::{BTreeMap, VecDeque};
@@ -168,7 +168,7 @@ impl Watch {
         };
         let send = move |channel| {
             let request = request.clone();
-            async move { large_objects(channel).watch(request).await }
+            async move { objects(channel).watch(request).await }
         };
         let call = call.min_timeout(OPEN_TIMEOUT_MIN);
         self.stream.open(&shared, call, send).await?;

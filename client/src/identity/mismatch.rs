@@ -63,9 +63,11 @@ fn differ<T: PartialEq>(expected: Option<T>, actual: Option<T>) -> bool {
 }
 
 fn describe(id: ServerId) -> String {
-    match (id.member, id.cluster) {
+    // The form of the header, such as `manager-1`, could be another member's name.
+    let member = id.member.map(|it| it.to_string().replace('-', " id "));
+    match (member, id.cluster) {
         (Some(member), Some(cluster)) => format!("{member} of cluster {cluster}"),
-        (Some(member), None) => member.to_string(),
+        (Some(member), None) => member,
         (None, Some(cluster)) => format!("cluster {cluster}"),
         (None, None) => "any server".to_string(),
     }

@@ -106,11 +106,13 @@ impl OpenStream {
 }
 
 fn report(status: &Status, tag: u64) -> Report {
-    let in_use = status.values.as_ref();
+    let in_use = status
+        .installed
+        .or(status.values.as_ref().map(|values| values.version()));
     Report {
         tag,
         has: Some(wire_pair(status.newest)),
-        shows: in_use.map(|values| wire_pair(values.version())),
+        shows: in_use.map(wire_pair),
         rejected: status.refusal().cloned().unwrap_or_default(),
         leaves: false,
     }

@@ -32,6 +32,10 @@ pub struct Status {
     pub error: Option<Error>,
     /// Whether that error is a refusal that another server would repeat.
     pub is_refused: bool,
+    /// The version whose installation the application has confirmed. `None` if the application does not confirm versions.
+    pub installed: Option<LogPosition>,
+    /// The reason why the application could not install the newest accepted state.
+    pub install_error: Option<String>,
 }
 
 impl Status {
@@ -41,6 +45,7 @@ impl Status {
         self.rejected
             .as_ref()
             .or(hindered)
+            .or(self.install_error.as_ref())
             .or(self.download_error.as_ref())
     }
 

@@ -377,12 +377,24 @@ fn staleness(message: &SubscribeResponse) -> Option<Duration> {
     }
 }
 
-type ReportedState = (LogPosition, u64, Option<String>, Vec<Vote>);
+type ReportedState = (
+    LogPosition,
+    u64,
+    Option<LogPosition>,
+    Option<String>,
+    Vec<Vote>,
+);
 
 /// Returns the parts of the status whose change triggers an immediate report.
 fn reported_state(status: &Status) -> ReportedState {
     let (rejected, answers) = (status.refusal().cloned(), status.votes.clone());
-    (status.newest, status.generation, rejected, answers)
+    (
+        status.newest,
+        status.generation,
+        status.installed,
+        rejected,
+        answers,
+    )
 }
 
 fn lost_error(address: &str, why: &str) -> Error {

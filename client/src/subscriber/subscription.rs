@@ -36,6 +36,9 @@ const START_RETRY: Duration = Duration::from_secs(1);
 /// The interval at which a check is retried if a local problem prevented it.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Keeps the reason within the 1 KiB that a report may have.
+const INSTALL_ERROR_CHARS_MAX: usize = 256;
+
 /// A builder for a subscription.
 #[must_use = "nothing is subscribed before `start`"]
 pub struct Subscription {
@@ -45,6 +48,7 @@ pub struct Subscription {
     name: Option<String>,
     cache: Option<PathBuf>,
     fresh: bool,
+    confirms_use: bool,
     check: Option<Check>,
     consent: Consent,
     relaying: Option<Arc<dyn Relaying>>,
@@ -74,6 +78,7 @@ impl Subscription {
             name: None,
             cache: None,
             fresh: false,
+            confirms_use: false,
             check: None,
             consent: Consent::Required { keep_ms: KEEP_MS },
             relaying: None,
@@ -136,6 +141,12 @@ impl Subscription {
     /// Opts out of consent. Updates do not wait for this subscriber, which receives them once they have taken effect.
     pub fn without_consent(mut self) -> Subscription {
         self.consent = Consent::NotRequired;
+        self
+    }
+
+    /// Reports a version as in use only after [`Subscriber::confirm_use`], and not as soon as the check has accepted it.
+    pub fn confirming_use(mut self) -> Subscription {
+        self.confirms_use = true;
         self
     }
 
@@ -244,7 +255,11 @@ impl Subscription {
         if let Some(relaying) = &self.relaying {
             relaying.begins_with(&relay_start(id, opened.as_ref()));
         }
-        let status = Arc::new(watch::Sender::new(Status::default()));
+        let status = Arc::new(watch::Sender::new(Status {
+            installed: self.confirms_use.then_some(LogPosition::ZERO),
+            ..Status::default()
+        }));
+        let sender = Arc::downgrade(&status);
         let receiver = status.subscribe();
         let (keeper, events) = mpsc::channel(EVENTS_MAX);
         let thread = Keeper::new(
@@ -279,6 +294,7 @@ impl Subscription {
         let (end, end_rx) = oneshot::channel();
         Ok(Subscriber {
             status: receiver,
+            sender,
             last_generation: AtomicU64::new(0),
             end,
             task: tokio::spawn(stream_task.run(end_rx)),
@@ -290,6 +306,8 @@ impl Subscription {
 #[derive(Debug)]
 pub struct Subscriber {
     status: watch::Receiver<Status>,
+    /// Weak, so that `status` closes when the subscription ends.
+    sender: std::sync::Weak<watch::Sender<Status>>,
     /// The status generation that the last call of `changed` returned for.
     last_generation: AtomicU64,
     /// Dropping this sender ends the stream.
@@ -405,6 +423,20 @@ impl Subscriber {
         })?;
         self.last_generation.store(newer.generation, Relaxed);
         Ok(())
+    }
+
+    /// Reports the version that the application now uses, or why it could not install the newest one. See
+    /// [`Subscription::confirming_use`].
+    pub fn confirm_use(&self, result: Result<LogPosition, String>) {
+        let Some(sender) = self.sender.upgrade() else {
+            return;
+        };
+        sender.send_modify(|status| match result {
+            Ok(version) => (status.installed, status.install_error) = (Some(version), None),
+            Err(why) => {
+                status.install_error = Some(why.chars().take(INSTALL_ERROR_CHARS_MAX).collect())
+            }
+        });
     }
 
     /// Returns the log position of the current values.

@@ -8,16 +8,11 @@ use understudy_proto::v1::distribution_client::DistributionClient;
 use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::v1::request_log_client::RequestLogClient;
 
+/// One object, or the changes of one record, can be larger than a request, and cannot be split.
 pub(crate) fn objects(channel: Channel) -> ObjectsClient<Channel> {
     ObjectsClient::new(channel)
-        .max_decoding_message_size(PUBLIC_MESSAGE_BYTES_MAX)
+        .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(PUBLIC_MESSAGE_BYTES_MAX)
-}
-
-/// Returns the stub for scans and watches. One object, or the changes of one record, can be larger than a request, and
-/// cannot be split.
-pub(crate) fn large_objects(channel: Channel) -> ObjectsClient<Channel> {
-    objects(channel).max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
 }
 
 /// Returns the stub for the request log, whose responses hold complete records with old and new values.

@@ -9,7 +9,6 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 use understudy_client::proto::failure::{Applied, Failure, Reason};
-use understudy_client::proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
 use understudy_client::retry::Backoff;
 use understudy_client::v1::{self, op, stream_answer, stream_item};
 use understudy_client::{Class, Settings, Transport};
@@ -134,7 +133,7 @@ async fn oversized_batch_of_responses_is_accepted() {
 #[tokio::test]
 async fn a_call_whose_answer_is_too_large_is_not_repeated() {
     let server = Fake::start().await;
-    server.script(|_| Reply::Answer(found(PUBLIC_MESSAGE_BYTES_MAX)));
+    server.script(|_| Reply::Answer(found(understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX)));
     let settings = Settings {
         transport: Transport::Unary,
         ..long_timeouts()

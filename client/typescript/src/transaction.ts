@@ -137,7 +137,7 @@ export class Transaction {
   }
 
   #condition(key: Bytes, kind: NonNullable<MessageInitShape<typeof PreconditionSchema>["kind"]>): this {
-    this.#checkCount();
+    if (this.#preconditions.length >= ITEMS_MAX) throw tooLarge("transaction", ITEMS_MAX, "conditions");
     this.#preconditions.push(create(PreconditionSchema, { key: this.#key(key), kind }));
     return this;
   }
@@ -162,7 +162,7 @@ export class Transaction {
   }
 
   #checkCount(added = 1): void {
-    if (this.#ops.length + this.#preconditions.length + added > ITEMS_MAX) throw tooLarge("transaction", ITEMS_MAX, "operations and conditions");
+    if (this.#ops.length + added > ITEMS_MAX) throw tooLarge("transaction", ITEMS_MAX, "operations");
   }
 
   #key(key: Bytes): Buffer {

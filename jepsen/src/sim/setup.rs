@@ -53,6 +53,7 @@ pub fn compaction_rule(seed: u64) -> Option<CompactionRule> {
         key: b"compacted",
         first_kept: |_, end| Some(end),
         delay: Duration::from_millis(seed % 3 * 200),
+        outcome_delay: Duration::from_millis(seed % 3 * 200),
         expires_outcomes_of: |client| client.0.is_multiple_of(2),
     })
 }

@@ -9,6 +9,7 @@ mod expiry_change;
 mod page;
 mod recovery;
 mod shard_trouble;
+mod status_figures;
 mod version;
 
 pub use commands::{Cli, main};

@@ -1,4 +1,4 @@
-//! Recovery from the loss of a majority of the managers. It reads one manager's data directory and the inventories of
+//! Recovery from the loss of a majority of the managers. It reads one manager's data directory, which may be empty, and the inventories of
 //! all nodes, then rewrites that directory so that a single manager can continue. Nothing changes before
 //! [`Recovery::fence`].
 //!
@@ -38,6 +38,9 @@ pub use understudy_protocol::tables::recovery::{
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node may take to return its list of managers, which it has in memory.
 const MANAGER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
+
+const FROM_NODES: &str =
+    "if no manager's directory is left, name an empty directory, and a node with --nodes";
 
 /// The operator's input to a recovery.
 #[derive(Clone, Debug, Default)]
@@ -83,13 +86,29 @@ pub struct Recovery {
 impl Recovery {
     /// Reads the directory, queries all nodes and managers, and computes the new tables. Changes nothing.
     pub async fn plan(options: &RecoveryOptions) -> Result<Recovery, RoleError> {
-        let dir = open(&options.data_dir, Role::Manager)?;
-        let old = dir
-            .identity()
-            .id
-            .ok_or_else(|| unusable(dir.path(), "its manager never belonged to a cluster"))?;
-        let lost = LostManager::read(dir.path(), old).await;
-        let lost = lost.map_err(|error| unusable(dir.path(), &error.to_string()))?;
+        let names_nodes = !options.nodes.is_empty() || !options.node_dirs.is_empty();
+        let with_hint = |error| match error {
+            RoleError::DirUnusable(why) => RoleError::DirUnusable(format!("{why}; {FROM_NODES}")),
+            error => error,
+        };
+        let dir = match options.data_dir.is_dir()
+            && (names_nodes || options.data_dir.join("CLUSTER").exists())
+        {
+            true => DataDir::open(&options.data_dir, Role::Manager)?,
+            false => open(&options.data_dir, Role::Manager).map_err(with_hint)?,
+        };
+        let lost = match dir.identity().id {
+            Some(old) => LostManager::read(dir.path(), old)
+                .await
+                .map_err(|error| with_hint(unusable(dir.path(), &error.to_string())))?,
+            None if names_nodes => LostManager::without_directory(cluster_of_nodes(options).await?),
+            None => {
+                return Err(with_hint(unusable(
+                    dir.path(),
+                    "its manager never belonged to a cluster",
+                )));
+            }
+        };
         Recovery::compute(dir, lost, options, None).await
     }
 
@@ -134,6 +153,11 @@ impl Recovery {
             overrides,
         )
         .map_err(RoleError::Failed)?;
+        if lost.id == 0 && report.newer.is_none() {
+            return Err(RoleError::Failed(
+                "the directory is empty, and no node's tables are used".to_string(),
+            ));
+        }
         if source.is_none() {
             check_not_rolled_back(&lost.tables, &lost.terms, &inventories)
                 .map_err(RoleError::Failed)?;
@@ -171,6 +195,24 @@ impl Recovery {
         self.lost.uncommitted
     }
 
+    /// Whether no manager's directory has survived, so that the naming service's entries are lost.
+    pub fn is_from_nodes(&self) -> bool {
+        self.lost.id == 0
+    }
+
+    /// Returns the addresses at which managers without a configured id look for their group, if the new manager has none of them.
+    pub fn missed_addresses(&self) -> Option<String> {
+        let listed = std::fs::read_to_string(
+            self.dir
+                .path()
+                .join(understudy_managers::manager::INITIAL_MANAGERS_FILE),
+        )
+        .ok()?;
+        let addresses: Vec<&str> = listed.lines().collect();
+        (!addresses.is_empty() && !addresses.contains(&self.node.internal_address.as_str()))
+            .then(|| addresses.join(", "))
+    }
+
     /// Returns the nodes that did not respond. The operator has to confirm that their processes are stopped.
     pub fn missing(&self) -> BTreeSet<u64> {
         let nodes = self.report.nodes.iter();
@@ -197,6 +239,37 @@ impl Recovery {
             .await?;
         self.dir.write_for(self.id, self.cluster, &staging)?;
         replacement::commit(path)
+    }
+}
+
+/// Returns the cluster to which the named nodes belong.
+async fn cluster_of_nodes(options: &RecoveryOptions) -> Result<ClusterId, RoleError> {
+    let (channels, mut clusters, mut errors) = (
+        Channels::new(options.connector.clone()),
+        BTreeSet::new(),
+        Vec::new(),
+    );
+    for path in &options.node_dirs {
+        clusters.extend(open(path, Role::Node)?.identity().cluster);
+    }
+    for address in &options.nodes {
+        let channel = channels
+            .get(address, ServerId::default())
+            .map_err(RoleError::Config)?;
+        match inventory::fetch(channel, None, 0, INVENTORY_TIMEOUT).await {
+            Ok(inventory) => clusters.extend(inventory.cluster),
+            Err(why) => errors.push(format!("; {address}: {why}")),
+        }
+    }
+    match Vec::from_iter(clusters)[..] {
+        [cluster] => Ok(cluster),
+        [] => Err(RoleError::Failed(format!(
+            "no node reports its cluster; the nodes have to run this version{}",
+            errors.concat()
+        ))),
+        _ => Err(RoleError::Config(
+            "the named nodes belong to different clusters".to_string(),
+        )),
     }
 }
 

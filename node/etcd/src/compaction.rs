@@ -9,6 +9,8 @@ use understudy_protocol::object::{Object, Value};
 use understudy_protocol::policy::CompactionRule;
 use understudy_protocol::time::Duration;
 
+/// The time for which a node retries a call, the same as etcd's timeout.
+pub const REQUEST_TIMEOUT_MS: u64 = 7_000;
 /// The last 32 bits of a node's client ids. 42 random bits remain to separate the ids of one millisecond.
 const NODE_CLIENT_TAG: u32 = u32::from_be_bytes(*b"etcd");
 
@@ -23,6 +25,7 @@ pub fn compaction_rule(delay_ms: u64) -> CompactionRule {
         key: COMPACTED,
         first_kept: |object, _| compacted_version(object?),
         delay: Duration::from_millis(delay_ms),
+        outcome_delay: Duration::from_millis(delay_ms.max(REQUEST_TIMEOUT_MS)),
         expires_outcomes_of: |client| client.0 as u32 == NODE_CLIENT_TAG,
     }
 }

@@ -39,7 +39,7 @@ mod write;
 mod tests;
 
 pub use auth::is_on as has_users;
-pub use compaction::{compaction_rule, node_client_id};
+pub use compaction::{REQUEST_TIMEOUT_MS, compaction_rule, node_client_id};
 pub use entry::{Entry, METADATA};
 pub use event::{ObjectState, event};
 pub use function::{ETCD, ETCD_LEASE, EtcdFunctions};
@@ -49,7 +49,7 @@ pub use namespace::{
     ALARMS, AUTH, COMPACTED, Keys, TOMBSTONES, all_leases, attached_keys, lease_of, to_shard_key,
     to_user_key,
 };
-pub use select::{has_filter, select};
+pub use select::{candidates, has_filter, select};
 pub use tombstone::{SWEEP_CURSOR, Tombstone};
 pub use transaction::{as_transaction, check as check_transaction};
 pub use write::check_put;

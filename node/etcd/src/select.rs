@@ -17,13 +17,7 @@ pub(crate) struct Fields<'a> {
 /// Builds the response from the keys in the range, which are in key order.
 pub fn select(entries: Vec<(Bytes, Entry)>, request: &RangeRequest) -> RangeResponse {
     let count = entries.len() as i64;
-    let (chosen, more) = choose(entries.into_iter(), request, |(key, entry)| Fields {
-        key,
-        value: &entry.value,
-        created: entry.created,
-        modified: entry.modified,
-        version: entry.version,
-    });
+    let (chosen, more) = choose(entries.into_iter(), request, fields_of);
     let kvs = chosen.into_iter().map(|(key, entry)| {
         let mut kv = entry.into_key_value(&key);
         if request.keys_only {
@@ -36,6 +30,38 @@ pub fn select(entries: Vec<(Bytes, Entry)>, request: &RangeRequest) -> RangeResp
         kvs: kvs.collect(),
         more,
         count,
+    }
+}
+
+/// Drops the entries that cannot change the keys or the `more` of a response that is sorted by value, whichever entries follow.
+pub fn candidates(mut entries: Vec<(Bytes, Entry)>, request: &RangeRequest) -> Vec<(Bytes, Entry)> {
+    let limit = if request.limit > 0 {
+        request.limit.saturating_add(1)
+    } else {
+        i64::MAX
+    };
+    if request.sort_order() == SortOrder::None && !has_filter(request) {
+        entries.truncate(limit as usize);
+        return entries;
+    }
+    choose(
+        entries.into_iter(),
+        &RangeRequest {
+            limit,
+            ..request.clone()
+        },
+        fields_of,
+    )
+    .0
+}
+
+fn fields_of((key, entry): &(Bytes, Entry)) -> Fields<'_> {
+    Fields {
+        key,
+        value: &entry.value,
+        created: entry.created,
+        modified: entry.modified,
+        version: entry.version,
     }
 }
 

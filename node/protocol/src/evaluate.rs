@@ -8,6 +8,8 @@
 //! A *computed* request calls a function, which returns the operations. A *resolution* is a request that resolves a
 //! conflict. *Reserved* keys hold internal objects, such as conflicts.
 
+mod blanking;
+
 use crate::computed::outcome_of;
 use crate::object::{Component, LastWrite, Object, Value};
 use crate::outcome::{FailedOp, OpResult, Outcome, Results};
@@ -16,7 +18,8 @@ use crate::record::conflict::{is_conflict_key, is_reserved};
 use crate::record::{RequestBody, sent};
 use crate::request::{Op, Precondition, Request};
 use crate::ttl;
-use bytes::{BufMut, Bytes};
+use blanking::{Blanked, Blanking};
+use bytes::Bytes;
 use understudy_proto::limits::{
     COMPONENTS_PER_OBJECT_MAX, COMPUTED_ANSWER_BYTES_MAX, COMPUTED_CONTENT_BYTES_MAX,
     COMPUTED_OBJECTS_MAX, OPS_PER_REQUEST_MAX, PUBLIC_MESSAGE_BYTES_MAX, RECORD_BYTES_MAX,
@@ -44,6 +47,8 @@ struct WorkingObject {
     /// The kind of change to each component so far, sorted by name. Each is the most specific kind that can be undone
     /// exactly.
     touched: Vec<(Bytes, ChangeKind)>,
+    /// Set if the values in `before` were replaced to save memory.
+    blanked: Option<Box<Blanked>>,
 }
 
 #[derive(Clone)]
@@ -168,11 +173,13 @@ pub fn evaluate<E>(
     keys.dedup();
     let mut state = RequestedObjects(Vec::with_capacity(keys.len()));
     let (is_resolution, mut read_bytes) = (is_resolution(request), 0);
+    let mut blanking = None;
     for key in keys {
         let before = lookup(key)?;
+        read_bytes += before.as_ref().map_or(0, Object::size);
         if is_resolution {
             // A resolution names many objects, which may have grown to gigabytes since the conflict arose.
-            read_bytes += before.as_ref().map_or(0, Object::size);
+
             if read_bytes > RESOLUTION_READ_BYTES_MAX {
                 return Ok(to_evaluated(
                     request.id,
@@ -182,11 +189,17 @@ pub fn evaluate<E>(
                 ));
             }
         }
-        let working = WorkingObject {
+        let mut working = WorkingObject {
             before,
             current: None,
             touched: Vec::new(),
+            blanked: None,
         };
+        if read_bytes > RECORD_BYTES_HALF && !is_resolution {
+            blanking
+                .get_or_insert_with(Blanking::new)
+                .apply(request, key, &mut working);
+        }
         state.0.push((key.clone(), working));
     }
     let outcome = run(request, position, &mut state);
@@ -212,7 +225,12 @@ impl RequestedObjects {
 
 fn run(request: &Request, position: LogPosition, state: &mut RequestedObjects) -> Outcome {
     for (index, precondition) in request.preconditions.iter().enumerate() {
-        if !holds(precondition, state.object_mut(precondition.key())) {
+        let object = state.object_mut(precondition.key());
+        let is_met = match &object.blanked {
+            Some(blanked) => blanked.first_unmet != Some(index),
+            None => holds(precondition, object),
+        };
+        if !is_met {
             return Outcome::ConditionFailed(index as u32);
         }
     }
@@ -357,12 +375,13 @@ fn run_op(op: &Op, object: &mut WorkingObject, last: LastWrite) -> Result<OpResu
             if length > VALUE_BYTES_MAX {
                 return Err(FailedOp::TooLarge);
             }
-            let mut joined = Vec::with_capacity(length);
-            joined.put_slice(&before);
-            joined.put_slice(data);
+            let joined = match &object.blanked {
+                Some(blanked) => blanked.zeros.slice(..length),
+                None => [&before[..], data].concat().into(),
+            };
             object.set(
                 name,
-                Value::Data(joined.into()),
+                Value::Data(joined),
                 last.pair,
                 ChangeKind::Append(vec![data.clone()]),
             )?;

@@ -60,6 +60,18 @@ Fates,
 /// A scrub also compares dedup entries.
 pub const SCRUBBED_OUTCOMES: Feature = Feature::Fates;
 
+/// Followers report a nearly full disk to their primary.
+pub const LOW_SPACE_REPORTS: Feature = Feature::Fates;
+
+/// The election timeout in the tables can fall.
+pub const LOWER_ELECTION_TIMEOUT: Feature = Feature::Fates;
+
+/// A request's conditions do not count towards the limit of its operations.
+pub const SEPARATE_CONDITIONS: Feature = Feature::Fates;
+
+/// A restore passes its namespaces in several commands.
+pub const STAGED_RESTORES: Feature = Feature::Fates;
+
 /// Nodes send records and acknowledgements to each other in a packed form.
 pub const PACKED_MESSAGES: Feature = Feature::PackedLog;
 

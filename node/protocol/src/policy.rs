@@ -67,6 +67,8 @@ pub struct CompactionRule {
     pub first_kept: fn(Option<&Object>, Version) -> Option<Version>,
     /// The time that readers of the log get to pass the compacted records.
     pub delay: Duration,
+    /// The time for which the compacted writes may still be retried.
+    pub outcome_delay: Duration,
     /// Whether the client's dedup entries expire up to and including the first kept version.
     pub expires_outcomes_of: fn(ClientId) -> bool,
 }

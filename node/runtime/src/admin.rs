@@ -12,7 +12,7 @@ mod safety;
 pub use conditions::Condition;
 pub use safety::{SAFETY_TIMEOUT, Verdict};
 
-use crate::access::{Access, Resource, status_of, with_challenge};
+use crate::access::{Access, Resource, status_of, with_status_headers};
 use crate::listening::{Listener, http_connections};
 use crate::ports::refusal;
 use crate::stop::Stop;
@@ -231,7 +231,7 @@ impl Admin {
             .route("/readyz", get(readyz).with_state(gate));
         let all = endpoints.merge(pages).fallback(fallback);
         all.layer(map_response(async |answer: Response| {
-            with_challenge(answer)
+            with_status_headers(answer)
         }))
     }
 }

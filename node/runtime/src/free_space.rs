@@ -77,6 +77,11 @@ impl StorageOpener<'_> {
 /// Describes the lack of space on the disk of `dir`, which need not exist yet. Returns `None` if there is enough, or if
 /// that is unknown.
 fn space_shortage(dir: &Path, needed: u64) -> Option<String> {
+    below_reserves(dir, needed, 1)
+}
+
+/// Like `space_shortage`, for `count` reserves. A reserve is at most an eighth of the disk.
+pub fn below_reserves(dir: &Path, reserve: u64, count: u64) -> Option<String> {
     let existing = dir.ancestors().find(|path| path.is_dir());
     #[expect(clippy::disallowed_methods)]
     let stats = rustix::fs::statvfs(existing.unwrap_or(Path::new("."))).ok()?;
@@ -90,7 +95,7 @@ fn space_shortage(dir: &Path, needed: u64) -> Option<String> {
             dir.display()
         ));
     }
-    let needed = needed.min(total / 8);
+    let needed = count * reserve.min(total / 8);
     (free < needed).then(|| {
         format!(
             "the disk of {} is full: {} MiB are free and {} MiB needed; free disk space",

@@ -4,8 +4,8 @@
 //! Apart from the replicas' own work, nothing on these threads may compute for long or wait for a disk. Such work
 //! belongs on the process's other threads.
 //!
-//! Connections to the public and internal ports, and streams to other nodes, are spread over the threads. While the
-//! disk is fast, a write that arrives on its shard's thread needs no other thread. A write that arrives elsewhere goes
+//! Connections to the public and internal ports, and streams to other nodes, are spread over the threads.
+//! A write that arrives on another thread than its shard's goes
 //! through the mailbox of the shard's thread.
 
 use std::io;

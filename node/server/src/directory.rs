@@ -10,12 +10,13 @@ use std::sync::Arc;
 use understudy_etcd::{COMPACTED, TOMBSTONES};
 use understudy_proto::{ClientId, CopyId, NamespaceId, NodeId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
-use understudy_protocol::features::Feature;
+use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::policy::{
     CompactionRule, ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat,
 };
 use understudy_protocol::record::expiry::SESSIONS_END;
 use understudy_protocol::shard::effect::{ClientSession, Clients};
+use understudy_protocol::tables::features::{FEATURE_LEVEL_MAX, level_cap};
 use understudy_protocol::tables::recovery::{
     CachedTables, LeaderMark, RECOVERY, TablesVersion, recovery_number,
 };
@@ -44,6 +45,7 @@ pub struct Directory {
     managers: BTreeMap<String, String>,
     /// The number of the managers' last recovery.
     recovery: u64,
+    level_cap: Option<FeatureLevel>,
     settings: ClusterSettings,
     access: AccessTable,
     site: String,
@@ -270,6 +272,9 @@ impl Directory {
     }
 
     fn on_binding(&mut self, name: String, binding: Option<&Binding>) {
+        if name == FEATURE_LEVEL_MAX {
+            self.level_cap = binding.and_then(level_cap);
+        }
         if name == RECOVERY {
             self.recovery = recovery_number(binding);
         }
@@ -308,6 +313,11 @@ impl Directory {
     pub fn public_address(&self, node: NodeId, site: &str) -> Option<String> {
         let entry = self.nodes.get(&node)?;
         Some(entry.public.seen_from(site, &entry.site).to_string())
+    }
+
+    /// Returns whether the operator keeps the feature level below `level`.
+    pub fn is_capped_below(&self, level: FeatureLevel) -> bool {
+        self.level_cap.is_some_and(|cap| cap < level)
     }
 
     pub fn site(&self) -> &str {
@@ -373,6 +383,7 @@ impl Directory {
             .map(|it| (it.namespace.id, Arc::new(it)))
             .collect();
         self.managers.clear();
+        self.level_cap = tables.feature_level_max();
         for (name, binding) in tables.bindings(MANAGER_BINDINGS.trim_end_matches('/')) {
             self.on_binding(name.to_string(), Some(binding));
         }

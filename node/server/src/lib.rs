@@ -1,6 +1,7 @@
 //! Data nodes and relays, which serve data, and the agent, which starts processes.
 
 pub mod agent;
+mod client_queue;
 pub mod data_node;
 pub mod relay;
 

@@ -24,6 +24,9 @@ async fn a_lost_disk_is_reported_until_it_is_declared_lost() {
     assert_eq!(operator.status()["nodes_draining"], 0);
 
     operator.follow("declare-lost").await;
+    let refusal = operator.refusal(&format!("understudy cluster replace {primary} --wait 1"));
+    assert!(refusal.contains("has replaced an earlier"), "{refusal}");
+    assert_eq!(operator.status()["nodes_draining"], 0);
     operator.expect_healthy().await;
 }
 
@@ -145,6 +148,29 @@ async fn without_a_majority_the_state_is_unknown_until_a_manager_is_recovered() 
     operator.run_and_confirm(&recover);
     let old = operator.cluster.member(&survivor).unwrap();
     let _recovered = start_as_manager_4(old);
+    operator.expect_healthy().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by make failure_states"]
+async fn nodes_that_return_after_a_forced_recovery_lead_to_unconditional_advice() {
+    let mut operator = Operator::start(1, 3, "--shards 3 --mode in_sync").await;
+    for member in ["manager-1", "node-2", "node-3"] {
+        operator.kill(member).await;
+    }
+    let old = operator.cluster.member("manager-1").unwrap();
+    operator.run(&format!(
+        "understudy cluster managers recover --data-dir {} --id 4 --without node-2,node-3 --yes",
+        old.dir.display()
+    ));
+    let _recovered = start_as_manager_4(old);
+    operator.advice("promote --all").await;
+    operator.restart("node-2");
+    operator.restart("node-3");
+    operator.expect(&["primaries", "choices", "cuts"]).await;
+    let problems = operator.status()["missing"].to_string();
+    assert!(!problems.contains("gone for good"), "{problems}");
+    operator.run_and_confirm(&operator.advice("promote --all").await);
     operator.expect_healthy().await;
 }
 

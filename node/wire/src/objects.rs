@@ -163,7 +163,7 @@ fn to_op_lists(
     preconditions: &mut Vec<v1::Precondition>,
     count_max: usize,
 ) -> Result<(Vec<Op>, Vec<Precondition>), Failure> {
-    let count = ops.len() + preconditions.len();
+    let count = ops.len().max(preconditions.len());
     check_size("ops", count, count_max)?;
     let ops = convert_all(ops, to_op)?;
     let preconditions = convert_all(preconditions, to_precondition)?;

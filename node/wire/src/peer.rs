@@ -69,6 +69,7 @@ pub fn encode(shard: ShardId, message: Message) -> v1::PeerMessage {
         }),
         Message::Records(m) => Kind::Records(records::encode(m)),
         Message::Ack(m) => Kind::Ack(v1::Ack {
+            low_space: m.low_space,
             epoch: m.epoch.0,
             stream: m.stream,
             position: Some(log_position(m.position)),
@@ -235,6 +236,7 @@ pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Messag
             Message::Records(records::decode(shard, m)?)
         }
         Kind::Ack(m) => Message::Ack(Ack {
+            low_space: m.low_space,
             epoch: Epoch(m.epoch),
             stream: m.stream,
             copy: from,

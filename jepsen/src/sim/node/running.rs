@@ -513,6 +513,7 @@ impl Running {
                 answer,
                 as_primary,
             } => self.on_read_answer(caller, answer, as_primary, platform),
+            Effect::Expired(_) => {}
             Effect::Dropped {
                 pair: position,
                 request,

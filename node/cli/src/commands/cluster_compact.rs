@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use understudy_client::Error;
 use understudy_client::proto::failure::Reason;
+use understudy_client::proto::member_name;
 use understudy_client::v1::{CompactStoreRequest, NodeInfo};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -102,7 +103,10 @@ fn call_error(node: &NodeInfo, error: &Error) -> CommandError {
 }
 
 fn not_compacted(exit: Exit, node: &NodeInfo, why: &str) -> CommandError {
-    let what = format!("node {} ({}) was not compacted", node.node, node.name);
+    let what = format!(
+        "{} was not compacted",
+        member_name::node(node.node, &node.name)
+    );
     CommandError::new(exit, what, why, "")
 }
 

@@ -51,7 +51,7 @@ pub async fn run(args: Args) -> CommandResult {
         let node = match polled {
             Ok(node) => node,
             // The mark is stored, so keep polling through transient errors.
-            Err(error) if error.exit == Exit::NotFound || Instant::now() >= end => {
+            Err(error) if !error.is_transient() || Instant::now() >= end => {
                 return Err(error);
             }
             Err(_) => {

@@ -12,6 +12,7 @@ use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use understudy_client::proto::StoreId;
+use understudy_client::proto::member_name;
 use understudy_client::v1::NodeInfo;
 use understudy_client::{Class, Error};
 use understudy_runtime::config::InitialManager;
@@ -83,6 +84,8 @@ pub async fn run(args: Args) -> CommandResult {
             "if this node has to go, run this again without --yes",
         )),
         _ => {
+            let by_name = matches!(args.node, Some(MemberArg::Name(_)));
+            check_not_replacement(&context, &info, by_name).await?;
             drain(&context, node, wait).await?;
             let removed = context.client.cluster().remove_node(node).await;
             removed.map_err(|error| CommandError::of(format!("removing node {node}"), &error))?;
@@ -90,6 +93,34 @@ pub async fn run(args: Args) -> CommandResult {
             Ok(Exit::Done)
         }
     }
+}
+
+/// Fails if the argument has also meant a machine that is gone, because this may then be a repeated command. A drain
+/// shows that the operator means the present machine.
+async fn check_not_replacement(
+    context: &Context,
+    node: &NodeInfo,
+    by_name: bool,
+) -> Result<(), CommandError> {
+    let listed = context.client.cluster().nodes().await;
+    let listed = listed.map_err(|error| CommandError::of("listing the nodes", &error))?;
+    let had_name = |other: &NodeInfo| other.name == node.name && other.node != node.node;
+    let is_replacement = node.replaces_lost_store || by_name && listed.nodes.iter().any(had_name);
+    if !is_replacement || node.state == "draining" {
+        return Ok(());
+    }
+    Err(CommandError::new(
+        Exit::Failed,
+        format!(
+            "{} was not replaced",
+            member_name::node(node.node, &node.name)
+        ),
+        "this node is running, and has replaced an earlier machine",
+        format!(
+            "if this node has to go too, run `understudy cluster drain {}`, and then repeat this command",
+            node.node
+        ),
+    ))
 }
 
 /// Fails if open cuts wait for a former store of a running node. The operator then probably means the lost disk, and not
@@ -189,8 +220,9 @@ async fn drain(context: &Context, node: u64, wait: Duration) -> Result<(), Comma
     result.map_err(|error| CommandError::of(what(), &error))?;
     let (end, mut reported) = (Instant::now() + wait, None);
     while Instant::now() < end {
-        // Keep polling through transient errors.
-        if let Ok(info) = fetch_node(context, node).await {
+        let polled = fetch_node(context, node).await;
+        if !polled.as_ref().is_err_and(CommandError::is_transient) {
+            let info = polled?;
             if info.state == "down" {
                 return Err(CommandError::new(
                     Exit::Failed,

@@ -5,10 +5,12 @@ use super::cluster::{count_or_dash, manager_json};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::Rows;
 use super::show::or_dash;
+use crate::status_figures::{leader_text, running_nodes, voters};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 use understudy_client::proto::ClusterId;
+use understudy_client::proto::member_name;
 use understudy_client::{Class, Cluster, v1};
 
 /// Longer than an election, and longer than the time lost by first trying a minority of managers that hangs.
@@ -106,17 +108,13 @@ async fn status_or_stale(
 }
 
 fn managers_text(status: &v1::StatusResponse) -> String {
-    let voters = status
-        .managers
-        .iter()
-        .filter(|manager| manager.voter)
-        .count();
+    let (voters, leader) = (voters(status), leader_text(status));
     let distant = status
         .managers
         .iter()
         .filter(|m| !m.round_trip_advice.is_empty());
     let distant = match distant
-        .map(|m| m.id.to_string())
+        .map(|m| member_name::manager(m.id, &m.name))
         .collect::<Vec<_>>()
         .join(", ")
     {
@@ -133,13 +131,13 @@ fn managers_text(status: &v1::StatusResponse) -> String {
         .filter(|it| it.responds == Some(false));
     let silent = if_any(silent.count() as u64, "not responding");
     match status.leader {
-        0 => format!("{voters}, none leads"),
-        leader => format!("{voters}, manager {leader} leads{silent}{distant}"),
+        0 => format!("{voters}, {leader}"),
+        _ => format!("{voters}, {leader}{silent}{distant}"),
     }
 }
 
 fn nodes_text(status: &v1::StatusResponse) -> String {
-    let running = status.nodes_up + status.nodes_draining;
+    let running = running_nodes(status);
     let draining = if_any(status.nodes_draining.into(), "draining");
     format!("{running} of {} up{draining}", status.nodes_total)
 }

@@ -4,6 +4,7 @@ use super::client::{ClientFlags, Context};
 use super::etcd_copy;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::Rows;
+use crate::commands::output::note;
 use clap::Subcommand;
 use serde_json::json;
 use understudy_client::proto::failure::Reason;
@@ -19,6 +20,16 @@ pub const NAMESPACE: &str = "etcd";
 pub fn is_tied_to_log(namespace: &str, key: &[u8]) -> bool {
     namespace == NAMESPACE && [TOMBSTONES, COMPACTED].contains(&key)
 }
+/// Warns before a forced promotion that makes etcd's revisions repeat.
+pub fn warn_of_repeated_revisions(namespace: &str) {
+    if namespace == NAMESPACE {
+        note!(
+            "warning: etcd's lost revisions will be used again, and a disconnected client may not notice. Before clients write again, save a \
+             snapshot, and restore it with --bump-revision; see \"Back up and restore\" in docs/etcd.md"
+        );
+    }
+}
+
 /// A large log, because watches from past revisions and paginated lists at one revision work only as far back as the
 /// log reaches.
 const LOG_BYTES: u64 = 1024 * 1024 * 1024;

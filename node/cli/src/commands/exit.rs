@@ -58,6 +58,11 @@ impl CommandError {
         }
     }
 
+    /// Whether a command that polls should continue after this error. The managers may be electing a leader.
+    pub fn is_transient(&self) -> bool {
+        matches!(self.exit, Exit::Unavailable | Exit::Unknown)
+    }
+
     /// Returns a one-line error for invalid input.
     pub fn usage(what: impl Into<String>, todo: impl Into<String>) -> CommandError {
         CommandError::new(Exit::Usage, what, "", todo)

@@ -28,7 +28,7 @@ pub struct Args {
     /// host:port of its public port. By default the old manager's
     #[arg(long, value_name = "ADDRESS")]
     public: Option<String>,
-    /// Internal addresses of nodes that joined after the directory was copied. The others are known
+    /// Internal addresses of nodes that joined after the directory was copied. With an empty directory: of at least one node
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     nodes: Vec<String>,
     /// The data directory of a node that is stopped
@@ -81,7 +81,16 @@ pub async fn run(args: Args) -> CommandResult {
     let without = args.without.iter().map(|it| it.find("node", known()));
     warn_of_unknown_shards(&plan.report);
     let without: BTreeSet<u64> = without.collect::<Result<_, _>>()?;
-    let refused = refusal(&plan, &without);
+    if plan.is_from_nodes() {
+        note!(
+            "warning: without a manager's directory, the naming service's entries and a cap on the feature level are lost"
+        );
+    }
+    let unlisted = plan.missed_addresses().filter(|_| args.id.is_none()).map(|addresses| (
+    format!("the other managers look for their group only at {addresses}, and would create a new cluster"),
+    "move the directory to one of these, and name its addresses with --internal and --public; or change initial_managers everywhere, and add --id".to_string(),
+));
+    let refused = refusal(&plan, &without).or(unlisted);
     if !args.yes {
         show(output, &plan)?;
 
@@ -136,7 +145,8 @@ pub async fn run(args: Args) -> CommandResult {
     if !output.is_json() {
         let mut next = format!(
             "Start the manager. If its settings have an id, first set id = {id} and remove initial_managers. Then add other managers.\n\
-             If its settings have no id, the manager has to run at an address that initial_managers lists."
+             If its settings have no id, leave them unchanged.\n\
+             Check the result of any admin command that was running during the loss: its retry may run a second time."
         );
         if waiting > 0 {
             next += &format!(
@@ -152,7 +162,7 @@ fn warn_of_unknown_shards(report: &RecoveryReport) {
     if !report.unknown.is_empty() {
         note!(
             "warning: the nodes hold {} shards that no surviving tables know. Their data stays on the disks, but cannot be read. Unless \
-             you deleted their namespaces, look for a newer manager directory",
+             you deleted their namespaces, look for a newer manager or node directory before you recover",
             report.unknown.len()
         );
     }

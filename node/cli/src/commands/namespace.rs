@@ -104,13 +104,13 @@ struct PolicyFlags {
     #[arg(long, value_name = "NUMBER")]
     min_in_sync: Option<u32>,
     /// Outcomes remembered for each client and shard [default: 10000]
-    #[arg(long, value_name = "NUMBER")]
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     dedup_entries: Option<u32>,
     /// How long they are remembered [default: 24 h]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     dedup_age_ms: Option<u64>,
     /// Bytes of log that a primary keeps of each shard beyond what its copies need: 262144 or more [default: as the nodes are set, 64 MiB]
-    #[arg(long, value_name = "NUMBER")]
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     log_bytes: Option<u64>,
     /// The same as an age: 1000 or more [default: as the nodes are set, 24 h]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]

@@ -30,11 +30,17 @@ pub async fn wait_for_shards(
             )
         });
         sleep(POLL_INTERVAL).await;
-        // An error is no reason to stop: the managers may be electing a leader, which continues the change.
-        if let Ok(Ok(listed)) = timeout_at(deadline, cluster.namespaces()).await {
-            let is_same = |it: &NamespaceInfo| it.id == info.id && mode_of(it) == mode_of(&info);
-            let current = listed.namespaces.into_iter().find(is_same);
-            info = current.ok_or_else(|| superseded(&info))?;
+        let Ok(polled) = timeout_at(deadline, cluster.find_namespace(&info.name)).await else {
+            continue;
+        };
+        match polled.map_err(|error| CommandError::of("waiting for the change of mode", &error)) {
+            Ok(current) => {
+                let is_same =
+                    |it: &NamespaceInfo| it.id == info.id && mode_of(it) == mode_of(&info);
+                info = current.filter(is_same).ok_or_else(|| superseded(&info))?;
+            }
+            Err(error) if error.is_transient() => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(info)

@@ -221,7 +221,8 @@ async fn wait_for_level(cluster: &Cluster, needed: u32) -> Result<(), CommandErr
         if features.level >= needed && features.level >= features.newest {
             return Ok(());
         }
-        if Instant::now() >= until {
+        let is_capped = (1..=features.level).contains(&features.max);
+        if is_capped || Instant::now() >= until {
             if features.level >= needed {
                 // The level is held back below the newest. The managers decide whether it is enough.
                 return Ok(());

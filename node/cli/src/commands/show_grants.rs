@@ -3,6 +3,7 @@
 use super::bytes::{to_json, to_text};
 use super::output::{Rows, note};
 use serde_json::{Value, json};
+use understudy_client::proto::member_name;
 use understudy_client::v1;
 use understudy_client::v1::grant::{Right, Scope};
 
@@ -79,8 +80,8 @@ pub fn warn_after_change(changed: &v1::ChangeGrantsResponse) {
     for member in &changed.behind {
         match member.manager {
             true => note!(
-                "manager {} does not know this change yet. It uses the old grants until it reaches the others",
-                member.id
+                "{} does not know this change yet. It uses the old grants until it reaches the others",
+                member_name::manager(member.id, &member.name)
             ),
             false => note!(
                 "node {} ({}, {}) does not know this change yet. It uses the old grants until it reaches the managers",

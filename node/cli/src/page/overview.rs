@@ -8,6 +8,7 @@ use super::guard::Visitor;
 use super::html::{UrlEncoded, count, counted, prose};
 use super::login::logout_form;
 use crate::shard_trouble::Trouble;
+use crate::status_figures::{leader_text, running_nodes, voters};
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
@@ -72,29 +73,17 @@ fn health(facts: &Facts) -> Markup {
 
 fn cards(facts: &Facts, is_current: bool) -> Markup {
     let status = &facts.status;
-    let voters = status
-        .managers
-        .iter()
-        .filter(|manager| manager.voter)
-        .count();
-    let leader_text = match status.leader {
-        0 => "none leads".to_string(),
-        leader => format!("manager {leader} leads"),
-    };
+
     let orphans = orphans(status.orphans, status.open_cuts > 0);
     let blocked = match status.shards_below_min_in_sync {
         0 => String::new(),
         shards => format!(", {} below min_in_sync", count(shards)),
     };
     let all = [
-        ("Managers", voters.to_string(), leader_text),
+        ("Managers", voters(status).to_string(), leader_text(status)),
         (
             "Nodes",
-            format!(
-                "{} of {}",
-                status.nodes_up + status.nodes_draining,
-                status.nodes_total
-            ),
+            format!("{} of {}", running_nodes(status), status.nodes_total),
             match status.nodes_draining {
                 0 => "up".to_string(),
                 draining => format!("up, {draining} draining"),

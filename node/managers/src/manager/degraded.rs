@@ -4,7 +4,6 @@
 //! to its node. The leader's controller detects degraded replicas (`understudy_protocol::control`). This file only
 //! presents the result.
 
-use super::missing::node_name;
 use crate::raft::{Group, LeaderRequest, LeaderResponse};
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
@@ -91,7 +90,7 @@ pub fn summary(tables: &Tables, links: &[DegradedLink]) -> Vec<String> {
 }
 
 fn sentence(tables: &Tables, link: &DegradedLink) -> String {
-    let name = |id| node_name(tables, NodeId(id));
+    let name = |id| tables.describe_node(NodeId(id));
     let (from, to, address) = (name(link.from_node), name(link.to_node), &link.address);
     let copies = match link.copies {
         1 => "1 copy is degraded".to_string(),

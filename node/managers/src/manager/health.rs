@@ -18,6 +18,7 @@ const READ_TIMEOUT: Duration = Duration::from_millis(750);
 /// The time for which reads must fail before the manager reports it. With the default settings this is one lease.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
+const DISK: &str = "disk";
 const SLOW_DISK: &str = "slow_disk";
 
 pub(super) async fn run(group: Group, admin: Admin, stop: Stop) {
@@ -41,6 +42,10 @@ pub(super) async fn run(group: Group, admin: Admin, stop: Stop) {
         // After a timeout the last report stays, so that its conditions do not flap.
         reported = node_problems(&group).await.unwrap_or(reported);
         report_problems(&group, &admin, &reported, has_majority);
+        match super::disk_reserve::warning(&group) {
+            Some(why) => admin.set_warning(DISK, why),
+            None => admin.clear(DISK),
+        }
         match group.slow_disk() {
             Some(why) => admin.set_warning(SLOW_DISK, why),
             None => admin.clear(SLOW_DISK),
@@ -57,18 +62,21 @@ fn no_majority_message(group: &Group, why: &str) -> String {
     match group.leader().here {
         true => format!(
             "this manager is the leader, but no majority of the managers answers it: {} unreachable; start them, or repair the network",
-            list(&silent)
+            list(group, &silent)
         ),
         false => format!("cannot reach a manager that leads a majority: {why}"),
     }
 }
 
-fn list(managers: &[u64]) -> String {
-    let ids: Vec<String> = managers.iter().map(u64::to_string).collect();
-    match ids.len() {
+fn list(group: &Group, managers: &[u64]) -> String {
+    let names: Vec<String> = managers
+        .iter()
+        .map(|id| group.describe_manager(*id))
+        .collect();
+    match names.len() {
         0 => "some of them are".to_string(),
-        1 => format!("manager {} is", ids[0]),
-        _ => format!("managers {} are", ids.join(", ")),
+        1 => format!("{} is", names[0]),
+        _ => format!("{} are", names.join(", ")),
     }
 }
 

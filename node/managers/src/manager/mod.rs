@@ -5,6 +5,7 @@
 
 mod access;
 mod degraded;
+mod disk_reserve;
 mod event_log;
 mod failovers;
 mod health;
@@ -51,6 +52,9 @@ use understudy_wire::manager_calls::{MANAGER_BINDINGS, NAME_BINDINGS};
 const FREE_BYTES_TO_START: u64 = 16 * 1024 * 1024;
 /// The shutdown timeout after a failure. The timeout is short because the cluster waits for the restarted process.
 const FAILED_STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The file in which a manager without a configured id lists the internal addresses of `initial_managers`, for a recovery.
+pub const INITIAL_MANAGERS_FILE: &str = "INITIAL_MANAGERS";
 
 /// Runs a manager until it has shut down.
 ///
@@ -257,6 +261,7 @@ async fn try_open(
     let dir = DataDir::open(&config.data_dir, Role::Manager)?;
     tls::persist_revocations(process.transport.tls(), dir.path());
     let has_cluster = dir.identity().cluster.is_some();
+    own_id::save_initial_managers(config, &dir, discovery);
     let Some(id) = own_id::determine(config, process, &dir, discovery).await? else {
         return Ok(None);
     };

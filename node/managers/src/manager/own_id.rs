@@ -40,6 +40,20 @@ pub(super) fn discovery(config: &ManagerConfig, process: &Process) -> Result<Dis
     })
 }
 
+pub(super) fn save_initial_managers(config: &ManagerConfig, dir: &DataDir, discovery: &Discovery) {
+    let path = dir.path().join(super::INITIAL_MANAGERS_FILE);
+    let listed = discovery
+        .initial_managers
+        .values()
+        .filter(|_| config.id == 0);
+    let addresses: Vec<&str> = listed.map(|it| it.internal_address.as_str()).collect();
+    if (config.id == 0 || path.exists())
+        && let Err(error) = std::fs::write(path, addresses.join("\n"))
+    {
+        tracing::warn!(%error, "cannot save the list of initial managers");
+    }
+}
+
 /// Returns `None` if a shutdown is requested meanwhile.
 pub(super) async fn determine(
     config: &ManagerConfig,

@@ -263,6 +263,8 @@ fn open_database(dir: &Path) -> io::Result<DB> {
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_atomic_flush(true);
+    // The default is 1 GiB.
+    options.set_max_manifest_file_size(1024 * 1024);
     options.set_write_buffer_size(MEMTABLE_BYTES);
     options.set_max_total_wal_size(4 * MEMTABLE_BYTES as u64);
     // A write stall would look like a hung disk. The backlog stays small, because Raft waits for each sync.

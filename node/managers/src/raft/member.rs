@@ -25,7 +25,7 @@ use understudy_proto::v1::GreetRequest;
 use understudy_protocol::tables::Tables;
 use understudy_runtime::identity::{MemberId, OwnId, ServerId};
 use understudy_runtime::tls::Tls;
-use understudy_wire::manager_calls::{MANAGER_BINDINGS, NAME_BINDINGS, from_seen_tables};
+use understudy_wire::manager_calls::{MANAGER_BINDINGS, from_seen_tables};
 
 /// The longest wait before Raft's state is checked again.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -213,13 +213,13 @@ impl Member {
         }
     }
 
-    /// Returns the name that the manager has published, or the default name.
     pub fn name_of(&self, id: u64) -> String {
-        let key = format!("{NAME_BINDINGS}{id}");
-        let bound = |tables: &Tables| tables.binding(&key)?.endpoints.first().cloned();
-        self.view
-            .with(bound)
-            .unwrap_or_else(|| format!("manager-{id}"))
+        self.view.with(|tables| tables.manager_name(id))
+    }
+
+    /// Names a manager in a message for people.
+    pub fn describe_manager(&self, id: u64) -> String {
+        self.view.with(|tables| tables.describe_manager(id))
     }
 
     /// Returns the round trips that this manager measures while it leads.

@@ -267,7 +267,7 @@ impl OutdatedCheck {
             return;
         };
         if let Some(tables) = answer.into_inner().tables {
-            let who = format!("node {} ({})", node.id, node.name);
+            let who = understudy_proto::member_name::node(node.id.0, &node.name);
             let _ = self.check_tables(to_seen_tables(tables), &who).await;
         }
     }

@@ -61,6 +61,23 @@ pub struct LostManager {
 }
 
 impl LostManager {
+    /// Stands for the managers of a cluster that has lost all their directories.
+    pub fn without_directory(cluster: understudy_proto::ClusterId) -> LostManager {
+        LostManager {
+            id: 0,
+            tables: Tables::just_founded(cluster),
+            terms: Terms::default(),
+            uncommitted: 0,
+            managers: BTreeMap::new(),
+            ever: BTreeSet::new(),
+            // A log that ends at index 0 would count as that of a group that is not founded yet.
+            applied: LogId::new(LeaderIdOf::<TypeConfig>::new(0, 0).to_committed(), 1),
+            term: 0,
+            wire_ids: Vec::new(),
+            dir: String::new(),
+        }
+    }
+
     /// Reads the data directory of manager `id`. No process may be using it.
     pub async fn read(dir: &Path, id: u64) -> io::Result<LostManager> {
         let Opened {

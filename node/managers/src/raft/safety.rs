@@ -63,7 +63,7 @@ impl Member {
             } else {
                 return None;
             };
-            Some(format!("manager {id} {why}"))
+            Some(format!("{} {why}", self.describe_manager(id)))
         };
         self.managers()
             .iter()

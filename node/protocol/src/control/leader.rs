@@ -19,6 +19,7 @@ use super::stall::Stall;
 use super::step_context::StepContext;
 use crate::detector::Liveness;
 use crate::features::FeatureLevel;
+use crate::tables::SettingsChange;
 use crate::tables::{Command, NodeRow, NodeState, RowOp, ShardRow, Tables};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
@@ -43,6 +44,8 @@ pub(super) struct Leader {
     pub(super) manager_clocks: BTreeMap<NodeId, i64>,
     /// The revision of the settings, and the time since which `lower_lease` has waited under it.
     lease_wait: Option<(Revision, Instant)>,
+    /// The time of the last proposal to lower the election timeout.
+    lowered_timeout_at: Instant,
     pub(super) balance: Balance,
     pub(super) near_writers: NearWriters,
     pub(super) mode_changes: ModeChanges,
@@ -68,6 +71,7 @@ impl Leader {
             sessions: SessionActivity::default(),
             manager_clocks: BTreeMap::new(),
             lease_wait: None,
+            lowered_timeout_at: Instant::ZERO,
             balance: Balance::default(),
             near_writers: NearWriters::default(),
             mode_changes: ModeChanges::default(),
@@ -190,6 +194,7 @@ impl Leader {
         self.balance(ctx);
         self.follow_writers(ctx);
         self.lower_lease(ctx);
+        self.lower_election_timeout(ctx);
         self.renew_sessions(ctx);
         self.expire_sessions(ctx);
         self.update_clock(ctx, wall_ms);
@@ -289,6 +294,26 @@ impl Leader {
             revision: s.revision,
             to: s.lease(),
         });
+    }
+
+    /// Lowers the timeout in the tables to this leader's own, so that the operator can shorten the lease again.
+    ///
+    /// A successor assumes that earlier leaders granted leases for at most that timeout after its election. This leader
+    /// keeps to its own timeout (`may_grant`), and the leases of all leaders before it have ended by now. So the assumption holds.
+    fn lower_election_timeout(&mut self, ctx: &mut StepContext) {
+        let (settings, own) = (ctx.tables.settings(), ctx.settings.election_timeout_max);
+        let since = self.lowered_timeout_at.max(self.elected_at);
+        if own < settings.election_timeout_max
+            && ctx.tables.may_use(crate::features::LOWER_ELECTION_TIMEOUT)
+            && ctx.now.since(since)
+                >= (settings.election_timeout_max + settings.lease_longest).scale(2, 1)
+        {
+            self.lowered_timeout_at = ctx.now;
+            ctx.propose(Command::SetSettings(SettingsChange {
+                election_timeout_max: Some(own),
+                ..SettingsChange::default()
+            }));
+        }
     }
 
     pub(super) fn election_timeout(&self, ctx: &StepContext) -> Duration {

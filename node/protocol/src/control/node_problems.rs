@@ -27,6 +27,9 @@ pub struct NodeProblems {
     /// True if the leader has waited in vain for enough nodes to find the cluster time.
     #[serde(default)]
     pub lacks_time: bool,
+    /// The number of damaged replicas of each node that has any.
+    #[serde(default)]
+    pub damaged_copies: BTreeMap<NodeId, usize>,
 }
 
 impl Leader {
@@ -72,6 +75,10 @@ impl Leader {
             } else if status.condition() == Condition::StoreUnwell {
                 problems.full_or_damaged.insert(node.id);
             }
+            let damaged = status.reports().filter(|it| it.damaged).count();
+            problems
+                .damaged_copies
+                .extend((damaged > 0).then_some((node.id, damaged)));
             for (namespace, count) in status.conflicts() {
                 let sum = problems.conflicts.entry(*namespace).or_default();
                 *sum = sum.saturating_add(*count);

@@ -35,6 +35,9 @@ pub struct SafetyQuery {
     pub scope: SafetyScope,
     /// The time for which the caller has been waiting. Older evidence does not count.
     pub waited: Duration,
+    /// Whether the caller never had a complete replica of the shards that it is joining. Their rows do not show that.
+    #[serde(default)]
+    pub joins_only_new: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,8 +83,9 @@ impl Leader {
                 vec!["the managers do not count this process as a working node".to_string()]
             }
             SafetyScope::Returning(process) => check.returning(process.node),
-            SafetyScope::Resuming(process) => check.own_faults(process.copy(), true),
-            SafetyScope::Established(process) => check.own_faults(process.copy(), false),
+            SafetyScope::Resuming(process) | SafetyScope::Established(process) => {
+                check.own_faults(process.copy(), query)
+            }
         }
     }
 
@@ -164,8 +168,8 @@ impl<'a> Check<'a> {
         let nodes = nodes.filter(|node| node.state != NodeState::Removed && !is_confirmed(node));
         let nodes = nodes.map(|node| {
             format!(
-                "node {} ({}) is silent, is stopping, or cannot use its store",
-                node.id, node.name
+                "{} is silent, is stopping, or cannot use its store",
+                self.ctx.tables.describe_node(node.id)
             )
         });
         let shards = self.each_shard(|shard, row, namespace| {
@@ -199,7 +203,8 @@ impl<'a> Check<'a> {
         })
     }
 
-    fn own_faults(&self, own: CopyId, was_away: bool) -> Vec<String> {
+    fn own_faults(&self, own: CopyId, query: SafetyQuery) -> Vec<String> {
+        let was_away = matches!(query.scope, SafetyScope::Resuming(_));
         let degraded = self.leader.degradations(self.ctx).into_iter();
         let degraded: BTreeSet<_> = degraded.flat_map(|it| it.copies).collect();
         self.each_shard(|shard, row, namespace| {
@@ -207,7 +212,9 @@ impl<'a> Check<'a> {
             if was_away && head.is_some() && self.may_hold_orphans(shard, row, own) {
                 return Some("this node has yet to resubmit writes".to_string());
             }
-            if !row.has_copy(own) || row.leaving.contains(&own) {
+            // All nodes may get new replicas at once.
+            let is_new = query.joins_only_new && row.joining.contains(&own);
+            if !row.has_copy(own) || row.leaving.contains(&own) || is_new {
                 return None;
             }
             // A replacement is complete for a moment before it enters the in-sync set.
@@ -229,8 +236,7 @@ impl<'a> Check<'a> {
             } else if is_dropped && !has_extra && head.is_some() {
                 "is not in sync"
             } else if row.joining.contains(&own) && !has_extra && row.candidates().count() < 2 {
-                // The row does not tell a demoted replica from an added one, and all nodes may get added ones at once.
-                // So a joining replica counts only if the loss of another node would lose the shard.
+                // A demoted replica counts if the loss of another node would lose the shard.
                 "is incomplete, and only one other is complete"
             } else if was_away
                 && row.is_secondary(own)
@@ -275,7 +281,10 @@ impl<'a> Check<'a> {
                 .is_some_and(|it| self.is_serving(it))
         });
         if let Some(holder) = stores.find(|copy| self.may_hold_orphans(shard, row, *copy)) {
-            return Some(format!("node {} has yet to resubmit writes", holder.node));
+            return Some(format!(
+                "{} has yet to resubmit writes",
+                self.ctx.tables.describe_node(holder.node)
+            ));
         }
         let target = self.target(shard, head);
         let copies = row.complete_copies();
@@ -299,7 +308,8 @@ impl<'a> Check<'a> {
             .find(|node| node.drain && !row.has_copy(node.copy()))?
             .id;
         Some(format!(
-            ", and node {id} gets none until `understudy cluster drain {id} --undo`"
+            ", and {} gets none until `understudy cluster drain {id} --undo`",
+            self.ctx.tables.describe_node(id)
         ))
     }
 

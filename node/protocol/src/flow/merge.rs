@@ -71,6 +71,7 @@ mod tests {
 
     fn ack(version: u64) -> Ack {
         Ack {
+            low_space: false,
             epoch: Epoch(1),
             stream: 1,
             copy: CopyId {

@@ -329,6 +329,8 @@ pub enum Effect {
         answer: Result<ReadAnswer, Failure>,
         as_primary: bool,
     },
+    /// The primary has logged the deletion of this many objects whose time to live was over.
+    Expired(usize),
     /// An `in_sync` replica has removed an uncommitted record that a failover left behind. No client had an
     /// acknowledgement for it. The driver logs this.
     Dropped {

@@ -126,6 +126,8 @@ pub struct Ack {
     /// The revision of the follower's assignment. `None` if the message acknowledges no records, or comes from an older
     /// release.
     pub revision: Option<Revision>,
+    /// Whether the follower's disk is nearly full. Set only together with `beacon`.
+    pub low_space: bool,
 }
 
 /// The stream number of an `Ack` that only responds to a beacon, and acknowledges no records.

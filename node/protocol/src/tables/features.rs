@@ -15,6 +15,13 @@ use understudy_proto::ids::Revision;
 /// drop an unknown setting.
 pub const FEATURE_LEVEL_MAX: &str = "understudy/feature-level-max";
 
+/// Reads the binding [`FEATURE_LEVEL_MAX`].
+pub fn level_cap(binding: &super::Binding) -> Option<FeatureLevel> {
+    Some(FeatureLevel::from_wire(
+        binding.endpoints.first()?.parse().unwrap_or_default(),
+    ))
+}
+
 /// Returns the command that caps the feature level, or removes the cap if `max` is `None`.
 pub fn hold_feature_level(max: Option<FeatureLevel>) -> Command {
     let name = FEATURE_LEVEL_MAX.to_string();
@@ -52,8 +59,7 @@ impl Tables {
     /// Returns the operator's cap on the level. A value that is not a number blocks every rise, since the operator
     /// evidently intended a cap.
     pub fn feature_level_max(&self) -> Option<FeatureLevel> {
-        let bound = self.binding(FEATURE_LEVEL_MAX)?.endpoints.first()?;
-        Some(FeatureLevel::from_wire(bound.parse().unwrap_or_default()))
+        level_cap(self.binding(FEATURE_LEVEL_MAX)?)
     }
 
     pub(super) fn raise_feature_level(

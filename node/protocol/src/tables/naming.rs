@@ -278,6 +278,9 @@ pub(super) struct Naming {
     /// The starting revision of the latest restore, while that restore is unfinished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) restore: Option<Revision>,
+    /// The namespaces that this restore has passed ahead of its last step.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) staged: BTreeMap<NamespaceId, (Namespace, Vec<super::saved::RestoredRow>)>,
     /// The unfinished restores of single namespaces. Their names and ids are in no other field.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) restores: BTreeMap<NamespaceId, PendingRestore>,

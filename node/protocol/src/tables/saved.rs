@@ -126,6 +126,11 @@ pub enum RestoreStep {
         by: Administrator,
         grants: Vec<Grant>,
     },
+    /// Passes namespaces ahead that do not fit into the last step. They take effect with that step.
+    Staged {
+        restore: Revision,
+        namespaces: Vec<(Namespace, Vec<RestoredRow>)>,
+    },
     /// Restores all namespaces at once, each with its shards in order. The rows refer to `copies` by index.
     Namespaces {
         restore: Revision,
@@ -138,6 +143,7 @@ impl RestoreStep {
     /// Returns the feature level that a manager needs to apply the step.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
+            RestoreStep::Staged { .. } => crate::features::STAGED_RESTORES.level(),
             RestoreStep::Grants { .. } => Feature::Access.level(),
             RestoreStep::Owners { .. } => RESTORED_OWNERS.level(),
             RestoreStep::Begin { .. }

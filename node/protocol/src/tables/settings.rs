@@ -30,7 +30,7 @@ pub struct ClusterSettings {
     /// can be sealed, because a primary that reaches no manager may request an old lease length from its witnesses
     /// indefinitely.
     pub lease_ever: Duration,
-    /// The maximum of the managers' Raft election timeout. Only ever raised.
+    /// The maximum of the managers' Raft election timeout. See `lower_election_timeout` in `control/leader.rs`.
     pub election_timeout_max: Duration,
     /// How long a lazy failover waits for slower candidates after the first one was sealed.
     pub slower_candidates_wait: Duration,
@@ -112,7 +112,11 @@ impl ClusterSettings {
         if self.heartbeat_interval < ms(50) || self.heartbeat_interval > ms(60_000) {
             return Err(invalid("heartbeat_interval", "has to be 50 ms to 60 s"));
         }
-        if self.election_timeout_max < old.election_timeout_max {
+        if self.election_timeout_max < old.election_timeout_max
+            && !old
+                .feature_level
+                .has(crate::features::LOWER_ELECTION_TIMEOUT)
+        {
             return Err(invalid("election_timeout_max", "can only be raised"));
         }
         if self.election_timeout_max > ms(60_000) {

@@ -126,6 +126,14 @@ impl Tables {
         self.naming.lost.contains(&copy)
     }
 
+    /// Whether another store of the same node was declared lost.
+    pub fn replaces_lost_store(&self, copy: CopyId) -> bool {
+        self.naming
+            .lost
+            .iter()
+            .any(|lost| lost.node == copy.node && *lost != copy)
+    }
+
     pub fn session(&self, client: ClientId) -> Option<&Session> {
         self.sessions.rows.get(&client)
     }

@@ -24,6 +24,7 @@ fn credit_counts_full_record_size_even_if_operations_are_sent() {
     }
     primary.subscribe(SHARD, copy, 1, false);
     let message = Message::Ack(Ack {
+        low_space: false,
         epoch: Epoch(4),
         stream: 1,
         copy,

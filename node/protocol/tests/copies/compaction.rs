@@ -16,6 +16,7 @@ fn compacted(expires_outcomes_of: fn(ClientId) -> bool) -> [Process; 2] {
             key: b"compacted",
             first_kept: |object, _| Some(object?.last.pair.version),
             delay: Duration::from_millis(2_000),
+            outcome_delay: Duration::from_millis(2_000),
             expires_outcomes_of,
         });
         replica.assign(assignment(1, 4, process(1, 1), &[process(2, 1).copy()]));
@@ -85,4 +86,21 @@ fn a_compacted_request_does_not_run_again() {
         both[0].write(SHARD, 2, vec![put(10)]);
         assert_eq!(both[0].batches, batches);
     }
+}
+
+#[test]
+fn a_secondary_with_a_nearly_full_disk_has_the_log_trimmed() {
+    let mut both = compacted(|_| false);
+    both[0].clients.compaction_rule = None;
+    for sequence in 5..10 {
+        both[0].write(SHARD, sequence, vec![put(300_000)]);
+        both[0].clients.log_retention.bytes = Some(1 << 30);
+        run_connected(&mut both, 1);
+    }
+    assert!(bases(&both)[1] <= 1);
+    both[0].sends_beacons = true;
+    both[1].sends_beacons = true;
+    both[1].store.disk_space = understudy_protocol::store::DiskSpace::Tight;
+    run_connected(&mut both, 5);
+    assert!(bases(&both)[1] >= 8);
 }

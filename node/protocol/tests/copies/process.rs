@@ -77,6 +77,7 @@ pub struct Process {
     pub wall_ms: u64,
     /// Whether the send queues count as full, and no durable record is cached.
     pub is_short_of_memory: bool,
+    pub sends_beacons: bool,
     /// The number of batches written to the store.
     pub batches: usize,
     pub clients: KnownClients,
@@ -152,6 +153,7 @@ impl Process {
             now: Instant(1_000_000),
             wall_ms: 0,
             is_short_of_memory: false,
+            sends_beacons: false,
             batches: 0,
             clients: KnownClients::default(),
             sent: Vec::new(),
@@ -186,7 +188,7 @@ impl Process {
             wall_ms: self.wall_ms,
             stored: &self.store,
             lease: &AlwaysLease {
-                sends_beacons: self.link.is_some(),
+                sends_beacons: self.sends_beacons || self.link.is_some(),
                 time_ms: self.wall_ms,
             },
             clients: &self.clients,

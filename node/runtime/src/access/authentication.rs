@@ -64,7 +64,14 @@ impl Access {
         };
         let (kind, name) = identity
             .inspect_err(|refused| self.audit_unauthenticated(headers, address, path, refused))?;
-        Ok(self.new_principal(name, kind, address, path))
+        let principal = self.new_principal(name, kind, address, path);
+        if caller
+            .and_then(Caller::certificate)
+            .is_some_and(|it| it.roles.contains(&Role::Node))
+        {
+            principal.mark_forwarded();
+        }
+        Ok(principal)
     }
 
     /// Returns an unconfirmed etcd user, if the caller has no other credentials and may try a password at this path.

@@ -60,7 +60,6 @@ pub const fn needs_of(call: Call) -> Needs {
         | Call::ClusterListNodes
         | Call::ClusterListShards
         | Call::ClusterListFailovers
-        | Call::ClusterListNamespaces
         | Call::ClusterListManagers
         | Call::ClusterGetSettings
         | Call::ClusterShowPromotion
@@ -71,6 +70,7 @@ pub const fn needs_of(call: Call) -> Needs {
         Call::ClusterCreateNamespace
         | Call::ClusterAlterNamespace
         | Call::ClusterDeleteNamespace
+        | Call::ClusterListNamespaces
         | Call::ClusterListSessions
         | Call::ClusterCloseSession => Content,
         Call::ClusterAddManager

@@ -218,6 +218,10 @@ impl NeedsRights for v1::TellRequest {
 /// Needs the admin right, because differing replicas are rebuilt and their keys are returned.
 impl NeedsRights for v1::VerifyRequest {
     fn check(&self, rights: &Rights) -> Result<(), Failure> {
+        // A node requests a comparison after it has repaired its store.
+        if matches!(rights.privileges, super::rights::Privileges::Node(_)) && !self.primary_wins {
+            return Ok(());
+        }
         rights.require(Right::Admin, all_of(&self.namespace))
     }
 
@@ -361,6 +365,19 @@ impl NeedsRights for v1::NamingWatchRequest {
     fn on(&self) -> String {
         let prefix = &self.prefix;
         Resource::Naming { prefix }.to_string()
+    }
+}
+
+impl NeedsRights for v1::ListNamespacesRequest {
+    fn check(&self, rights: &Rights) -> Result<(), Failure> {
+        if !self.name.is_empty() && rights.require(Right::Admin, all_of(&self.name)).is_ok() {
+            return Ok(());
+        }
+        rights.require(Right::Read, Resource::Cluster)
+    }
+
+    fn on(&self) -> String {
+        Resource::Cluster.to_string()
     }
 }
 

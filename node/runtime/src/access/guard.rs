@@ -99,11 +99,19 @@ pub fn status_of(failure: &Failure) -> StatusCode {
     }
 }
 
-/// Adds the `WWW-Authenticate` header that HTTP requires on a 401 response. Every port applies this to all responses.
-pub fn with_challenge<B>(mut answer: Response<B>) -> Response<B> {
+/// Adds the `WWW-Authenticate` header that HTTP requires on a 401 response, and `Retry-After` to 429 and 503.
+/// Every port applies this to all responses.
+pub fn with_status_headers<B>(mut answer: Response<B>) -> Response<B> {
     if answer.status() == StatusCode::UNAUTHORIZED {
         let challenge = HeaderValue::from_static("Bearer realm=\"understudy\"");
         answer.headers_mut().insert(WWW_AUTHENTICATE, challenge);
+    } else if matches!(
+        answer.status(),
+        StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
+    ) {
+        answer
+            .headers_mut()
+            .insert("retry-after", HeaderValue::from_static("1"));
     }
     answer
 }
@@ -130,4 +138,18 @@ fn check_role(caller: Option<&Caller>, roles: &[Role], path: &str) -> Result<(),
         role_names.join(", ")
     );
     Err(Failure::no(Reason::PermissionDenied, why))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transient_refusals_say_when_to_retry() {
+        for (status, has_header) in [(429, true), (503, true), (400, false)] {
+            let response =
+                with_status_headers(Response::builder().status(status).body(()).unwrap());
+            assert_eq!(response.headers().contains_key("retry-after"), has_header);
+        }
+    }
 }

@@ -20,7 +20,7 @@ mod short;
 
 pub use authentication::{caller_header, is_forwarded};
 pub use content::{NeedsRights, OutcomeLookup};
-pub(crate) use guard::with_challenge;
+pub(crate) use guard::with_status_headers;
 pub use guard::{Guard, status_of};
 pub use open::StreamGuard;
 pub use principal::{Principal, principal_of};
@@ -69,6 +69,8 @@ struct Inner {
     warned_at: Mutex<Option<std::time::Instant>>,
     audit: OnceLock<Audit>,
     admits_etcd_users: AtomicBool,
+    /// Whether etcd's roles are enforced. `None` while that is unknown.
+    etcd_roles: RwLock<Option<bool>>,
     /// `None` if the process has no certificate.
     tls: Option<Tls>,
 }
@@ -85,6 +87,7 @@ impl Default for Inner {
             warned_at: Mutex::default(),
             audit: OnceLock::new(),
             admits_etcd_users: AtomicBool::new(false),
+            etcd_roles: RwLock::new(Some(false)),
             tls: None,
         }
     }
@@ -113,6 +116,13 @@ impl Access {
     /// ([`Principal::confirm_etcd_user`]).
     pub fn admit_etcd_users(&self) {
         self.inner.admits_etcd_users.store(true, Relaxed);
+    }
+
+    /// While etcd's roles are enforced, native clients need the admin right for the etcd namespace.
+    pub fn set_etcd_roles(&self, are_enforced: Option<bool>) {
+        if std::mem::replace(&mut *self.inner.etcd_roles.write(), are_enforced) != are_enforced {
+            self.inner.changes.send_replace(());
+        }
     }
 
     /// Installs the current access table.
@@ -177,7 +187,7 @@ impl Access {
         self.inner.tls.is_some() && self.table().is_on()
     }
 
-    fn grants_are_off(&self) -> bool {
+    pub fn grants_are_off(&self) -> bool {
         self.is_loaded() && !self.table().is_on()
     }
 

@@ -35,6 +35,8 @@ struct Inner {
     checked: AtomicBool,
     /// Whether the etcd API has authenticated a caller of the kind `EtcdUser`.
     confirmed: AtomicBool,
+    /// Whether a member calls on behalf of this client.
+    is_forwarded: AtomicBool,
     /// The request whose rights have to hold for as long as the response is streamed.
     stream_request: Mutex<Option<Arc<dyn NeedsRights>>>,
     /// The admin command in progress, kept until its outcome is known.
@@ -90,6 +92,7 @@ impl Access {
                 call: call.to_string(),
                 checked: AtomicBool::new(false),
                 confirmed: AtomicBool::new(false),
+                is_forwarded: AtomicBool::new(false),
                 stream_request: Mutex::default(),
                 command: Mutex::default(),
             }),
@@ -247,7 +250,19 @@ impl Principal {
             _ if !table.is_on() => Privileges::Everything,
             CallerKind::Admin => Privileges::Everything,
             CallerKind::Member(member) => Privileges::of_member(*member, granted()),
-            CallerKind::Client { .. } => Privileges::Granted(granted()),
+            CallerKind::Client { .. } => match *self.inner.access.inner.etcd_roles.read() {
+                Some(false) => Privileges::Granted(granted()),
+                // The first node has checked a forwarded call, which may be a part of an etcd call.
+                _ if self.inner.is_forwarded.load(Relaxed)
+                    || super::calls::is_etcd(&self.inner.call) =>
+                {
+                    Privileges::Granted(granted())
+                }
+                roles => Privileges::OutsideEtcd {
+                    grants: granted(),
+                    is_certain: roles.is_some(),
+                },
+            },
             CallerKind::Anonymous => {
                 let why = "this cluster enforces grants, and a plain text caller cannot be identified: use TLS, with a certificate (--tls-cert) \
                            or a token";
@@ -317,6 +332,10 @@ impl Principal {
             fresh_us.map(Duration::from_micros),
         ];
         Ok(remaining.into_iter().flatten().min())
+    }
+
+    pub(super) fn mark_forwarded(&self) {
+        self.inner.is_forwarded.store(true, Relaxed);
     }
 
     /// Subscribes to changes of the access table.

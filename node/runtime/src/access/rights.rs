@@ -51,6 +51,16 @@ fn parent_prefix(key: &[u8]) -> &[u8] {
 }
 
 impl Resource<'_> {
+    fn is_etcd_data(&self) -> bool {
+        matches!(
+            self,
+            Resource::Keys {
+                namespace: "etcd",
+                ..
+            } | Resource::Log { namespace: "etcd" }
+        )
+    }
+
     /// Returns the namespace and prefix that a grant for this resource would name.
     fn names(&self) -> (&str, &[u8]) {
         match *self {
@@ -179,6 +189,11 @@ pub(super) enum Privileges {
     /// Grants are not enforced, or the caller is an admin.
     Everything,
     Granted(Arc<[Grant]>),
+    /// A native client's grants, while etcd's roles are or may be enforced. The etcd namespace then needs the admin right.
+    OutsideEtcd {
+        grants: Arc<[Grant]>,
+        is_certain: bool,
+    },
     /// The rights that a node needs to act for clients, plus the grants of its name.
     Node(Arc<[Grant]>),
     /// The built-in rights of a manager, plus the grants of its name. Managers store no objects, and their web page
@@ -219,6 +234,14 @@ impl Rights {
     pub fn covers(&self, right: Right, resource: Resource<'_>) -> bool {
         match &self.privileges {
             Privileges::Everything => true,
+            Privileges::OutsideEtcd { grants, .. } => {
+                let right = if resource.is_etcd_data() {
+                    Right::Admin
+                } else {
+                    right
+                };
+                grants.iter().any(|grant| covers(grant, right, resource))
+            }
             Privileges::Granted(grants) => {
                 grants.iter().any(|grant| covers(grant, right, resource))
             }
@@ -247,6 +270,20 @@ impl Rights {
     }
 
     fn refusal(&self, right: Right, resource: Resource<'_>) -> Failure {
+        if let Privileges::OutsideEtcd { grants, is_certain } = &self.privileges
+            && grants.iter().any(|grant| covers(grant, right, resource))
+        {
+            return match is_certain {
+                true => Failure::no(
+                    Reason::PermissionDenied,
+                    "etcd authentication is enabled: use the etcd API, or get the grant admin for the namespace",
+                ),
+                false => Failure::no(
+                    Reason::Starting,
+                    "this node does not know yet whether etcd authentication is enabled; retry",
+                ),
+            };
+        }
         let (name, verb) = (short_name(&self.name), verb(right.as_str()));
         let why = format!("{name} has no right to {verb} {resource}: an admin can grant it with");
         match self.missing_grant(right, resource) {

@@ -101,8 +101,8 @@ section! {
         /// processors, but at most one for every 64 MiB of the memory limit.
         shard_threads: u32 = 0 => 0..=1_024,
         /// Rate limit for all shard snapshots (full copies) that this node sends to rebuild copies on other nodes.
-        /// Normal replication is not limited. If the rate is too low, a transfer never finishes, because it restarts
-        /// when the shard's log has grown by four times retention.log_bytes. 0: no limit.
+        /// Normal replication is not limited. The shard's log is not trimmed during a transfer, unless a disk is
+        /// nearly full. 0: no limit.
         full_copy_bytes_per_second: u64 = 0,
         /// Time limit for a graceful shutdown, in which the node hands its primaries over to other nodes and flushes
         /// its store.

@@ -4,7 +4,7 @@
 use super::pieces::PacedBody;
 use crate::access::audit::Outcome;
 use crate::access::calls::is_etcd;
-use crate::access::{Guard, Principal, StreamGuard, status_of, with_challenge};
+use crate::access::{Guard, Principal, StreamGuard, status_of, with_status_headers};
 use crate::share::{Call, MEMBER, PeerKind};
 use crate::tls::{Caller, Role};
 use axum::body::Body;
@@ -88,7 +88,7 @@ impl GuardLayer {
             answer = refusal(is_grpc, Failure::unknown(Reason::Internal, why));
         }
         principal.end_command(|| outcome(&answer));
-        with_challenge(answer).map(|body| ResponseBody {
+        with_status_headers(answer).map(|body| ResponseBody {
             body: PacedBody::new(body),
             guard: (!principal.is_member()).then(|| StreamGuard::new(principal)),
             is_grpc,
@@ -166,7 +166,7 @@ fn etcd_json_error(failure: &Failure) -> Response<Body> {
 
 /// Converts a refusal, which needs no further checks.
 pub(super) fn unguarded(refusal: Response<Body>) -> Response<ResponseBody> {
-    with_challenge(refusal).map(|body| ResponseBody {
+    with_status_headers(refusal).map(|body| ResponseBody {
         body: PacedBody::new(body),
         ..ResponseBody::default()
     })
@@ -258,6 +258,11 @@ pub(super) struct ResponseBody {
 }
 
 impl ResponseBody {
+    /// Counts the body towards the backlog. `evict` closes the connection.
+    pub fn set_eviction(&mut self, evict: Option<Arc<tokio::sync::Notify>>) {
+        self.body.evict = evict;
+    }
+
     /// Ends the response with `failure`. Dropping the inner body notifies its producer.
     #[cold]
     fn end(&mut self, failure: Failure) -> Option<Result<Frame<Bytes>, axum::Error>> {
@@ -278,6 +283,10 @@ impl HttpBody for ResponseBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        // A status must not interrupt a message.
+        if self.body.is_within_piece() {
+            return Pin::new(&mut self.body).poll_frame(context);
+        }
         if let Some(failure) = self.guard.as_mut().and_then(StreamGuard::recheck) {
             return Poll::Ready(self.end(failure));
         }

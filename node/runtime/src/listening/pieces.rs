@@ -5,16 +5,21 @@
 //! message's buffer, however large, unless that buffer is still referenced and was [filled
 //! completely](understudy_proto::codec::Exact).
 
+use crate::memory::backlog::{BACKLOG, ClientWait, Held};
 use axum::body::Body;
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use std::convert::Infallible;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use tokio::sync::Notify;
 use tokio::sync::oneshot;
 
 /// Smaller pieces may be buffered together.
 const LARGE: usize = 16 * 1024;
+/// With a limited backlog, a piece is sent in slices of this size, which tells a slow client from a stalled one.
+const SLICE_BYTES: usize = 128 * 1024;
 
 /// A response body that holds back the next frame until the previous large piece was written.
 #[derive(Debug, Default)]
@@ -26,12 +31,17 @@ pub struct PacedBody {
     written: Option<oneshot::Receiver<Infallible>>,
     /// A reference to that piece, held until the next one exists, so that the next one gets its own buffer.
     last: Bytes,
+    /// Closes the connection. Set if large pieces count towards the backlog.
+    pub(super) evict: Option<Arc<Notify>>,
+    /// The slices of the current piece that the connection has not taken yet.
+    rest: Option<(Bytes, Arc<Held>)>,
 }
 
 /// A large piece whose drop notifies the `written` receiver.
 struct Piece {
     bytes: Bytes,
     _written: oneshot::Sender<Infallible>,
+    _counted: Option<(Arc<Held>, ClientWait)>,
 }
 
 impl AsRef<[u8]> for Piece {
@@ -44,21 +54,41 @@ impl PacedBody {
     pub fn new(body: Body) -> PacedBody {
         PacedBody {
             body,
-            is_streaming: false,
-            written: None,
-            last: Bytes::new(),
+            ..PacedBody::default()
         }
+    }
+
+    #[inline]
+    pub fn is_within_piece(&self) -> bool {
+        self.rest.is_some()
     }
 
     fn track(&mut self, bytes: Bytes) -> Bytes {
         self.last = Bytes::new();
-        if !self.is_streaming || bytes.len() < LARGE {
+        if bytes.len() < LARGE || !self.is_streaming && self.evict.is_none() {
             return bytes;
         }
         self.last = bytes.clone();
+        let held = self
+            .evict
+            .is_some()
+            .then(|| Arc::new(BACKLOG.hold(bytes.len())));
+        self.next_slice(bytes, held)
+    }
+
+    fn next_slice(&mut self, mut bytes: Bytes, held: Option<Arc<Held>>) -> Bytes {
+        let _counted = held.zip(self.evict.clone()).map(|(held, evict)| {
+            self.rest =
+                (bytes.len() > SLICE_BYTES).then(|| (bytes.split_off(SLICE_BYTES), held.clone()));
+            (held, BACKLOG.wait_for_client(move || evict.notify_one()))
+        });
         let (_written, written) = oneshot::channel();
         self.written = Some(written);
-        Bytes::from_owner(Piece { bytes, _written })
+        Bytes::from_owner(Piece {
+            bytes,
+            _written,
+            _counted,
+        })
     }
 }
 
@@ -76,6 +106,9 @@ impl HttpBody for PacedBody {
             // No value is ever sent. The receiver completes when the sender is dropped.
             let _ = ready!(Pin::new(written).poll(context));
             pieces.written = None;
+            if let Some((rest, held)) = pieces.rest.take() {
+                return Poll::Ready(Some(Ok(Frame::data(pieces.next_slice(rest, Some(held))))));
+            }
         }
         let frame = Pin::new(&mut pieces.body).poll_frame(context);
         pieces.is_streaming |= frame.is_pending();
@@ -83,11 +116,14 @@ impl HttpBody for PacedBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.rest.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        match self.rest {
+            Some(_) => SizeHint::default(),
+            None => self.body.size_hint(),
+        }
     }
 }
 

@@ -9,9 +9,11 @@ use super::counted::{ResponseBody, is_grpc};
 use super::identified::IdentityLayer;
 use crate::access::calls::is_etcd;
 use crate::config::Network;
+use crate::memory::backlog::BACKLOG;
 use crate::on_wake::OnWake;
 use axum::BoxError;
 use axum::http::{Request, Response};
+use futures::TryFutureExt;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -19,8 +21,10 @@ use hyper_util::server::conn::auto::Builder;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
 use tokio::sync::watch;
 use tokio::time::Sleep;
 use tonic::transport::server::Connected;
@@ -107,14 +111,28 @@ impl Server {
         closing: &mut watch::Receiver<()>,
     ) {
         let caller = connection.connect_info();
+        let evict = BACKLOG.is_limited().then(|| Arc::new(Notify::new()));
+        let mut evicted = evict
+            .as_ref()
+            .map(|it| OnWake::new(Box::pin(it.notified())));
         let service = service_fn(|mut request: Request<Incoming>| {
             request.extensions_mut().insert(caller.clone());
-            respond(services.clone(), request)
+            let evict = evict.clone();
+            respond(services.clone(), request).map_ok(|mut response| {
+                response.body_mut().set_eviction(evict);
+                response
+            })
         });
         let (connection, sender) = Coalesced::pair(connection);
         let mut serving = pin!(self.0.serve_connection(TokioIo::new(connection), service));
         let mut closing = Some(OnWake::new(Box::pin(closing.changed())));
         let served = poll_fn(|context| -> Poll<Result<(), BoxError>> {
+            if evicted
+                .as_mut()
+                .is_some_and(|it| Pin::new(it).poll(context).is_ready())
+            {
+                return Poll::Ready(Err("the client does not read".into()));
+            }
             let closed = closing.take_if(|closing| Pin::new(closing).poll(context).is_ready());
             if closed.is_some() {
                 serving.as_mut().graceful_shutdown();

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | the store's cache, with its write buffers | 1/4 |
 //! | writes that RocksDB does not have yet (`write_buffer_bytes` at most) | 1/8 |
+//! | the backlog of responses | 1/8 |
 //! | each of: the mailboxes, the writer's queue, the send queues, the cached ends of logs, dedup entries | 1/16 |
 //!
 //! The rest is for shards, connections, threads and compactions. Most parts also have a fixed maximum, so that a large
@@ -45,13 +46,15 @@ impl Budget {
     fn with_cgroup(config: &NodeConfig, processors: usize, cgroup: Option<u64>) -> Budget {
         let set = |bytes: u64| (bytes > 0).then_some(bytes);
         let storage = &config.storage;
-        // A quarter of the cgroup is left for the program's code, socket buffers and the page cache. A configured cache
-        // raises this default, because the node would otherwise be throttled for good.
-        let lowest = storage.memory_needed().max(LIMIT_BYTES_MIN);
-        let limit = set(config.memory_bytes).or(cgroup.map(|bytes| lowest.max(bytes / 4 * 3)));
+        // A quarter of the cgroup is left for the program's code, socket buffers and the page cache.
+        let limit =
+            set(config.memory_bytes).or(cgroup.map(|bytes| LIMIT_BYTES_MIN.max(bytes / 4 * 3)));
         let default_cache = limit.map_or(CACHE_BYTES_DEFAULT, |limit| limit / 4);
-        let cache_bytes =
-            set(storage.cache_bytes).unwrap_or(default_cache.max(storage.write_buffer_bytes));
+        // With a larger cache, the node would be throttled for good.
+        let cache_max = limit.map_or(u64::MAX, |limit| limit / 2);
+        let cache_bytes = set(storage.cache_bytes)
+            .unwrap_or(default_cache.max(storage.write_buffer_bytes))
+            .min(cache_max);
         let by_cache = set(storage.cache_bytes).map(|it| it.saturating_mul(4).max(LIMIT_BYTES_MIN));
         let affordable = limit.map_or(usize::MAX, |limit| (limit / BYTES_PER_PROCESSOR) as usize);
         let processors = processors.min(affordable);
@@ -59,7 +62,7 @@ impl Budget {
             limit,
             target: limit.into_iter().chain(by_cache).min().unwrap_or(u64::MAX),
             cache_bytes,
-            write_buffer_bytes: set(storage.write_buffer_bytes)
+            write_buffer_bytes: set(storage.write_buffer_bytes.min(cache_max))
                 .unwrap_or((cache_bytes / 2).clamp(MIB, WRITE_BUFFER_BYTES_MAX)),
             processors,
             data_threads: match config.shard_threads {
@@ -73,6 +76,16 @@ impl Budget {
     /// The share of each kind of queue, for all threads, shards and peers together.
     pub fn queue_bytes(&self) -> usize {
         usize::try_from(self.target / 16).unwrap_or(usize::MAX)
+    }
+
+    /// The limit of the [backlog](super::backlog).
+    pub fn backlog_bytes(&self) -> usize {
+        self.limit.map_or(usize::MAX, |limit| (limit / 8) as usize)
+    }
+
+    /// The number of concurrent transfers, such as backups of shards, each of which buffers a few of the largest values.
+    pub fn transfers(&self, max: usize) -> usize {
+        (self.backlog_bytes() / (8 * MIB as usize)).min(max)
     }
 
     /// The bytes that a client may send ahead on one stream. With this, 64 busy streams take an eighth of the limit.
@@ -120,7 +133,7 @@ mod tests {
             ([0, 32, 16], None, (None, 32, 16, 32)),
             ([0, 1, 1], None, (None, 1, 1, 32)),
             ([0, 0, 128], Some(512), (Some(384), 128, 128, 6)),
-            ([0, 6_000, 0], Some(8_000), (Some(12_000), 6_000, 64, 32)),
+            ([0, 6_000, 0], Some(8_000), (Some(6_000), 3_000, 64, 32)),
         ] {
             let config = config(settings);
             assert!(config.validate().is_empty(), "{settings:?}");

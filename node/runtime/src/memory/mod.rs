@@ -4,6 +4,7 @@
 //! 2. Shards, connections and requests in flight have no fixed share. So the node also measures its memory (`heap`),
 //!    and near the limit admits new work only at a low rate (`throttle`).
 
+pub mod backlog;
 mod budget;
 pub(crate) mod cgroup;
 pub mod heap;

@@ -9,6 +9,7 @@ use super::node::Node;
 use std::sync::Arc;
 use std::time::Duration;
 use understudy_proto::failure::Reason;
+use understudy_proto::member_name;
 use understudy_protocol::control::message::{Claim, Link};
 use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
@@ -158,7 +159,9 @@ fn check_links(node: &Node, admin: &Admin) {
     let directory = node.directory.read();
     let describe = |link: &Link| {
         let address = directory.internal_address(link.to).unwrap_or_default();
-        format!("from node {} to node {} at {address}", link.from, link.to)
+        let [from, to] = [link.from, link.to]
+            .map(|id| member_name::node(id.0, directory.node(id).map_or("", |it| &it.name)));
+        format!("from {from} to {to} at {address}")
     };
     let links: Vec<String> = links.iter().map(describe).collect();
     drop(directory);

@@ -13,8 +13,10 @@ use tokio::sync::mpsc;
 use understudy_proto::{NamespaceId, NodeId};
 use understudy_protocol::control::NodeControl;
 use understudy_protocol::control::message::{CONFLICT_COUNTS_PER_HEARTBEAT_MAX, HeartbeatAnswer};
+use understudy_protocol::tables::NodeState;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::clock;
+use understudy_runtime::process::RoleError;
 
 /// The polling interval while a heartbeat is due but cannot be sent, because the disk is slow or too many calls are in
 /// flight.
@@ -24,6 +26,8 @@ const POLL_INTERVAL: CoreDuration = CoreDuration::from_millis(5);
 const PROBE_INTERVAL_MAX: CoreDuration = CoreDuration::from_millis(250);
 /// The timeout of a call. By then the response to a later heartbeat is more useful.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that a change of the tables may take to arrive. If it takes longer, the next start reports the removal.
+const TABLES_DELAY: Duration = Duration::from_millis(500);
 /// The maximum number of calls in flight.
 const CALLS_MAX: usize = 16;
 /// The time within which the disk and the threads must have made progress. This is not the heartbeat interval, which
@@ -35,7 +39,7 @@ const PROGRESS_WINDOW: Duration = Duration::from_millis(1_000);
 const SLOW_AFTER: CoreDuration = CoreDuration::from_millis(500);
 
 /// Sends heartbeats until the process has to exit, and returns the reason.
-pub(super) async fn run(node: Arc<Node>) -> String {
+pub(super) async fn run(node: Arc<Node>) -> RoleError {
     let (answers, mut inbox) = mpsc::channel::<(NodeId, HeartbeatAnswer)>(CALLS_MAX * 2);
     let calls = Arc::new(tokio::sync::Semaphore::new(CALLS_MAX));
     let mut probed_at = Instant::ZERO;
@@ -47,10 +51,21 @@ pub(super) async fn run(node: Arc<Node>) -> String {
             () = node.wake_heartbeat.notified() => {}
             Some((from, answer)) = inbox.recv() => {
                 if let Some(why) = on_response(&node, from, answer) {
-                    return why;
+                    return exit_error(&node, why).await;
                 }
             }
         }
+    }
+}
+
+/// A recovery of the managers also makes a node unknown, and a restart then helps. Only the tables show a removal.
+async fn exit_error(node: &Node, why: String) -> RoleError {
+    tokio::time::sleep(TABLES_DELAY).await;
+    match node.directory.read().node(node.me.node) {
+        Some(row) if row.state == NodeState::Removed => {
+            RoleError::Removed(format!("{why}: it was removed"))
+        }
+        _ => RoleError::Failed(why),
     }
 }
 
@@ -169,7 +184,7 @@ fn on_response(node: &Node, from: NodeId, answer: HeartbeatAnswer) -> Option<Str
         return Some(why.to_string());
     }
     if outcome.register {
-        return Some("the managers no longer know this node: it was removed".to_string());
+        return Some("the managers no longer know this node".to_string());
     }
     None
 }

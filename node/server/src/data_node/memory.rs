@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use understudy_proto::{ProcessId, Revision};
 use understudy_runtime::admin::Admin;
 use understudy_runtime::machine::Machine;
+use understudy_runtime::memory::backlog::BACKLOG;
 use understudy_runtime::memory::heap::{self, Meter};
 use understudy_runtime::memory::{Budget, THROTTLE};
 use understudy_store::storage::Database;
@@ -54,9 +55,10 @@ pub(super) fn prepare(budget: &Budget) {
         tracing::warn!(
             cgroup_bytes,
             "node: the memory limit is not below the cgroup's, so the kernel may kill this process; raise the cgroup's limit, or \
-             unset memory_bytes and storage.cache_bytes"
+             unset memory_bytes"
         );
     }
+    BACKLOG.set_limit(budget.backlog_bytes());
     if budget.target < SMALL_TARGET_BYTES {
         heap::unmap_large_blocks();
     }

@@ -25,6 +25,7 @@ mod registration;
 mod safety;
 mod scouts;
 mod scrub;
+mod self_check;
 pub mod services;
 mod sessions;
 mod stall;
@@ -123,6 +124,7 @@ pub fn run(config: NodeConfig, process: Process) -> LocalBoxFuture<'static, Resu
 async fn run_node(config: NodeConfig, process: Process) -> Result<(), RoleError> {
     let age_max = Duration::from_millis(config.grants.max_age_ms);
     process.transport.expect_tables(age_max);
+    process.transport.access().set_etcd_roles(None);
     memory::prepare(&Budget::new(&config, Machine::current()));
     let startup = StorageOpener {
         data: &config.data_dir,
@@ -358,11 +360,12 @@ fn start(
         scouts: Scouts::default(),
         stop: process.stop.clone(),
         stopping_peers: StoppingPeers::default(),
-        backup_permits: Arc::new(Semaphore::new(BACKUP_STREAMS_MAX)),
+        backup_permits: Arc::new(Semaphore::new(budget.transfers(BACKUP_STREAMS_MAX))),
         scan_parts: Semaphore::new(
             SCAN_PARTS_MAX.min(2 * budget.queue_bytes() / SCAN_PAGE_BYTES_MAX),
         ),
         store_reads: StoreReads::new(),
+        serving_since: tokio::time::Instant::now(),
         restore: tokio::sync::RwLock::new(0),
         etcd_leases,
     })
@@ -420,7 +423,7 @@ async fn serve(
         &config.advertise.inside,
         &config.advertise.internal,
     );
-    safety::register(&admin, node.me, node.managers.clone());
+    safety::register(&admin, &node);
     let own = ServerId::node(node.cluster, node.me.node);
     let [public, internal] = [public, internal].map(|it| it.with_own_id(OwnId::new(move || own)));
     status::register(&admin, &node);
@@ -457,7 +460,10 @@ async fn serve(
         config.etcd.clone(),
         budget.limit,
     );
-    let etcd_upkeep = tokio::spawn(etcd_server.clone().maintain());
+    let etcd_upkeep = tokio::spawn(futures::future::join(
+        etcd_server.clone().maintain(),
+        etcd_server.clone().follow_authentication(),
+    ));
     etcd_server.add_to(&mut routes);
     let etcd_over_http = etcd_server.http_routes();
     if !config.etcd.client_cert_auth {
@@ -503,10 +509,7 @@ async fn serve(
         why = damage::wait_for_damage(&node) => return Err(RoleError::Failed(why)),
         why = health::wait_for_panic(&node) => return Err(RoleError::Failed(why.to_string())),
         result = heartbeats => {
-            return Err(RoleError::Failed(match result {
-                Ok(why) => why,
-                Err(error) => format!("the heartbeat task ended: {error}"),
-            }));
+            return Err(result.unwrap_or_else(|error| RoleError::Failed(format!("the heartbeat task ended: {error}"))));
         }
         // Without these tasks the node would act on stale tables, or report a stale state.
         result = &mut table_follower => {

@@ -37,7 +37,7 @@ use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::v1::request_log_client::RequestLogClient;
 use understudy_proto::{ClusterId, NodeId, ProcessId, ShardId, v1};
 use understudy_protocol::control::NodeControl;
-use understudy_protocol::features::{self, Feature};
+use understudy_protocol::features::Feature;
 use understudy_protocol::shard::forwarding::after_retry;
 use understudy_protocol::store::{StoreError, Stored};
 use understudy_protocol::tables::{Namespace, NodeState};
@@ -55,8 +55,8 @@ use understudy_store::storage::{Database, Writer};
 const NAMESPACE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The interval for polling the node's tables during that wait.
 const NAMESPACE_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The time for which a request waits for the feature level that it needs.
-const FEATURE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time within which a new cluster raises its feature level, unless an older member holds the level back.
+const FEATURE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for queries about the data that other nodes hold.
 pub(super) const OTHER_NODES_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -101,6 +101,8 @@ pub struct Node {
     pub backup_permits: Arc<Semaphore>,
     /// Runs store reads off the threads that serve requests.
     pub store_reads: StoreReads,
+    /// The time at which the node started to serve.
+    pub serving_since: Instant,
     /// Provides the node's *inventory*: its replicas and the newest tables that it knows. If all managers are lost, new
     /// ones are rebuilt from the nodes' inventories.
     pub inventory_source: InventorySource,
@@ -183,21 +185,14 @@ impl Node {
                 "subscribers consent only in an in_sync namespace with one shard, and '{name}' is not one"
             )
         } else if !self.database.may_use(Feature::Consent) {
-            "a member of the cluster may have an older version, which does not know of consent; if none has, retry in a moment"
-                .to_string()
+            format!(
+                "consent needs feature level {}; `understudy cluster status` shows the level",
+                Feature::Consent.level()
+            )
         } else {
             return self.check_in_sync(namespace);
         };
         Err(Failure::no(Reason::NotAllowed, why))
-    }
-
-    /// Checks that every primary can evaluate function calls. These are operations inside a write, not RPCs.
-    pub(super) fn check_calls(&self) -> Result<(), Failure> {
-        if self.database.may_use(features::CALLS) {
-            return Ok(());
-        }
-        let why = "a member of the cluster may have an older version, which cannot evaluate function calls; otherwise the cluster has just started: retry";
-        Err(Failure::no(Reason::Starting, why))
     }
 
     /// Checks that the cluster has enabled a feature, which `name` describes in the plural. The refusal is final only if
@@ -208,17 +203,19 @@ impl Node {
         name: &str,
     ) -> Result<(), Failure> {
         // A new cluster raises its level a moment after it starts serving.
-        let enabled = async {
-            while !self.database.may_use(feature) {
-                sleep(NAMESPACE_POLL_INTERVAL).await;
-            }
+        let may_rise = || {
+            self.serving_since.elapsed() < FEATURE_TIMEOUT
+                && !self.directory.read().is_capped_below(feature.level())
         };
-        if timeout(FEATURE_TIMEOUT, enabled).await.is_ok() {
+        let level = || self.directory.read().settings().feature_level;
+        while !self.database.may_use(feature) && may_rise() {
+            sleep(NAMESPACE_POLL_INTERVAL).await;
+        }
+        if self.database.may_use(feature) {
             return Ok(());
         }
-        let level = || self.directory.read().settings().feature_level;
-        let catching_up = self.catch_up_while(|| !level().has(feature));
-        let is_current = timeout(NAMESPACE_TIMEOUT, catching_up).await == Ok(true);
+        let caught_up = self.catch_up_while(|| !level().has(feature));
+        let is_current = timeout(NAMESPACE_TIMEOUT, caught_up).await == Ok(true);
         if self.database.may_use(feature) {
             return Ok(());
         }
@@ -334,6 +331,15 @@ impl Node {
         channel.map_err(|why| Failure::no(Reason::PeerUnreachable, why))
     }
 
+    /// Returns the connection for large messages.
+    pub(super) fn transfer_channel(&self, to: NodeId) -> Result<Channel, Failure> {
+        let channel = self
+            .channels
+            .for_transfers()
+            .get(&self.address_of(to)?, ServerId::node(self.cluster, to));
+        channel.map_err(|why| Failure::no(Reason::PeerUnreachable, why))
+    }
+
     /// Returns a separate channel, for a stream that a reader may keep open indefinitely.
     pub(super) fn own_channel(
         &self,
@@ -370,13 +376,7 @@ impl Node {
         if request_bytes < LARGE_REQUEST_BYTES {
             return self.objects_client(to);
         }
-        let expected = ServerId::node(self.cluster, to);
-        let channel = self
-            .channels
-            .for_transfers()
-            .get(&self.address_of(to)?, expected);
-        let channel = channel.map_err(|why| Failure::no(Reason::PeerUnreachable, why))?;
-        Ok(ObjectsClient::new(channel)
+        Ok(ObjectsClient::new(self.transfer_channel(to)?)
             .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
     }

@@ -186,10 +186,15 @@ pub(super) async fn register(
             | Reason::NotAllowed
             | Reason::PermissionDenied
             | Reason::Unauthenticated => {
-                return Err(RoleError::Failed(format!(
-                    "the managers refuse this node: {}",
-                    failure.message
-                )));
+                let why = format!("the managers refuse this node: {}", failure.message);
+                return Err(match failure.reason {
+                    // The other process with this name may still end.
+                    Reason::AlreadyExists => RoleError::Failed(why),
+                    Reason::NotAllowed if excludes_store(&failure.message) => {
+                        RoleError::Removed(why)
+                    }
+                    _ => RoleError::Config(why),
+                });
             }
             _ if !logged => {
                 tracing::info!(%failure, "registration: no manager has accepted this node yet; retrying");
@@ -208,4 +213,9 @@ pub(super) async fn register(
             () = tokio::time::sleep(RETRY_DELAY) => {}
         }
     }
+}
+
+/// The texts of these refusals are part of the managers' replicated state, so they are the same in every release.
+fn excludes_store(refusal: &str) -> bool {
+    refusal.contains("this node was removed") || refusal.contains("declared this data folder lost")
 }

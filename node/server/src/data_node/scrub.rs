@@ -54,6 +54,14 @@ pub(super) async fn run(node: Arc<Node>, settings: ScrubSettings) {
         return;
     }
     let interval = Duration::from_millis(settings.every_ms);
+    let rate = settings.bytes_per_second;
+    tokio::join!(
+        compare_primaries(&node, interval, rate),
+        super::self_check::run(&node, interval, rate)
+    );
+}
+
+async fn compare_primaries(node: &Node, interval: Duration, bytes_per_second: u64) {
     let retry_delay = RETRY_DELAY.min(interval);
     // The time of each shard's next pass, and the key after which that pass resumes.
     let mut due: HashMap<ShardId, (Instant, Option<Bytes>)> = HashMap::new();
@@ -79,7 +87,7 @@ pub(super) async fn run(node: Arc<Node>, settings: ScrubSettings) {
             continue;
         };
         if at <= Instant::now() {
-            let next = match pass(&node, shard, after, settings.bytes_per_second).await {
+            let next = match pass(node, shard, after, bytes_per_second).await {
                 PassResult::Clean => (Instant::now() + interval, None),
                 // Check again soon, when the replica may be rebuilt or a missing replica may vote.
                 PassResult::Different => (Instant::now() + retry_delay, None),

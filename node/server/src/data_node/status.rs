@@ -95,8 +95,8 @@ impl Collector for StoreMetrics {
             ),
             (
                 "store_rounds_on_data_threads",
-                "Group commits that ran on a data thread instead of the writer thread, because the disk was fast",
-                &progress.inline_rounds,
+                "Group commits for which a data thread waited, because the disk was fast",
+                &progress.quick_rounds,
             ),
             (
                 "store_batches",
@@ -207,6 +207,11 @@ impl Collector for StoreMetrics {
                 "scrub_differing",
                 "Objects that differed between a copy and its primary",
                 &node.counts.scrubs.differing,
+            ),
+            (
+                "expired_objects",
+                "Objects that this node's primaries deleted because their time to live was over",
+                &node.counts.expired,
             ),
             (
                 "scrub_passes",

@@ -156,6 +156,8 @@ async fn follow_grants(
         access.update(&only_for(&config.serve_to, &config.namespace, scope));
         return Ok(None);
     }
+    // A relay does not know whether etcd's roles are enforced.
+    access.set_etcd_roles(Some(true));
     let cluster_id = config.cluster_id.parse().ok();
     let client = Client::connect_pinned(&config.follow, settings.clone(), cluster_id).await;
     let client = client.map_err(|error| RoleError::Config(error.to_string()))?;

@@ -16,6 +16,7 @@ pub struct Counts {
     pub reads: ReadCounts,
     pub mismatches: MismatchCounts,
     pub scrubs: ScrubCounts,
+    pub expired: AtomicU64,
     pub usage: Usage,
 }
 

@@ -70,6 +70,7 @@ mod tests {
         let ack = |version| {
             let store = StoreId(9);
             Message::Ack(Ack {
+                low_space: false,
                 epoch: Epoch(1),
                 stream: 1,
                 copy: CopyId { node, store },

@@ -39,6 +39,21 @@ pub fn has_frames(dir: &Path) -> io::Result<bool> {
 impl Replay {
     /// Finds the frames from the checkpoint on, and makes them durable. Changes nothing if the journal is damaged.
     pub fn begin(dir: &Path, from: Checkpoint) -> Result<Replay, RecoveryError> {
+        let (replay, last) = Replay::readable(dir, from)?;
+        let reached = Reached::read_note(dir, REACHED_FILE)?.unwrap_or(0);
+        replay.check_end(reached)?;
+        if let Some(last) = last.filter(|last| last.number > reached) {
+            replay.rewrite(last)?;
+        }
+        replay.files.iter().try_for_each(File::sync_data)?;
+        Ok(replay)
+    }
+
+    /// Finds the frames from the checkpoint up to the first unreadable one, and also returns the start of the last of them.
+    pub fn readable(
+        dir: &Path,
+        from: Checkpoint,
+    ) -> Result<(Replay, Option<Checkpoint>), RecoveryError> {
         let open = |name| match File::options().read(true).write(true).open(dir.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(RecoveryError::Damaged(
                 format!("its file {name} is missing"),
@@ -62,13 +77,7 @@ impl Replay {
             replay.first_frames[file] = first.map(|head| head.number);
         }
         let last = replay.find_end()?;
-        let reached = Reached::read_note(dir, REACHED_FILE)?.unwrap_or(0);
-        replay.check_end(reached)?;
-        if let Some(last) = last.filter(|last| last.number > reached) {
-            replay.rewrite(last)?;
-        }
-        replay.files.iter().try_for_each(File::sync_data)?;
-        Ok(replay)
+        Ok((replay, last))
     }
 
     /// Returns the number of remaining frames, and the payload bytes of all frames.

@@ -66,6 +66,17 @@ impl LogFiles {
         file.map(|file| file.number)
     }
 
+    /// Returns the bytes that a collection of this share of the files moves.
+    pub fn live_bytes(&self, share: f64) -> u64 {
+        let oldest = self
+            .blobs
+            .iter()
+            .take((share * self.blobs.len() as f64) as usize);
+        oldest
+            .map(|file| file.bytes.saturating_sub(file.garbage))
+            .sum()
+    }
+
     pub fn blob_bytes(&self) -> u64 {
         self.blobs.iter().map(|file| file.bytes).sum()
     }

@@ -118,8 +118,21 @@ impl Database {
     /// set while the disk lacks the space for that.
     pub(super) fn take_dropped(&self) -> bool {
         self.dropped.load(Relaxed)
-            && self.disk.fits(self.compaction_bytes)
+            && self.flushing().flush_fits()
             && self.dropped.swap(false, Relaxed)
+    }
+
+    /// Returns the most that one compaction of the family writes, without moving blobs, before it frees its input.
+    pub(super) fn compaction_space(&self, family: Family) -> u64 {
+        let inputs = [
+            "rocksdb.live-sst-files-size",
+            "rocksdb.cur-size-all-mem-tables",
+        ];
+        let bytes: u64 = inputs
+            .map(|name| self.db.int_property(family, name))
+            .iter()
+            .sum();
+        self.compaction_bytes.min(bytes + bytes / 4)
     }
 
     /// Writes and syncs a repair from the startup check. Only allowed before a [`super::Writer`] exists.

@@ -17,6 +17,7 @@
 
 mod directory;
 mod recovery;
+mod salvage;
 
 pub use super::database::Database;
 pub use super::open_error::OpenError;
@@ -201,6 +202,20 @@ impl Database {
 
 fn open_dir(dir: &Path, options: &Options, lock: &File) -> Result<Database, OpenError> {
     let logs = wal::recover(dir).map_err(from_recovery)?;
+    let database = open_files(dir, options, lock)?;
+    blobs::check_files(&database.db, dir)?;
+    let recovered = recovery::recover(&database, logs);
+    let newly_damaged =
+        || database.damage.is_none() && matches!(damage::read_marker(dir), Ok(Some(_)));
+    if recovered.is_err() && newly_damaged() {
+        drop(database);
+        return open_dir(dir, options, lock);
+    }
+    recovered.map(|()| database)
+}
+
+/// Opens RocksDB, without replaying the journal.
+fn open_files(dir: &Path, options: &Options, lock: &File) -> Result<Database, OpenError> {
     let memory = Memory::new(options);
     let db_options = db_options(options, &memory);
     check_families(&db_options, dir)?;
@@ -241,15 +256,7 @@ fn open_dir(dir: &Path, options: &Options, lock: &File) -> Result<Database, Open
     if let Err(error @ (OpenError::Format { .. } | OpenError::Io(_))) = database.check_format() {
         return Err(error);
     }
-    blobs::check_files(&database.db, dir)?;
-    let recovered = recovery::recover(&database, logs);
-    let newly_damaged =
-        || database.damage.is_none() && matches!(damage::read_marker(dir), Ok(Some(_)));
-    if recovered.is_err() && newly_damaged() {
-        drop(database);
-        return open_dir(dir, options, lock);
-    }
-    recovered.map(|()| database)
+    Ok(database)
 }
 
 /// Checks that the store has exactly the expected families, apart from RocksDB's own `default`, which stays empty.

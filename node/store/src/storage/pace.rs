@@ -108,7 +108,7 @@ impl Pace {
         self.queue_bytes_max.min(self.bytes_per(1))
     }
 
-    /// Whether a round of this size is likely so quick that waking another thread for it would not pay.
+    /// Whether a round of this size is likely so quick that its submitter should wait for it.
     pub fn is_quick(&self, bytes: usize) -> bool {
         let is_fast = self.since_quick < QUICK_WINDOW && self.since_stall >= STALL_WINDOW;
         is_fast && self.rate.is_none() && bytes <= QUICK_BYTES_MAX

@@ -11,7 +11,7 @@ pub struct Progress {
     /// The rounds (group commits) that had batches.
     pub rounds: AtomicU64,
     /// The rounds that a submitter wrote on its own thread.
-    pub inline_rounds: AtomicU64,
+    pub quick_rounds: AtomicU64,
     pub batches: AtomicU64,
     /// Records appended.
     pub records: AtomicU64,

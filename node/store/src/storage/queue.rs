@@ -5,8 +5,8 @@
 //! batch. With many clients, a round also lingers, so that the clients of the last round can send their next requests.
 //! The round lingers as long as the last sync took, but at most 5 ms.
 //!
-//! Only one round is in progress at a time. The writer thread writes it. On a quick disk the *submitter*, the thread
-//! that queued an awaited batch, writes it instead.
+//! The writer thread writes one round at a time. On a quick disk a round does not linger, and the *submitter*, the thread
+//! that queued an awaited batch, waits briefly for it.
 
 use super::pace::Pace;
 use super::report::{Report, Sink, State, WriteFailure};
@@ -43,6 +43,8 @@ pub(super) struct Round {
 /// values.
 const SMALL_BYTES: usize = 16 * 1024;
 
+/// The longest time for which a stalled disk keeps a submitter from its other work.
+const ROUND_WAIT_MAX: Duration = Duration::from_millis(5);
 /// The longest time that a background batch waits for an awaited one.
 const BACKGROUND_MAX: Duration = Duration::from_millis(5);
 
@@ -52,23 +54,22 @@ impl Round {
     }
 }
 
-/// The exclusive right to write a round. No other round is taken while this guard exists.
+/// Exists while a round is being written.
 pub(super) struct WriteGuard<'a>(&'a Queue);
 
 impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        let mut inner = self.0.lock();
-        inner.writing = false;
-        self.0.wake(&inner);
+        self.0.lock().writing = false;
+        self.0.round_ended.notify_all();
     }
 }
 
-/// Determines how soon pushed batches are written, and by which thread.
+/// Determines how soon pushed batches are written.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Urgency {
     /// No client waits for the batches.
     Background,
-    /// A client waits. The pushing thread writes the batches itself if the disk is quick.
+    /// A client waits. The pushing thread waits too if the disk is quick.
     Awaited,
 }
 
@@ -85,6 +86,7 @@ pub(super) struct Queue {
     inner: Mutex<Inner>,
     /// Only the writer thread waits on this.
     changed: Condvar,
+    round_ended: Condvar,
 }
 
 #[derive(Default)]
@@ -100,6 +102,8 @@ struct Inner {
     writing: bool,
     /// The number of rounds taken so far.
     rounds: u64,
+    /// Whether a submitter waits for the next round.
+    hurried: bool,
     probe: bool,
     stop: bool,
     state: State,
@@ -117,8 +121,7 @@ enum WakeOn {
     Batch,
     /// This many awaited batches, or enough bytes for a full round.
     Awaited(usize),
-    /// The end of a submitter's round.
-    RoundEnd,
+
     Stop,
 }
 
@@ -139,13 +142,13 @@ impl Queue {
         origin
     }
 
-    /// Queues batches. Returns the queued bytes, and a round if the caller should write it itself.
+    /// Queues batches. Returns the queued bytes, and the number of their round if the caller should wait for it.
     pub fn push(
         &self,
         batches: Vec<QueuedBatch>,
         urgency: Urgency,
-        may_write: bool,
-    ) -> Result<(usize, Option<(Round, WriteGuard<'_>)>), WriteFailure> {
+        may_wait: bool,
+    ) -> Result<(usize, Option<u64>), WriteFailure> {
         let mut inner = self.lock();
         if let State::Failed(failure) = &inner.state {
             return Err(failure.clone());
@@ -162,12 +165,21 @@ impl Queue {
         }
         inner.waiting.extend(batches);
         let bytes = inner.bytes;
-        let is_free = may_write && !inner.writing && inner.state == State::Writing;
-        if urgency == Urgency::Awaited && is_free && inner.pace.is_quick(bytes) {
-            return Ok((bytes, Some((inner.take_round(), WriteGuard(self)))));
-        }
+        let is_free = may_wait && !inner.writing && !inner.hurried && inner.state == State::Writing;
+        let is_quick = urgency == Urgency::Awaited
+            && is_free
+            && !inner.waiting.is_empty()
+            && inner.pace.is_quick(bytes);
+        inner.hurried |= is_quick;
         self.wake(&inner);
-        Ok((bytes, None))
+        Ok((bytes, is_quick.then_some(inner.rounds + 1)))
+    }
+
+    /// Waits until the round has ended, but at most for `ROUND_WAIT_MAX`.
+    pub fn wait_for_round(&self, number: u64) {
+        let is_pending = |inner: &mut Inner| inner.rounds - u64::from(inner.writing) < number;
+        self.round_ended
+            .wait_while_for(&mut self.lock(), is_pending, ROUND_WAIT_MAX);
     }
 
     pub fn has_capacity(&self, origin: &Origin) -> bool {
@@ -204,21 +216,16 @@ impl Queue {
     pub fn next(&self, timeout: Duration) -> Next<'_> {
         let mut inner = self.lock();
         self.sleep(&mut inner, WakeOn::Batch, timeout);
-        let rounds = inner.rounds;
+
         if !inner.waiting.is_empty() && self.sleep(&mut inner, WakeOn::Awaited(1), BACKGROUND_MAX) {
             let (expected, linger) = (inner.expected, inner.pace.linger);
             self.sleep(&mut inner, WakeOn::Awaited(expected), linger);
         }
-        if !self.sleep(&mut inner, WakeOn::RoundEnd, timeout) {
-            return Next::Idle;
-        }
+
         if matches!(inner.state, State::Failed(_)) {
             return Next::Stop;
         }
-        // A submitter wrote the batches while this thread slept. Background batches that arrived since then get their
-        // own delay.
-        let was_taken = inner.rounds != rounds && !inner.is_met(WakeOn::Awaited(1));
-        if was_taken || inner.waiting.is_empty() && !inner.probe {
+        if inner.waiting.is_empty() && !inner.probe {
             return if inner.stop { Next::Stop } else { Next::Idle };
         }
         Next::Write(inner.take_round(), WriteGuard(self))
@@ -359,13 +366,13 @@ impl Inner {
     }
 
     fn is_met(&self, wake_on: WakeOn) -> bool {
-        let is_requested = self.stop || self.probe;
+        let is_requested = self.stop || self.probe || self.hurried;
         match wake_on {
             WakeOn::Batch => is_requested || !self.waiting.is_empty(),
             WakeOn::Awaited(count) => {
                 is_requested || self.arrived >= count || self.bytes >= self.pace.round_bytes()
             }
-            WakeOn::RoundEnd => !self.writing,
+
             WakeOn::Stop => self.stop,
         }
     }
@@ -373,7 +380,7 @@ impl Inner {
     /// Takes the oldest batches that fit into a round, and at least one. On a full disk it takes only one, so that a
     /// batch that must wait does not block the others.
     fn take_round(&mut self) -> Round {
-        (self.writing, self.probe) = (true, false);
+        (self.writing, self.probe, self.hurried) = (true, false, false);
         self.rounds += 1;
         let only_one = self.state == State::Full;
         let (bytes_max, mut bytes, mut count) = (self.pace.round_bytes(), 0, 0);

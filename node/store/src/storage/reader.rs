@@ -32,6 +32,30 @@ use understudy_protocol::saved::{LogEnd, SavedPart};
 use understudy_protocol::store::{Generation, PageBudget, Saved, StoreError};
 
 impl Database {
+    /// Returns the first or last objects of the range without reading the log, which may be lost.
+    pub fn salvage_page(
+        &self,
+        shard: ShardId,
+        range: &ObjectRange,
+        is_forward: bool,
+        objects_max: usize,
+        bytes_max: usize,
+    ) -> Result<understudy_protocol::store::Page<(Bytes, Object)>, StoreError> {
+        let view = self.view(shard, &[Family::Meta, Family::Objects]);
+        let within = within(shard, view.meta()?.live.generation, range, None);
+        object_page(
+            &view,
+            within,
+            if is_forward {
+                Order::Ascending
+            } else {
+                Order::Descending
+            },
+            objects_max,
+            bytes_max,
+        )
+    }
+
     /// Returns a page of the live generation's objects in the range after a key, with the replica's log position at the
     /// same moment.
     pub fn scan(

@@ -70,6 +70,8 @@ pub(super) fn db_options(options: &Options, memory: &Memory) -> rocksdb::Options
     // RocksDB's info log stays short without the statistics that it would add every ten minutes.
     db.set_stats_dump_period_sec(0);
     db.set_keep_log_file_num(4);
+    // The default is 1 GiB. RocksDB raises this limit by itself for a store with many files.
+    db.set_max_manifest_file_size(options.write_buffer_bytes / 64);
     db.set_max_log_file_size(MIB);
     db
 }

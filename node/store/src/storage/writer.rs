@@ -1,9 +1,8 @@
 //! Group commit: the queued batches of all shards are written as one *round*, with one sync.
 //!
-//! While recent rounds were fast (the disk is *quick*), the *submitter*, the thread that queues a batch, writes the
-//! round itself, because handing it to the writer thread and back would cost more than the wait. The writer thread
-//! handles everything else: a slow or full disk, large rounds, probes (empty synced writes that test the disk), and
-//! background batches.
+//! The writer thread writes all rounds, so a stalled disk blocks no other thread. While recent rounds were fast (the disk
+//! is *quick*), the *submitter*, the thread that queues a batch, waits a few milliseconds at most for the round. It then
+//! finds more requests at once, which costs less than waking up for each.
 //!
 //! Batches become durable in submission order. On a full disk the queue waits, and is retried in the same order. Any
 //! other write failure is final: this process writes and reports nothing more, because the disk's contents are unknown.
@@ -132,8 +131,8 @@ impl Drop for Writer {
 }
 
 impl Submitter {
-    /// Queues batches. Each is reported by its number when it is durable. While the disk is quick, this thread writes
-    /// and reports them before the call returns. An error means that the writer has failed, and accepts neither these
+    /// Queues batches. Each is reported by its number when it is durable. While the disk is quick, they are normally
+    /// reported before the call returns. An error means that the writer has failed, and accepts neither these
     /// nor later batches.
     pub fn submit(&self, batches: Vec<Batch>) -> Result<(), WriteFailure> {
         self.enqueue(batches, Urgency::Awaited)
@@ -152,12 +151,15 @@ impl Submitter {
             batch,
         };
         let batches: Vec<QueuedBatch> = batches.into_iter().map(waiting).collect();
-        // If the next round must first wait for a drain, the writer thread writes that round.
-        let may_write = !self.shared.database.draining().must_drain();
-        let (queued, taken) = self.shared.queue.push(batches, urgency, may_write)?;
+        let may_wait = !self.shared.database.draining().must_drain();
+        let (queued, round) = self.shared.queue.push(batches, urgency, may_wait)?;
         self.shared.set_queued(queued as u64);
-        if let Some((round, _guard)) = taken {
-            self.shared.write_inline(round);
+        if let Some(round) = round {
+            self.shared
+                .progress
+                .quick_rounds
+                .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            self.shared.queue.wait_for_round(round);
         }
         Ok(())
     }

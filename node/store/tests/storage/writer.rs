@@ -380,9 +380,9 @@ fn syncs_take(us: &Arc<AtomicU64>) -> Clock {
     Arc::new(move || Instant(now.fetch_add(us.load(Relaxed), Relaxed)))
 }
 
-/// Writes a batch as a data thread does, and returns whether the calling thread wrote it itself.
-fn writes_itself(node: &Node, batch: Batch) -> bool {
-    let count = || node.writer.progress().inline_rounds.load(Relaxed);
+/// Writes a batch as a data thread does, and returns whether the calling thread waited for it.
+fn waits_for_round(node: &Node, batch: Batch) -> bool {
+    let count = || node.writer.progress().quick_rounds.load(Relaxed);
     let (before, shard, number) = (count(), batch.shard, batch.number);
     node.submitter.submit(vec![batch]).unwrap();
     node.wait_persisted(shard, number);
@@ -407,19 +407,22 @@ fn on_a_quick_disk(dir: &Path, us: &Arc<AtomicU64>, hook: Hook) -> (Arc<Database
 
 fn is_quick_again(node: &Node) -> bool {
     // The writer's thread may still be finishing its round when the next batch arrives.
-    (1..2_000).any(|number| writes_itself(node, batch(ShardId(99), number, vec![])))
+    (1..2_000).any(|number| waits_for_round(node, batch(ShardId(99), number, vec![])))
 }
 
 #[test]
-fn a_submitter_writes_only_what_is_small_and_only_while_the_disk_is_quick() {
+fn a_submitter_waits_only_for_small_rounds_and_only_while_the_disk_is_quick() {
     let (dir, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
     let (_, node) = on_a_quick_disk(dir.path(), &us, Arc::new(|_| Ok(())));
     let mut history = History::new(SHARD);
-    assert!(writes_itself(&node, batch(SHARD, 1, history.start_epoch())));
+    assert!(waits_for_round(
+        &node,
+        batch(SHARD, 1, history.start_epoch())
+    ));
     let large = history.put("k", vec![7; 1 << 20]);
-    assert!(!writes_itself(&node, batch(SHARD, 2, large)));
+    assert!(!waits_for_round(&node, batch(SHARD, 2, large)));
     let itself = |count: u64| {
-        let one = |number: &u64| writes_itself(&node, batch(ShardId(98), *number, vec![]));
+        let one = |number: &u64| waits_for_round(&node, batch(ShardId(98), *number, vec![]));
         (1..=count).filter(one).count()
     };
     assert!(is_quick_again(&node));
@@ -435,7 +438,7 @@ fn a_submitter_writes_only_what_is_small_and_only_while_the_disk_is_quick() {
 }
 
 #[test]
-fn submitters_that_write_keep_the_order_with_each_other_and_the_writers_thread() {
+fn submitters_that_wait_keep_the_order_with_each_other_and_the_writers_thread() {
     let (dir, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
     let (database, node) = on_a_quick_disk(dir.path(), &us, Arc::new(|_| Ok(())));
     let write = |shard: ShardId| {
@@ -525,4 +528,26 @@ fn last_reported_state_is_the_current_one() {
     drop(node);
     let reported = Vec::from_iter(reports.try_iter());
     assert_eq!(reported, [State::Full, State::Writing].map(Report::State));
+}
+
+#[test]
+fn a_stalled_sync_does_not_hold_the_submitter() {
+    let (dir, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
+    let disk = Arc::new(std::sync::Mutex::new(()));
+    let hook: Hook = {
+        let disk = disk.clone();
+        Arc::new(move |stage| {
+            if stage == Stage::Writing {
+                drop(disk.lock());
+            }
+            Ok(())
+        })
+    };
+    let (_, node) = on_a_quick_disk(dir.path(), &us, hook);
+    let stall = disk.lock();
+    node.submitter
+        .submit(vec![batch(SHARD, 1, vec![])])
+        .unwrap();
+    drop(stall);
+    node.wait_persisted(SHARD, 1);
 }

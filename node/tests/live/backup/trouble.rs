@@ -1,4 +1,4 @@
-//! Tests backups under faults: a primary dies, orphans are outstanding, or the cluster is too large to restore.
+//! Tests backups under faults: a primary dies, orphans are outstanding, or the tables are large.
 
 use super::run;
 use crate::polling::{Polling, pause};
@@ -119,10 +119,10 @@ async fn backup_names_shards_with_outstanding_orphans() {
     assert!(!report.contains("waits for writes"), "{report}");
 }
 
-/// 64 sites with long names take 16 KiB, and all namespaces have to fit in 2 MiB.
+/// 64 sites with long names take 16 KiB, so the namespaces do not fit in one command to the managers.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_backup_that_no_restore_would_take_is_refused() {
+async fn a_backup_with_large_tables_is_restored() {
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("b");
     let backup_path = backup.to_str().unwrap();
@@ -143,25 +143,17 @@ async fn a_backup_that_no_restore_would_take_is_refused() {
         serving::start_creating(&client, &format!("n{number}"), policy).await;
     }
     wait_healthy(&client, 1, START_TIMEOUT).await.unwrap();
-    let refused = run(&endpoints, &["backup", "create", backup_path]).await;
-    assert_eq!(refused.status, 1, "{}", refused.stderr);
-    let stderr = &refused.stderr;
-    assert!(
-        stderr.contains("could not be restored") && stderr.contains("delete namespaces"),
-        "{stderr}"
-    );
-    let verified = run(&[], &["backup", "verify", backup_path]).await;
-    assert!(
-        verified.stderr.contains("was interrupted"),
-        "{}",
-        verified.stderr
-    );
-    // With fewer namespaces, the backup succeeds in the same directory.
-    for number in 0..10 {
-        let name = format!("n{number}");
-        let deleted = run(&endpoints, &["namespace", "delete", &name]).await;
-        assert_eq!(deleted.status, 0, "{}", deleted.stderr);
-    }
     let made = run(&endpoints, &["backup", "create", backup_path]).await;
     assert_eq!(made.status, 0, "{}", made.stderr);
+    drop((client, cluster));
+
+    let shape = Shape {
+        sites: shape.sites,
+        ..real::shape(1, 1, &dir.path().join("new"))
+    };
+    let cluster = real::start(&shape).await;
+    let restored = run(&cluster.endpoints(), &["restore", backup_path]).await;
+    assert_eq!(restored.status, 0, "{}", restored.stderr);
+    let written = run(&cluster.endpoints(), &["put", "-n", "n129", "key", "value"]).await;
+    assert_eq!(written.status, 0, "{}", written.stderr);
 }

@@ -190,3 +190,42 @@ async fn grant_applies_until_it_is_revoked() {
     let unclean = world.stop().await;
     assert!(unclean.is_empty(), "{unclean:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn commands_that_wait_work_with_the_least_permission() {
+    let world = World::start().await;
+    let run = |user: &str, command: &str| world.ask(user, &command.split(' ').collect::<Vec<_>>());
+    let polling = Polling::every_ms(200, TIMEOUT);
+    while run("alice", "grants on").status != 0 {
+        pause!(polling, "grants stay off");
+    }
+    document(&run(
+        "alice",
+        "namespace create shop --shards 1 --copies 1 -o json",
+    ));
+    for (user, grant, commands) in [
+        (
+            "owner",
+            "admin shop",
+            &[
+                "namespace alter shop --mode in_sync --min-in-sync 1",
+                "cluster verify -n shop",
+            ][..],
+        ),
+        ("reader", "read shop", &["subscribers wait 1.1 -n shop"]),
+        ("monitor", "read --cluster", &["cluster wait"]),
+        (
+            "operator",
+            "write --cluster",
+            &["cluster compact 1", "cluster drain 1 --undo"],
+        ),
+    ] {
+        world.certify(&["create-client", user]);
+        document(&run("alice", &format!("grant {user} {grant} -o json")));
+        for command in commands {
+            document(&run(user, &format!("{command} -o json")));
+        }
+    }
+    assert!(run("owner", "namespace list").stderr.contains("no right"));
+}

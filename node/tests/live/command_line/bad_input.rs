@@ -16,7 +16,6 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use understudy_client::Class;
 use understudy_devcluster::local_cluster::LocalCluster;
 use understudy_devcluster::local_cluster::ready::control_client;
 use understudy_proto::failure::Reason;
@@ -151,7 +150,7 @@ async fn invalid_input_gets_a_clear_error_and_changes_nothing() {
     assert_eq!(world.cluster.stop().await, Vec::<String>::new());
 }
 
-/// A write may read 4 MiB of values. With long keys, the response then exceeds the message limit.
+/// A write may read 4 MiB of values. With long keys, the response would exceed the message limit, so it is shortened.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
 async fn an_answer_that_is_too_large_fails_alone() {
@@ -173,9 +172,7 @@ async fn an_answer_that_is_too_large_fails_alone() {
     let (read, write, others) = tokio::join!(read.send(), write.send(), join_all(others));
     let read = read.unwrap_err();
     assert_eq!(read.failure().unwrap().reason, Reason::TooLarge, "{read}");
-    let write = write.unwrap_err();
-    assert_eq!(write.class(), Class::Unknown, "{write}");
-    assert!(write.to_string().contains("the write ran"), "{write}");
+    assert!(write.unwrap().applied());
     for other in others {
         assert!(!other.unwrap().duplicate, "the stream broke");
     }

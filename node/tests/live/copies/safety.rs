@@ -61,3 +61,25 @@ async fn replacing_each_disk_as_soon_as_the_probe_passes_loses_nothing() {
     cluster.kill("manager-1").await.unwrap();
     wait_for_probe(&cluster, "node-1", 503).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn serving_nodes_pass_without_managers_but_a_restarted_one_does_not() {
+    let (mut cluster, _dir) = real::cluster(1, 2, &[]).await;
+    run(&cluster, "namespace create shop --copies 2 --shards 1", 0);
+    run(&cluster, "cluster wait --nodes 2 --timeout 90", 0);
+    for name in NODES {
+        wait_for_probe(&cluster, name, 200).await;
+    }
+    cluster.kill("manager-1").await.unwrap();
+    // A verdict is reused for a moment.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    for name in NODES {
+        wait_for_probe(&cluster, name, 200).await;
+    }
+    cluster.kill("node-2").await.unwrap();
+    cluster.restart("node-2").unwrap();
+    for name in NODES {
+        wait_for_probe(&cluster, name, 503).await;
+    }
+}

@@ -17,7 +17,7 @@ async fn bind_until_it_ends(cluster: &mut LocalCluster, naming: &Naming) -> Vec<
     let mut bound = Vec::new();
     let began = Instant::now();
     loop {
-        let name = format!("n{}", bound.len());
+        let name = "renewed".to_string();
         let binding = naming.bind(&name, endpoints.clone(), None, BindWhen::Always);
         if binding.await.is_ok() {
             bound.push(name);
@@ -42,6 +42,13 @@ async fn manager_with_a_full_disk_exits_and_recovers_with_free_space() {
     let client = serving::client(&cluster, Duration::from_secs(1)).await;
     let naming = client.naming();
 
+    let bind = |name| naming.bind(name, vec!["e".to_string()], None, BindWhen::Always);
+    bind("renewed").await.unwrap();
+    let filler = disk.fill_to(4);
+    let refusal = bind("new").await.unwrap_err().to_string();
+    assert!(refusal.contains("free disk space"), "{refusal}");
+    bind("renewed").await.unwrap();
+    std::fs::remove_file(filler).unwrap();
     let filler = disk.fill_to(0);
     let bound = bind_until_it_ends(&mut cluster, &naming).await;
     let log = std::fs::read_to_string(&cluster.member(MANAGER).unwrap().log).unwrap();

@@ -252,3 +252,39 @@ async fn password_opens_only_the_etcd_api_and_only_while_authentication_is_enabl
     let end = timeout(TIMEOUT, watch.next()).await.unwrap().unwrap();
     assert_eq!(end.unwrap_err().code(), Code::Unauthenticated);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; `make live` runs it"]
+async fn native_calls_do_not_bypass_the_roles() {
+    let world = World::start().await;
+    run(world.dir.path(), "", "cert create-client root");
+    world.admin("grant root write etcd");
+    let nodes = ["node-1", "node-2"].map(|node| world.connect(node, Some("root.crt")));
+    let until_native_calls_get = async |status| {
+        let polling = Polling::every_ms(100, TIMEOUT);
+        for node in &nodes {
+            while http(node, "GET /v1/etcd/objects", "", "").await.0 != status {
+                pause!(polling, "no status {status}");
+            }
+        }
+    };
+    until_native_calls_get(200).await;
+    for (path, body) in [
+        ("user/add", ROOT),
+        ("user/grant", r#"{"user":"root","role":"root"}"#),
+        ("enable", ""),
+    ] {
+        assert_eq!(
+            http(&nodes[0], &format!("POST /v3/auth/{path}"), "", body)
+                .await
+                .0,
+            200
+        );
+    }
+    until_native_calls_get(403).await;
+    for node in &nodes {
+        until_put_gets(node, "", Code::Ok).await;
+    }
+    world.admin("grant root admin etcd");
+    until_native_calls_get(200).await;
+}

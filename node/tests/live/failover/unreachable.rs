@@ -118,7 +118,11 @@ async fn an_unreachable_node_is_reported_and_replaced_as_primary_without_losing_
     let pages = [
         ("manager-1", "/metrics", format!("address=\"{address}\"")),
         ("manager-1", "/status", format!("{address} is broken")),
-        ("node-3", "/status", format!("to node {id} at {address}")),
+        (
+            "node-3",
+            "/status",
+            format!("to node {id} (node-3) at {address}"),
+        ),
     ];
     for (member, path, expected) in &pages {
         let shows = async || page(&cluster, member, path).await.contains(expected);

@@ -152,6 +152,10 @@ async fn overwritten_values_leave_the_data_directories() {
             assert_eq!(response.events[0].kv.as_ref().unwrap().value, live);
         }
 
+        assert_ne!(holders(&returned), nowhere, "a retry may need the response");
+        while status(caller).await.raft_index as i64 <= revision + 1 {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
         // The second compaction covers the record of the first one's revision, and the responses that it expired.
         let (_, newest) = put_random(caller, "marker", 0, false).await;
         compact(caller, newest).await;

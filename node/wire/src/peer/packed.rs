@@ -13,7 +13,7 @@
 //! | kind | flags | further fields |
 //! |---|---|---|
 //! | 1 records | 1: may wait | commit point, count (varint), the records as they are logged. Each begins with its length |
-//! | 2 ack | 1: has a beacon | position, send time, revision (varint, 0 for none); the beacon's send time and lease |
+//! | 2 ack | 1: has a beacon, 2: low space | position, send time, revision (varint, 0 for none); the beacon's send time and lease |
 //! | 3 pulse | 1: has a beacon, 2: leased, 4: has an echo, 8: held back | position, base, commit point; the beacon's send time and lease; the echo's stream (u64) and send time; the last position sent |
 //!
 //! A reader rejects unknown kinds and flags.
@@ -37,6 +37,7 @@ const KIND_PULSE: u8 = 3;
 
 const MAY_WAIT: u8 = 1;
 const HAS_BEACON: u8 = 1;
+const LOW_SPACE: u8 = 2;
 const LEASED: u8 = 2;
 const HAS_ECHO: u8 = 4;
 const HELD_BACK: u8 = 8;
@@ -132,7 +133,7 @@ impl Head {
     }
 
     fn put_ack(&mut self, shard: ShardId, ack: &Ack) {
-        let flags = flag(HAS_BEACON, ack.beacon.is_some());
+        let flags = flag(HAS_BEACON, ack.beacon.is_some()) | flag(LOW_SPACE, ack.low_space);
         self.begin([KIND_ACK, flags], shard, ack.epoch, ack.stream);
         self.put_position(ack.position);
         self.put_varint(ack.sent.0);
@@ -256,7 +257,7 @@ impl<'a> RunReader<'a> {
                 return Ok(Unpacked::Protobuf(self.run.slice_ref(encoded)));
             }
             KIND_RECORDS => MAY_WAIT,
-            KIND_ACK => HAS_BEACON,
+            KIND_ACK => HAS_BEACON | LOW_SPACE,
             KIND_PULSE => HAS_BEACON | LEASED | HAS_ECHO | HELD_BACK,
             _ => return Err(Malformed("a packed message of an unknown kind")),
         };
@@ -316,6 +317,7 @@ impl<'a> RunReader<'a> {
             epoch: common.epoch,
             stream: common.stream,
             copy: self.from,
+            low_space: common.has(LOW_SPACE),
             position: self.unread.log_position()?,
             sent: Instant(self.unread.varint()?),
             revision: Some(Revision(self.unread.varint()?)).filter(|revision| revision.0 > 0),

@@ -1,6 +1,6 @@
 //! Describes wall clocks that differ from the cluster time.
 
-use super::{Observed, node_name};
+use super::Observed;
 use understudy_protocol::tables::NodeState;
 
 pub(super) fn wrong_clocks(observed: &Observed<'_>) -> Vec<String> {
@@ -21,11 +21,11 @@ pub(super) fn wrong_clocks(observed: &Observed<'_>) -> Vec<String> {
     let nodes = reported
         .node_clocks
         .iter()
-        .map(|(id, ms)| (node_name(tables, *id), *ms));
+        .map(|(id, ms)| (tables.describe_node(*id), *ms));
     let managers = reported
         .manager_clocks
         .iter()
-        .map(|(id, ms)| (format!("manager {id}"), *ms));
+        .map(|(id, ms)| (tables.describe_manager(id.0), *ms));
     let describe = |(member, ms): (String, i64)| {
         let (seconds, side) = (
             (ms.unsigned_abs() + 500) / 1_000,

@@ -1,6 +1,6 @@
 //! Describes the problems of managers, nodes and their disks.
 
-use super::{Observed, declare_lost_advice, is_away, node_name};
+use super::{Observed, declare_lost_advice, is_away};
 use crate::raft::{Group, recover_command};
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -13,18 +13,19 @@ pub const MAJORITY: &str = "majority";
 /// Describes the problem of [`MAJORITY`].
 pub fn no_majority(group: &Group) -> String {
     let voters = group.managers().iter().filter(|it| it.voter).count();
-    let (id, majority) = (group.id(), voters / 2 + 1);
+    let (me, majority) = (group.describe_manager(group.id()), voters / 2 + 1);
     let recover = recover_command(group.data_dir());
     format!(
-        "manager {id}, which reports this, hears no leader with a majority: start managers until {majority} of them run, or repair the \
-         network; if they are gone for good, stop manager {id}, and run `{recover}` on its machine"
+        "{me}, which reports this, hears no leader with a majority: start managers until {majority} of them run, or repair the \
+         network; if they are gone for good, stop {me}, and run `{recover}` on its machine"
     )
 }
 
 pub(super) fn silent_managers(observed: &Observed<'_>) -> Vec<String> {
-    let describe = |id| {
+    let describe = |id: &u64| {
+        let name = observed.tables.describe_manager(*id);
         format!(
-            "no answer from manager {id}: start it; if it is gone for good, run `understudy cluster managers remove {id}`, and add a new one"
+            "no answer from {name}: start it; if it is gone for good, run `understudy cluster managers remove {id}`, and add a new one"
         )
     };
     observed.silent.iter().map(describe).collect()
@@ -35,7 +36,7 @@ pub(super) fn unusable_nodes(observed: &Observed<'_>) -> Vec<String> {
     let tables = observed.tables;
     let in_use = LazyCell::new(|| nodes_in_use(tables));
     let describe = |node: &NodeRow| {
-        let (id, store, name) = (node.id, node.store, node_name(tables, node.id));
+        let (id, store, name) = (node.id, node.store, tables.describe_node(node.id));
         Some(match node.state {
             NodeState::Removed => return None,
             NodeState::Suspect => format!("no heartbeat from {name}"),
@@ -80,12 +81,16 @@ fn nodes_in_use(tables: &Tables) -> BTreeSet<NodeId> {
 }
 
 pub(super) fn unusable_disks(observed: &Observed<'_>) -> Vec<String> {
-    let name = |id: &NodeId| node_name(observed.tables, *id);
+    let name = |id: &NodeId| observed.tables.describe_node(*id);
     let failed = observed.reported.failed.iter().map(name).map(|name| {
         format!("the disk of {name} has failed a write: restart the node, and replace the disk if it fails again")
     });
     let full = observed.reported.full_or_damaged.iter().map(name).map(|name| {
         format!("the disk of {name} is full or has an unreadable block, so the node gets no new copies: free some space, or see the node's log")
     });
-    failed.chain(full).collect()
+    let damaged = observed.reported.damaged_copies.iter().map(|(id, count)| {
+format!("{count} copies on {} have corrupt data, and wait to be rebuilt from an intact primary; if that does not happen, see \
+             \"An only copy that is damaged\" in docs/repair.md", name(id))
+});
+    failed.chain(full).chain(damaged).collect()
 }

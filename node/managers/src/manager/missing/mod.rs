@@ -15,7 +15,7 @@ pub use members::{MAJORITY, no_majority};
 pub use primaries::has_live_primary;
 
 use std::collections::BTreeSet;
-use understudy_proto::shell::{commands_in, quote};
+use understudy_proto::shell::commands_in;
 use understudy_proto::v1::Problem;
 use understudy_proto::{CopyId, NodeId};
 use understudy_protocol::control::NodeProblems;
@@ -98,16 +98,9 @@ fn nodes_to_start(tables: &Tables, copies: impl Iterator<Item = CopyId>) -> BTre
     copies.filter(may_return).map(|copy| copy.node).collect()
 }
 
-pub fn node_name(tables: &Tables, id: NodeId) -> String {
-    match tables.node(id) {
-        Some(node) => format!("node {id} ({})", quote(&node.name)),
-        None => format!("node {id}"),
-    }
-}
-
 fn node_names(tables: &Tables, nodes: &BTreeSet<NodeId>) -> String {
     let names = nodes.iter().take(LISTED_MAX);
-    let names: Vec<String> = names.map(|id| node_name(tables, *id)).collect();
+    let names: Vec<String> = names.map(|id| tables.describe_node(*id)).collect();
     match nodes.len() - names.len() {
         0 => names.join(", "),
         more => format!("{} and {more} more", names.join(", ")),

@@ -11,6 +11,8 @@ enum Cause {
     NoCopy,
     /// The running replicas may lack acknowledged writes.
     NoCandidate,
+    /// A recovery of the managers has left the choice to the operator, and no missing replica can return.
+    Unchosen,
     /// The old primary and all its witnesses are unreachable, so the primary may still hold their lease.
     NoWitness,
     Unplaced,
@@ -30,6 +32,7 @@ pub(super) fn missing_primaries(observed: &Observed<'_>) -> Vec<String> {
         let why = match cause {
             Cause::NoCopy => "none of their copies is running",
             Cause::NoCandidate => "the running copies may lack acknowledged writes",
+            Cause::Unchosen => "the recovery of the managers has left the choice to the operator",
             Cause::NoWitness => {
                 "the old primary may still hold a lease from copies that are unreachable too"
             }
@@ -64,6 +67,7 @@ pub(super) fn needed_promotions(observed: &Observed<'_>) -> Vec<String> {
             Cause::NoWitness => {
                 "if their old primaries have certainly stopped, run `understudy cluster promote --all --old-primaries-stopped`"
             }
+            Cause::Unchosen => "run `understudy cluster promote --all`",
             Cause::NoCopy | Cause::Unplaced | Cause::FailingOver => return None,
         };
         let (count, total) = (rows.len(), observed.tables.shards().len());
@@ -100,6 +104,8 @@ fn cause(tables: &Tables, row: &ShardRow) -> Cause {
         Cause::FailingOver
     } else if may_run_unseen && lacks_witness {
         Cause::NoWitness
+    } else if row.awaits_operator() && nodes_to_start(tables, row.complete_copies()).is_empty() {
+        Cause::Unchosen
     } else if row.awaits_operator() || row.promotable().all(down) {
         Cause::NoCandidate
     } else {

@@ -1,6 +1,6 @@
 //! Describes the unreplicated writes that failovers have left: open cuts, and conflicts.
 
-use super::{Observed, declare_lost_advice, is_down, node_name, node_of};
+use super::{Observed, declare_lost_advice, is_down, node_of};
 use std::collections::BTreeMap;
 use understudy_proto::CopyId;
 use understudy_proto::shell::{namespace_flag, quote};
@@ -18,10 +18,15 @@ pub(super) fn open_cuts(observed: &Observed<'_>) -> Vec<String> {
             1 => "1 open cut waits".to_string(),
             _ => format!("{count} open cuts wait"),
         };
-        let name = node_name(tables, copy.node);
+        let name = tables.describe_node(copy.node);
+        if observed.reported.damaged_copies.contains_key(&copy.node) && !is_down(tables, copy) {
+            return format!(
+                "{cuts} for {name}, which has corrupt data; if this lasts, stop the node, and give its unreplicated writes up as the status then advises"
+            );
+        }
         if !is_down(tables, copy) {
             return format!(
-                "{cuts} for {name} to resubmit its unreplicated writes, which needs all copies of their shards to be running"
+                "{cuts} for {name} to resubmit its unreplicated writes, which needs a primary and all copies of their shards to be running"
             );
         }
         let (disk, start) = match node_of(tables, copy) {

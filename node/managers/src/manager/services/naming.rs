@@ -160,6 +160,16 @@ impl Naming for NamingServer {
             .binding
             .ok_or_else(|| Failure::field("binding", "binding is missing"))?;
         check_not_reserved("binding.name", &binding.name)?;
+        let group = &self.access.group;
+        // A renewal must not fail, or the binding would expire.
+        if let Err(full) = crate::manager::disk_reserve::check(group)
+            && group
+                .read(timeout)
+                .await?
+                .with(|it| it.binding(&binding.name).is_none())
+        {
+            return Err(full.into());
+        }
         let command = Command::Bind {
             name: binding.name,
             endpoints: binding.endpoints,

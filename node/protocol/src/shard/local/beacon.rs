@@ -3,6 +3,7 @@
 
 use super::copy::LocalCopy;
 use crate::shard::effect::{Context, Effect};
+use crate::shard::local::disk_space::reports_low_space;
 use crate::shard::message::{Ack, BeaconAnswer, Message, NO_STREAM, Pulse};
 use crate::time::{Duration, Instant};
 use understudy_proto::{Epoch, LogPosition, NodeId};
@@ -49,6 +50,7 @@ impl LocalCopy {
             sent: context.now,
             beacon,
             revision: None,
+            low_space: reports_low_space(context),
         };
         out.push(Effect::Send {
             to,

@@ -5,10 +5,12 @@
 //! the log is trimmed. So a deletion is accepted only if it fits into the remaining space. A follower accepts records
 //! under the same condition, and accepts no chunks of a full copy.
 
+use crate::features::LOW_SPACE_REPORTS;
 use crate::outcome::Outcome;
 use crate::record::RequestBody;
 use crate::record::sent::SentRecord;
 use crate::request::Op;
+use crate::shard::effect::Context;
 use crate::store::DiskSpace;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::STREAM_CREDIT_BYTES;
@@ -85,6 +87,11 @@ pub fn credit(space: DiskSpace) -> u64 {
         DiskSpace::Short { left } => STREAM_CREDIT_BYTES.min(left / WRITTEN_TWICE),
         DiskSpace::Enough | DiskSpace::Tight => STREAM_CREDIT_BYTES,
     }
+}
+
+/// Whether a follower tells its primary to keep the log short.
+pub fn reports_low_space(context: &Context<'_>) -> bool {
+    context.stored.disk_space() != DiskSpace::Enough && context.stored.may_use(LOW_SPACE_REPORTS)
 }
 
 #[cfg(test)]

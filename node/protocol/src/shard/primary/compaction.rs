@@ -1,6 +1,6 @@
 //! Releases the part of the log that an application has *compacted*: declared as no longer needed, in one of the
-//! shard's objects ([`CompactionRule`]). The primary polls that object, waits for the rule's delay, expires the dedup
-//! entries that the rule names, and then lets `trim.rs` remove the records.
+//! shard's objects ([`CompactionRule`]). The primary polls that object. After the rule's delays, it lets `trim.rs` remove the
+//! records, and expires the dedup entries that the rule names.
 //!
 //! # Why the invariants hold
 //!
@@ -35,9 +35,7 @@ pub struct Compactions {
     newest: Version,
     /// The compactions that wait for their delay, each with the time at which it was noticed, oldest first.
     delayed: VecDeque<(Version, Instant)>,
-    /// The compaction whose dedup entries are expiring, and the end of the log once all its expiry records are in it.
-    /// Those records repeat the outcomes. The trim waits for them, so that a compaction that follows it covers them.
-    expiring: Option<(Version, Option<LogPosition>)>,
+
     /// The last record that may be trimmed.
     released: Option<LogPosition>,
 }
@@ -70,26 +68,22 @@ impl Compactions {
             self.newest = first_kept;
             self.delayed.push_back((first_kept, context.now));
         }
-        let Some((first_kept, logged)) = &mut self.expiring else {
-            self.start_expiry(context.now, &rule, expiry);
-            return false;
+        let newest_due = |delay: Duration| {
+            self.delayed
+                .iter()
+                .rfind(|(_, at)| context.now.since(*at) >= delay)
+                .map(|(version, _)| *version)
         };
-        if expiry.is_sweeping() || *logged.get_or_insert(local.position()) > local.visible() {
-            return false;
+        let released = newest_due(rule.delay)
+            .and_then(|first_kept| position_before(local, first_kept))
+            .max(self.released);
+        if !expiry.is_sweeping()
+            && let Some(first_kept) = newest_due(rule.outcome_delay.max(rule.delay))
+        {
+            expiry.on_compacted(first_kept, rule);
+            self.delayed.retain(|(version, _)| *version > first_kept);
         }
-        self.released = position_before(local, *first_kept);
-        self.expiring = None;
-        true
-    }
-
-    fn start_expiry(&mut self, now: Instant, rule: &CompactionRule, expiry: &mut DedupExpiry) {
-        let due = self
-            .delayed
-            .partition_point(|(_, at)| now.since(*at) >= rule.delay);
-        if let Some((first_kept, _)) = self.delayed.drain(..due).next_back() {
-            expiry.on_compacted(first_kept, *rule);
-            self.expiring = Some((first_kept, None));
-        }
+        std::mem::replace(&mut self.released, released) != released
     }
 }
 

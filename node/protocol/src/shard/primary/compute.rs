@@ -145,6 +145,17 @@ fn check_result(Computed { ops, answer, .. }: &Computed) -> Result<(), Failure> 
 /// Checks the combined size of operations and preconditions, since the record holds both. Omitting preconditions would
 /// hide conflicts after a failover, so an oversized request is rejected.
 fn check_content(ops: &[Op], conditions: &[Precondition]) -> Result<(), Failure> {
+    let (count, count_max) = (
+        ops.len() + conditions.len(),
+        COMPUTED_OBJECTS_MAX + OPS_PER_REQUEST_MAX,
+    );
+    if count > count_max {
+        return Err(Failure::too_large(
+            "the objects that the request writes and tests",
+            count,
+            count_max,
+        ));
+    }
     let conditions = conditions.iter().map(Precondition::size);
     let bytes = ops.iter().map(Op::size).chain(conditions).sum();
     if bytes > COMPUTED_CONTENT_BYTES_MAX {
@@ -154,7 +165,7 @@ fn check_content(ops: &[Op], conditions: &[Precondition]) -> Result<(), Failure>
     Ok(())
 }
 
-/// Returns a precondition for each key that was read but is not written, up to the per-request limit.
+/// Returns a precondition for each key that was read but is not written.
 fn conditions(
     mut read_keys: Vec<Bytes>,
     read_objects: &BTreeMap<Bytes, Option<Object>>,
@@ -168,7 +179,7 @@ fn conditions(
     read_keys.sort_unstable();
     read_keys.dedup();
     read_keys.retain(|key| written.binary_search(&key).is_err());
-    read_keys.truncate(OPS_PER_REQUEST_MAX);
+
     let to_condition = |key: Bytes| match &read_objects[&key] {
         Some(object) => Precondition::WrittenAt {
             key,

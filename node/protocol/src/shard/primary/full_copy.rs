@@ -31,8 +31,7 @@ use crate::shard::message::{CopyChunk, Message};
 use crate::store::{CopyProgress, StoreError};
 use understudy_proto::LogPosition;
 
-/// For a slow candidate, a full copy includes at most this multiple of the normally retained log size. As much again may be
-/// written during the transfer before it is abandoned.
+/// For a slow candidate, a full copy includes at most this multiple of the normally retained log size.
 const LOG_FACTOR_MAX: u64 = 2;
 
 /// Sends the requested chunks, as far as the node's rate limit and the send queues allow.

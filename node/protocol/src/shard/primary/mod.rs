@@ -296,6 +296,7 @@ impl Primary {
             Some(answer) => {
                 self.witnesses.on_answer(ack.copy, answer);
                 self.tracker.on_beacon_answer(ack.copy, answer, context.now);
+                self.tracker.on_space_report(ack);
             }
             // An acknowledgement that no pulse prompted requests a pulse, so that the follower can bound its staleness.
             None if self.pulses.is_idle() => self.pulses.send_now(context.now),

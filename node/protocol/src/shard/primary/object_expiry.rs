@@ -183,6 +183,7 @@ fn delete_next_due<'a>(
     if reject_if_no_space(context.stored.disk_space(), &body).is_some() {
         return Ok(None);
     }
+    out.push(Effect::Expired(body.ops.len()));
     let record = local.build_record(context, position.epoch, Body::Request(Box::new(body)));
     Ok(Some(log.append(local, context, record, written, out)))
 }

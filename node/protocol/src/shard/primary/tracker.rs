@@ -64,6 +64,8 @@ struct Progress {
     /// Whether the follower has resubscribed since its last progress. Records in transit may then be retransmissions,
     /// such as those of a record that its full disk rejected, and do not count as progress.
     resubscribed: bool,
+    /// Whether its disk was nearly full at `answered_at`.
+    low_space: bool,
 }
 
 /// A joining replica that is about to become a secondary.
@@ -75,6 +77,14 @@ struct Completing {
     since: LogPosition,
     /// Whether the request was sent, so that the managers may already have made the replica a secondary.
     requested: bool,
+}
+
+impl Progress {
+    fn responds(&self, local: &LocalCopy, now: Instant) -> bool {
+        const SILENT_INTERVALS_MAX: u64 = 100;
+        self.answered_at
+            .is_some_and(|at| now.since(at) <= local.interval().scale(SILENT_INTERVALS_MAX, 1))
+    }
 }
 
 /// How strongly a follower needs the log after its last record.
@@ -269,6 +279,26 @@ impl Tracker {
     pub fn is_at_all_candidates(&self, local: &LocalCopy, position: LogPosition) -> bool {
         self.candidates(local)
             .all(|copy| self.durable(copy) >= position)
+    }
+
+    pub fn on_space_report(&mut self, ack: &Ack) {
+        if let Some(progress) = self.copies.get_mut(&ack.copy) {
+            progress.low_space = ack.low_space;
+        }
+    }
+
+    /// Whether a follower that still responds has a nearly full disk.
+    pub fn has_low_space(&self, local: &LocalCopy, now: Instant) -> bool {
+        self.copies
+            .values()
+            .any(|it| it.low_space && it.responds(local, now))
+    }
+
+    /// Whether the follower is staging a transfer, and still responds.
+    pub fn is_receiving(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
+        self.copies
+            .get(&copy)
+            .is_some_and(|it| it.staged.is_some() && it.responds(local, now))
     }
 
     /// Returns the part of the log that the follower still needs. A candidate needs everything that its live contents

@@ -2,7 +2,8 @@
 //! needs, and never passes an *open cut* (the divergence point of a failover whose orphans may still return). While disk
 //! space is low, the log is retained only for followers, and less of it for those that lag.
 //!
-//! The primary decides. Followers trim to the primary's base, which they learn from its heartbeats (pulses).
+//! The primary decides. Followers trim to the primary's base, which they learn from its heartbeats (pulses). So the log is
+//! also kept short while a follower's disk is nearly full. That only raises the target of a trim, as a smaller retention would.
 
 use super::compaction::Compactions;
 use super::dedup_expiry::DedupExpiry;
@@ -93,16 +94,19 @@ fn trim_target(
         .unwrap_or(local.settings().log_age)
         .as_millis();
     let trim_points = log.trim_points();
-    let (target, log_bytes) = match context.stored.disk_space() {
-        DiskSpace::Enough => {
-            let target = trim_points.last_expired(log_bytes, log_age_ms, context.wall_ms);
-            (target, log_bytes)
-        }
-        DiskSpace::Tight | DiskSpace::Short { .. } => (
-            trim_points.last_before(local.visible()),
-            log_bytes / LOW_SPACE_DIVISOR,
-        ),
+    let is_own_low = context.stored.disk_space() != DiskSpace::Enough;
+    let is_low = is_own_low || tracker.has_low_space(local, context.now);
+    let target = match is_low {
+        false => trim_points.last_expired(log_bytes, log_age_ms, context.wall_ms),
+        true => trim_points.last_before(local.visible()),
     };
+    let log_bytes = if is_own_low {
+        log_bytes / LOW_SPACE_DIVISOR
+    } else {
+        log_bytes
+    };
+    // A slow transfer would otherwise restart for ever.
+    let may_finish = |copy| !is_low && tracker.is_receiving(local, copy, context.now);
     let assignment = local.assignment();
     let target = target.max(compacted)?.min(local.visible());
     let mut upto = assignment
@@ -134,7 +138,9 @@ fn trim_target(
             }
             // Retain the log for a joining replica that keeps up. One that is absent or too far behind is rebuilt
             // anyway.
-            LogNeeded::Preferred { after } if !is_over(after, 4) => upto = upto.min(after),
+            LogNeeded::Preferred { after } if !is_over(after, 4) || may_finish(copy) => {
+                upto = upto.min(after)
+            }
             LogNeeded::Preferred { .. } | LogNeeded::No => {}
         }
     }

@@ -411,6 +411,14 @@ impl Secondary {
         if !is_streaming || resubscribe || local.is_staging() {
             local.send_beacon_answer(context, primary, pulse.epoch, answer, out);
         }
+        // A full disk stalls the stream, and the trim may end that. Every candidate has the record at the primary's base.
+        if (!is_streaming || resubscribe)
+            && disk_space::reports_low_space(context)
+            && !local.is_truncating()
+            && !local.needs_rebuild()
+        {
+            local.trim_to(context, pulse.base, out)?;
+        }
         if !is_streaming {
             return Ok(());
         }

@@ -4,6 +4,7 @@
 //! *stream* number, and the primary's response says where the two logs diverge.
 
 use crate::shard::effect::{Context, Effect};
+use crate::shard::local::disk_space::reports_low_space;
 use crate::shard::local::{LocalCopy, disk_space};
 use crate::shard::message::{Ack, BeaconAnswer, Message, Subscribe};
 use crate::time::{Duration, Instant};
@@ -228,6 +229,7 @@ impl Subscription {
             sent: context.now,
             beacon,
             revision: Some(local.assignment().revision),
+            low_space: beacon.is_some() && reports_low_space(context),
         };
         out.push(Effect::Send {
             to: self.primary,

@@ -73,6 +73,7 @@ impl Tables {
                     self.naming.skip_unrecorded_epochs(changes.revision);
                 }
                 self.naming.restore = Some(changes.revision);
+                self.naming.staged.clear();
                 let sessions = &mut self.sessions;
                 sessions.floor_ms = sessions.floor_ms.max(*registration_floor_ms);
                 sessions.clock_ms = sessions.clock_ms.max(sessions.floor_ms + 1);
@@ -109,13 +110,31 @@ impl Tables {
                 self.restore_grants(by, grants, changes)?;
                 self.done_answer(changes)
             }
+            RestoreStep::Staged {
+                restore,
+                namespaces,
+            } => {
+                self.check_current_restore(*restore)?;
+                self.naming
+                    .staged
+                    .extend(namespaces.iter().map(|it| (it.0.id, it.clone())));
+                self.done_answer(changes)
+            }
             RestoreStep::Namespaces {
                 restore,
                 copies,
                 namespaces,
             } => {
                 self.check_current_restore(*restore)?;
+                let namespaces: &Vec<_> = &self
+                    .naming
+                    .staged
+                    .values()
+                    .chain(namespaces)
+                    .cloned()
+                    .collect();
                 self.check_restored(copies, namespaces)?;
+                self.naming.staged.clear();
                 for (namespace, rows) in namespaces {
                     self.restore_namespace(namespace, rows, copies, changes);
                 }

@@ -54,6 +54,13 @@ pub fn check_not_rolled_back(
 }
 
 impl Tables {
+    /// Returns the tables that stand for a lost manager's directory. Every node has newer ones.
+    pub fn just_founded(cluster: understudy_proto::ClusterId) -> Tables {
+        let mut tables = Tables::default();
+        tables.settings.cluster = Some(cluster);
+        tables
+    }
+
     /// Whether these tables can be a later state of `earlier`. Each row is then as it was, or has a later revision.
     fn may_follow(&self, earlier: &CachedTables) -> bool {
         let fits = |now: Revision, then: Revision| now == then || now > earlier.revision;

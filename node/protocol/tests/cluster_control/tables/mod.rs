@@ -553,7 +553,7 @@ fn duration_settings_are_validated() {
     );
     assert!(
         !set(SettingsChange {
-            election_timeout_max: Some(ms(200)),
+            election_timeout_max: Some(ms(60_001)),
             ..none()
         })
         .0

@@ -323,3 +323,35 @@ fn a_restore_to_a_moment_keeps_a_later_pause_of_expiry() {
     let saved = earlier.merged_with_newest(newest);
     assert!(saved.namespaces[0].settings.expiry_paused);
 }
+
+#[test]
+fn staged_namespaces_take_effect_once_and_only_with_the_last_step() {
+    let (saved, shard) = backup(ReplicationMode::Lazy);
+    let (mut harness, process) = empty();
+    let mut last = begin(
+        &mut harness,
+        &saved,
+        RestoredCopy {
+            epoch: Epoch(1),
+            process,
+        },
+    );
+    let RestoreStep::Namespaces {
+        restore,
+        namespaces,
+        ..
+    } = &mut last
+    else {
+        panic!()
+    };
+    let staged = RestoreStep::Staged {
+        restore: *restore,
+        namespaces: std::mem::take(namespaces),
+    };
+    for _ in 0..2 {
+        run(&mut harness, staged.clone()).unwrap();
+    }
+    assert!(harness.tables.shards().is_empty());
+    run(&mut harness, last).unwrap();
+    assert!(harness.tables.shard(shard).is_some() && violations(&harness.tables).is_empty());
+}

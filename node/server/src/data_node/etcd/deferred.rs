@@ -39,11 +39,25 @@ impl EtcdServer {
         Box::pin(async move {
             let transaction = as_transaction(request).unwrap_or_default();
             let mut response = deferred.response.unwrap_or_default();
-            let steps = steps(&transaction, &mut response);
-            let is_read_only = steps
+            let all = steps(&transaction, &mut response);
+            let is_read_only = all
                 .iter()
                 .all(|(it, _)| matches!(it, Request::RequestRange(_)));
-            match self.fill_steps(steps, deferred.revision_before, at).await {
+            let revision = deferred.revision_before;
+            let mut filled = self.fill_steps(all, revision, at, false).await;
+            if !is_read_only
+                && filled
+                    .as_ref()
+                    .is_err_and(|it| it.code() == tonic::Code::ResourceExhausted)
+            {
+                tracing::warn!(
+                    "etcd: the response to a write is too large, so its ranges have only their counts"
+                );
+                filled = self
+                    .fill_steps(steps(&transaction, &mut response), revision, at, true)
+                    .await;
+            }
+            match filled {
                 Ok(()) => {}
                 Err(error) if is_read_only => return Err(error),
                 // The writes have run. After any status but a timeout, clients would assume that they have not.
@@ -77,6 +91,7 @@ impl EtcdServer {
         steps: Vec<(&Request, &mut Response)>,
         revision: i64,
         at: LogPosition,
+        counts_only: bool,
     ) -> Result<(), Status> {
         let (mut view, mut bytes) = (View::at(revision), 0);
         let previous = |key: &Bytes, range_end: &Bytes, with_keys: bool| RangeRequest {
@@ -88,9 +103,18 @@ impl EtcdServer {
         for step in steps {
             match step {
                 (Request::RequestRange(range), Response::ResponseRange(response)) => {
+                    let is_shortened = counts_only && !range.count_only;
+                    let range = RangeRequest {
+                        count_only: range.count_only || counts_only,
+                        ..range.clone()
+                    };
                     let (header, found) =
-                        (response.header, self.read_view(range, &view, at).await?);
-                    *response = RangeResponse { header, ..found };
+                        (response.header, self.read_view(&range, &view, at).await?);
+                    *response = RangeResponse {
+                        header,
+                        more: found.more || is_shortened && found.count > 0,
+                        ..found
+                    };
                     bytes += response.encoded_len();
                 }
                 (Request::RequestPut(put), Response::ResponsePut(response)) => {
@@ -102,7 +126,11 @@ impl EtcdServer {
                     bytes += response.encoded_len();
                 }
                 (Request::RequestDeleteRange(delete), Response::ResponseDeleteRange(response)) => {
-                    let range = previous(&delete.key, &delete.range_end, delete.prev_kv);
+                    let range = previous(
+                        &delete.key,
+                        &delete.range_end,
+                        delete.prev_kv && !counts_only,
+                    );
                     let found = self.read_view(&range, &view, at).await?;
                     (response.deleted, response.prev_kvs) = (found.count, found.kvs);
                     view.writes

@@ -21,8 +21,7 @@ use understudy_protocol::features::Feature;
 use understudy_protocol::store::Stored;
 use understudy_wire as wire;
 
-/// The timeout for a request, the same as etcd's.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(understudy_etcd::REQUEST_TIMEOUT_MS);
 /// The delay between attempts. A failover takes about a second.
 const RETRY_DELAY: Duration = Duration::from_millis(30);
 

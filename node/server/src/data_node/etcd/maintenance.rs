@@ -1,13 +1,11 @@
-//! etcd's `Maintenance` service. The status, alarms and hashes are here, the rest in `snapshot.rs`, `reclaim.rs` and
+//! etcd's `Maintenance` service. The status and alarms are here, the rest in `hash.rs`, `snapshot.rs`, `reclaim.rs` and
 //! `move_leader.rs`.
 
-use super::caller::{EtcdCaller, etcd_caller};
+use super::caller::etcd_caller;
 use super::kv::answered;
 use super::snapshot::SnapshotStream;
 use super::status::failed;
 use super::{EtcdServer, NAMESPACE};
-use bytes::Bytes;
-use prost::Message;
 use tonic::{Request, Response, Status};
 use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
@@ -16,8 +14,6 @@ use understudy_etcd::messages::etcdserverpb::maintenance_server::Maintenance;
 
 /// The etcd version that this server reports. Clients infer a server's features from it.
 pub const VERSION: &str = "3.5.16";
-/// The number of keys per page when hashing.
-const HASH_PAGE_KEYS: i64 = 500;
 
 impl EtcdServer {
     pub(super) fn primary(&self) -> u64 {
@@ -26,47 +22,6 @@ impl EtcdServer {
         let shard = namespace.and_then(|namespace| namespace.shard(0));
         let primary = shard.and_then(|shard| directory.primary(shard));
         primary.map_or(0, |primary| primary.0)
-    }
-
-    /// Hashes all keys at a revision, by default the newest. Every node reads them from the primary, so the hash shows
-    /// whether keys changed, and not whether replicas differ. `understudy cluster verify` compares replicas.
-    async fn hash_keys(
-        &self,
-        caller: &EtcdCaller,
-        revision: i64,
-    ) -> Result<pb::HashKvResponse, Status> {
-        let head = self.check_root(caller).await?;
-        let mut page = pb::RangeRequest {
-            key: Bytes::from_static(&[0]),
-            range_end: Bytes::from_static(&[0]),
-            limit: HASH_PAGE_KEYS,
-            revision: if revision > 0 {
-                revision
-            } else {
-                head.revision()
-            },
-            ..pb::RangeRequest::default()
-        };
-        let mut hash = 0;
-        loop {
-            let response = self.read_pages(&caller.identity, &page, head).await?;
-            for kv in &response.kvs {
-                hash = crc32c::crc32c_append(hash, &kv.encode_length_delimited_to_vec());
-            }
-            match response.kvs.last().filter(|_| response.more) {
-                Some(last) => page.key = [&last.key[..], &[0]].concat().into(),
-                None => break,
-            }
-        }
-        Ok(pb::HashKvResponse {
-            header: self.header(head.position),
-            hash,
-            compact_revision: if head.compacted > 0 {
-                head.compacted
-            } else {
-                -1
-            },
-        })
     }
 }
 

@@ -13,9 +13,10 @@ use understudy_etcd::messages::etcdserverpb::{RangeRequest, RangeResponse};
 use understudy_etcd::{Entry, Keys, has_filter, refusal, select, to_shard_key};
 use understudy_proto::{LogPosition, v1};
 use understudy_runtime::access::Principal;
+use understudy_runtime::memory::backlog::{BACKLOG, Reader};
 
-/// A page of a list ends early at this size of its keys and values. The client continues because of `more`.
-const PAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Smaller responses do not wait for room in the backlog.
+const SMALL_BYTES: usize = 256 * 1024;
 
 /// The keys of a response.
 pub struct Page {
@@ -97,10 +98,7 @@ impl EtcdServer {
     ) -> Result<RangeResponse, Status> {
         let keys = Keys::new(&req.key, &req.range_end);
         if req.sort_target() == SortTarget::Value && !req.count_only {
-            let all = self
-                .read_page(&keys, &RangeRequest::default(), view, committed)
-                .await?;
-            return Ok(select(all.entries, req));
+            return self.read_sorted_by_value(&keys, req, view, committed).await;
         }
         let page = self.read_page(&keys, req, view, committed).await?;
         let entries = page.entries.into_iter();
@@ -109,6 +107,44 @@ impl EtcdServer {
             kvs: entries.map(|(key, it)| it.into_key_value(&key)).collect(),
             more: page.more,
             count: page.count as i64,
+        })
+    }
+
+    /// Reads the values page by page, and keeps only those that can be in the response.
+    async fn read_sorted_by_value(
+        &self,
+        keys: &Keys,
+        req: &RangeRequest,
+        view: &View,
+        committed: LogPosition,
+    ) -> Result<RangeResponse, Status> {
+        let all = RangeRequest::default();
+        let selected = self.with_index(keys, view.revision, committed, |index| {
+            (index.keys.select(keys, view, &all).0, index.position)
+        });
+        let (hits, committed) = selected.await?;
+        let (count, mut hits, mut kept) = (hits.len() as i64, hits.into_iter(), Vec::new());
+        let page_bytes = self.index.page_bytes();
+        let _reserved = BACKLOG.reserve(Reader::Response, page_bytes).await;
+        while hits.len() > 0 {
+            let (mut page, mut bytes) = (Vec::new(), 0);
+            while bytes < page_bytes
+                && let Some(hit) = hits.next()
+            {
+                bytes += size_in_response(&hit, &all);
+                page.push(hit);
+            }
+            kept.extend(self.fetch_values(page, keys, view, committed).await?);
+            kept = understudy_etcd::candidates(kept, req);
+            self.index.check_response_size(
+                kept.iter()
+                    .map(|(key, it)| key.len() + it.value.len())
+                    .sum(),
+            )?;
+        }
+        Ok(RangeResponse {
+            count,
+            ..select(kept, req)
         })
     }
 
@@ -121,11 +157,18 @@ impl EtcdServer {
         committed: LogPosition,
     ) -> Result<Page, Status> {
         let selected = self.with_index(keys, view.revision, committed, |index| {
-            (select_page(index, keys, req, view), index.position)
+            (
+                select_page(index, keys, req, view, self.index.page_bytes()),
+                index.position,
+            )
         });
         let ((hits, more, count), committed) = selected.await?;
         let bytes = hits.iter().map(|hit| size_in_response(hit, req)).sum();
         self.index.check_response_size(bytes)?;
+        let _reserved = match bytes > SMALL_BYTES {
+            true => Some(BACKLOG.reserve(Reader::Response, 2 * bytes).await),
+            false => None,
+        };
         let without_value = |hit: Hit| (hit.key, hit.summary.with_value(Bytes::new()));
         let entries = match req.keys_only || hits.is_empty() {
             true => hits.into_iter().map(without_value).collect(),
@@ -154,6 +197,7 @@ fn select_page(
     keys: &Keys,
     req: &RangeRequest,
     view: &View,
+    page_bytes: usize,
 ) -> (Vec<Hit>, bool, usize) {
     let (mut hits, mut more) = index.keys.select(keys, view, req);
     // Only a client that pages in key order can continue after a short page. It cannot read the state in the middle of
@@ -165,7 +209,7 @@ fn select_page(
     let mut bytes = 0;
     let first_beyond = hits.iter().position(|hit| {
         bytes += size_in_response(hit, req);
-        bytes > PAGE_BYTES_MAX
+        bytes > page_bytes
     });
     if let Some(length) = first_beyond {
         hits.truncate(length);

@@ -4,24 +4,19 @@
 
 use super::answer::ApiError;
 use super::cursor::Cursor;
+use crate::client_queue::ClientQueue;
 use axum::response::sse::{self, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::{FutureExt, Stream, StreamExt};
 use serde_json::{Value, json};
-use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
-use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use understudy_client::Event;
 use understudy_proto::limits::HTTP_WAIT_MS_MAX;
 use understudy_proto::v1;
 use understudy_wire::json::event_json;
-
-/// The number of events that are buffered for the client.
-const EVENT_BUFFER: usize = 16;
 
 /// The response headers that keep proxies from storing, compressing or buffering the stream. The second is for nginx.
 const UNBUFFERED: [(&str, &str); 2] = [
@@ -29,7 +24,7 @@ const UNBUFFERED: [(&str, &str); 2] = [
     ("x-accel-buffering", "no"),
 ];
 
-type Out = mpsc::Sender<Result<sse::Event, Infallible>>;
+type Out = ClientQueue<sse::Event>;
 
 /// Streams the watch's events. With `progress`, the stream also reports each shard's position while nothing changes.
 pub fn events(
@@ -37,10 +32,10 @@ pub fn events(
     cursor: Cursor,
     progress: bool,
 ) -> Response {
-    let (out, events) = mpsc::channel(EVENT_BUFFER);
+    let (out, events) = ClientQueue::open();
     let limit = Duration::from_millis(HTTP_WAIT_MS_MAX);
     tokio::spawn(forward(watch, cursor, progress, limit, out));
-    let events = Sse::new(ReceiverStream::new(events));
+    let events = Sse::new(events);
     (UNBUFFERED, events.keep_alive(KeepAlive::new())).into_response()
 }
 
@@ -59,7 +54,7 @@ async fn forward(
         // resume that has seen no change yet.
         if watch.as_mut().peek().now_or_never().is_none() && cursor.id() != sent_id {
             sent_id = cursor.id();
-            send(&out, limit, sse::Event::default().id(&sent_id)).await?;
+            send(&out, limit, (sse::Event::default().id(&sent_id), 0)).await?;
         }
         let next = tokio::select! {
             next = watch.next() => next?,
@@ -74,18 +69,25 @@ async fn forward(
             cursor.advance(&event);
             if progress || !matches!(event, Event::Progress(_)) {
                 sent_id = cursor.id();
-                send(&out, limit, with_data(&event_json(&event)).id(&sent_id)).await?;
+                let (data, bytes) = with_data(&event_json(&event));
+                drop(event);
+                send(&out, limit, (data.id(&sent_id), bytes)).await?;
             }
         }
     }
 }
 
-async fn send(out: &Out, limit: Duration, event: sse::Event) -> Option<()> {
-    timeout(limit, out.send(Ok(event))).await.ok()?.ok()
+async fn send(out: &Out, limit: Duration, (event, bytes): (sse::Event, usize)) -> Option<()> {
+    let sending = async { out.send(Ok(event)).await.ok() };
+    timeout(limit, out.deliver(None, bytes, sending))
+        .await
+        .ok()?
 }
 
-fn with_data(document: &Value) -> sse::Event {
-    sse::Event::default().data(document.to_string())
+/// Returns the event and its size.
+fn with_data(document: &Value) -> (sse::Event, usize) {
+    let text = document.to_string();
+    (sse::Event::default().data(&text), text.len())
 }
 
 fn error(status: Status) -> Value {
@@ -107,7 +109,7 @@ mod tests {
 
     #[tokio::test]
     async fn watch_ends_if_the_client_does_not_read() {
-        let (out, mut events) = mpsc::channel(EVENT_BUFFER);
+        let (out, mut events) = ClientQueue::open();
         let endless = futures::stream::repeat_with(gap);
         forward(
             endless,
@@ -118,15 +120,15 @@ mod tests {
         )
         .await;
         let mut left = 0;
-        while events.recv().await.is_some() {
+        while events.next().await.is_some() {
             left += 1;
         }
-        assert_eq!(left, EVENT_BUFFER);
+        assert_eq!(left, crate::client_queue::QUEUE_LEN);
     }
 
     #[tokio::test]
     async fn an_error_is_the_last_event() {
-        let (out, mut events) = mpsc::channel(EVENT_BUFFER);
+        let (out, mut events) = ClientQueue::open();
         let failure = Failure::no(Reason::Stopping, "this node is stopping");
         let messages = [gap(), Err(failure.into()), gap()];
         forward(
@@ -138,9 +140,9 @@ mod tests {
         )
         .await;
         for expected in ["gap", "STOPPING"] {
-            let event = format!("{:?}", events.recv().await.unwrap().unwrap());
+            let event = format!("{:?}", events.next().await.unwrap().unwrap());
             assert!(event.contains(expected), "{event}");
         }
-        assert!(events.recv().await.is_none());
+        assert!(events.next().await.is_none());
     }
 }

@@ -6,6 +6,7 @@
 //! tasks do all reading, so a scrape never waits for the disk or for a data thread.
 
 mod census;
+mod expiry_backlog;
 mod export;
 mod history;
 mod lag;
@@ -50,6 +51,7 @@ pub(super) fn start(admin: &Admin, node: &Arc<Node>) -> JoinSet<()> {
     admin.register(|registry| registry.register_collector(Box::new(exporter)));
     let mut tasks = JoinSet::new();
     tasks.spawn(lag::run(node.clone()));
+    tasks.spawn(expiry_backlog::start(admin, node.clone()));
     tasks.spawn(history::run(node.clone()));
     let node = node.clone();
     tasks.spawn(async move {

@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::limits::{BACKUP_STREAMS_MAX, COPY_CHUNK_BYTES_MAX};
+use understudy_proto::limits::COPY_CHUNK_BYTES_MAX;
 use understudy_proto::v1::backup_server::Backup;
 use understudy_proto::v1::{
     PrepareRestoreRequest, ReadOrphansRequest, ReadShardRequest, RestoreResponse,
@@ -121,7 +121,7 @@ fn acquire_permit(node: &Node) -> Result<OwnedSemaphorePermit, Failure> {
         .clone()
         .try_acquire_owned()
         .map_err(|_| {
-            let why = format!("{BACKUP_STREAMS_MAX} backups read from this node; retry later");
+            let why = "this node reads as many shards for backups as it can; retry later";
             Failure::no(Reason::Overloaded, why)
         })
 }
@@ -136,5 +136,5 @@ fn has_at_least(part: &SavedPart, min_end: LogPosition) -> bool {
 fn parts(receiver: SavedParts) -> Response<Parts> {
     let parts = ReceiverStream::new(receiver);
     let parts = parts.map(|part| part.map(shard_part).map_err(Status::from));
-    Response::new(Box::pin(parts))
+    Response::new(Box::pin(crate::client_queue::paced(parts)))
 }

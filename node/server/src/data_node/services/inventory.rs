@@ -58,6 +58,11 @@ impl InventoryService for InventoryServer {
     async fn take(&self, request: Request<InventoryRequest>) -> Result<Response<Parts>, Status> {
         let InventoryRequest { cluster_id, fence } = request.into_inner();
         let cluster = ClusterId::from_slice(&cluster_id);
+        // A caller that only reads need not know the cluster.
+        let cluster = cluster.or(self
+            .source
+            .cluster
+            .filter(|_| cluster_id.is_empty() && fence == 0));
         let cluster =
             cluster.ok_or_else(|| Failure::field("cluster_id", "cluster_id has 16 bytes"))?;
         if self.source.cluster.is_some_and(|own| own != cluster) {
@@ -139,13 +144,17 @@ async fn serve(port: Listener, connections_max: usize, source: InventorySource, 
 /// Fetches the inventory of the node behind `channel`. The error is a message for the operator.
 pub async fn fetch(
     channel: Channel,
-    cluster: ClusterId,
+    cluster: impl Into<Option<ClusterId>>,
     fence: u64,
     limit: Duration,
 ) -> Result<Inventory, String> {
     let download = async {
         let request = InventoryRequest {
-            cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
+            cluster_id: cluster
+                .into()
+                .into_iter()
+                .flat_map(ClusterId::to_bytes)
+                .collect(),
             fence,
         };
         let mut stream = InventoryClient::new(channel)

@@ -117,6 +117,12 @@ impl Driver {
                     let _ = reply.send(answer);
                 }
             }
+            Effect::Expired(objects) => {
+                self.environment
+                    .counts
+                    .expired
+                    .fetch_add(objects as u64, std::sync::atomic::Ordering::Relaxed);
+            }
             Effect::Broken(error) => (self.environment.on_broken)(shard, &error),
             Effect::Request(_) | Effect::Withdraw(_) => {
                 unreachable!("assignment requests are turned into notices")

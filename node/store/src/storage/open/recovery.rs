@@ -64,6 +64,23 @@ fn replay(database: &Database, from: Checkpoint) -> Result<Journal, OpenError> {
     journal.map_err(|e| io_error("open its journal", &e))
 }
 
+/// Replays a damaged journal up to the damage. The store must accept no writes afterwards.
+pub(super) fn replay_readable(database: &Database) -> Result<(), OpenError> {
+    let stored = database.syncing().stored_checkpoint(ReadTier::All);
+    let Some(Some(from)) = stored.map_err(|e| from_rocksdb(&e))? else {
+        return Ok(());
+    };
+    let (mut replay, _) = Replay::readable(&database.disk.dir, from).map_err(from_recovery)?;
+    let frames = Frames::read(&mut replay).map_err(from_recovery)?;
+    let written = Bulk::write_at_once(
+        &database.db,
+        frames.batches,
+        &frames.layer,
+        frames.end.unwrap_or(from),
+    );
+    written.map(drop).map_err(|e| from_rocksdb(&e))
+}
+
 /// Handles a failed write during replay. RocksDB compacts as soon as it is open, and rejects writes once it has hit
 /// a corrupt block. The store is then marked as damaged, as a running node would do, and the caller opens it again.
 fn on_replay_error(database: &Database, error: &rocksdb::Error) -> OpenError {

@@ -81,7 +81,7 @@ impl Job {
         };
         match step {
             Step::Compact(family, from, to) => {
-                prepare(database)?;
+                prepare(database, family)?;
                 database
                     .db
                     .rewrite(family, from.as_deref(), to.as_deref())?;
@@ -91,7 +91,7 @@ impl Job {
                 let files = LogFiles::list(&database.db);
                 let upto = upto.or(files.newest_with_garbage());
                 if files.oldest().is_some_and(|oldest| Some(oldest) <= upto) {
-                    prepare(database)?;
+                    prepare(database, Family::Log)?;
                     if collect_oldest(database)? {
                         self.0.push_front(Step::Collect(upto));
                     }
@@ -118,15 +118,15 @@ impl Job {
 
 /// Flushes, and checks that a compaction may run. RocksDB rejects all writes after a compaction has met a corrupt block
 /// or a full disk.
-fn prepare(database: &Database) -> Result<(), WriteFailure> {
+fn prepare(database: &Database, family: Family) -> Result<(), WriteFailure> {
     if let Some(damage) = database.damage() {
         return Err(WriteFailure {
             reason: Reason::StorageCorrupt,
             message: format!("a damaged store cannot be compacted: {damage}"),
         });
     }
-    let needed = database.compaction_bytes;
-    if !database.flush_all()? || !database.disk.fits(needed) {
+    let (is_flushed, needed) = (database.flush_all()?, database.compaction_space(family));
+    if !is_flushed || !database.disk.fits(needed) {
         return Err(WriteFailure {
             reason: Reason::StorageFull,
             message: format!("a compaction needs {needed} bytes of free disk space"),

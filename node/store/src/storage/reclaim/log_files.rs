@@ -2,6 +2,7 @@
 
 use crate::storage::blobs::{self, LogFiles};
 use crate::storage::database::Database;
+use crate::storage::keys::Family;
 use crate::storage::report::WriteFailure;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -16,9 +17,7 @@ pub fn compact_dropped_logs(database: &Database) -> Result<(), WriteFailure> {
         return Ok(());
     }
     let compacted = database.flush_all().and_then(|flushed| {
-        let table_bytes = LogFiles::list(&database.db).table_bytes;
-        let needed = database.compaction_bytes.min(2 * table_bytes);
-        match flushed && database.disk.fits(needed) {
+        match flushed && database.disk.fits(database.compaction_space(Family::Log)) {
             true => blobs::compact(&database.db).map(|()| true),
             false => Ok(false),
         }
@@ -35,7 +34,7 @@ pub fn collect_garbage(database: &Database, is_quiet: bool) -> Result<bool, Writ
     let buffer = database.write_buffer_bytes();
     // A manual compaction would flush without checking the free space.
     if !blobs::has_enough_garbage(db, disk.gauge.space(), is_quiet, buffer)
-        || !disk.fits(database.compaction_bytes)
+        || affordable_share(database).is_none()
         || !database.flush(true)?
     {
         return Ok(false);
@@ -45,14 +44,24 @@ pub fn collect_garbage(database: &Database, is_quiet: bool) -> Result<bool, Writ
 
 /// Moves the live runs out of the oldest blob files. Returns whether that freed a file.
 pub(super) fn collect_oldest(database: &Database) -> Result<bool, WriteFailure> {
-    let (db, disk) = (&database.db, &database.disk);
-    let buffer = database.write_buffer_bytes();
-    // A collection rewrites all SST files, so it should move at least as much as those have.
-    let files = LogFiles::list(db);
-    let budget = match disk.fits(files.table_bytes + 2 * database.compaction_bytes) {
-        true => buffer.max(files.table_bytes),
-        false => buffer,
+    let Some(share) = affordable_share(database) else {
+        return Ok(false);
     };
-    blobs::collect(db, files.share_to_collect(budget))?;
-    Ok(LogFiles::list(db).oldest() != files.oldest())
+    let oldest = LogFiles::list(&database.db).oldest();
+    blobs::collect(&database.db, share)?;
+    Ok(LogFiles::list(&database.db).oldest() != oldest)
+}
+
+/// Returns the share of the blob files for the next collection, or `None` if not even the oldest file's live runs fit on the disk.
+fn affordable_share(database: &Database) -> Option<f64> {
+    let (files, buffer) = (LogFiles::list(&database.db), database.write_buffer_bytes());
+    let tables = database.compaction_space(Family::Log);
+    // A collection rewrites all SST files, so it should move at least as much as those have.
+    let shares = [buffer.max(files.table_bytes), buffer, buffer / 8, 1]
+        .map(|budget| files.share_to_collect(budget));
+    shares.into_iter().find(|share| {
+        database
+            .disk
+            .fits(tables + files.live_bytes(*share) / 4 * 5)
+    })
 }

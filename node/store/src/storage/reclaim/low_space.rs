@@ -20,9 +20,9 @@ pub(super) fn reclaim(database: &Database, stop: &dyn Fn() -> bool) -> Result<Pa
     // Drain first: only data in RocksDB can be flushed, and the drain records the dead ranges. If the drain fails,
     // so will the flush.
     let _ = database.drain();
-    let may_compact = database.damage().is_none() && database.disk.fits(database.compaction_bytes);
+
     let logs = database.disk.logs_bytes();
-    let has_dead = may_compact && !database.dead.is_empty();
+    let has_dead = database.damage().is_none() && !database.dead.is_empty();
     if (logs >= LOGS_BYTES_MIN || has_dead) && !stop() {
         database.flush(true)?;
     }
@@ -36,10 +36,13 @@ pub(super) fn reclaim(database: &Database, stop: &dyn Fn() -> bool) -> Result<Pa
             false => Ok(Pass::NoGain),
         };
     }
-    for (family, range) in database.dead.take() {
+    let (mut ranges, mut pass) = (Vec::from_iter(database.dead.take()), Pass::NoGain);
+    // The cheapest compaction goes first, because it may make room for the others.
+    ranges.sort_by_cached_key(|(family, _)| database.compaction_space(*family));
+    for (family, range) in ranges {
         // A manual compaction flushes first if a memtable overlaps its range.
         if stop()
-            || !database.disk.fits(database.compaction_bytes)
+            || !database.disk.fits(database.compaction_space(family))
             || !database.flushing().flush_fits()
         {
             database.dead.add(family, range);
@@ -49,6 +52,7 @@ pub(super) fn reclaim(database: &Database, stop: &dyn Fn() -> bool) -> Result<Pa
         database
             .db
             .compact_range_cf(database.family(family), from, to);
+        pass = Pass::Freed;
     }
-    Ok(Pass::Freed)
+    Ok(pass)
 }

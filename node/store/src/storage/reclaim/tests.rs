@@ -164,7 +164,15 @@ fn a_requested_compaction_is_refused_on_a_damaged_store_or_a_full_disk() {
         let dir = tempfile::tempdir().unwrap();
         let mut database = open(dir.path());
         match reason {
-            Reason::StorageFull => database.compaction_bytes = 1 << 60,
+            Reason::StorageFull => {
+                database.disk = crate::storage::disk_space::Disk::new(
+                    &database.disk.dir,
+                    &Options {
+                        disk_bytes: Some(1),
+                        ..Options::default()
+                    },
+                )
+            }
             _ => database.damage = Some("a block".into()),
         }
         let run = database.compactions.request();
@@ -208,4 +216,43 @@ fn a_rest_ends_when_the_disk_fills() {
     database.disk.gauge.set(DiskUsage { free, total });
     schedule.tick(&|| now, &|| false);
     assert!(object_bytes(&database) < 200_000);
+}
+
+#[test]
+fn a_small_family_is_compacted_although_the_largest_compaction_would_not_fit() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut database = filled(dir.path());
+    database.compaction_bytes = 1 << 60;
+    let mut changes = Changes::default();
+    (0..OBJECTS).for_each(|number| changes.delete(Family::Objects, &key(number)));
+    database.sync(changes, FeatureLevel::KNOWN).unwrap();
+    database
+        .dead
+        .add(Family::Objects, keys::starting_with(&keys::meta(SHARD)));
+    low_space::reclaim(&database, &|| false).unwrap();
+    assert!(object_bytes(&database) < 1_000_000);
+}
+
+#[test]
+fn the_manifest_is_replaced_when_it_has_grown() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
+    let current = || std::fs::read(dir.path().join("store/CURRENT")).unwrap();
+    // The manifest names the first and the last key of each file.
+    let (first, key) = (current(), keys::object(SHARD, 0, &[7; 4_000]));
+    for round in 0..60 {
+        let mut changes = Changes::default();
+        changes.put(Family::Objects, &key, vec![round].into());
+        database.sync(changes, FeatureLevel::KNOWN).unwrap();
+        database.flush_all().unwrap();
+    }
+    assert_ne!(current(), first);
+    drop(database);
+    assert_eq!(
+        open(dir.path())
+            .find(Family::Objects, &key)
+            .unwrap()
+            .unwrap()[..],
+        [59]
+    );
 }

@@ -88,26 +88,6 @@ impl Shared {
         self.throttle(round.bytes as f64, &mut pace)
     }
 
-    /// Writes a round on the submitter's thread. Tries only once, because only the writer thread waits for space.
-    pub(super) fn write_inline(&self, round: Round) {
-        let old_sync_us = self.progress.sync_us.load(Relaxed);
-        match self.try_commit(&round) {
-            Ok(()) => {
-                self.check_space();
-                self.progress.inline_rounds.fetch_add(1, Relaxed);
-                self.finish(&round, old_sync_us);
-            }
-            Err(failure) if failure.reason == Reason::StorageFull => {
-                self.queue.set_state(State::Full);
-                self.queue.put_back(round);
-            }
-            Err(failure) => {
-                self.progress.failures.fetch_add(1, Relaxed);
-                self.queue.set_state(State::Failed(failure));
-            }
-        }
-    }
-
     /// Reports a durable round, and returns the updated write limits. `old_sync_us` is the total sync time before the
     /// round.
     fn finish(&self, round: &Round, old_sync_us: u64) -> Pace {

@@ -63,7 +63,7 @@ prop_compose! {
         revision in option::of(number()),
     ) -> Message {
         Message::Ack(Ack {
-            epoch: Epoch(epoch),
+low_space: false,            epoch: Epoch(epoch),
             stream,
             copy: SENDER,
             position,

@@ -95,6 +95,7 @@ pub(super) fn node_info(tables: &Tables, node: &NodeRow) -> NodeInfo {
         labels: node.labels.clone().into_iter().collect(),
         orphans: None,
         store_lost: tables.is_lost(copy),
+        replaces_lost_store: tables.replaces_lost_store(copy),
     }
 }
 

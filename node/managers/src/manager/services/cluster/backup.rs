@@ -14,6 +14,7 @@ use std::pin::Pin;
 use std::time::Duration;
 use tonic::{Status, Streaming};
 use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::limits::SHARDS_MAX;
 use understudy_proto::limits::{COMMAND_BYTES_MAX, LIST_BYTES_MAX};
 use understudy_proto::v1::{self, RestoreTablesRequest, RestoreTablesResponse, TablesPart};
 use understudy_proto::{Epoch, Incarnation, NamespaceId, NodeId, ProcessId, Revision, ShardId};
@@ -24,13 +25,8 @@ use understudy_protocol::tables::{Command, RestoreStep, RestoredCopy, SavedTable
 use understudy_wire::to_store_id;
 
 const PART_BYTES: usize = 1024 * 1024;
-/// The maximum number of shards in a restore request. This is more than fits into the restore's final command.
-const SHARDS_MAX: usize = COMMAND_BYTES_MAX / 8;
-/// The maximum size of one shard in the final command.
-const SHARD_BYTES: usize = 17;
-/// The allowance in the final command for everything but namespaces and shards: the replicas' process ids, and field
-/// names.
-const OVERHEAD_BYTES: usize = 64 * 1024;
+/// The size of the namespaces in one command. The rest is for the replicas' process ids, and for field names.
+const STEP_BYTES_MAX: usize = COMMAND_BYTES_MAX - 128 * 1024;
 
 pub(super) type Parts = Pin<Box<dyn Stream<Item = Result<TablesPart, Status>> + Send>>;
 
@@ -40,7 +36,7 @@ pub(super) fn read(view: &TablesView, namespace_ids: Vec<u64>) -> Parts {
     let saved = view.with(|tables| tables.saved(&namespace_ids));
     let mut namespaces: Vec<u64> = saved.namespaces.iter().map(|it| it.id.0).collect();
     let mut rest = Bytes::from(message::encode(&saved));
-    let refused = check_size(&saved, rest.len()).err();
+    let refused = check_size(rest.len()).err();
     let mut too_large = refused.map_or_else(String::new, |failure| failure.message);
     let mut parts = Vec::new();
     while !rest.is_empty() {
@@ -53,19 +49,37 @@ pub(super) fn read(view: &TablesView, namespace_ids: Vec<u64>) -> Parts {
     Box::pin(futures::stream::iter(parts))
 }
 
-/// Checks that a restore could accept the tables, whose encoded size is `bytes`. The final command of a restore holds
-/// all namespaces. The operator must learn that it is too large now, and not after all shards were sent or after the
-/// cluster is lost.
-fn check_size(tables: &SavedTables, bytes: usize) -> Result<(), Failure> {
-    if bytes > LIST_BYTES_MAX {
-        return Err(Failure::too_large("part", bytes, LIST_BYTES_MAX));
-    }
-    let namespaces = message::encode(&tables.namespaces).len();
-    let command = namespaces + SHARD_BYTES * tables.shards.len() + OVERHEAD_BYTES;
-    match command <= COMMAND_BYTES_MAX {
+/// Checks that a restore could accept tables of this size. The operator must learn that now, and not after the cluster is lost.
+fn check_size(bytes: usize) -> Result<(), Failure> {
+    match bytes <= LIST_BYTES_MAX {
         true => Ok(()),
-        false => Err(Failure::too_large("namespaces", command, COMMAND_BYTES_MAX)),
+        false => Err(Failure::too_large("part", bytes, LIST_BYTES_MAX)),
     }
+}
+
+/// Moves the namespaces that do not fit into the final command to earlier commands.
+fn split_off_staged(last: &mut RestoreStep) -> Vec<RestoreStep> {
+    let (mut steps, mut bytes) = (Vec::new(), 0);
+    if let RestoreStep::Namespaces {
+        restore,
+        namespaces,
+        ..
+    } = last
+    {
+        for namespace in std::mem::take(namespaces) {
+            let size = message::encode(&namespace).len() + 1;
+            bytes += size;
+            if bytes > STEP_BYTES_MAX {
+                steps.push(RestoreStep::Staged {
+                    restore: *restore,
+                    namespaces: std::mem::take(namespaces),
+                });
+                bytes = size;
+            }
+            namespaces.push(namespace);
+        }
+    }
+    steps
 }
 
 /// The contents of one `RestoreTables` call.
@@ -129,13 +143,24 @@ impl RestoredTables {
         view.with(|tables| check_feature_level(tables, required))?;
         let run = |id, step| access.commit(id, Command::Restore(Box::new(step)), timeout);
         if self.restore > Revision::ZERO {
-            let step = self.final_step()?;
+            let mut step = self.final_step()?;
+            for staged in split_off_staged(&mut step) {
+                view.with(|tables| check_feature_level(tables, staged.required_level()))?;
+                // If the restore has ended, the final command is a retry, or is refused too.
+                if let Err(refusal) = access
+                    .run(None, Command::Restore(Box::new(staged)), timeout)
+                    .await?
+                    && view.with(|tables| tables.namespaces().next().is_none())
+                {
+                    return Err(refusal.into());
+                }
+            }
             return Ok(RestoreTablesResponse {
                 restore: run(self.request_id, step).await?,
                 ..RestoreTablesResponse::default()
             });
         }
-        check_size(&self.tables, self.bytes)?;
+        check_size(self.bytes)?;
         let admin = match self.with_grants {
             true => Some(admin?),
             false => None,
@@ -207,4 +232,42 @@ fn restored_copy(shard: &v1::RestoredShard) -> Result<RestoredCopy, Failure> {
             incarnation: Incarnation(shard.incarnation),
         },
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    use understudy_protocol::tables::{Namespace, RestoredRow};
+
+    #[test]
+    fn the_most_namespaces_fit_into_commands() {
+        let namespace = |id| Namespace {
+            id: NamespaceId(id),
+            revision: Revision(id),
+            name: format!("{id:255}"),
+            first_shard: ShardId(id),
+            shards: 1,
+            settings: Default::default(),
+            origin: None,
+        };
+        let all: Vec<_> = (0..10_000)
+            .map(|id| (namespace(id), vec![RestoredRow(Epoch(1), 0, false)]))
+            .collect();
+        let mut last = RestoreStep::Namespaces {
+            restore: Revision(1),
+            copies: Vec::new(),
+            namespaces: all.clone(),
+        };
+        let mut passed = Vec::new();
+        for step in split_off_staged(&mut last).into_iter().chain([last]) {
+            assert!(message::encode(&step).len() < COMMAND_BYTES_MAX);
+            if let RestoreStep::Staged { namespaces, .. }
+            | RestoreStep::Namespaces { namespaces, .. } = step
+            {
+                passed.extend(namespaces);
+            }
+        }
+        assert!(passed == all);
+    }
 }

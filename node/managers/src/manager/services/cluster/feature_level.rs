@@ -45,27 +45,24 @@ fn waits_for(tables: &Tables, levels: &MemberLevels, newest: FeatureLevel) -> Ve
     let managers = levels
         .managers
         .iter()
-        .filter_map(|(id, knows)| match knows {
+        .map(|(id, knows)| (tables.describe_manager(id.0), knows))
+        .filter_map(|(name, knows)| match knows {
             Some(knows) if *knows >= newest => None,
-            Some(knows) => Some(format!(
-                "manager {id} knows {knows}: install the new version"
-            )),
-            None => Some(format!(
-                "manager {id} does not answer: start it, or remove it"
-            )),
+            Some(knows) => Some(format!("{name} knows {knows}: install the new version")),
+            None => Some(format!("{name} does not answer: start it, or remove it")),
         });
     let nodes = levels.nodes.iter().filter_map(|(id, knows)| {
         let row = tables.node(*id);
-        let name = row.map_or("", |row| row.name.as_str());
+        let name = tables.describe_node(*id);
         match knows {
             Some(knows) if *knows >= newest => None,
             Some(knows) => Some(format!(
-                "node {id} ({name}) knows {knows}: install the new version"
+                "{name} knows {knows}: install the new version"
             )),
             None if row.is_some_and(|row| row.state == NodeState::Down) => Some(format!(
-                "node {id} ({name}) is down, and has copies or writes that a failover cut off: start it, or remove it"
+                "{name} is down, and has copies or writes that a failover cut off: start it, or remove it"
             )),
-            None => Some(format!("node {id} ({name}) has not reported its version yet")),
+            None => Some(format!("{name} has not reported its version yet")),
         }
     });
     let cap = tables.feature_level_max().filter(|max| *max < newest);
@@ -130,8 +127,8 @@ mod tests {
         assert_eq!((actual.level, actual.newest, actual.max), (1, 2, 1));
         assert_eq!((actual.managers[&3], actual.nodes[&1]), (0, 2));
         let prefixes = [
-            "manager 2 knows 1",
-            "manager 3 does not",
+            "manager 2 (manager-2) knows 1",
+            "manager 3 (manager-3) does not",
             "node 2 (n2) has not",
             "it is held at 1",
         ];

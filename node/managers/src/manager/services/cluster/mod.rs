@@ -299,6 +299,8 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<ListNamespacesRequest>,
     ) -> Result<Response<ListNamespacesResponse>, Status> {
+        principal_of(&request)?.check(request.get_ref())?;
+        let name = &request.get_ref().name;
         let view = self
             .access
             .view(request.get_ref().stale, call_timeout(&request))
@@ -307,10 +309,12 @@ impl Cluster for ClusterServer {
             ListNamespacesResponse {
                 namespaces: tables
                     .namespaces()
+                    .filter(|it| name.is_empty() || it.name == *name)
                     .map(|it| namespace(it, tables.shards_changing_mode(it)))
                     .collect(),
                 restoring: tables
                     .pending_restores()
+                    .filter(|_| name.is_empty())
                     .map(namespace_restore::progress)
                     .collect(),
                 revision: tables.revision().0,

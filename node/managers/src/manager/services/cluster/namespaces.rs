@@ -24,6 +24,11 @@ impl Namespaces<'_> {
         req: CreateNamespaceRequest,
         timeout: Duration,
     ) -> Result<NamespaceInfo, Failure> {
+        if let Err(full) = crate::manager::disk_reserve::check(&self.0.group)
+            && self.find(&req.name, timeout).await.is_err()
+        {
+            return Err(full);
+        }
         let policy = req.policy.unwrap_or_default();
         let settings = namespace_settings(&policy, NamespaceSettings::default());
         self.check_level(&settings, timeout).await?;

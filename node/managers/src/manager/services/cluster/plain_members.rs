@@ -42,7 +42,7 @@ pub(super) async fn refuse_if_any(group: &Group, view: &TablesView) -> Result<()
 /// Returns the name and the internal address of each member.
 fn members(group: &Group, view: &TablesView) -> Vec<(String, String)> {
     let managers = group.managers().into_iter();
-    let managers = managers.map(|it| (format!("manager {}", it.id), it.node.internal_address));
+    let managers = managers.map(|it| (group.describe_manager(it.id), it.node.internal_address));
     view.with(|tables| {
         let nodes = tables
             .nodes()

@@ -3,12 +3,17 @@
 use super::super::tables::TablesAccess;
 use super::namespaces::Namespaces;
 use crate::raft::LeaderRequest;
+use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::{TransferShardRequest, TransferShardResponse};
 use understudy_proto::{CopyId, Epoch, ShardId};
 use understudy_protocol::tables::{NodeState, Tables};
 use understudy_wire::tables::primary_id;
+
+/// The leader ignores a request during a failover or another transfer, so the request is repeated. Each attempt holds the
+/// shard's writes for a moment.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(in crate::manager::services) struct PrimaryMove<'a>(pub &'a TablesAccess);
 
@@ -26,55 +31,37 @@ impl PrimaryMove<'_> {
             Failure::no(Reason::NotFound, format!("there is no shard {}", req.shard))
         })?;
         let view = self.0.group.stale()?;
-        let (epoch, target) = view.with(|tables| target(tables, shard, req.target_node))?;
-        let Some(target) = target else {
-            let primary = req.target_node;
-            return Ok(TransferShardResponse {
-                epoch: epoch.0,
-                primary,
-            });
-        };
-        let request = LeaderRequest::Transfer { shard, target };
-        let left = deadline.saturating_duration_since(Instant::now());
-        self.0.group.ask_leader(request, left).await?;
-        self.wait_for_new_epoch(shard, epoch, deadline).await
-    }
-
-    /// Waits until the shard's epoch is later than `from`.
-    async fn wait_for_new_epoch(
-        &self,
-        shard: ShardId,
-        from: Epoch,
-        deadline: Instant,
-    ) -> Result<TransferShardResponse, Failure> {
-        let view = self.0.group.stale()?;
         let mut revisions = view.revisions();
+        let (_, first) = view.with(|tables| target(tables, shard, req.target_node))?;
+        let primary = first.map_or(req.target_node, |copy| copy.node.0);
+        let (mut next_request, mut was_requested) = (Instant::now(), false);
         loop {
             revisions.borrow_and_update();
-            let current = view.with(|tables| {
-                tables
-                    .shard(shard)
-                    .map(|entry| (entry.epoch, primary_id(entry)))
-            });
-            match current {
-                Some((epoch, primary)) if epoch > from => {
+            let (epoch, target) = view.with(|tables| target(tables, shard, primary))?;
+            let is_failing_over =
+                view.with(|tables| tables.shard(shard).is_some_and(|row| row.begun.is_some()));
+            let now = Instant::now();
+            match target {
+                None if was_requested || !is_failing_over => {
                     return Ok(TransferShardResponse {
                         epoch: epoch.0,
                         primary,
                     });
                 }
-                Some(_) => {}
-                None => {
-                    return Err(Failure::unknown(
-                        Reason::NotFound,
-                        "the shard was deleted meanwhile",
-                    ));
+                _ if now >= deadline => {
+                    let why = "the shard has not moved yet; the move may still complete";
+                    return Err(Failure::unknown(Reason::DeadlinePassed, why));
                 }
+                Some(target) if now >= next_request && !is_failing_over => {
+                    self.0
+                        .group
+                        .ask_leader(LeaderRequest::Transfer { shard, target }, deadline - now)
+                        .await?;
+                    (next_request, was_requested) = (now + REQUEST_INTERVAL, true);
+                }
+                _ => {}
             }
-            if timeout_at(deadline, revisions.changed()).await.is_err() {
-                let why = "the shard has not moved yet; the move may still complete";
-                return Err(Failure::unknown(Reason::DeadlinePassed, why));
-            }
+            let _ = timeout_at(deadline.min(now + REQUEST_INTERVAL), revisions.changed()).await;
         }
     }
 }

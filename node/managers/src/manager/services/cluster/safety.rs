@@ -30,6 +30,7 @@ pub(super) async fn check(
     let too_few = too_few.map(|(role, count, min)| format!("{count} of {min} {role} have joined"));
     let query = SafetyQuery {
         scope: SafetyScope::Cluster,
+        joins_only_new: false,
         waited: CoreDuration::from_millis(request.waited_ms.into()),
     };
     let mut obstacles: Vec<String> = too_few.collect();

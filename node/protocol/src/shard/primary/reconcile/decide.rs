@@ -164,12 +164,12 @@ impl OrphanCheck<'_> {
             Err(Misfit::Conflict(_)) if may_merge => None,
             rebased => Some(rebased?),
         };
-        for change in body
-            .changes
-            .iter()
-            .filter(|it| it.is_write() && !is_reserved(&it.key))
-        {
-            self.check_later_requests(change, body.ran_at(self.position), rebased.is_some())?;
+        for change in body.changes.iter().filter(|it| !is_reserved(&it.key)) {
+            if change.is_write() {
+                self.check_later_requests(change, body.ran_at(self.position), rebased.is_some())?;
+            } else if change.before.is_none() && body.changes.iter().any(ObjectChange::is_write) {
+                self.check_seen(Mark::Expired, &change.key)?;
+            }
         }
         match (rebased, self.policy) {
             (_, ConflictPolicy::HoldForAPerson | ConflictPolicy::Discard) => {

@@ -49,7 +49,11 @@ fn send(harness: &mut LeaderHarness, n: u64, report: CopyReport) {
 
 fn passes(harness: &mut LeaderHarness, scope: SafetyScope, waited_ms: u64) -> bool {
     let waited = Duration::from_millis(waited_ms);
-    let query = SafetyQuery { scope, waited };
+    let query = SafetyQuery {
+        scope,
+        waited,
+        joins_only_new: false,
+    };
     let obstacles = harness
         .controller
         .safety_obstacles(harness.now, &harness.tables, query);
@@ -228,6 +232,20 @@ fn demoted_replicas_fail_their_nodes_when_one_complete_replica_is_left() {
         harness.send(request);
     }
     assert_eq!(passing(&mut harness, Established), [1]);
+
+    // A restore leaves the same row, but with replicas that the nodes never had.
+    let (process, waited) = (harness.process(2), Duration::from_millis(2_000));
+    for (scope, passes) in [(Established(process), true), (Returning(process), false)] {
+        let query = SafetyQuery {
+            scope,
+            waited,
+            joins_only_new: true,
+        };
+        let obstacles = harness
+            .controller
+            .safety_obstacles(harness.now, &harness.tables, query);
+        assert_eq!(obstacles.unwrap().is_empty(), passes);
+    }
 
     // The row now has one replica more than it needs, as during a move.
     let settings = NamespaceSettings {

@@ -21,15 +21,17 @@ use understudy_proto::{LogPosition, ShardId};
 
 /// The limit of the index and of one response. etcd sends no larger message either.
 pub const BYTES_MAX: usize = i32::MAX as usize;
-/// A memory limit lowers that to this fraction of itself, but not below `BYTES_MIN`.
+/// A memory limit lowers that to this fraction of itself. The index keeps at least `BYTES_MIN`.
 const MEMORY_DIVISOR: u64 = 4;
 const BYTES_MIN: usize = 64 * 1024 * 1024;
+const PAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The number of paged lists whose remaining keys need not be counted again.
 const REMAINDERS_MAX: usize = 64;
 
 #[derive(Debug)]
 pub struct SharedIndex {
     bytes_max: usize,
+    response_bytes_max: usize,
     state: RwLock<Option<Indexed>>,
 }
 
@@ -57,6 +59,7 @@ impl SharedIndex {
         let share = memory_limit.map_or(BYTES_MAX, |limit| (limit / MEMORY_DIVISOR) as usize);
         SharedIndex {
             bytes_max: share.clamp(BYTES_MIN, BYTES_MAX),
+            response_bytes_max: share.min(BYTES_MAX),
             state: RwLock::default(),
         }
     }
@@ -67,13 +70,18 @@ impl SharedIndex {
         state.is_ok_and(|state| state.as_ref().is_some_and(|it| it.keys.is_large(keys)))
     }
 
+    /// The size at which a page of a list ends early. The client continues because of `more`.
+    pub fn page_bytes(&self) -> usize {
+        PAGE_BYTES_MAX.min(self.response_bytes_max / 4)
+    }
+
     /// Refuses an oversized response as etcd's gRPC server does.
     pub fn check_response_size(&self, bytes: usize) -> Result<(), Status> {
-        match bytes <= self.bytes_max {
+        match bytes <= self.response_bytes_max {
             true => Ok(()),
             false => Err(Status::resource_exhausted(format!(
                 "grpc: trying to send message larger than max ({bytes} vs. {})",
-                self.bytes_max
+                self.response_bytes_max
             ))),
         }
     }
@@ -113,7 +121,7 @@ mod tests {
         for (limit, largest) in [
             (None, BYTES_MAX),
             (Some(1 << 30), 256 * MIB),
-            (Some(1 << 27), 64 * MIB),
+            (Some(1 << 27), 32 * MIB),
         ] {
             let index = SharedIndex::new(limit);
             assert!(index.check_response_size(largest).is_ok());

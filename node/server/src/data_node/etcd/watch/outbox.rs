@@ -51,7 +51,9 @@ impl Outbox {
         let queued = UnboundedReceiverStream::new(receiver);
         (
             outbox,
-            Box::pin(queued.flat_map(|(responses, _)| stream::iter(responses))),
+            Box::pin(crate::client_queue::paced(
+                queued.flat_map(|(responses, _)| stream::iter(responses)),
+            )),
         )
     }
 

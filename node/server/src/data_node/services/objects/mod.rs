@@ -12,7 +12,7 @@ mod read;
 mod read_many;
 mod scan;
 mod stream;
-mod verify;
+pub(crate) mod verify;
 mod waiting;
 mod watch;
 mod write;

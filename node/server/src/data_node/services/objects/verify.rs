@@ -19,7 +19,7 @@ use v1::verify_response::Copy;
 /// A call ends after the first page that finishes later than this. The next call resumes there.
 const CALL_SPAN: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(
+pub(crate) async fn run(
     node: &Node,
     caller: &Principal,
     request: v1::VerifyRequest,

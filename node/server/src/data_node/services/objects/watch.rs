@@ -8,27 +8,31 @@
 //! Every write that begins after the response's headers is delivered, or covered by a gap. The headers wait until each
 //! shard has its start position. A shard that takes longer than `START_WAIT` begins with a gap.
 
+use crate::client_queue::{ClientQueue, Turn};
 use crate::data_node::node::{Node, request_log_client};
+use crate::data_node::services::request_log::size_of_records;
 use crate::data_node::services::request_log::{RecordReader, until_touched};
 use futures::future::join_all;
 use parking_lot::Mutex;
+use prost::Message;
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
+use tonic::Streaming;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::follow_request::View;
 use understudy_proto::v1::watch_response::{Change, Gap, Kind, Progress};
 use understudy_proto::{LogPosition, NodeId, ShardId, Version, v1};
 use understudy_runtime::channels::DedicatedChannels;
+use understudy_runtime::memory::backlog::{BACKLOG, Reader};
 use understudy_wire as wire;
 use understudy_wire::log_record::log_record;
 
 pub type WatchOut = Pin<Box<dyn futures::Stream<Item = Result<v1::WatchResponse, Status>> + Send>>;
-type Out = mpsc::Sender<Result<v1::WatchResponse, Status>>;
+type Out = ClientQueue<v1::WatchResponse>;
 /// The log position up to which changes were sent, by shard index, for the shards that are being read.
 type Positions = Arc<Mutex<HashMap<u32, v1::Pair>>>;
 
@@ -36,6 +40,8 @@ type Positions = Arc<Mutex<HashMap<u32, v1::Pair>>>;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest wait for the start positions. It is half of the Rust client's default timeout for an attempt.
 const START_WAIT: Duration = Duration::from_millis(500);
+/// A node with a memory limit fetches larger records from other nodes one at a time. Each shard's stream would buffer one.
+const STREAMED_BYTES_MAX: u32 = 32 * 1024;
 /// The interval between progress messages.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
@@ -60,7 +66,7 @@ struct ShardWatch {
 pub(super) async fn start(node: Arc<Node>, request: v1::WatchRequest) -> Result<WatchOut, Failure> {
     wire::check_prefix("prefix", &request.prefix)?;
     let namespace = node.namespace(&request.namespace)?;
-    let (out, stream) = mpsc::channel(16);
+    let (out, stream) = ClientQueue::open();
     let (connections, positions) = (node.channels.dedicated(), Positions::default());
     let mut starts = Vec::new();
     for index in 0..namespace.shards {
@@ -87,7 +93,7 @@ pub(super) async fn start(node: Arc<Node>, request: v1::WatchRequest) -> Result<
     }
     tokio::spawn(send_progress(positions, out.downgrade()));
     let _ = tokio::time::timeout(START_WAIT, join_all(starts)).await;
-    Ok(Box::pin(ReceiverStream::new(stream)))
+    Ok(stream)
 }
 
 /// Sends progress messages until the watcher disconnects or all shard tasks have ended.
@@ -106,6 +112,15 @@ async fn send_progress(
             permit.send(Ok(v1::WatchResponse { kind }));
         }
     }
+}
+
+fn to_failure(status: Status) -> Failure {
+    Failure::from_status(&status)
+        .unwrap_or_else(|| Failure::no(Reason::PeerUnreachable, status.message()))
+}
+
+fn stream_ended() -> Failure {
+    Failure::no(Reason::PeerUnreachable, "the primary ended the stream")
 }
 
 fn progress(positions: HashMap<u32, v1::Pair>) -> Kind {
@@ -186,14 +201,16 @@ impl ShardWatch {
         let mut reader =
             RecordReader::open(self.node.clone(), self.shard, Some(after), Version::ZERO).await?;
         loop {
-            let records = reader.next().await?;
-            let empty = records.is_empty();
-            for encoded in records {
-                let record = log_record(&encoded)
-                    .map_err(|e| Failure::no(Reason::StorageCorrupt, e.to_string()))?;
-                if self.send_changes(record).await.is_none() {
-                    return Ok(());
-                }
+            let Some(turn) = self.out.turn(Reader::Stream).await else {
+                return Ok(());
+            };
+            let encoded = reader.next().await?;
+            let (empty, bytes) = (encoded.is_empty(), size_of_records(&encoded));
+            let records: Result<_, _> = encoded.into_iter().map(|it| log_record(&it)).collect();
+            let records =
+                records.map_err(|e| Failure::no(Reason::StorageCorrupt, e.to_string()))?;
+            if self.deliver(Some(turn), bytes, records).await.is_none() {
+                return Ok(());
             }
             if empty {
                 tokio::select! {
@@ -207,71 +224,145 @@ impl ShardWatch {
     }
 
     async fn follow_remote(&mut self, primary: NodeId) -> Result<(), Failure> {
-        let mut client = request_log_client(self.node.own_channel(&self.connections, primary)?);
-        let to_failure = |status: Status| {
-            Failure::from_status(&status)
-                .unwrap_or_else(|| Failure::no(Reason::PeerUnreachable, status.message()))
-        };
         let mut end = LogPosition::ZERO;
         if self.after.is_none() {
             // The first response carries the end of the log.
             let request = v1::FollowRequest {
-                namespace: self.namespace.clone(),
-                shard: self.index,
                 from_version: u64::MAX,
-                ..v1::FollowRequest::default()
+                ..self.request()
             };
-            let mut stream = client
-                .follow(request)
-                .await
-                .map_err(to_failure)?
-                .into_inner();
-            let first = stream.message().await.map_err(to_failure)?;
-            let first = first.ok_or_else(|| {
-                Failure::no(Reason::PeerUnreachable, "the primary ended the stream")
-            })?;
-            end = wire::to_log_position(first.end);
+            let first = self.open(primary, request).await?.message().await;
+            end = wire::to_log_position(first.map_err(to_failure)?.ok_or_else(stream_ended)?.end);
         }
-        let Some(after) = self.begin_at(end).await else {
+        if self.begin_at(end).await.is_none() {
             return Ok(());
+        }
+        loop {
+            match self.stream_small(primary).await {
+                Err(failure) if failure.reason == Reason::TooLarge => {
+                    while self.fetch_large(primary).await? {}
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Follows the log until the watcher is gone, or the next record is too large to stream.
+    async fn stream_small(&mut self, primary: NodeId) -> Result<(), Failure> {
+        let record_bytes_max = if BACKLOG.is_limited() {
+            STREAMED_BYTES_MAX
+        } else {
+            0
         };
         let request = v1::FollowRequest {
+            follow: true,
+            record_bytes_max,
+            ..self.request()
+        };
+        let mut stream = self.open(primary, request).await?;
+        // The turn is not kept, because the log may stay idle.
+        while self.out.turn(Reader::Stream).await.is_some() {
+            let message = tokio::select! {
+                message = stream.message() => message.map_err(to_failure)?,
+                () = self.out.closed() => break,
+            };
+            self.on_response(None, message.ok_or_else(stream_ended)?)
+                .await;
+        }
+        Ok(())
+    }
+
+    /// Sends the next record. Returns whether there was one, and it was too large to stream.
+    async fn fetch_large(&mut self, primary: NodeId) -> Result<bool, Failure> {
+        let turn = self
+            .out
+            .turn(Reader::RemoteStream)
+            .await
+            .ok_or_else(stream_ended)?;
+        let request = v1::FollowRequest {
+            limit: 1,
+            ..self.request()
+        };
+        let mut found = v1::FollowResponse::default();
+        let reading = async {
+            let mut stream = self.open(primary, request).await?;
+            while let Some(response) = stream.message().await.map_err(to_failure)? {
+                found.through = response.through.or(found.through);
+                found.records.extend(response.records);
+            }
+            Ok::<(), Failure>(())
+        };
+        // The other shards wait for the turn, so an unreachable primary must not keep it.
+        let replaced = async {
+            while self.node.other_primary(self.shard) == Some(primary) {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        };
+        tokio::select! {
+            read = reading => read?,
+            () = replaced => return Err(stream_ended()),
+        }
+        let is_large = found.encoded_len() > STREAMED_BYTES_MAX as usize;
+        self.on_response(Some(turn), found).await;
+        Ok(is_large)
+    }
+
+    fn request(&self) -> v1::FollowRequest {
+        v1::FollowRequest {
             namespace: self.namespace.clone(),
             shard: self.index,
-            after: Some(wire::log_position(after)),
-            follow: true,
+            after: self.after.map(wire::log_position),
             key_prefix: self.prefix.clone(),
             view: View::Changes.into(),
             ..v1::FollowRequest::default()
-        };
-        let mut stream = client
+        }
+    }
+
+    async fn open(
+        &self,
+        primary: NodeId,
+        request: v1::FollowRequest,
+    ) -> Result<Streaming<v1::FollowResponse>, Failure> {
+        // Paused streams can use up the window of the watch's own connection, so a single read takes another one.
+        let mut client = request_log_client(match request.limit {
+            0 => self.node.own_channel(&self.connections, primary)?,
+            _ => self.node.transfer_channel(primary)?,
+        });
+        Ok(client
             .follow(request)
             .await
             .map_err(to_failure)?
-            .into_inner();
-        loop {
-            let message = tokio::select! {
-                message = stream.message() => message.map_err(to_failure)?,
-                () = self.out.closed() => return Ok(()),
-            };
-            let Some(response) = message else {
-                return Err(Failure::no(
-                    Reason::PeerUnreachable,
-                    "the primary ended the stream",
-                ));
-            };
-            for record in response.records {
-                if self.send_changes(record).await.is_none() {
-                    return Ok(());
-                }
-            }
-            if response.through.is_some() {
-                self.after = response
-                    .through
-                    .map(|position| wire::to_log_position(Some(position)));
-            }
+            .into_inner())
+    }
+
+    async fn on_response(&mut self, turn: Option<Turn>, response: v1::FollowResponse) {
+        if self
+            .deliver(turn, response.encoded_len(), response.records)
+            .await
+            .is_some()
+        {
+            self.after = response
+                .through
+                .map(|it| wire::to_log_position(Some(it)))
+                .or(self.after);
             self.record_position();
         }
+    }
+
+    async fn deliver(
+        &mut self,
+        turn: Option<Turn>,
+        bytes: usize,
+        records: Vec<v1::LogRecord>,
+    ) -> Option<()> {
+        let out = self.out.clone();
+        let sending = async {
+            for record in records {
+                self.send_changes(record).await?;
+            }
+            Some(())
+        };
+        out.deliver(turn, bytes, sending).await
     }
 
     async fn send_changes(&mut self, record: v1::LogRecord) -> Option<()> {

@@ -17,8 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::limits::OPS_PER_REQUEST_MAX;
 use understudy_proto::limits::{COPIES_MAX, NAME_BYTES_MAX};
 use understudy_proto::{NodeId, Sequence, ShardId, v1};
+use understudy_protocol::features::{CALLS, SEPARATE_CONDITIONS};
 use understudy_protocol::features::{COUNTER_BOUNDS, Feature};
 use understudy_protocol::record::conflict::resolution;
 use understudy_protocol::request::{Op, Request as ShardRequest};
@@ -85,6 +87,16 @@ pub(super) fn missing_feature(
         Some((Feature::IdempotencyKeys, "idempotency keys"))
     } else if request.preconditions.iter().any(is_bound) && is_missing(COUNTER_BOUNDS) {
         Some((COUNTER_BOUNDS, "the conditions at_least and at_most"))
+    } else if request.ops.len() + request.preconditions.len() > OPS_PER_REQUEST_MAX
+        && request.resolves.is_none()
+        && is_missing(SEPARATE_CONDITIONS)
+    {
+        Some((
+            SEPARATE_CONDITIONS,
+            "more than 1,000 operations and conditions",
+        ))
+    } else if request.call.is_some() && is_missing(CALLS) {
+        Some((CALLS, "prefix deletions and calls of the etcd API"))
     } else {
         None
     }
@@ -120,6 +132,12 @@ pub(super) fn check(
     if consent.is_some() {
         node.check_consent(&namespace)?;
     }
+    if namespace.is_distribution()
+        && namespace.name == etcd::NAMESPACE
+        && request.resolves.is_none()
+    {
+        etcd::native_clients::check_whole_objects(&request.ops)?;
+    }
     let track_site = namespace.settings.primary_near_writers && !site.is_empty();
     let site = track_site.then(|| site.as_str().into());
     let deadline = deadline_of(request, arrived);
@@ -127,7 +145,6 @@ pub(super) fn check(
     let is_keyed = id.client.is_keyed();
     let floor = Sequence(if is_keyed { 0 } else { request.answered_upto });
     if let Some((mut function_call, index)) = wire::to_call(request, namespace.shards)? {
-        node.check_calls()?;
         function_call.first_attempt &= !is_keyed;
         let shard = namespace
             .shard(index)

@@ -5,14 +5,15 @@
 
 use super::records::RecordReader;
 use super::scout::{touched_keys, until_touched};
+use crate::client_queue::ClientQueue;
 use crate::data_node::etcd;
 use crate::data_node::node::store_failure;
 use bytes::Bytes;
-use tokio::sync::mpsc;
-use tonic::Status;
+use prost::Message;
 use understudy_proto::failure::Failure;
 use understudy_proto::v1::follow_request::View;
 use understudy_proto::{ClientId, v1};
+use understudy_runtime::memory::backlog::Reader;
 use understudy_wire as wire;
 use understudy_wire::log_record::log_record;
 
@@ -82,7 +83,7 @@ pub(super) async fn follow(
     mut reader: RecordReader,
     filter: Filter,
     request: v1::FollowRequest,
-    out: mpsc::Sender<Result<v1::FollowResponse, Status>>,
+    out: ClientQueue<v1::FollowResponse>,
 ) -> Result<(), Failure> {
     // Other namespaces may have thousands of followed shards, whose tails would take too much memory.
     if request.follow && filter.prefix.is_empty() && request.namespace == etcd::NAMESPACE {
@@ -97,6 +98,9 @@ pub(super) async fn follow(
     let mut reported = reader.last();
     loop {
         let scanned = reader.last();
+        let Some(turn) = out.turn(Reader::Stream).await else {
+            return Ok(());
+        };
         let records = reader.next().await?;
         let empty = records.is_empty();
         let mut response = v1::FollowResponse {
@@ -107,20 +111,34 @@ pub(super) async fn follow(
                 .map(wire::log_position),
             ..v1::FollowResponse::default()
         };
-        for encoded in &records {
+        let (bytes, mut too_large) = (super::size_of_records(&records), None);
+        for encoded in records {
             if left == 0 {
                 break;
             }
-            let record = log_record(encoded).map_err(|error| store_failure(&error))?;
-            response.through = record.pair;
+            let record = log_record(&encoded).map_err(|error| store_failure(&error))?;
+            let position = record.pair;
             if let Some(record) = filter.apply(record) {
+                let max = request.record_bytes_max as usize;
+                if max > 0 && record.encoded_len() > max {
+                    too_large = Some(Failure::too_large("record", record.encoded_len(), max));
+                    break;
+                }
                 response.records.push(record);
                 left -= 1;
             }
+            response.through = position;
         }
-        if (!empty || first || scanned != reported) && out.send(Ok(response)).await.is_err() {
+        let sending = async {
+            match !empty || first || scanned != reported {
+                true => out.send(Ok(response)).await.ok(),
+                false => Some(()),
+            }
+        };
+        if out.deliver(Some(turn), bytes, sending).await.is_none() {
             return Ok(());
         }
+        too_large.map_or(Ok(()), Err)?;
         (first, reported) = (false, reader.last());
         if left == 0 || (empty && !request.follow) {
             return Ok(());

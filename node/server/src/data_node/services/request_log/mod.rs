@@ -19,8 +19,6 @@ use follow::{Filter, follow};
 use futures::StreamExt;
 use std::pin::Pin;
 use std::sync::Arc;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::request_log_server::RequestLog;
@@ -76,14 +74,14 @@ impl RequestLog for RequestLogServer {
         .await
         {
             Ok(reader) => {
-                let (out, stream) = mpsc::channel(4);
+                let (out, stream) = crate::client_queue::ClientQueue::open();
                 tokio::spawn(async move {
                     let errors = out.clone();
                     if let Err(failure) = follow(reader, filter, request, out).await {
                         let _ = errors.send(Err(failure.into())).await;
                     }
                 });
-                Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+                Ok(Response::new(stream))
             }
             Err(failure) if failure.reason == Reason::NotPrimary => {
                 let Some(primary) = self.node.other_primary(shard) else {
@@ -142,4 +140,8 @@ impl RequestLog for RequestLogServer {
             conflicts::get(&self.node, &caller, request.into_inner()).await?,
         ))
     }
+}
+
+pub(crate) fn size_of_records(records: &[understudy_protocol::record::EncodedRecord]) -> usize {
+    records.iter().map(|record| record.bytes.len()).sum()
 }

@@ -193,8 +193,11 @@ impl MessageBuilder {
     /// Adds any response, or carries it over if it does not fit.
     fn add(&mut self, mut answer: v1::StreamAnswer) {
         let mut size = answer.encoded_len();
-        if size > ANSWER_BYTES_MAX {
-            answer.kind = answer.kind.map(|kind| too_large(&kind, size));
+        // A write has run, and one object cannot be read in parts. The size of a record bounds their responses.
+        let is_divisible =
+            matches!(&answer.kind, Some(AnswerKind::Read(read)) if read.objects.len() > 1);
+        if size > ANSWER_BYTES_MAX && is_divisible {
+            answer.kind = Some(too_large(size));
             size = answer.encoded_len();
         }
         if self.count > 0 && self.buffer.len() + size > ANSWERS_BYTES {
@@ -227,20 +230,12 @@ impl MessageBuilder {
     }
 }
 
-fn too_large(answer: &AnswerKind, size: usize) -> AnswerKind {
-    let sizes = format!("its answer has {size} bytes, the limit is {ANSWER_BYTES_MAX}");
-    failed(match answer {
-        AnswerKind::Read(_) => {
-            let why = format!("{sizes}; read fewer keys at once, or scan");
-            let failure = Failure::no(Reason::TooLarge, why).with("field", "keys");
-            failure.with("limit", ANSWER_BYTES_MAX.to_string())
-        }
-        // `TOO_LARGE` would tell the client that the write did not run.
-        AnswerKind::Executed(_) | AnswerKind::Failure(_) => {
-            let why = format!("the write ran, but {sizes}; read its objects instead");
-            Failure::unknown(Reason::NotAllowed, why)
-        }
-    })
+fn too_large(size: usize) -> AnswerKind {
+    let why = format!(
+        "its answer has {size} bytes, the limit is {ANSWER_BYTES_MAX}; read fewer keys at once, or scan"
+    );
+    let failure = Failure::no(Reason::TooLarge, why).with("field", "keys");
+    failed(failure.with("limit", ANSWER_BYTES_MAX.to_string()))
 }
 
 fn to_stream_answer(node: &Node, reply: StreamReply) -> v1::StreamAnswer {
@@ -286,7 +281,7 @@ mod tests {
             let (framed, count) = builder.finish();
             let (header, message) = framed.split_at(HEADER_LEN);
             assert_eq!(header, &(message.len() as u64).to_be_bytes()[3..]);
-            assert!(message.len() <= PUBLIC_MESSAGE_BYTES_MAX);
+            assert!(message.len() <= understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX);
             assert!(builder.buffer.capacity() <= BUFFER_BYTES_KEPT);
             let answers = v1::StreamResponse::decode(message).unwrap().answers;
             assert_eq!(answers.len(), count);
@@ -325,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_response_becomes_a_failure_and_the_others_are_sent() {
+    fn only_an_oversized_read_of_several_keys_becomes_a_failure() {
         let large = PUBLIC_MESSAGE_BYTES_MAX;
         let result = v1::OpResult {
             kind: Some(v1::op_result::Kind::Object(found(large))),
@@ -337,25 +332,18 @@ mod tests {
             }),
             ..Default::default()
         });
-        let messages = messages(vec![read(1), read(large), executed, read(2)]);
-        let [message] = &messages[..] else {
-            panic!("{} messages", messages.len());
-        };
-        let failure_of = |kind: &AnswerKind| match kind {
-            AnswerKind::Failure(failure) => {
-                (failure.reason.clone(), failure.metadata["applied"].clone())
-            }
-            _ => Default::default(),
-        };
-        let failures: Vec<(String, String)> =
-            message.iter().map(|(_, kind)| failure_of(kind)).collect();
-        let none = (String::new(), String::new());
-        let expected = [
-            none.clone(),
-            ("TOO_LARGE".into(), "no".into()),
-            ("NOT_ALLOWED".into(), "unknown".into()),
-            none,
-        ];
-        assert_eq!(failures, expected);
+        let several = AnswerKind::Read(v1::ReadResponse {
+            objects: vec![found(large), found(1)],
+            ..Default::default()
+        });
+        let sent = messages(vec![read(1), several, read(large), executed, read(2)]).concat();
+        let is_refused =
+            |kind: &AnswerKind| matches!(kind, AnswerKind::Failure(it) if it.reason == "TOO_LARGE");
+        assert_eq!(
+            sent.iter()
+                .map(|(_, kind)| is_refused(kind))
+                .collect::<Vec<_>>(),
+            [false, true, false, false, false]
+        );
     }
 }
