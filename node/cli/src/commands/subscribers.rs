@@ -1,5 +1,9 @@
 //! `understudy subscribers`: lists the subscribers of a namespace and their versions, waits for them, and removes them.
 
+mod rollout;
+
+pub use rollout::Rollout;
+
 use super::bytes::{to_json, to_text};
 use super::client::{ClientFlags, Context};
 use super::consent::report_pending;
@@ -9,7 +13,7 @@ use super::output::{Rows, note};
 use super::show::{or_dash, position_json};
 use clap::Subcommand;
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use understudy_client::object::{pair, uses_all};
 use understudy_client::v1::ListSubscribersResponse;
 use understudy_client::v1::list_subscribers_response::Subscriber;
@@ -50,9 +54,6 @@ enum Verb {
     },
 }
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The maximum number of lagging subscribers that a timeout error names.
-const LISTED_MAX: usize = 10;
 const FETCH_MAX: u32 = 20_000;
 
 pub async fn run(args: Args) -> CommandResult {
@@ -152,61 +153,14 @@ async fn remove(context: &Context, id: SubscriberId) -> CommandResult {
 }
 
 async fn wait(context: &Context, target: LogPosition, limit: Duration) -> CommandResult {
-    let all = wait_until_used(context, Some(target), limit).await?;
+    let all = Rollout::default()
+        .wait(context, Some(target), limit)
+        .await?;
     let document = json!({ "pair": position_json(target), "subscribers": all });
     context.output.print(&document, || {
         Rows::facts([("in use by all", all.to_string())])
     })?;
     Ok(Exit::Done)
-}
-
-/// Waits until all connected subscribers use the version `target` or a later one, and returns their number. `None`
-/// means the newest version. A timeout error names the lagging subscribers.
-pub async fn wait_until_used(
-    context: &Context,
-    target: Option<LogPosition>,
-    limit: Duration,
-) -> Result<usize, CommandError> {
-    let until = Instant::now() + limit;
-    let mut target = target;
-    loop {
-        let listed = fetch(context, FETCH_MAX).await?;
-        let target = *target.get_or_insert(pair(listed.newest));
-        let connected = || listed.subscribers.iter().filter(|each| is_connected(each));
-        let lagging: Vec<&Subscriber> =
-            connected().filter(|each| !uses_all(each, target)).collect();
-        let complete = listed.total as usize <= listed.subscribers.len();
-        if complete && lagging.is_empty() && listed.unreachable_nodes.is_empty() {
-            return Ok(connected().count());
-        }
-        if Instant::now() >= until {
-            return Err(lagging_error(target, &lagging, &listed));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-fn lagging_error(
-    target: LogPosition,
-    lagging: &[&Subscriber],
-    listed: &ListSubscribersResponse,
-) -> CommandError {
-    let named = lagging.iter().take(LISTED_MAX).map(|subscriber| {
-        let name = to_text(subscriber.name.as_bytes());
-        match subscriber.rejected.as_str() {
-            "" => format!("{name} uses {}", pair(subscriber.shows)),
-            why => format!("{name} refuses it: {}", to_text(why.as_bytes())),
-        }
-    });
-    let unknown = listed.unreachable_nodes.iter();
-    let unknown = unknown.map(|node| format!("node {node} could not be asked"));
-    let rest = (listed.total as usize).saturating_sub(listed.subscribers.len());
-    let rest = (rest > 0).then(|| format!("{rest} more are too many to look at"));
-    let why = named.chain(unknown).chain(rest);
-    let why = why.collect::<Vec<_>>().join("; ");
-    let what = format!("{} of {} do not use {target}", lagging.len(), listed.total);
-    let todo = "look at `understudy subscribers list`, and wait again";
-    CommandError::new(Exit::Failed, what, why, todo)
 }
 
 fn id(subscriber: &Subscriber) -> String {

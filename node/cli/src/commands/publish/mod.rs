@@ -14,7 +14,7 @@ use super::consent::ConsentFlags;
 use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::output::{Progress, Rows, note};
 use super::show::written_json;
-use super::subscribers::wait_until_used;
+use super::subscribers::Rollout;
 use super::write::{BaseWriteFlags, exit_of, failed};
 use ahead::{REFERENCE_BYTES, REFERENCE_OPS};
 use bytes::Bytes;
@@ -99,10 +99,18 @@ pub async fn run(args: Args) -> CommandResult {
         print_changes(&context, &differences, unchanged.len(), None)?;
         return Ok(Exit::Done);
     }
+    let rollout = match args.wait {
+        true => Some(
+            Rollout::begin(&context)
+                .await
+                .map_err(|error| error.before_write(args.write.request_id))?,
+        ),
+        false => None,
+    };
     if differences.is_empty() {
         print_changes(&context, &differences, unchanged.len(), None)?;
         remove_unneeded(&context).await;
-        args.wait_until_used(&context, None).await?;
+        args.wait_until_used(&context, rollout, None).await?;
         return Ok(Exit::Done);
     }
     let written = args.publish(&context, &differences, &unchanged).await?;
@@ -114,7 +122,8 @@ pub async fn run(args: Args) -> CommandResult {
     let exit = exit_of(&written);
     if written.applied() {
         remove_unneeded(&context).await;
-        args.wait_until_used(&context, Some(written.pair)).await?;
+        args.wait_until_used(&context, rollout, Some(written.pair))
+            .await?;
     }
     Ok(exit)
 }
@@ -125,11 +134,19 @@ impl Args {
     async fn wait_until_used(
         &self,
         context: &Context,
+        rollout: Option<Rollout>,
         published: Option<LogPosition>,
     ) -> Result<(), CommandError> {
-        if self.wait {
+        if let Some(rollout) = rollout {
             let limit = Duration::from_millis(self.client.settings()?.deadline_ms);
-            let count = wait_until_used(context, published, limit).await?;
+            // The version is published, so the status must not say that nothing ran.
+            let count = rollout
+                .wait(context, published, limit)
+                .await
+                .map_err(|error| CommandError {
+                    exit: Exit::Failed,
+                    ..error
+                })?;
             note!("all {count} subscribers use it");
         }
         Ok(())
@@ -250,12 +267,12 @@ fn compare(
 }
 
 impl Difference {
-    /// Returns this change's share of the request: the number of operations and conditions, and the bytes.
+    /// Returns this change's share of the request: the number of operations, and the bytes including its conditions.
     fn cost(&self) -> (usize, usize) {
         match &self.file {
-            Some(_) if self.in_parts => (REFERENCE_OPS, 2 * self.key.len() + REFERENCE_BYTES),
-            Some(file) => (1, self.key.len() + file.bytes as usize),
-            None => (1, self.key.len()),
+            Some(_) if self.in_parts => (REFERENCE_OPS, 3 * self.key.len() + REFERENCE_BYTES),
+            Some(file) => (1, 2 * self.key.len() + file.bytes as usize),
+            None => (1, 2 * self.key.len()),
         }
     }
 }
@@ -297,8 +314,8 @@ fn choose_uploads(differences: &mut [Difference]) -> Result<(), CommandError> {
     Err(CommandError::usage(what, todo))
 }
 
-/// Builds the request. It has as many conditions as fit, first those on changed keys, so that a concurrent publish is
-/// not mixed with this one. `uploaded` has the uploaded files in key order.
+/// Builds the request. Each changed key has a condition, so that no concurrent change is overwritten. So do as many
+/// unchanged keys as fit. `uploaded` has the uploaded files in key order.
 fn request(
     namespace: &Namespace,
     differences: &[Difference],
@@ -320,15 +337,13 @@ fn request(
         };
     }
     let changed = differences.iter().map(|each| (&each.key, each.position));
-    let unchanged = unchanged
-        .iter()
-        .map(|(key, position)| (key, Some(*position)));
-    let (ops, mut bytes) = total_cost(differences);
-    for (key, position) in changed.chain(unchanged).take(OPS_PER_REQUEST_MAX - ops) {
+    let mut bytes = total_cost(differences).1;
+    let unchanged = unchanged.iter().map_while(|(key, position)| {
         bytes += key.len();
-        if bytes > REQUEST_BYTES_MAX {
-            break;
-        }
+        (bytes <= REQUEST_BYTES_MAX).then_some((key, Some(*position)))
+    });
+    let spare = OPS_PER_REQUEST_MAX.saturating_sub(total_cost(differences).0 + differences.len());
+    for (key, position) in changed.chain(unchanged.take(spare)) {
         write = match position {
             Some(position) => write.if_pair(key.clone(), position),
             None => write.if_absent(key.clone()),

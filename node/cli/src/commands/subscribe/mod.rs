@@ -102,6 +102,8 @@ struct Installer {
 struct Installed {
     version: LogPosition,
     dir: PathBuf,
+    /// The failure of `--apply`, which runs again only with the next version or start.
+    apply_error: Option<String>,
 }
 
 impl Installer {
@@ -121,30 +123,34 @@ impl Installer {
     async fn run(&self, subscriber: &Subscriber, stop: &mut StopSignals) -> CommandResult {
         let mut last_warning = String::new();
         while !stop.received {
-            let failure = match self.install(subscriber, stop).await {
+            let (result, should_retry) = match self.install(subscriber, stop).await {
                 Ok(Some(installed)) => {
                     self.print_installed(&installed, subscriber)?;
-                    None
+                    (
+                        installed.apply_error.map_or(Ok(installed.version), Err),
+                        false,
+                    )
                 }
-                Ok(None) => None,
-                Err(why) => Some(why),
+                Ok(None) => break,
+                Err(why) => (Err(why), true),
             };
+            subscriber.confirm_use(result.clone());
+            let failure = result.err();
             self.write_status(subscriber, failure.as_deref()).await;
-            match failure {
+            match &failure {
                 None if self.args.once => return Ok(Exit::Done),
                 Some(why) if self.args.once => {
                     let what = "a version cannot be used";
                     return Err(CommandError::new(Exit::Failed, what, why, ""));
                 }
-                Some(why) => {
-                    if last_warning != why {
-                        note!("warning: {why}; it is tried again");
-                        last_warning.clone_from(&why);
-                    }
-                    self.wait_for_change(subscriber, stop, Some(&why)).await?;
+                Some(why) if should_retry && last_warning != *why => {
+                    note!("warning: {why}; it is tried again");
+                    last_warning.clone_from(why);
                 }
-                None => self.wait_for_change(subscriber, stop, None).await?,
+                _ => {}
             }
+            self.wait_for_change(subscriber, stop, failure.as_deref(), should_retry)
+                .await?;
         }
         Ok(Exit::Done)
     }
@@ -156,6 +162,7 @@ impl Installer {
         subscriber: &Subscriber,
         stop: &mut StopSignals,
         failure: Option<&str>,
+        should_retry: bool,
     ) -> Result<(), CommandError> {
         // The signal arrived while a command was running.
         if stop.received {
@@ -169,10 +176,10 @@ impl Installer {
                 () = stop.wait() => return Ok(()),
                 () = tokio::time::sleep(RETRY_INTERVAL) => {}
             }
-            if failure.is_some() {
+            if should_retry {
                 return Ok(());
             }
-            self.write_status(subscriber, None).await;
+            self.write_status(subscriber, failure).await;
         }
     }
 
@@ -189,6 +196,7 @@ impl Installer {
             .cache(self.args.dir.join("cache"))
             .settings(client_settings(config)?)
             .cluster_id(config.cluster_id.parse().ok())
+            .confirming_use()
             .judge(move |next| checks.check_version(next));
         let subscription = match &self.args.name {
             Some(name) => subscription.name(name),
@@ -265,6 +273,7 @@ impl Installer {
             Ok::<_, String>((dir, previous, is_applied))
         });
         let (dir, previous, is_applied) = flatten(written.await)?;
+        let mut apply_error = None;
         if !is_applied {
             if previous.is_some() && self.args.spread_ms > 0 {
                 let wait = self.args.spread_ms as f64 * rand::random::<f64>();
@@ -287,9 +296,13 @@ impl Installer {
                     drop(spawn_blocking(move || commands.stop_all()));
                 }
             };
-            flatten(applied)?;
+            apply_error = flatten(applied)?;
         }
-        Ok(Some(Installed { version, dir }))
+        Ok(Some(Installed {
+            version,
+            dir,
+            apply_error,
+        }))
     }
 
     fn print_installed(
@@ -313,7 +326,9 @@ impl Installer {
         })?)
     }
 
-    fn apply(&self, dir: &Path, previous: Option<&Path>) -> Result<(), String> {
+    /// Switches to the version. Returns the failure of `--apply`, if there is one.
+    fn apply(&self, dir: &Path, previous: Option<&Path>) -> Result<Option<String>, String> {
+        let mut apply_error = None;
         let failed = |error: std::io::Error| format!("the version cannot be put in use: {error}");
         self.dirs().switch(dir).map_err(failed)?;
         if let Some(command) = &self.args.apply
@@ -323,6 +338,7 @@ impl Installer {
             let why = failure.why();
             note!("warning: {why}");
             self.print_json_event(&json!({ "event": "apply_failed", "why": why }));
+            apply_error = Some(why.to_string());
         } else {
             self.dirs().mark_applied(dir).map_err(failed)?;
         }
@@ -331,7 +347,7 @@ impl Installer {
             // The removal is retried with the next version.
             note!("warning: an old version cannot be removed: {error}");
         }
-        Ok(())
+        Ok(apply_error)
     }
 
     /// Writes the status file. `failed` is the reason why the newest accepted version could not be activated.
