@@ -6,6 +6,7 @@
 
 use super::array::Array;
 use super::cells::Quotes;
+use super::expiry::is_expiry_field;
 use super::fields::fields;
 use super::foreign;
 use super::table::{self, Format, VALUE, object_ops};
@@ -221,7 +222,15 @@ pub fn parse_ops(text: &str, key: Option<&str>) -> Result<Vec<v1::Op>, String> {
     if let Some(pair) = etcd.filter(|_| matches!(key, None | Some("key"))) {
         let (key, value) = pair?;
         // `true` stores the value as the object's plain value, not as a named component.
-        return Ok(object_ops(&key, vec![(Bytes::from(VALUE), value)], true));
+        let times = parsed?
+            .into_iter()
+            .filter(|(name, _)| is_expiry_field(name.as_bytes()));
+        let values = times.filter_map(|(name, time)| Some((Bytes::from(name), time?)));
+        return object_ops(
+            &key,
+            values.chain([(Bytes::from(VALUE), value)]).collect(),
+            true,
+        );
     }
     if let Some(key) = key {
         return fields_to_ops(foreign::with_plain_key(text, parsed?, key)?, key);
@@ -248,13 +257,12 @@ fn fields_to_ops(
     let value = fields.remove(key).flatten();
     let value = value.filter(|value| !value.is_empty());
     let key = value.ok_or_else(|| format!("the field '{key}' is missing, and is the key"))?;
-    let is_plain = fields.len() == 1 && fields.contains_key(VALUE);
+    let is_plain = fields
+        .keys()
+        .all(|name| name == VALUE || is_expiry_field(name.as_bytes()));
     let named = |(name, value)| Some((Bytes::from(name), value?));
     let values: Vec<(Bytes, Bytes)> = fields.into_iter().filter_map(named).collect();
-    match values.is_empty() {
-        true => Err("there is nothing beside the key".to_string()),
-        false => Ok(object_ops(&key, values, is_plain)),
-    }
+    object_ops(&key, values, is_plain)
 }
 
 /// Decodes UTF-8, or returns the error message.

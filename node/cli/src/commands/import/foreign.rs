@@ -45,6 +45,9 @@ pub fn etcd_pair(fields: &Fields) -> Option<Result<(Bytes, Bytes), String>> {
         bytes.map(Bytes::from).map_err(why)
     };
     let is_etcd = names.iter().all(|name| fields.contains_key(*name));
+    if is_etcd && let Some(Some(lease)) = fields.get("lease") {
+        super::expiry::note_if_foreign(b"lease", lease);
+    }
     is_etcd.then(|| Ok((decoded("key")?, decoded("value")?)))
 }
 
@@ -133,7 +136,7 @@ fn only_field(value: &Value) -> Option<(&str, &Value)> {
 }
 
 /// Unwraps a scalar of MongoDB's Extended JSON, canonical or relaxed.
-fn mongodb_scalar(value: &Value) -> Option<Bytes> {
+pub fn mongodb_scalar(value: &Value) -> Option<Bytes> {
     match only_field(value)? {
         (
             "$oid" | "$uuid" | "$date" | "$numberInt" | "$numberLong" | "$numberDouble"

@@ -1,17 +1,22 @@
 //! Sends an import's entries concurrently over *lanes*. A lane is a task that sends one entry at a time. A key always
 //! uses the same lane, so its entries keep their order.
+//!
+//! Entries return their share of the byte budget in input order. An entry that is being retried therefore slows the
+//! import down. Otherwise later entries would keep a node overloaded until that entry's deadline.
 
 use super::entries::{BudgetedEntry, Entry};
 use super::{LineError, Tally};
 use crate::commands::exit::{CommandError, Exit};
 use crate::commands::output::Progress;
-use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
+use tokio::sync::{Notify, mpsc, oneshot};
 use understudy_client::{RequestId, Sequence, check, v1};
 
 /// The maximum number of entries queued in a lane.
 const LANE_MAX: usize = 4;
 /// The maximum number of results that are not yet counted.
 const RESULTS_MAX: usize = 1_024;
+/// The maximum number of entries that are dispatched after the oldest unfinished one.
+const WINDOW_MAX: usize = 32_768;
 
 #[derive(Clone, Copy, Debug)]
 pub struct LoadOptions {
@@ -35,6 +40,7 @@ pub async fn load<S, F>(
     let (results_tx, mut results) = mpsc::channel(RESULTS_MAX);
     let (to_lanes, lanes) = lanes(options.parallel, &send, &results_tx);
     let stop = Notify::new();
+    let (window_tx, mut window) = mpsc::channel(WINDOW_MAX);
     let feeding = async {
         let mut read = 0;
         loop {
@@ -43,12 +49,15 @@ pub async fn load<S, F>(
                 () = stop.notified() => break,
                 entry = entries.recv() => entry,
             };
-            let Some(entry) = entry else { break };
-            read = entry.0.number;
-            dispatch(options.first, &to_lanes, entry, &results_tx).await;
+            let Some((entry, permit)) = entry else { break };
+            read = entry.number;
+            let (unfinished, finished) = oneshot::channel();
+            dispatch(options.first, &to_lanes, entry, unfinished, &results_tx).await;
+            // The receiver lives until this sender is dropped.
+            let _ = window_tx.send((finished, permit)).await;
         }
         // The lanes end when their senders are dropped, and the results channel closes with the last lane.
-        drop((to_lanes, results_tx));
+        drop((to_lanes, results_tx, window_tx));
         read
     };
     let counting = async {
@@ -61,7 +70,13 @@ pub async fn load<S, F>(
             progress.update(|| format!("{} lines loaded, {} failed", tally.loaded, tally.failed));
         }
     };
-    let (read, ()) = tokio::join!(feeding, counting);
+    let releasing = async {
+        while let Some((finished, permit)) = window.recv().await {
+            let _ = finished.await;
+            drop(permit);
+        }
+    };
+    let (read, (), ()) = tokio::join!(feeding, counting, releasing);
     tally.lines = read;
     for lane in lanes {
         // A lane only ends with its channel.
@@ -82,9 +97,12 @@ pub struct Job {
 pub struct EntryResult {
     pub line: u64,
     pub result: Result<bool, LineError>,
+    pub is_expired: bool,
 }
 
-type ToLanes = Vec<mpsc::Sender<(Job, OwnedSemaphorePermit)>>;
+/// Dropped when the entry has its result.
+type Unfinished = oneshot::Sender<()>;
+type ToLanes = Vec<mpsc::Sender<(Job, Unfinished)>>;
 
 /// Spawns the lanes, and returns their senders and tasks.
 fn lanes<S, F>(
@@ -97,14 +115,25 @@ where
     F: Future<Output = Result<bool, LineError>> + Send,
 {
     let lane = |_| {
-        let (sender, mut jobs) = mpsc::channel::<(Job, OwnedSemaphorePermit)>(LANE_MAX);
+        let (sender, mut jobs) = mpsc::channel::<(Job, Unfinished)>(LANE_MAX);
         let (send, results_tx) = (send.clone(), results_tx.clone());
         let task = tokio::spawn(async move {
-            while let Some((job, permit)) = jobs.recv().await {
-                let line = job.line;
+            while let Some((job, unfinished)) = jobs.recv().await {
+                let (line, is_expired) = (
+                    job.line,
+                    super::expiry::is_over(&job.ops, understudy_runtime::clock::unix_ms()),
+                );
                 let result = send(job).await;
-                drop(permit);
-                if results_tx.send(EntryResult { line, result }).await.is_err() {
+                drop(unfinished);
+                if results_tx
+                    .send(EntryResult {
+                        line,
+                        result,
+                        is_expired,
+                    })
+                    .await
+                    .is_err()
+                {
                     return;
                 }
             }
@@ -117,10 +146,10 @@ where
 async fn dispatch(
     first: Option<RequestId>,
     lanes: &ToLanes,
-    budgeted: BudgetedEntry,
+    entry: Entry,
+    unfinished: Unfinished,
     results_tx: &mpsc::Sender<EntryResult>,
 ) {
-    let (entry, permit) = budgeted;
     let job = match job(first, entry) {
         Ok(job) => job,
         // The receiver lives until this sender is dropped, so the send cannot fail.
@@ -131,7 +160,7 @@ async fn dispatch(
         understudy_proto::shard_of_key::shard_index(key, lanes.len() as u32)
     });
     // A lane only ends when its sender is dropped.
-    let _ = lanes[lane as usize].send((job, permit)).await;
+    let _ = lanes[lane as usize].send((job, unfinished)).await;
 }
 
 fn job(first: Option<RequestId>, entry: Entry) -> Result<Job, EntryResult> {
@@ -141,6 +170,7 @@ fn job(first: Option<RequestId>, entry: Entry) -> Result<Job, EntryResult> {
         EntryResult {
             line,
             result: Err(CommandError::new(Exit::Failed, what, "", "").into()),
+            is_expired: false,
         }
     })?;
     let id = first.map(|first| RequestId {
@@ -229,5 +259,44 @@ mod tests {
             wrong.result.unwrap_err().error.to_string(),
             "error: line 5: nonsense"
         );
+    }
+
+    #[tokio::test]
+    async fn an_unfinished_entry_keeps_the_budget_of_later_entries() {
+        let budget = Arc::new(Semaphore::new(4));
+        let (read, entries) = mpsc::channel(4);
+        for number in 1..=4 {
+            let permit = budget.clone().acquire_owned().await.unwrap();
+            read.send((entry(number), permit)).await.unwrap();
+        }
+        drop(read);
+        let (response, begun) = (Arc::new(Notify::new()), Arc::new(AtomicU64::new(0)));
+        let send = {
+            let (response, begun) = (response.clone(), begun.clone());
+            move |job: Job| {
+                let response = response.clone();
+                begun.fetch_add(1, Relaxed);
+                async move {
+                    if job.line == entry(2).line {
+                        response.notified().await;
+                    }
+                    Ok(false)
+                }
+            }
+        };
+        let responding = async {
+            for _ in 0..100 {
+                tokio::task::yield_now().await;
+            }
+            assert_eq!((begun.load(Relaxed), budget.available_permits()), (4, 1));
+            response.notify_one();
+        };
+        let options = LoadOptions {
+            parallel: 256,
+            first: None,
+        };
+        let mut tally = Tally::default();
+        tokio::join!(load(options, entries, send, &mut tally), responding);
+        assert_eq!((tally.loaded, budget.available_permits()), (4, 4));
     }
 }

@@ -7,9 +7,11 @@
 mod array;
 mod cells;
 mod entries;
+mod expiry;
 mod fields;
 mod foreign;
 mod lanes;
+mod large_object;
 mod table;
 mod window;
 
@@ -62,8 +64,8 @@ pub struct Args {
 const REPORTED_MAX: u64 = 1_000;
 /// The maximum number of entries that are read but not yet handed to a lane (a sequential sender task).
 const ENTRIES_MAX: usize = 1_024;
-/// The maximum total size of the entries that are read but not yet acknowledged.
-const ENTRIES_BYTES_MAX: u32 = 64 * 1024 * 1024;
+/// The maximum total size of the entries that are read, from the oldest unacknowledged one on.
+const ENTRIES_BYTES_MAX: u32 = 16 * 1024 * 1024;
 
 pub async fn run(args: Args) -> CommandResult {
     if args.request_id.is_some_and(|id| id.client.is_keyed()) {
@@ -98,8 +100,13 @@ pub async fn run(args: Args) -> CommandResult {
     tally.report(&context)
 }
 
-async fn send(namespace: Namespace, window: Arc<SendWindow>, job: Job) -> Result<bool, LineError> {
+async fn send(
+    namespace: Namespace,
+    window: Arc<SendWindow>,
+    mut job: Job,
+) -> Result<bool, LineError> {
     let bytes: usize = job.ops.iter().map(Message::encoded_len).sum();
+    let second = large_object::split(&mut job.ops);
     let write: Write = namespace.transaction().wire(job.ops, []);
     let write = match job.id {
         Some(id) => write.request_id(id),
@@ -107,7 +114,9 @@ async fn send(namespace: Namespace, window: Arc<SendWindow>, job: Job) -> Result
     };
     let what = format!("line {}", job.line);
     let written = window
-        .send(bytes as u64, write.send())
+        .send(bytes as u64, async {
+            large_object::complete(&namespace, write.send().await?, second).await
+        })
         .await
         .map_err(|error| line_error(&what, &error))?;
     if let Some((exit, why)) = super::write::cut_off(&written) {
@@ -161,6 +170,8 @@ struct Tally {
     lines: u64,
     loaded: u64,
     duplicates: u64,
+    /// The loaded lines whose expiry time was over.
+    expired: u64,
     failed: u64,
     errors: u64,
     /// Whether the outcome of some line is unknown.
@@ -175,6 +186,7 @@ impl Tally {
         let LineError { error, stops } = match done.result {
             Ok(duplicate) => {
                 self.loaded += 1;
+                self.expired += u64::from(done.is_expired);
                 self.duplicates += u64::from(duplicate);
                 return;
             }
@@ -193,6 +205,12 @@ impl Tally {
     }
 
     fn report(self, context: &Context) -> CommandResult {
+        if self.expired > 0 {
+            note!(
+                "note: {} lines had already expired, so their keys have no object, unless expiry is paused",
+                self.expired
+            );
+        }
         if self.errors > REPORTED_MAX {
             note!("error: {} more lines failed", self.errors - REPORTED_MAX);
         }
@@ -206,6 +224,7 @@ impl Tally {
             "loaded": self.loaded,
             "duplicates": self.duplicates,
             "failed": self.failed,
+            "expired": self.expired,
             "go_on_at_line": self.stop.map(|(line, _)| line),
         });
         context.output.print_done(&document, || {

@@ -9,6 +9,7 @@
 use super::super::output::note;
 use super::cells::{Cell, Number, Quotes, Row, decimal_comma, may_be_thousands};
 use super::entries::{ENTRY_BYTES_MAX, Entry, Lines, ReadError, ReadOptions, too_long};
+use super::expiry;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io::{self, BufRead};
@@ -178,6 +179,10 @@ impl Header {
                 return Err(format!("the column '{title}' is there twice"));
             }
         }
+        let others: Vec<usize> = others
+            .into_iter()
+            .filter(|at| !expiry::is_expiry_field(titles[*at].as_bytes()))
+            .collect();
         let value = match others.as_slice() {
             [] => return Err("there is no column beside that of the keys".to_string()),
             [only] => (titles[*only].to_lowercase() == VALUE).then_some(*only),
@@ -329,10 +334,7 @@ impl Header {
                 self.titles[self.key]
             ));
         }
-        if values.is_empty() {
-            return Err("there is nothing beside the key".to_string());
-        }
-        Ok(object_ops(&key, values, self.value.is_some()))
+        object_ops(&key, values, self.value.is_some())
     }
 
     fn value_of(
@@ -372,7 +374,15 @@ fn begins_with_quote(cell: &Cell) -> bool {
 
 /// Returns the operations that replace the object with these values. With `plain`, the only value is the object's plain
 /// value.
-pub(super) fn object_ops(key: &Bytes, values: Vec<(Bytes, Bytes)>, plain: bool) -> Vec<v1::Op> {
+pub(super) fn object_ops(
+    key: &Bytes,
+    mut values: Vec<(Bytes, Bytes)>,
+    plain: bool,
+) -> Result<Vec<v1::Op>, String> {
+    let expire = expiry::take(key, &mut values)?;
+    if values.is_empty() {
+        return Err("there is nothing beside the key".to_string());
+    }
     let key = key.clone();
     let to_op = |kind| v1::Op { kind: Some(kind) };
     if plain {
@@ -380,7 +390,10 @@ pub(super) fn object_ops(key: &Bytes, values: Vec<(Bytes, Bytes)>, plain: bool) 
             key: key.clone(),
             value,
         });
-        return puts.map(|put| to_op(op::Kind::Put(put))).collect();
+        return Ok(puts
+            .map(|put| to_op(op::Kind::Put(put)))
+            .chain(expire)
+            .collect());
     }
     let delete = op::Kind::Delete(op::Delete { key: key.clone() });
     let sets = values.into_iter().map(|(name, value)| {
@@ -390,5 +403,9 @@ pub(super) fn object_ops(key: &Bytes, values: Vec<(Bytes, Bytes)>, plain: bool) 
             value,
         })
     });
-    std::iter::once(delete).chain(sets).map(to_op).collect()
+    Ok(std::iter::once(delete)
+        .chain(sets)
+        .map(to_op)
+        .chain(expire)
+        .collect())
 }
