@@ -263,3 +263,35 @@ fn invalid_input_is_refused_before_any_connection() {
     listener.set_nonblocking(true).unwrap();
     assert!(listener.accept().is_err(), "somebody connected");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; `make live` runs it"]
+async fn the_sources_revisions_are_compacted_after_a_copy() {
+    let (mut source, mut target) = tokio::join!(Store::start(), Store::start());
+    let mut revision = 0;
+    for _ in 0..300 {
+        revision = source
+            .put_all([("a".into(), "1".into())].into_iter(), 0)
+            .await;
+    }
+    let copied = crate::asked::ask(
+        &target.endpoints(),
+        &["etcd", "copy", "--once", "--from", &source.address],
+        b"",
+    );
+    assert_eq!(copied.status, 0, "{}", copied.stderr);
+    let read = understudy_etcd::messages::etcdserverpb::RangeRequest {
+        key: "a".into(),
+        revision: revision + 1,
+        ..Default::default()
+    };
+    assert!(
+        target
+            .kv
+            .range(read)
+            .await
+            .unwrap_err()
+            .message()
+            .contains("compacted")
+    );
+}

@@ -15,6 +15,7 @@ mod compare;
 mod follow;
 mod leases;
 mod pages;
+mod revision;
 mod servers;
 mod source;
 mod source_tls;
@@ -89,8 +90,12 @@ pub async fn run(args: Args) -> CommandResult {
         let what = "--from names the cluster that is copied to";
         return Err(CommandError::usage(what, "name the etcd's members"));
     }
+    let source_revision = source.latest_revision(&span).await?;
+    revision::check_gap(&local, &span, source_revision).await?;
     let leases = Leases::new(&source.servers, &local);
     let target = Target::claim(&local, &leases, &prefix, source.cluster_id, args.replace).await?;
+    // Little then remains for the end, when the programs are stopped.
+    revision::raise_above(&local, &span, source_revision).await?;
     let mut stop = StopSignals::new()?;
     let job = CopyJob {
         source: &source,
@@ -149,6 +154,8 @@ impl CopyJob<'_> {
             };
             match followed {
                 FollowEnd::Finished(revision) => {
+                    revision::raise_above(target.servers, &self.span, revision).await?;
+                    revision::compact_upto(target.servers, revision).await?;
                     self.report("done", json!({ "revision": revision }), || {
                         format!("done: everything up to revision {revision} is copied")
                     });
