@@ -3,6 +3,8 @@
 //! The export is consistent only within one page of one shard. It is not a snapshot of a namespace that is being
 //! written to.
 
+mod offline;
+
 use super::bytes::Encoding;
 use super::client::ClientFlags;
 use super::etcd;
@@ -22,6 +24,9 @@ pub struct Args {
     /// Write to this new file. By default to standard output. A file that an interrupted export has left is replaced
     #[arg(long, short = 'f', value_name = "FILE")]
     file: Option<PathBuf>,
+    /// Read this damaged store, such as DATA_DIR/store.damaged-1, instead of the cluster. Exit status 1: objects may be missing
+    #[arg(long, value_name = "DIR")]
+    store: Option<PathBuf>,
     /// How the prefix is written
     #[arg(long, value_enum, default_value_t)]
     encoding: Encoding,
@@ -30,6 +35,9 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> CommandResult {
+    if let Some(store) = &args.store {
+        return offline::run(&args, store);
+    }
     let context = args.client.connect().await?;
     let prefix = args.encoding.decode("the prefix", &args.prefix)?;
     let mut scan = context.namespace().scan().prefix(prefix).page_size(10_000);
@@ -46,12 +54,8 @@ pub async fn run(args: Args) -> CommandResult {
             if etcd::is_tied_to_log(context.namespace_name(), &found.object.key) {
                 continue;
             }
-            // The remaining time is left out, so that an unchanged object always gives the same line.
-            let mut line = object_json(&found.object);
-            if let Some(expiry) = &found.expiry {
-                line["expires_at_ms"] = expiry.at_ms.into();
-            }
-            out.line(&line.to_string()).map_err(failed)?;
+            out.object(&found.object, found.expiry.as_ref().map(|it| it.at_ms))
+                .map_err(failed)?;
             count += 1;
         }
         progress.update(|| format!("{count} objects"));
@@ -72,6 +76,19 @@ enum Out {
 }
 
 impl Out {
+    /// The remaining time is left out, so that an unchanged object always gives the same line.
+    fn object(
+        &mut self,
+        object: &understudy_client::Object,
+        expires_at_ms: Option<u64>,
+    ) -> io::Result<()> {
+        let mut line = object_json(object);
+        if let Some(at_ms) = expires_at_ms {
+            line["expires_at_ms"] = at_ms.into();
+        }
+        self.line(&line.to_string())
+    }
+
     fn line(&mut self, line: &str) -> io::Result<()> {
         match self {
             Out::Stdout(out) => writeln!(out, "{line}"),
