@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Runs each node in a cgroup of 256 MiB, with default settings, and stores ten times as much data on it. Fails if the kernel kills a node,
-# or if any value is lost. The last node is frozen for a part of the load, and the first one is killed after it.
+# Runs each node in a cgroup of 256 MiB, with default settings, and stores ten times as much data on it. Fails if a node takes more than
+# 1.25 times its own limit, or if any value is lost. Watchers stop reading during the load, and the last node is frozen for a part of it.
+# Then the first node is killed, and the data is backed up and restored.
 #
 #   bash node/tests/memory-limit.sh PROGRAM [NAME=VALUE...]    # the names are those of the defaults below
 #
@@ -10,7 +11,7 @@ set -euo pipefail
 
 program=$(realpath "${1:?the path of the program understudy}")
 shift
-limit_mib=256 data_mib=2560 value_bytes=100000 writers=4 nodes=3 shards=16 mode=lazy processors=64 port=24700 parent=
+limit_mib=256 data_mib=2560 value_bytes=1000000 writers=4 watchers=24 nodes=3 shards=16 mode=lazy processors=64 port=24700 parent=
 for setting in "$@"; do
     [[ $setting == *=* && -v ${setting%%=*} ]] || { echo "unknown setting: $setting" >&2; exit 2; }
     declare "$setting"
@@ -52,6 +53,7 @@ sample() {
     for node in "${!groups[@]}"; do
         used=$(status_mib "$node" RssAnon) && [[ $used ]] || fail "node $node has ended"
         ((used <= ${peaks[node]:-0})) || peaks[node]=$used
+        ((used <= limit_mib * 3 / 4 * 5 / 4)) || fail "node $node takes $used MiB"
     done
     sleep 0.2
 }
@@ -114,6 +116,13 @@ understudy namespace create default --copies "$nodes" --shards "$shards" --mode 
 wait_until is_complete
 
 head -c $((value_bytes * 3 / 4)) /dev/urandom | base64 -w 0 >"$dir/value"
+# Half of the watchers use HTTP, and half gRPC. None of them reads.
+for watcher in $(seq 2 2 "$watchers"); do
+    exec {stalled}<>"/dev/tcp/127.0.0.1/$((port + 10 * (watcher % nodes + 1)))"
+    printf 'GET /v1/default/watch HTTP/1.1\r\nhost: localhost\r\n\r\n' >&"$stalled"
+    mkfifo "$dir/watch$watcher"
+    "$program" watch -o json --endpoints "http://127.0.0.1:$port" 1<>"$dir/watch$watcher" 2>/dev/null &
+done
 imports=()
 for writer in $(seq "$writers"); do
     objects "$writer" | understudy import >"$dir/import$writer.log" 2>&1 &
@@ -137,9 +146,16 @@ wait "${pids[1]}" 2>/dev/null || true
 start_node 1
 wait_until is_complete
 expected=$(for writer in $(seq "$writers"); do objects "$writer"; done | checksum)
-(understudy export | checksum >"$dir/exported") &
-wait_for_job $! "the export failed"
-[[ $(<"$dir/exported") == "$expected" ]] || fail "the exported values differ"
+understudy backup create "$dir/backup" >"$dir/backup.log" 2>&1 &
+wait_for_job $! "the backup failed"
+understudy restore "$dir/backup" --only default --as restored --bytes-per-second 0 >"$dir/restore.log" 2>&1 &
+wait_for_job $! "the restore failed"
+wait_until is_complete
+for namespace in default restored; do
+    (understudy export -n "$namespace" | checksum >"$dir/exported") &
+    wait_for_job $! "the export of $namespace failed"
+    [[ $(<"$dir/exported") == "$expected" ]] || fail "the exported values of $namespace differ"
+done
 # A deletion is a small request, but logs the old values.
 understudy delete 001- --prefix --in-batches >"$dir/delete.log" 2>&1 &
 wait_for_job $! "the deletion failed"

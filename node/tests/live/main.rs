@@ -25,6 +25,7 @@ mod load;
 mod managers;
 mod manual;
 mod metrics;
+mod operations;
 mod page;
 mod panics;
 mod plain;
