@@ -471,8 +471,19 @@ impl Simulation {
             let mut witnesses = row.witnesses.iter();
             row.witnesses.is_empty() || witnesses.any(|copy| self.is_elsewhere(*copy, node))
         };
-        let rows = self.managers.tables().shards().values();
-        rows.into_iter().all(has_witness) && self.others_can_lead(node)
+        // A damaged replica remains a candidate in the tables until its report arrives.
+        let has_intact_candidate = |shard, row: &ShardRow| {
+            let mut others = row
+                .candidates()
+                .filter(|copy| self.is_elsewhere(*copy, node));
+            others.any(|copy| {
+                let process = self.hosts[self.env.hosts[&copy.node]].process.as_ref();
+                process.is_none_or(|it| !it.is_damaged(shard))
+            })
+        };
+        let mut rows = self.managers.tables().shards().iter();
+        rows.all(|(shard, row)| has_witness(row) && has_intact_candidate(*shard, row))
+            && self.others_can_lead(node)
     }
 
     fn is_elsewhere(&self, copy: CopyId, node: usize) -> bool {

@@ -214,6 +214,8 @@ impl Invariants {
         }
         // The replicas of a deleted shard are removed one by one, so skip the check.
         let row = self.rows.get(&shard);
+        // A stalled secondary that resumes applies old trims, which say nothing about the primary's base.
+        let row = row.filter(|row| row.primary.is_some_and(|primary| primary.copy() == copy));
         if let Some(row) = row.filter(|_| trimmed && !self.deleted.contains(&shard)) {
             i7_secondaries::check_base(shard, row, &self.copies, self.now_us)?;
         }
