@@ -150,7 +150,7 @@ async fn invalid_input_gets_a_clear_error_and_changes_nothing() {
     assert_eq!(world.cluster.stop().await, Vec::<String>::new());
 }
 
-/// A write may read 4 MiB of values. With long keys, the response would exceed the message limit, so it is shortened.
+/// A write may read 4 MiB of values. With long keys, the response exceeds the message limit, and is still sent.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
 async fn an_answer_that_is_too_large_fails_alone() {
