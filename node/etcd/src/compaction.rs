@@ -4,6 +4,7 @@
 //! entries of their own client ids can expire with the history. Native clients keep their entries.
 
 use crate::namespace::COMPACTED;
+use crate::revision;
 use understudy_proto::{ClientId, Version};
 use understudy_protocol::object::{Object, Value};
 use understudy_protocol::policy::CompactionRule;
@@ -34,5 +35,6 @@ fn compacted_version(object: &Object) -> Option<Version> {
     let Value::Data(digits) = &object.component(b"")?.value else {
         return None;
     };
-    std::str::from_utf8(digits).ok()?.parse().ok().map(Version)
+    let compacted = std::str::from_utf8(digits).ok()?.parse().ok()?;
+    revision::to_version(compacted, object.last.pair.epoch)
 }

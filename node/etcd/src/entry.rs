@@ -1,12 +1,13 @@
 //! The mapping between a key as etcd's clients see it and the object that stores it.
 //!
 //! The value is the object's plain value. The component `m` holds the create revision, version and lease, as varints.
-//! The mod revision is the version of the object's log position. A key that was written once and has no lease needs no
+//! The mod revision is that of the object's log position. A key that was written once and has no lease needs no
 //! `m`, because its create revision equals its mod revision. An object that a native client puts is read in the same
 //! way.
 
 use crate::messages::mvccpb::KeyValue;
 use crate::namespace::to_user_key;
+use crate::revision;
 use bytes::Bytes;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_protocol::codec::{Malformed, Put, Reader};
@@ -47,7 +48,7 @@ impl Entry {
     /// # Errors
     /// A native client stored a counter or something else that is not a plain value.
     pub fn from_object(key: &Bytes, object: &Object) -> Result<Entry, Failure> {
-        let modified = object.last.pair.version.0 as i64;
+        let modified = revision::of(object.last.pair);
         let refused = |why: &str| {
             let key = String::from_utf8_lossy(key);
             let what = format!(

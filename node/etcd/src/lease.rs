@@ -10,6 +10,7 @@ use crate::messages::etcdserverpb::{
 use crate::namespace::{COMPACTED, attached_keys, lease_key, to_user_key};
 use crate::range::compacted_revision;
 use crate::refusal::{self, Abort};
+use crate::revision::is_skipped;
 use crate::state::Overlay;
 use crate::write::{delete, header};
 use bytes::Bytes;
@@ -123,7 +124,9 @@ pub fn compact(
     state: &mut Overlay<'_>,
     request: &CompactionRequest,
 ) -> Result<CompactionResponse, Abort> {
-    if request.revision <= compacted_revision(state)? {
+    if request.revision <= compacted_revision(state)?
+        || is_skipped(request.revision, state.revision())
+    {
         return Err(refusal::COMPACTED.into());
     }
     if request.revision > state.revision() {

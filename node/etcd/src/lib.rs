@@ -5,6 +5,7 @@
 //! clocks. A *native client* is one that uses Understudy's own API on the same objects.
 //!
 //! - `namespace` defines the key layout, and `entry` maps an object to an etcd key-value.
+//! - [`revision`] maps log positions to revisions.
 //! - `event` builds the events for watchers.
 //! - `range` finds keys, `select` sorts them, `write` changes them, and `transaction` combines these with comparisons.
 //!   `overlap` rejects transactions that write a key twice.
@@ -29,6 +30,7 @@ mod namespace;
 mod overlap;
 mod range;
 pub mod refusal;
+pub mod revision;
 mod select;
 mod state;
 mod tombstone;

@@ -4,6 +4,7 @@ use crate::entry::parse_number;
 use crate::messages::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::namespace::{COMPACTED, Keys};
 use crate::refusal::{self, Abort};
+use crate::revision::is_skipped;
 use crate::select::select;
 use crate::state::Overlay;
 use bytes::Bytes;
@@ -25,7 +26,8 @@ pub fn check_revision(state: &mut Overlay<'_>, revision: i64) -> Result<(), Abor
     if revision > newest {
         return Err(refusal::FUTURE_REVISION.into());
     }
-    if revision < newest && revision < compacted_revision(state)? {
+    if is_skipped(revision, newest) || (revision < newest && revision < compacted_revision(state)?)
+    {
         return Err(refusal::COMPACTED.into());
     }
     Ok(())

@@ -11,6 +11,7 @@ use crate::entry::{Entry, decode_message, parse_number};
 use crate::messages::Reads;
 use crate::namespace::{Keys, TOMBSTONES, lease_key};
 use crate::refusal::Abort;
+use crate::revision;
 use crate::tombstone::{self, Tombstone};
 use bytes::Bytes;
 use prost::Message;
@@ -64,7 +65,7 @@ impl<'a> Overlay<'a> {
 
     /// Returns the revision before the command.
     pub fn revision(&self) -> i64 {
-        self.base.next().version.0 as i64 - 1
+        revision::of(self.base.next()) - 1
     }
 
     /// Returns the revision of the command's writes.

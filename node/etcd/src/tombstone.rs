@@ -24,6 +24,7 @@ use crate::entry::Entry;
 use crate::messages::{KeyRange, StoredTombstone, Sweep, Swept};
 use crate::namespace::{Keys, TOMBSTONES};
 use crate::refusal::Abort;
+use crate::revision;
 use crate::state::Overlay;
 use crate::write::delete;
 use bytes::Bytes;
@@ -71,7 +72,7 @@ impl Tombstone {
         let components = object.visible_components().iter();
         let decoded = components.filter_map(|component| match &component.value {
             Value::Data(value) => {
-                Tombstone::decode(&component.name, value, component.pair.version.0 as i64)
+                Tombstone::decode(&component.name, value, revision::of(component.pair))
             }
             Value::Counter(_) => None,
         });

@@ -72,6 +72,9 @@ pub const SEPARATE_CONDITIONS: Feature = Feature::Fates;
 /// A restore passes its namespaces in several commands.
 pub const STAGED_RESTORES: Feature = Feature::Fates;
 
+/// A forced promotion in the etcd namespace begins a new era, in which etcd's revisions skip ahead.
+pub const ERAS: Feature = Feature::Fates;
+
 /// Nodes send records and acknowledgements to each other in a packed form.
 pub const PACKED_MESSAGES: Feature = Feature::PackedLog;
 

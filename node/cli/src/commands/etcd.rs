@@ -14,20 +14,11 @@ use understudy_client::{Client, Error};
 use understudy_etcd::{COMPACTED, TOMBSTONES};
 
 /// The name is fixed, because etcd clients cannot choose a namespace.
-pub const NAMESPACE: &str = "etcd";
+pub const NAMESPACE: &str = understudy_protocol::tables::ETCD_NAMESPACE;
 
 /// Whether an object holds etcd's range deletions or compacted revision, which are valid only in their own log.
 pub fn is_tied_to_log(namespace: &str, key: &[u8]) -> bool {
     namespace == NAMESPACE && [TOMBSTONES, COMPACTED].contains(&key)
-}
-/// Warns before a forced promotion that makes etcd's revisions repeat.
-pub fn warn_of_repeated_revisions(namespace: &str) {
-    if namespace == NAMESPACE {
-        note!(
-            "warning: etcd's lost revisions will be used again, and a disconnected client may not notice. Before clients write again, save a \
-             snapshot, and restore it with --bump-revision; see \"Back up and restore\" in docs/etcd.md"
-        );
-    }
 }
 
 /// A large log, because watches from past revisions and paginated lists at one revision work only as far back as the

@@ -63,7 +63,6 @@ pub async fn promote(args: &PromoteArgs) -> CommandResult {
     };
     let context = args.client.connect().await?;
     let to = to.node_id(&context).await?;
-    super::etcd::warn_of_repeated_revisions(context.namespace_name());
     match lose_from {
         None => show(&context, args, shard, to).await,
         Some(state) => force(&context, args, shard, to, state).await,

@@ -10,7 +10,13 @@
 //!
 //! If no complete replica is up, the operator may choose a joining one: stale data is better than none. The other
 //! replicas later resubmit the writes that they have trimmed from their logs as conflicts.
+//!
+//! The new primary reuses the versions of the lost records. Native clients notice that by the epoch, but etcd's clients
+//! see only one number. So in the etcd namespace the epoch jumps to the next *era*, which `understudy-etcd` counts in its
+//! revisions. The jump is safe like any other raise of a failover's epoch: the leader discards the promises for the
+//! lower epoch, and seals all replicas again.
 
+use super::apply::COUNTER_MAX;
 use super::membership::NodeState;
 use super::refusal::{Refusal, not_allowed};
 use super::row::{PendingFailover, RowContext, ShardRow};
@@ -18,6 +24,11 @@ use super::state::Tables;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use understudy_proto::ids::{CopyId, Epoch, LogPosition, NodeId, ProcessId, RequestId};
+
+/// The namespace that etcd's clients use.
+pub const ETCD_NAMESPACE: &str = "etcd";
+/// The number of epochs in an era. No restore or recovery of the managers reaches this epoch.
+pub const ERA_EPOCHS: u64 = 1 << 50;
 
 /// The operator's choice in a forced promotion. Kept until the replica is promoted or another one is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,9 +61,13 @@ impl ShardRow {
         stopped.is_some() && stopped == self.primary
     }
 
-    /// Starts or replaces a forced promotion. A failover in progress keeps its epoch, so its promises stay valid.
-    pub(super) fn force(&mut self, forced: Forced) {
-        let epoch = self.begun.map_or(self.epoch.next(), |begun| begun.epoch);
+    /// Starts or replaces a forced promotion. Within an era, a failover in progress keeps its epoch, so its promises
+    /// stay valid.
+    pub(super) fn force(&mut self, forced: Forced, begins_era: bool) {
+        let mut epoch = self.begun.map_or(self.epoch.next(), |begun| begun.epoch);
+        if begins_era && epoch.0 < COUNTER_MAX {
+            epoch = Epoch((epoch.0 + 1).next_multiple_of(ERA_EPOCHS));
+        }
         self.begun = Some(PendingFailover {
             epoch,
             preferred: Some(forced.copy),

@@ -49,7 +49,7 @@ pub use apply::Applied;
 pub use bindings::Binding;
 pub use command::{Answer, Command, Envelope, RowChange, RowOp};
 pub use features::hold_feature_level;
-pub use forced::Forced;
+pub use forced::{ERA_EPOCHS, ETCD_NAMESPACE, Forced};
 pub use membership::{Address, BootId, LaunchId, NodeRow, NodeState, Registration};
 pub use namespace_restore::{NamespaceRestoreStep, Reservation};
 pub use naming::{Namespace, NamespaceChange, NamespaceSettings, ReplicationMode};

@@ -17,7 +17,10 @@ use understudy_client::Client;
 use understudy_client::check::op_key;
 use understudy_client::v1::{NamespacePolicy, ShardInfo, namespace_policy::Mode};
 use understudy_etcd::TOMBSTONES;
-use understudy_etcd::messages::etcdserverpb::WatchCreateRequest;
+use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
+use understudy_etcd::messages::etcdserverpb::{
+    CompactionRequest, RangeRequest, WatchCreateRequest,
+};
 use understudy_etcd::messages::mvccpb::Event;
 use understudy_etcd::messages::mvccpb::event::EventType;
 use understudy_managers::manager;
@@ -273,10 +276,7 @@ async fn forced_promotion() {
     .await;
 
     let ended = watcher.next().await;
-    assert!(
-        ended.canceled && (1..lost).contains(&ended.compact_revision),
-        "{ended:?}"
-    );
+    assert!(ended.canceled && ended.compact_revision > 0, "{ended:?}");
     // So does the watch of a client that resumes from the last revision that it saw.
     watcher
         .create(WatchCreateRequest {
@@ -289,10 +289,45 @@ async fn forced_promotion() {
     assert!(caller.call("get a").await.contains("a=1,"));
     watcher.create(everything()).await;
     caller.call("put a 2").await;
-    assert_eq!(
-        watcher.next().await.events[0].kv.as_ref().unwrap().value,
-        "2"
-    );
+    let written = watcher.next().await.events.remove(0).kv.unwrap();
+    assert_eq!(written.value, "2");
+    // No revision repeats, so a client that returns after many new writes notices the rollback too.
+    assert!(written.mod_revision > lost + 10, "{written:?}");
+    for _ in 0..30 {
+        caller.call("put b new").await;
+    }
+    let server = caller.next();
+    let resume = async |start_revision| {
+        let request = WatchCreateRequest {
+            start_revision,
+            ..everything()
+        };
+        Watcher::begin(server.clone(), request).await.0.next().await
+    };
+    let cancelled = resume(lost + 1).await;
+    assert!(cancelled.canceled && cancelled.events.is_empty());
+    assert!(!resume(cancelled.compact_revision).await.events.is_empty());
+    // The new revisions have their history, and can be compacted.
+    let replayed = resume(written.mod_revision).await.events.remove(0);
+    assert_eq!(replayed.kv.as_ref(), Some(&written));
+    let mut kv = KvClient::new(caller.next());
+    let at = |revision| RangeRequest {
+        key: "a".into(),
+        range_end: "c".into(),
+        revision,
+        ..RangeRequest::default()
+    };
+    let old = kv.range(at(written.mod_revision)).await.unwrap();
+    assert_eq!(old.into_inner().kvs, std::slice::from_ref(&written));
+    let compaction = CompactionRequest {
+        revision: written.mod_revision + 1,
+        physical: false,
+    };
+    let refused = kv.range(at(lost)).await.unwrap_err();
+    assert!(refused.message().contains("compacted"));
+    kv.compact(compaction).await.unwrap();
+    let refused = kv.range(at(written.mod_revision)).await.unwrap_err();
+    assert!(refused.message().contains("compacted"));
 
     // The tombstone returns with the old primary, and must not delete what was written since.
     caller.call("put p2 kept").await;

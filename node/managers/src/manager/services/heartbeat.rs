@@ -195,7 +195,7 @@ impl HeartbeatServer {
             }
             NodeRequest::MoveEtcdPrimary(target) => {
                 let transfer = TransferShardRequest {
-                    namespace: "etcd".to_string(),
+                    namespace: understudy_protocol::tables::ETCD_NAMESPACE.to_string(),
                     shard: 0,
                     target_node: target.0,
                 };

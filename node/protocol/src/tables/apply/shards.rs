@@ -1,9 +1,10 @@
 //! Applies the commands about namespaces and the rows of their shards.
 
 use super::{Changes, expect_revision};
+use crate::features::ERAS;
 use crate::tables::answers::CommandResult;
 use crate::tables::command::{Answer, ROW_CHANGES_MAX, RowChange, RowOp};
-use crate::tables::forced::Forced;
+use crate::tables::forced::{ETCD_NAMESPACE, Forced};
 use crate::tables::membership::NodeState;
 use crate::tables::naming::{Namespace, NamespaceChange, NamespaceSettings};
 use crate::tables::refusal::{Refusal, invalid, not_allowed};
@@ -207,7 +208,9 @@ impl Tables {
         expect_revision(Some(revision), old.revision)?;
         self.check_forced(old, &forced)?;
         let mut new = old.clone();
-        new.force(forced);
+        let etcd = self.naming.by_name(ETCD_NAMESPACE);
+        let is_etcd = etcd.is_some_and(|etcd| etcd.id == old.namespace);
+        new.force(forced, is_etcd && self.may_use(ERAS));
         new.revision = changes.revision;
         self.naming.shards.insert(shard, new.clone());
         changes.push(Changed::Shard(shard, new));

@@ -4,6 +4,7 @@
 //! key that the copy lacks, or has at another revision, is added to the hash separately.
 
 use super::caller::EtcdCaller;
+use super::object::revision_of;
 use super::status::failed;
 use super::{EtcdServer, NAMESPACE};
 use bytes::Bytes;
@@ -71,7 +72,7 @@ impl EtcdServer {
             let (found, end) = self.scan_page(&identity, &from, &to).await?;
             let mut unmatched: BTreeSet<_> = found
                 .into_iter()
-                .map(|(key, it)| (key, it.modified as u64))
+                .map(|(key, it)| (key, it.modified))
                 .collect();
             let mut local = v1::ScanRequest {
                 namespace: NAMESPACE.to_string(),
@@ -85,7 +86,7 @@ impl EtcdServer {
                 for object in page.objects {
                     let entry = (
                         Bytes::copy_from_slice(&object.key),
-                        object.pair.unwrap_or_default().version,
+                        revision_of(object.pair),
                     );
                     if !unmatched.remove(&entry) {
                         unmatched.insert(entry);

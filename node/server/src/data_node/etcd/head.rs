@@ -1,5 +1,6 @@
 //! The state of the etcd namespace at one moment.
 
+use understudy_etcd::revision;
 use understudy_proto::LogPosition;
 
 #[derive(Clone, Copy, Debug)]
@@ -14,6 +15,14 @@ pub struct Head {
 
 impl Head {
     pub fn revision(&self) -> i64 {
-        self.position.version.0 as i64
+        revision::of(self.position)
+    }
+
+    /// Returns the oldest revision that a client may name, if `wanted` is older.
+    pub fn compacted_after(&self, wanted: i64) -> Option<i64> {
+        match revision::is_skipped(wanted, self.revision()) {
+            true => Some(self.revision()),
+            false => (wanted < self.compacted).then_some(self.compacted),
+        }
     }
 }

@@ -3,11 +3,13 @@
 //! Two logs that contain the same log position are identical up to it. So any local copy can serve the records up to a
 //! position that the primary has reported as committed. Otherwise they come from the primary.
 
+use super::object::revision_of;
 use super::{EtcdServer, NAMESPACE};
 use futures::StreamExt;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Request, Status};
+use understudy_etcd::revision;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::request_log_server::RequestLog;
 use understudy_proto::{LogPosition, ShardId, Version, v1};
@@ -20,22 +22,23 @@ use understudy_wire::log_record::log_record;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl EtcdServer {
-    /// Returns about `bytes` of consecutive records from the version `from` on, up to the committed position `upto`. The
-    /// result is empty only if `from` is after `upto`.
+    /// Returns about `bytes` of consecutive records from the revision `from` on, up to the committed position `upto`. The
+    /// result is empty only if `from` is after `upto`. The revisions before the era of `upto` count as compacted.
     pub(super) async fn read_log(
         &self,
-        from: u64,
+        from: i64,
         upto: LogPosition,
         bytes: usize,
     ) -> Result<Vec<v1::LogRecord>, Failure> {
-        self.read_records(from, upto.version.0, upto, bytes).await
+        self.read_records(from, revision::of(upto), upto, bytes)
+            .await
     }
 
-    /// Like `read_log`, but ends at the version `last`, which is not after `committed`.
+    /// Like `read_log`, but ends at the revision `last`, which is not after `committed`.
     pub(super) async fn read_records(
         &self,
-        from: u64,
-        last: u64,
+        from: i64,
+        last: i64,
         committed: LogPosition,
         bytes: usize,
     ) -> Result<Vec<v1::LogRecord>, Failure> {
@@ -43,9 +46,22 @@ impl EtcdServer {
         if from > last {
             return Ok(Vec::new());
         }
-        match self.local_records(from, last, committed, bytes).await {
-            Some(records) => Ok(records),
-            None => self.retry_read(|| self.primary_records(from, last)).await,
+        let skipped = || Failure::no(Reason::Compacted, "a forced promotion skipped the revision");
+        let version = |wanted| revision::to_version(wanted, committed.epoch).ok_or_else(skipped);
+        let (first, last) = (version(from)?.0, version(last)?.0);
+        let records = match self.local_records(first, last, committed, bytes).await {
+            Some(records) => records,
+            None => {
+                self.retry_read(|| self.primary_records(first, last))
+                    .await?
+            }
+        };
+        match records
+            .first()
+            .is_some_and(|it| revision_of(it.pair) == from)
+        {
+            true => Ok(records),
+            false => Err(skipped()),
         }
     }
 

@@ -13,6 +13,7 @@ use axum::response::{IntoResponse, Response};
 use rustix::process::getrlimit;
 use std::fmt::Display;
 use tonic::Code;
+use understudy_etcd::revision;
 use understudy_protocol::histogram::{BOUNDS_US, Histogram};
 use understudy_protocol::tables::access::Right;
 use understudy_runtime::access::{Principal, Resource, status_of};
@@ -103,16 +104,16 @@ impl EtcdServer {
             state.changes,
         );
         if let Some(head) = state.head {
-            let revision = head.position.max(*self.newest_reported.lock()).version.0;
+            let newest = head.position.max(*self.newest_reported.lock());
             page.gauge(
                 "etcd_server_proposals_committed_total",
                 "Committed log records",
-                revision,
+                newest.version.0,
             );
             page.gauge(
                 "etcd_debugging_mvcc_current_revision",
                 "The newest revision",
-                revision,
+                revision::of(newest),
             );
             page.gauge(
                 "etcd_debugging_mvcc_compact_revision",

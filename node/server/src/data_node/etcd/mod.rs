@@ -74,13 +74,14 @@ use sessions::Sessions;
 use std::sync::Arc;
 use tonic::service::RoutesBuilder;
 use understudy_etcd::messages::{etcdserverpb as pb, v3electionpb, v3lockpb};
+use understudy_etcd::revision;
 use understudy_proto::LogPosition;
 use understudy_proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
 use understudy_runtime::config::EtcdSettings;
 use watch::hub::Hub;
 
 /// The namespace that etcd's clients use.
-pub const NAMESPACE: &str = "etcd";
+pub const NAMESPACE: &str = understudy_protocol::tables::ETCD_NAMESPACE;
 /// The maximum response size.
 const ANSWER_BYTES_MAX: usize = index::BYTES_MAX;
 
@@ -182,7 +183,7 @@ impl EtcdServer {
         Some(pb::ResponseHeader {
             cluster_id: self.cluster_id(),
             member_id: self.node.me.node.0,
-            revision: at.version.0 as i64,
+            revision: revision::of(at),
             raft_term: epoch.0,
         })
     }

@@ -3,6 +3,7 @@
 //! An etcd key is an object with two components: the unnamed one holds the value, and `METADATA` holds etcd's metadata.
 
 use bytes::Bytes;
+use understudy_etcd::revision;
 use understudy_etcd::{Entry, METADATA, ObjectState};
 use understudy_proto::v1;
 use understudy_wire as wire;
@@ -29,7 +30,7 @@ pub fn side_of(object: &v1::Object) -> Option<ObjectState> {
 }
 
 pub fn revision_of(position: Option<v1::Pair>) -> i64 {
-    wire::to_log_position(position).version.0 as i64
+    revision::of(wire::to_log_position(position))
 }
 
 pub fn entry_of(side: ObjectState) -> Option<Entry> {

@@ -52,13 +52,13 @@ impl EtcdServer {
             revision if revision > 0 => revision,
             _ => head.revision(),
         };
-        if revision < head.compacted {
+        if head.compacted_after(revision).is_some() {
             return Err(status(refusal::COMPACTED));
         }
         // A restore may have skipped the revision, at which an unchanged key then had another value. Such a revision
         // is before the start of the log.
         if revision < head.revision() && self.may_have_rolled_back() {
-            let next = revision.cast_unsigned() + 1;
+            let next = revision + 1;
             let kept = self.read_records(next, next, head.position, 1).await;
             kept.map_err(|failure| failed(&failure))?;
         }

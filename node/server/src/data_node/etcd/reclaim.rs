@@ -8,6 +8,7 @@ use crate::data_node::node::stopping;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
+use understudy_etcd::revision;
 use understudy_proto::failure::Reason;
 use understudy_protocol::features::Feature;
 use understudy_protocol::store::Stored;
@@ -57,7 +58,7 @@ impl EtcdServer {
             .node
             .read_copy(shard, move |database| database.log_base(shard));
         let base = base.await.ok()?.ok()??;
-        Some(base.version.next().0.cast_signed())
+        Some(revision::of(base) + 1)
     }
 
     /// Compacts the whole store. The work continues if the caller stops waiting.

@@ -73,7 +73,7 @@ impl EtcdServer {
                 // log reaches, so a trimmed log is an error here.
                 Err(status) if status.message() == refusal::COMPACTED.text => {
                     let head = self.head(&caller.identity).await;
-                    if !head.is_ok_and(|head| range.revision < head.compacted) {
+                    if !head.is_ok_and(|head| head.compacted_after(range.revision).is_some()) {
                         return Err(status);
                     }
                 }

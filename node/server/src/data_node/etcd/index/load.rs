@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 use understudy_etcd::index::{KeyIndex, Summary};
+use understudy_etcd::revision;
 use understudy_etcd::{COMPACTED, Keys, ObjectState, refusal, to_user_key};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{LogPosition, v1};
@@ -116,7 +117,7 @@ impl EtcdServer {
         let now = self
             .read(&identity, &any_key, v1::ReadLevel::Primary)
             .await?;
-        let mut keys = KeyIndex::new(now.position.version.0 as i64);
+        let mut keys = KeyIndex::new(revision::of(now.position));
         for tombstone in now.tombstones() {
             keys.add_tombstone(tombstone, None);
         }
@@ -150,13 +151,13 @@ impl EtcdServer {
         while index.position < committed {
             let last = index.position;
             let page = self
-                .read_log(last.version.0 + 1, committed, LOG_PAGE_BYTES)
+                .read_log(revision::of(last) + 1, committed, LOG_PAGE_BYTES)
                 .await?;
             let epoch = page
                 .first()
                 .map(|next| wire::to_log_position(next.pair).epoch);
             if epoch != Some(last.epoch) {
-                let again = self.read_log(last.version.0, committed, 1).await?;
+                let again = self.read_log(revision::of(last), committed, 1).await?;
                 let found = again.first().map(|it| wire::to_log_position(it.pair));
                 if page.is_empty() || found != Some(last) {
                     return Ok(false);
@@ -180,13 +181,13 @@ impl EtcdServer {
         let start = revision.max(last - STEP_REVISIONS);
         if start > revision {
             // Fail early if the log no longer reaches back that far.
-            let first = revision as u64 + 1;
+            let first = revision + 1;
             self.read_records(first, first, committed, 1).await?;
         }
-        let (mut older, mut next) = (KeyIndex::new(start), start as u64 + 1);
-        while next <= last as u64 {
+        let (mut older, mut next) = (KeyIndex::new(start), start + 1);
+        while next <= last {
             for record in self
-                .read_records(next, last as u64, committed, LOG_PAGE_BYTES)
+                .read_records(next, last, committed, LOG_PAGE_BYTES)
                 .await?
             {
                 add_record(&mut older, &record);

@@ -3,6 +3,7 @@
 use crate::data_node::etcd::EtcdServer;
 use std::time::Duration;
 use tokio::time::sleep;
+use understudy_etcd::revision;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// kube-apiserver counts its objects about once a minute, which keeps the index loaded.
@@ -33,7 +34,7 @@ pub async fn run(server: &EtcdServer) {
         let Ok(is_valid) = server.load_newer(index, head.position).await else {
             continue;
         };
-        let newest = index.position.version.0 as i64;
+        let newest = revision::of(index.position);
         if std::mem::replace(&mut compacted, head.compacted) != head.compacted {
             index.keys.forget_before(compacted.min(newest));
         }

@@ -132,10 +132,7 @@ impl EtcdServer {
         }
         while let Some((first, last)) = first_run(&wanted) {
             let bytes = if first == last { 1 } else { LOG_PAGE_BYTES };
-            for record in self
-                .read_records(first as u64, last as u64, committed, bytes)
-                .await?
-            {
+            for record in self.read_records(first, last, committed, bytes).await? {
                 for slot in wanted.remove(&revision_of(record.pair)).unwrap_or_default() {
                     slot.value = old_value(&record, &slot.hit.key);
                 }
@@ -145,7 +142,7 @@ impl EtcdServer {
     }
 }
 
-/// Returns the first and the last version of the first group of nearby records.
+/// Returns the first and the last revision of the first group of nearby records.
 fn first_run<T>(wanted: &BTreeMap<i64, T>) -> Option<(i64, i64)> {
     let first = *wanted.keys().next()?;
     let pairs = wanted

@@ -18,6 +18,8 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Status};
 use understudy_etcd::refusal;
+use understudy_etcd::revision;
+use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 
 /// The timeout for catch-up without progress although there is a primary. After it the stream ends, and the client
@@ -181,7 +183,8 @@ impl WatchStream {
             let first = failure
                 .metadata
                 .get("first")
-                .and_then(|first| first.parse().ok());
+                .and_then(|version| version.parse().ok())
+                .map(|version| revision::of(LogPosition::new(self.at.epoch.0, version)));
             let first = first
                 .unwrap_or(self.revision())
                 .max(self.head().await?.compacted);

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
+use understudy_etcd::revision;
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_wire as wire;
@@ -97,7 +98,7 @@ impl History {
             .range(from + 1..)
             .next()
             .map(|(first, _)| *first);
-        let end = next_span.unwrap_or(i64::MAX).min(upto.version.0 as i64 + 1);
+        let end = next_span.unwrap_or(i64::MAX).min(revision::of(upto) + 1);
         let (last, page) = read(server, from, (end - from) as usize, upto).await?;
         Ok(Some(self.cache.lock().insert(from..=last, page)))
     }
@@ -121,9 +122,7 @@ async fn read(
     let unavailable = || Failure::no(Reason::DeadlinePassed, "no copy returned the log's records");
     let bytes = count.saturating_mul(RECORD_BYTES).min(PAGE_BYTES);
     // Boxed, so that a stream that never catches up does not pay for the size of this future.
-    let records =
-        Box::pin(server.read_records(from as u64, from as u64 + count as u64 - 1, upto, bytes))
-            .await?;
+    let records = Box::pin(server.read_records(from, from + count as i64 - 1, upto, bytes)).await?;
     server
         .hub
         .counters
@@ -136,7 +135,7 @@ async fn read(
             "a forced promotion truncated the log",
         ));
     }
-    Ok((last.version.0 as i64, Page::decode(&records)))
+    Ok((revision::of(last), Page::decode(&records)))
 }
 
 impl Cache {

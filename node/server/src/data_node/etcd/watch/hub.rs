@@ -13,6 +13,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use tokio::sync::Notify;
+use understudy_etcd::revision;
 use understudy_proto::LogPosition;
 
 /// The maximum number of watches per node.
@@ -174,7 +175,7 @@ impl Hub {
         }
         for of_stream in affected.chunk_by(|one, other| one.0 == other.0) {
             state.inbox(of_stream[0].0).put(Delivery {
-                revision: position.version.0 as i64,
+                revision: revision::of(position),
                 page: page.clone(),
                 watches: of_stream.iter().map(|(_, watch)| *watch).collect(),
             });
@@ -196,7 +197,7 @@ impl Hub {
                 inbox
                     .missed
                     .entry(*watch)
-                    .or_insert(previous.version.0 as i64 + 1);
+                    .or_insert(revision::of(previous) + 1);
             }
             inbox.wake.notify_one();
         }

@@ -1,7 +1,7 @@
 //! The etcd events of consecutive log records, decoded once and shared by all watches. All keys are in the shard's
 //! encoding.
 
-use crate::data_node::etcd::object::{before_and_after, effective_changes};
+use crate::data_node::etcd::object::{before_and_after, effective_changes, revision_of};
 use crate::data_node::etcd::tombstones::{deleted_ranges, is_sweep};
 use bytes::Bytes;
 use prost::Message;
@@ -49,7 +49,7 @@ impl Page {
     pub fn decode(records: &[v1::LogRecord]) -> Page {
         let (mut events, mut deletions) = (Vec::with_capacity(records.len()), Vec::new());
         for record in records.iter().filter(|record| !is_sweep(record)) {
-            let revision = wire::to_log_position(record.pair).version.0 as i64;
+            let revision = revision_of(record.pair);
             let (ranges, first) = (deleted_ranges(record), events.len());
             events.extend(events_of(record, revision).filter(|(key, event)| {
                 event.r#type() == EventType::Put || !ranges.iter().any(|keys| keys.contains(key))

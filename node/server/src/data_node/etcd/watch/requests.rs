@@ -9,6 +9,7 @@ use crate::data_node::etcd::permit::read_check;
 use bytes::Bytes;
 use understudy_etcd::messages::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd::messages::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use understudy_etcd::revision;
 use understudy_proto::limits::KEY_BYTES_MAX;
 
 /// The maximum number of watches per stream.
@@ -69,14 +70,18 @@ impl WatchStream {
         // A watch without a start revision begins after the revision in the header, where the client also resumes after
         // a reconnect.
         let newest = head.position.max(added.after);
-        let next = newest.version.0 as i64 + 1;
+        let next = revision::of(newest) + 1;
         if watch.next <= 0 {
             watch.next = next;
         }
         // After a rollback, a start revision in the future is one that the client saw before it was lost.
         let is_rolled_back = watch.next > next && self.server.may_have_rolled_back();
-        let is_compacted = watch.next < head.compacted;
-        if watch.next <= added.after.version.0 as i64 {
+        let compacted = Head {
+            position: newest,
+            ..head
+        }
+        .compacted_after(watch.next);
+        if watch.next <= revision::of(added.after) {
             self.behind.insert(watch.next, added.serial);
         }
         (self.history, self.newest_created) = (added.history, newest);
@@ -88,10 +93,9 @@ impl WatchStream {
             ..self.empty_response(id)
         };
         self.outbox.send(created).await?;
-        match () {
-            () if is_rolled_back => self.cancel(added.serial, next - 1).await,
-            () if is_compacted => self.cancel(added.serial, head.compacted).await,
-            () => Ok(()),
+        match is_rolled_back.then_some(next - 1).or(compacted) {
+            Some(first) => self.cancel(added.serial, first).await,
+            None => Ok(()),
         }
     }
 

@@ -24,6 +24,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tonic::Status;
 use understudy_etcd::messages::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
 use understudy_etcd::refusal;
+use understudy_etcd::revision;
 use understudy_proto::LogPosition;
 
 /// The watch id in responses that are for no watch, or for all.
@@ -107,7 +108,7 @@ impl WatchStream {
         for (serial, revision) in batch.missed {
             if self.is_current(serial)
                 && let Some(watch) = self.watches.get_mut(&serial)
-                && watch.next <= self.at.version.0 as i64
+                && watch.next <= revision::of(self.at)
             {
                 watch.next = watch.next.max(revision);
                 self.behind.insert(watch.next, serial);
@@ -215,7 +216,7 @@ impl WatchStream {
     pub async fn cancel_all(&mut self) -> Step {
         let newest = self.head().await?.position;
         while let Some(serial) = self.watches.keys().next().copied() {
-            self.cancel(serial, newest.version.0 as i64).await?;
+            self.cancel(serial, revision::of(newest)).await?;
         }
         Ok(())
     }
@@ -255,7 +256,7 @@ impl WatchStream {
     }
 
     pub fn revision(&self) -> i64 {
-        self.at.version.0 as i64
+        revision::of(self.at)
     }
 
     pub async fn head(&self) -> Result<Head, Status> {

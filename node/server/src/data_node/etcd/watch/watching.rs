@@ -7,6 +7,7 @@ use understudy_etcd::Keys;
 use understudy_etcd::messages::etcdserverpb::WatchCreateRequest;
 use understudy_etcd::messages::etcdserverpb::watch_create_request::FilterType;
 use understudy_etcd::messages::mvccpb::event::EventType;
+use understudy_etcd::revision;
 use understudy_proto::LogPosition;
 
 #[derive(Debug)]
@@ -48,7 +49,7 @@ impl WatchState {
     /// Returns whether progress up to `at` may be reported. The client resumes after `at` when it reconnects, so the
     /// watch must not start later than that.
     pub fn has_begun(&self, at: LogPosition) -> bool {
-        self.next <= at.version.0 as i64 + 1
+        self.next <= revision::of(at) + 1
     }
 
     /// Returns the indexes of the page's events that the watch wants.
