@@ -75,6 +75,13 @@ impl SelfCheck<'_> {
                     break;
                 }
             }
+            if failures == ATTEMPTS {
+                tracing::warn!(
+                    namespace = namespace.name,
+                    shard = index,
+                    "scrub: the shard could not be compared after the repair at startup; run `understudy cluster verify`"
+                );
+            }
         }
     }
 

@@ -22,7 +22,10 @@ pub(super) fn start(admin: &Admin, node: Arc<Node>) -> impl Future<Output = ()> 
     async move {
         loop {
             let began = Instant::now();
-            backlog.set(count(&node).await.unwrap_or(0) as i64);
+            // A failed count keeps the last value, so that the backlog does not seem to be gone.
+            if let Some(objects) = count(&node).await {
+                backlog.set(objects as i64);
+            }
             sleep((began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)).await;
         }
     }
@@ -45,8 +48,8 @@ async fn count(node: &Node) -> Option<u64> {
     let counted = node.read_store(move |database| {
         let passes = shards
             .into_iter()
-            .flat_map(|shard| database.measure(shard, &due, SizePass::default()));
-        Ok(passes.map(|pass| pass.total.objects).sum())
+            .map(|shard| database.measure(shard, &due, SizePass::default()));
+        passes.map(|pass| Ok(pass?.total.objects)).sum()
     });
     counted.await.ok()?.ok()
 }
