@@ -4,7 +4,6 @@ use super::client::{ClientFlags, Context};
 use super::etcd_copy;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::Rows;
-use crate::commands::output::note;
 use clap::Subcommand;
 use serde_json::json;
 use understudy_client::proto::failure::Reason;
