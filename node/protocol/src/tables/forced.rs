@@ -27,7 +27,7 @@ use understudy_proto::ids::{CopyId, Epoch, LogPosition, NodeId, ProcessId, Reque
 
 /// The namespace that etcd's clients use.
 pub const ETCD_NAMESPACE: &str = "etcd";
-/// The number of epochs in an era. No restore or recovery of the managers reaches this epoch.
+/// The number of epochs in an era. The margins of restores and recoveries are far smaller, so they begin no era.
 pub const ERA_EPOCHS: u64 = 1 << 50;
 
 /// The operator's choice in a forced promotion. Kept until the replica is promoted or another one is chosen.
@@ -65,8 +65,12 @@ impl ShardRow {
     /// stay valid.
     pub(super) fn force(&mut self, forced: Forced, begins_era: bool) {
         let mut epoch = self.begun.map_or(self.epoch.next(), |begun| begun.epoch);
-        if begins_era && epoch.0 < COUNTER_MAX {
-            epoch = Epoch((epoch.0 + 1).next_multiple_of(ERA_EPOCHS));
+        // A choice that replaces another stays in the era that the first has begun.
+        let has_begun_era =
+            epoch.0 / ERA_EPOCHS > self.epoch.0 / ERA_EPOCHS && !self.is_uncertain();
+        if begins_era && !has_begun_era && epoch.0 < COUNTER_MAX {
+            // The low bits stay. After a recovery they hold the time, which no epoch of a lost store has.
+            epoch = Epoch(epoch.0 + ERA_EPOCHS);
         }
         self.begun = Some(PendingFailover {
             epoch,

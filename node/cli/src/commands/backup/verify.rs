@@ -6,6 +6,8 @@ use crate::backup::Chain;
 use crate::commands::exit::{CommandResult, Exit};
 use crate::commands::output::{Output, Progress, Rows, note};
 use std::path::PathBuf;
+use understudy_etcd::revision;
+use understudy_proto::LogPosition;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -31,8 +33,9 @@ pub fn run(args: &Args) -> CommandResult {
         facts(&args.dir, manifest, from),
     );
     if let Some(shard) = chain.newest().snapshot_shard() {
-        document["revision"] = shard.version.into();
-        facts.push(("revision", shard.version.to_string()));
+        let revision = revision::of(LogPosition::new(shard.epoch, shard.version));
+        document["revision"] = revision.into();
+        facts.push(("revision", revision.to_string()));
     }
     output.print(&document, || Rows::facts(facts))?;
     for lacking in &manifest.lacks {

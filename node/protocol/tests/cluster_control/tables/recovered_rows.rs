@@ -1,6 +1,6 @@
 //! Tests the shards' rows after a recovery, in races that the random model lacks or rarely reaches.
 
-use super::recovery::{MANAGERS, NOW, holds, placed, recovered, runs};
+use super::recovery::{MANAGERS, NOW, create, holds, place, placed, recovered, runs};
 use crate::builders::promotion;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
@@ -94,4 +94,32 @@ fn a_repeated_recovery_leaves_the_loss_to_the_operator() {
     harness.tables = first.unwrap().tables;
     let Recovered { tables, report } = recovered(&harness, &found);
     assert!(report.forced && tables.shard(shard).unwrap().awaits_operator());
+}
+
+/// The lost managers have forced a promotion that no surviving process knows of.
+#[test]
+fn a_forced_promotion_of_etcd_begins_one_era_and_reuses_no_epoch_after_a_recovery() {
+    let (mut harness, other, nodes) = placed(ReplicationMode::InSync);
+    let etcd = create(&mut harness, ETCD_NAMESPACE, ReplicationMode::InSync);
+    place(&mut harness, etcd, &nodes);
+    let Recovered { tables, .. } = recovered(&harness, &[holds(nodes[2], etcd, (1, 4))]);
+    let pending_epoch = |harness: &mut super::TablesHarness, shard, node: ProcessId| {
+        harness.force(shard, node.copy(), LogPosition::new(1, 4), None);
+        harness.tables.shard(shard).unwrap().begun.unwrap().epoch.0
+    };
+    for shard in [other, etcd] {
+        harness.begin_failover(shard, Epoch(2));
+    }
+    assert_eq!(pending_epoch(&mut harness, other, nodes[1]), 2);
+    let lost = pending_epoch(&mut harness, etcd, nodes[1]);
+    assert_eq!(
+        (
+            lost / ERA_EPOCHS,
+            pending_epoch(&mut harness, etcd, nodes[2])
+        ),
+        (1, lost)
+    );
+    harness.tables = tables;
+    let returned = harness.register("n3", 3, "b").unwrap();
+    assert!(pending_epoch(&mut harness, etcd, returned) > lost + 1_000_000);
 }

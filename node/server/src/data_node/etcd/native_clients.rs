@@ -39,12 +39,9 @@ impl EtcdServer {
             match self.node.namespace(NAMESPACE) {
                 Ok(namespace) if !namespace.is_distribution() => access.set_etcd_roles(Some(false)),
                 Ok(_) if !access.grants_are_off() => {
-                    let identity = access.own_principal();
-                    let mut read = self.read(&identity, &key, v1::ReadLevel::Primary).await;
-                    if read.is_err() {
-                        // Without a primary, clients can read only the data that the nearest copy has with this state.
-                        read = self.read(&identity, &key, v1::ReadLevel::Any).await;
-                    }
+                    let read = self
+                        .read(&access.own_principal(), &key, v1::ReadLevel::Primary)
+                        .await;
                     access.set_etcd_roles(read.ok().map(|it| it.auth_enabled));
                 }
                 _ => access.set_etcd_roles(None),

@@ -48,8 +48,8 @@ async fn count(node: &Node) -> Option<u64> {
     let counted = node.read_store(move |database| {
         let passes = shards
             .into_iter()
-            .map(|shard| database.measure(shard, &due, SizePass::default()));
-        passes.map(|pass| Ok(pass?.total.objects)).sum()
+            .flat_map(|shard| database.measure(shard, &due, SizePass::default()));
+        Ok(passes.map(|pass| pass.total.objects).sum())
     });
     counted.await.ok()?.ok()
 }
