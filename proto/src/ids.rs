@@ -103,8 +103,7 @@ macro_rules! wide {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                let hex = format!("{:032x}", self.0);
-                write!(f, "{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
+                f.write_str(std::str::from_utf8(&hyphenated(self.0)).map_err(|_| fmt::Error)?)
             }
         }
 
@@ -343,6 +342,17 @@ impl fmt::Display for InvalidId {
 }
 
 impl std::error::Error for InvalidId {}
+
+/// Formats an id as a UUID. Every HTTP response to a write has one, and `format!` would take ten times as long.
+fn hyphenated(id: u128) -> [u8; 36] {
+    const OFFSETS: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
+    let (digits, mut text) = (b"0123456789abcdef", [b'-'; 36]);
+    for (byte, at) in id.to_be_bytes().into_iter().zip(OFFSETS) {
+        text[at] = digits[usize::from(byte >> 4)];
+        text[at + 1] = digits[usize::from(byte & 15)];
+    }
+    text
+}
 
 #[cfg(test)]
 mod tests {

@@ -36,8 +36,44 @@ const MEMBER: HeaderName = HeaderName::from_static(MEMBER_HEADER);
 const MISMATCH: HeaderName = HeaderName::from_static(MISMATCH_HEADER);
 
 thread_local! {
-    /// The ids in this thread's last response, and their headers. Formatting them costs thousands of instructions.
-    static LAST_HEADERS: RefCell<(ServerId, HeaderMap)> = RefCell::default();
+    /// The ids that this thread has last used. Formatting or parsing them costs thousands of instructions.
+    static LAST_HEADERS: RefCell<IdHeaders> = RefCell::default();
+}
+
+/// The ids of a process, with the values of their headers.
+#[derive(Default)]
+struct IdHeaders {
+    id: ServerId,
+    cluster: Option<HeaderValue>,
+    member: Option<HeaderValue>,
+}
+
+impl IdHeaders {
+    fn with<T>(id: ServerId, read: impl FnOnce(&IdHeaders) -> T) -> T {
+        LAST_HEADERS.with_borrow_mut(|last| {
+            if last.id != id {
+                let mut headers = HeaderMap::new();
+                id.write(&mut headers);
+                let (cluster, member) = (headers.remove(CLUSTER), headers.remove(MEMBER));
+                *last = IdHeaders {
+                    id,
+                    cluster,
+                    member,
+                };
+            }
+            read(last)
+        })
+    }
+
+    /// Whether the request names no other ids than these, in exactly this spelling, and each at most once.
+    fn cover(&self, request: &HeaderMap) -> bool {
+        let (mut cluster, mut member) = (self.cluster.as_ref(), self.member.as_ref());
+        request.iter().all(|(name, value)| match name.as_str() {
+            CLUSTER_HEADER => cluster.take() == Some(value),
+            MEMBER_HEADER => member.take() == Some(value),
+            _ => true,
+        })
+    }
 }
 
 /// Returns the ids of this process. Managers and relays learn their cluster only after their ports are open. The default has no ids, and
@@ -65,11 +101,14 @@ impl OwnId {
     }
 
     pub(crate) fn check(&self, path: &str, request: &HeaderMap) -> Result<(), Refusal> {
+        let own = (self.0)();
+        if IdHeaders::with(own, |headers| headers.cover(request)) {
+            return Ok(());
+        }
         let expected = ServerId::read(request).map_err(|failure| Refusal {
             failure,
             mismatch: None,
         })?;
-        let own = (self.0)();
         let is_foreign = || Mismatch::between(expected, own) == Some(Mismatch::Cluster);
         let checks_itself = |service: &&str| path.starts_with(service);
         let checked = match CHECK_CLUSTER_THEMSELVES.iter().any(checks_itself) {
@@ -93,14 +132,9 @@ impl OwnId {
 
     /// Also overwrites what a forwarded response says about another process.
     pub(crate) fn write(&self, response: &mut HeaderMap, mismatch: Option<Mismatch>) {
-        let own = (self.0)();
-        LAST_HEADERS.with_borrow_mut(|(id, headers)| {
-            if *id != own {
-                *id = own;
-                own.write(headers);
-            }
-            for name in [CLUSTER, MEMBER] {
-                match headers.get(&name) {
+        IdHeaders::with((self.0)(), |own| {
+            for (name, value) in [(CLUSTER, &own.cluster), (MEMBER, &own.member)] {
+                match value {
                     Some(value) => response.insert(name, value.clone()),
                     None => response.remove(name),
                 };

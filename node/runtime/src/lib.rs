@@ -27,7 +27,7 @@ pub mod free_space;
 pub mod log_files;
 pub mod machine;
 pub mod memory;
-mod on_wake;
+pub mod on_wake;
 pub mod process;
 pub mod progress;
 pub mod stop;

@@ -9,6 +9,7 @@
 mod coalesced;
 mod connection;
 mod counted;
+mod dispatch;
 mod identified;
 mod limits;
 mod listener;
@@ -18,6 +19,7 @@ mod server;
 mod write_timeout;
 
 pub use connection::Connection;
+pub use dispatch::{Admitted, Dispatcher, Responding};
 pub use limits::ConnectionLimits;
 pub use listener::Listener;
 pub use port::{Port, connections, http_connections};
@@ -42,14 +44,22 @@ pub async fn serve(
     stop: Stop,
 ) {
     let runtimes = vec![Handle::current()];
-    serve_on(runtimes, server, routes, listener, connections_max, stop).await;
+    serve_on(
+        runtimes,
+        server,
+        routes.into(),
+        listener,
+        connections_max,
+        stop,
+    )
+    .await;
 }
 
 /// Like `serve`, but distributes the connections over `runtimes` in round-robin order.
 pub async fn serve_on(
     runtimes: Vec<Handle>,
     server: Server,
-    routes: Routes,
+    services: Dispatcher,
     listener: Listener,
     connections_max: usize,
     stop: Stop,
@@ -59,7 +69,7 @@ pub async fn serve_on(
         "at least one runtime is needed to serve connections"
     );
     let server = server.accept_http1(listener.http1);
-    let guarded = GuardLayer::new(routes, Guard::new(listener.access.clone()));
+    let guarded = GuardLayer::new(services, Guard::new(listener.access.clone()));
     let services = IdentityLayer::new(guarded, listener.own_id.clone());
     let mut port = Port::grpc(listener, connections_max);
     let shared = Arc::new((server, services, port.options.clone()));
@@ -152,7 +162,14 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let (stopper, stop) = crate::stop::stopper();
         let port = Listener::from(listener).with_http1();
-        let served = tokio::spawn(serve_on(handles.to_vec(), server(), routes, port, 4, stop));
+        let served = tokio::spawn(serve_on(
+            handles.to_vec(),
+            server(),
+            routes.into(),
+            port,
+            4,
+            stop,
+        ));
         let mut served_by = Vec::new();
         for _ in 0..4 {
             let mut client = TcpStream::connect(address).await.unwrap();

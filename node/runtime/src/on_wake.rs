@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 /// Polls the inner future only after that future has woken the task. Polling an idle timer or signal costs about a
 /// hundred instructions and often a lock, which a connection would pay several times for each message.
-pub(crate) struct OnWake<F: ?Sized> {
+pub struct OnWake<F: ?Sized> {
     future: Pin<Box<F>>,
     signal: Arc<Signal>,
     /// The waker that `signal` forwards to.

@@ -8,11 +8,21 @@
 //! A write that arrives on another thread than its shard's goes
 //! through the mailbox of the shard's thread.
 
+use std::cell::Cell;
 use std::io;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 /// The replicas get to run after this many tasks, however many more are ready.
 const EVENT_INTERVAL: u32 = 61;
+
+thread_local! {
+    static INDEX: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Returns the index of the current data thread, or 0 on any other thread.
+pub fn current_index() -> usize {
+    INDEX.get()
+}
 
 /// The runtime of one data thread. `ShardHost::start` starts the thread, once the replicas are loaded.
 pub struct DataThread(Option<Runtime>);
@@ -40,7 +50,8 @@ impl DataThread {
     }
 
     /// Runs the thread's tasks until `driver` completes, and then cancels them.
-    pub fn run(self, driver: impl Future<Output = ()>) {
+    pub fn run(self, index: usize, driver: impl Future<Output = ()>) {
+        INDEX.set(index);
         self.runtime().block_on(driver);
     }
 }

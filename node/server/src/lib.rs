@@ -13,6 +13,8 @@ pub mod peers;
 mod request_ids;
 pub mod request_stats;
 pub mod shard;
+pub mod shared_control;
+mod stripes;
 
 // The framing of backups, which the command line shares.
 pub mod backup_format;

@@ -1,11 +1,11 @@
 //! Records the outcome and latency of client requests, by namespace and operation.
 //!
-//! Each thread records into a *stripe* of its own, keyed by numbers. The stripe's lock is contended only while a reader
-//! drains the stripe, and a drained stripe keeps its memory. Names and totals are left to `data_node::metrics`.
+//! Each thread records into a *stripe* of its own, keyed by numbers. A drained stripe keeps its memory.
+//! Names and totals are left to `data_node::metrics`.
 
-use parking_lot::{Mutex, MutexGuard};
+use crate::stripes::Stripes;
+use parking_lot::MutexGuard;
 use rustc_hash::FxHashMap;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use understudy_proto::NamespaceId;
 use understudy_proto::failure::Reason;
 use understudy_proto::v1::{self, op::Kind};
@@ -13,19 +13,11 @@ use understudy_protocol::histogram::Histogram;
 use understudy_protocol::time::Instant;
 use understudy_runtime::clock;
 
-/// Threads share a stripe only if more than this number serve requests.
-const STRIPES: usize = 256;
-
 /// The requests that completed since the last drain.
-#[derive(Debug)]
-pub struct RequestStats {
-    stripes: Vec<Stripe>,
-}
-
-/// The alignment keeps the locks of different threads in different cache lines.
 #[derive(Debug, Default)]
-#[repr(align(128))]
-struct Stripe(Mutex<Latencies>);
+pub struct RequestStats {
+    stripes: Stripes<Latencies>,
+}
 
 /// The latencies by kind of request and reason of failure.
 type Latencies = FxHashMap<(RequestKind, Option<Reason>), Histogram>;
@@ -44,20 +36,11 @@ pub struct RequestStart {
     pub at: Instant,
 }
 
-impl Default for RequestStats {
-    fn default() -> RequestStats {
-        let stripes = (0..STRIPES).map(|_| Stripe::default()).collect();
-        RequestStats { stripes }
-    }
-}
-
 impl RequestStats {
     /// Locks this thread's stripe and reads the clock, once for all requests that complete together.
     pub fn recorder(&self) -> Recorder<'_> {
-        static THREADS: AtomicUsize = AtomicUsize::new(0);
-        thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Relaxed) % STRIPES);
         Recorder {
-            latencies: self.stripes[STRIPE.with(|index| *index)].0.lock(),
+            latencies: self.stripes.own(),
             now: clock::now(),
         }
     }
@@ -75,8 +58,8 @@ impl RequestStats {
     /// Removes and returns everything that was recorded.
     pub fn drain(&self) -> Latencies {
         let mut all = Latencies::default();
-        for stripe in &self.stripes {
-            for (key, latencies) in stripe.0.lock().drain() {
+        for mut stripe in self.stripes.all() {
+            for (key, latencies) in stripe.drain() {
                 all.entry(key).or_default().merge(&latencies);
             }
         }
@@ -175,6 +158,7 @@ impl Operation {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stripes::STRIPES;
 
     #[test]
     fn calls_of_more_threads_than_stripes_are_counted_once_and_dropped_calls_as_timeouts() {

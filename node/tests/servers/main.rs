@@ -8,6 +8,7 @@ mod addresses;
 mod consent;
 mod earlier_attempts;
 mod etcd;
+mod forwarding;
 mod http;
 mod idempotency;
 mod large_objects;

@@ -22,7 +22,7 @@ mod unix_time;
 pub use consent::{
     offer_object, open_updates, reply, to_consent, to_subscriber_request, vote_message,
 };
-pub use failure::stream_failure;
+pub use failure::{stream_failure, to_failure};
 pub use ids::{
     conflict_id, log_position, request_id, subscriber_id, to_client_id, to_conflict_id,
     to_log_position, to_request_id, to_store_id,

@@ -72,5 +72,6 @@ pub use lag::Lags;
 pub use lease::LeaseHolder;
 pub use message::{Awaited, FailoverProgress};
 pub use node::{HeartbeatFollowUp, NodeControl};
+pub use node_clock::NodeClock;
 pub use node_problems::NodeProblems;
 pub use safety::{CHECK_GAP_MAX, SafetyQuery, SafetyScope};

@@ -75,6 +75,8 @@ pub struct NodeControl {
     /// The index of the last manager that was chosen round-robin, not by a redirect.
     rotation: usize,
     leases: LeaseHolder,
+    /// See [`NodeControl::lease_version`].
+    lease_version: u64,
     clock: NodeClock,
     condition: Condition,
     interval: Duration,
@@ -146,6 +148,7 @@ impl NodeControl {
             target: 0,
             rotation: 0,
             leases: LeaseHolder::new(),
+            lease_version: 0,
             clock: NodeClock::default(),
             condition: Condition::Serving,
             interval,
@@ -216,12 +219,14 @@ impl NodeControl {
     pub fn claim(&mut self, shard: ShardId, epoch: Epoch) {
         self.leases
             .claim(Claim { shard, epoch }, self.next_sequence);
+        self.lease_version += 1;
         self.urgent = true;
     }
 
     /// Releases the shard's claim, because the replica promised a later epoch or the tables name another primary.
     pub fn release(&mut self, shard: ShardId) {
         self.leases.release(shard);
+        self.lease_version += 1;
         self.requests.retain(|a| a.shard() != shard);
         self.writers.remove(&shard);
     }
@@ -229,6 +234,15 @@ impl NodeControl {
     /// Returns whether the managers' lease is valid. Check it before and after every action as primary.
     pub fn holds(&self, shard: ShardId, epoch: Epoch, now: Instant) -> bool {
         !self.is_retired() && self.leases.holds(shard, epoch, now)
+    }
+
+    /// Returns a number that rises whenever a lease, the retirement or the clock changes, so that a driver may cache them.
+    pub fn lease_version(&self) -> u64 {
+        self.lease_version + u64::from(self.is_retired())
+    }
+
+    pub fn clock(&self) -> NodeClock {
+        self.clock
     }
 
     /// Stops acting as primary for the shutdown, regardless of the tables.
@@ -614,6 +628,7 @@ impl NodeControl {
         self.broken_links = accepted.broken_links;
         self.leases
             .grant(sequence, sent.at, accepted.lease, &accepted.grants);
+        self.lease_version += 1;
         self.remember_reported(now, sent.active, accepted.term != self.term);
         self.urgent |= accepted.claim_list_wanted && !self.list_wanted;
         self.list_wanted = accepted.claim_list_wanted;

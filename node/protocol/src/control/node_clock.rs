@@ -4,8 +4,9 @@ use super::message::{AcceptedHeartbeat, TimeReport};
 use super::time_bounds::{TimeBounds, drift};
 use crate::time::{ClusterTime, Instant};
 
-#[derive(Debug, Default)]
-pub(super) struct NodeClock {
+/// A node's bounds on the managers' clock.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NodeClock {
     /// The bounds, and the term of the leader that sent them.
     bounds: Option<(TimeBounds, u64)>,
     /// The term and the stamp of the last response, and the local time of its arrival.
@@ -38,7 +39,8 @@ impl NodeClock {
         self.bounds = Some((bounds, response.term));
     }
 
-    pub(super) fn time(&self, now: Instant) -> Option<ClusterTime> {
+    /// Returns the time on the managers' clock, or `None` until a leader has sent it.
+    pub fn time(&self, now: Instant) -> Option<ClusterTime> {
         self.bounds.map(|(bounds, _)| bounds.at(now))
     }
 

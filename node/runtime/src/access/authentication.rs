@@ -19,7 +19,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_protocol::tables::access::token_id;
 
 /// The header of a forwarded call that names the original caller.
-const CALLER: &str = "understudy-caller";
+pub const CALLER: &str = "understudy-caller";
 const BEARER: &str = "Bearer ";
 /// The prefixes of a name in that header.
 const ADMIN: &str = "admin ";
@@ -30,15 +30,22 @@ const ETCD_USERS: &str = "etcd-users";
 
 /// Returns the header with which a node names the caller on whose behalf it forwards a call.
 pub fn caller_header(principal: &Principal) -> (&'static str, String) {
-    let name = principal.name();
-    let header_value = match principal.kind() {
-        CallerKind::Admin => format!("{ADMIN}{name}"),
-        CallerKind::Client { .. } | CallerKind::EtcdUser => format!("{CLIENT}{name}"),
-        CallerKind::Anonymous => ANONYMOUS.to_string(),
-        // An empty value means that the member calls on its own behalf.
-        CallerKind::Member(_) => String::new(),
-    };
-    (CALLER, URL_SAFE_NO_PAD.encode(header_value))
+    let (prefix, name) = principal.forwarded_as();
+    (CALLER, URL_SAFE_NO_PAD.encode([prefix, name].concat()))
+}
+
+impl Principal {
+    /// Returns the kind and the name under which a node forwards this caller's requests. They are all that the next node
+    /// learns of the caller.
+    pub fn forwarded_as(&self) -> (&'static str, &str) {
+        match self.kind() {
+            CallerKind::Admin => (ADMIN, self.name()),
+            CallerKind::Client { .. } | CallerKind::EtcdUser => (CLIENT, self.name()),
+            CallerKind::Anonymous => (ANONYMOUS, ""),
+            // An empty value means that the member calls on its own behalf.
+            CallerKind::Member(_) => ("", ""),
+        }
+    }
 }
 
 /// Whether the request says that a node forwarded it for a client. The claim is not verified, so use it only for
@@ -60,7 +67,7 @@ impl Access {
             Some(caller) if caller.is_encrypted() => {
                 self.identify(caller.certificate(), headers, path)
             }
-            _ => Ok((CallerKind::Anonymous, "".into())),
+            _ => Ok((CallerKind::Anonymous, Arc::default())),
         };
         let (kind, name) = identity
             .inspect_err(|refused| self.audit_unauthenticated(headers, address, path, refused))?;

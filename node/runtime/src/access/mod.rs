@@ -18,7 +18,7 @@ mod principal;
 mod rights;
 mod short;
 
-pub use authentication::{caller_header, is_forwarded};
+pub use authentication::{CALLER as CALLER_HEADER, caller_header, is_forwarded};
 pub use content::{NeedsRights, OutcomeLookup};
 pub(crate) use guard::with_status_headers;
 pub use guard::{Guard, status_of};

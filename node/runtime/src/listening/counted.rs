@@ -1,6 +1,7 @@
 //! The layer that puts a port's routes behind its access guard, and counts each call towards its client's *share* (the
 //! per-client limit on requests and bytes) until the response is sent.
 
+use super::dispatch::{Admitted, Dispatcher, Responding};
 use super::pieces::PacedBody;
 use crate::access::audit::Outcome;
 use crate::access::calls::is_etcd;
@@ -9,92 +10,142 @@ use crate::share::{Call, MEMBER, PeerKind};
 use crate::tls::{Caller, Role};
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, USER_AGENT};
-use axum::http::{HeaderMap, Request, Response, StatusCode, Version};
+use axum::http::{HeaderMap, Request, Response, StatusCode, Uri, Version};
 use axum::response::IntoResponse;
-use axum::{BoxError, Json, Router};
+use axum::{BoxError, Json};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tonic::Status;
-use tonic::codegen::Service;
-use tonic::service::Routes;
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_wire::json::failure_json;
 
-/// Adds the caller's [`Principal`] to the extensions of each request, and the [`Call`] if the request counts towards a
-/// share.
+/// Authenticates each request, and counts it towards its client's share.
 #[derive(Clone, Debug)]
 pub(super) struct GuardLayer {
-    routes: Router,
+    services: Dispatcher,
     guard: Guard,
 }
 
-impl GuardLayer {
-    pub fn new(routes: Routes, guard: Guard) -> GuardLayer {
-        let routes = routes.prepare().into_axum_router();
-        GuardLayer { routes, guard }
-    }
+/// The future of a response. It is not an `async fn`, whose state would hold several copies of the request.
+pub(super) enum Guarded {
+    Running {
+        response: Responding,
+        /// Taken when the response is ready.
+        accounts: Option<(Principal, Option<Arc<Call>>)>,
+        is_grpc: bool,
+    },
+    /// A refusal, or a request that has to wait before it is checked.
+    Other(BoxFuture<'static, Response<ResponseBody>>),
+}
 
-    pub async fn call<B>(&mut self, mut request: Request<B>) -> Response<ResponseBody>
-    where
-        B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
-    {
-        let is_grpc = is_grpc(request.headers());
-        if !(is_grpc && request.version() == Version::HTTP_2) && is_grpc_path(request.uri().path())
-        {
-            return unguarded(not_grpc_response());
-        }
-        if self.guard.must_wait(request.uri().path()) {
-            // The box keeps the future of other calls small.
-            Box::pin(self.guard.wait_for_grants()).await;
-        }
-        let refuse = |request: Request<B>, failure: Failure| match !is_grpc
-            && has_request_id(request.uri().query())
-        {
-            true => unguarded(refusal(is_grpc, failure.for_callers_id())),
-            false if !is_grpc && is_etcd(request.uri().path()) => {
-                unguarded(etcd_json_error(&failure))
-            }
-            false => unguarded(refusal(is_grpc, failure)),
+impl Guarded {
+    #[cold]
+    pub fn refused(refusal: Response<Body>) -> Guarded {
+        Guarded::Other(Box::pin(std::future::ready(unguarded(refusal))))
+    }
+}
+
+impl Future for Guarded {
+    type Output = Response<ResponseBody>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Response<ResponseBody>> {
+        let (response, accounts, is_grpc) = match self.get_mut() {
+            Guarded::Running {
+                response,
+                accounts,
+                is_grpc,
+            } => (response, accounts, *is_grpc),
+            Guarded::Other(other) => return other.as_mut().poll(context),
         };
-        let caller = request.extensions().get::<Caller>();
-        let path = request.uri().path();
-        let principal = match self.guard.admit(caller, request.headers(), path) {
-            Ok(principal) => principal,
-            Err(failure) => return refuse(request, failure),
-        };
-        let call = match begin_call(&request, &principal) {
-            Ok(call) => call,
-            Err(failure) => {
-                principal.end_command(|| Outcome::Failed(failure.message.clone()));
-                return refuse(request, failure);
-            }
-        };
-        request.extensions_mut().insert(principal.clone());
-        if let Some(call) = &call {
-            request.extensions_mut().insert(call.clone());
-        }
-        let request = request.map(|body| RequestBody {
-            body,
-            call: call.clone(),
-            messages: is_grpc.then(Messages::default),
-        });
-        // A router is always ready.
-        let Ok(mut answer) = self.routes.call(request).await;
+        let mut answer = ready!(response.as_mut().poll(context));
+        let (principal, call) = accounts
+            .take()
+            .expect("a future is not polled after its end");
         if !principal.was_checked() && is_success(&answer) {
             let why = "the service did not check the caller's rights";
             answer = refusal(is_grpc, Failure::unknown(Reason::Internal, why));
         }
         principal.end_command(|| outcome(&answer));
-        with_status_headers(answer).map(|body| ResponseBody {
+        Poll::Ready(with_status_headers(answer).map(|body| ResponseBody {
             body: PacedBody::new(body),
             guard: (!principal.is_member()).then(|| StreamGuard::new(principal)),
             is_grpc,
             _call: call,
-        })
+        }))
     }
+}
+
+impl GuardLayer {
+    pub fn new(services: Dispatcher, guard: Guard) -> GuardLayer {
+        GuardLayer { services, guard }
+    }
+
+    pub fn call<B>(&self, connection: &Caller, request: Request<B>) -> Guarded
+    where
+        B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
+    {
+        let (is_grpc, path) = (is_grpc(request.headers()), request.uri().path());
+        if !(is_grpc && request.version() == Version::HTTP_2) && is_grpc_path(path) {
+            return Guarded::refused(not_grpc_response());
+        }
+        if !self.guard.must_wait(path) {
+            return self.admit(connection, request, is_grpc);
+        }
+        let (layer, connection) = (self.clone(), connection.clone());
+        Guarded::Other(Box::pin(async move {
+            layer.guard.wait_for_grants().await;
+            layer.admit(&connection, request, is_grpc).await
+        }))
+    }
+
+    fn admit<B>(&self, connection: &Caller, request: Request<B>, is_grpc: bool) -> Guarded
+    where
+        B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
+    {
+        let (uri, headers) = (request.uri(), request.headers());
+        let principal = match self.guard.admit(Some(connection), headers, uri.path()) {
+            Ok(principal) => principal,
+            Err(failure) => return refuse(uri, is_grpc, failure),
+        };
+        let call = match begin_call(connection, headers, &principal) {
+            Ok(call) => call,
+            Err(failure) => {
+                principal.end_command(|| Outcome::Failed(failure.message.clone()));
+                return refuse(uri, is_grpc, failure);
+            }
+        };
+        let request = request.map(|body| match body.is_end_stream() {
+            true => Body::empty(),
+            false => Body::new(RequestBody {
+                body,
+                call: call.clone(),
+                messages: is_grpc.then(Messages::default),
+            }),
+        });
+        let admitted = Admitted {
+            connection: connection.clone(),
+            principal: principal.clone(),
+            call: call.clone(),
+        };
+        Guarded::Running {
+            response: self.services.call(request, admitted),
+            accounts: Some((principal, call)),
+            is_grpc,
+        }
+    }
+}
+
+#[cold]
+fn refuse(uri: &Uri, is_grpc: bool, failure: Failure) -> Guarded {
+    Guarded::refused(match is_grpc {
+        false if has_request_id(uri.query()) => refusal(is_grpc, failure.for_callers_id()),
+        false if is_etcd(uri.path()) => etcd_json_error(&failure),
+        _ => refusal(is_grpc, failure),
+    })
 }
 
 /// Whether the response is a success. A gRPC refusal has its status in the headers.
@@ -165,7 +216,7 @@ fn etcd_json_error(failure: &Failure) -> Response<Body> {
 }
 
 /// Converts a refusal, which needs no further checks.
-pub(super) fn unguarded(refusal: Response<Body>) -> Response<ResponseBody> {
+fn unguarded(refusal: Response<Body>) -> Response<ResponseBody> {
     with_status_headers(refusal).map(|body| ResponseBody {
         body: PacedBody::new(body),
         ..ResponseBody::default()
@@ -173,13 +224,13 @@ pub(super) fn unguarded(refusal: Response<Body>) -> Response<ResponseBody> {
 }
 
 /// Counts the call towards its client's share. Returns `None` if it is exempt.
-fn begin_call<B>(
-    request: &Request<B>,
+fn begin_call(
+    connection: &Caller,
+    headers: &HeaderMap,
     principal: &Principal,
 ) -> Result<Option<Arc<Call>>, Failure> {
-    let caller = request.extensions().get::<Caller>();
-    match caller.and_then(|caller| Some((caller, caller.slot()?))) {
-        Some((caller, slot)) => slot.call(|| peer_kind(caller, principal, request.headers())),
+    match connection.slot() {
+        Some(slot) => slot.call(|| peer_kind(connection, principal, headers)),
         None => Ok(None),
     }
 }
@@ -358,13 +409,13 @@ mod tests {
 
     #[tokio::test]
     async fn grpc_methods_reject_non_grpc_requests() {
-        let mut routes = GuardLayer::new(Routes::default(), Guard::default());
-        let mut status = async |version: Version, kind: &str, path: &str| {
+        let routes = GuardLayer::new(tonic::service::Routes::default().into(), Guard::default());
+        let status = async |version: Version, kind: &str, path: &str| {
             let request = Request::post(path)
                 .version(version)
                 .header(CONTENT_TYPE, kind);
             let request = request.body(Body::empty()).unwrap();
-            routes.call(request).await.status()
+            routes.call(&Caller::default(), request).await.status()
         };
         let (one, two) = (Version::HTTP_11, Version::HTTP_2);
         let execute = "/understudy.v1.Objects/Execute";

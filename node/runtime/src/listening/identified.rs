@@ -3,10 +3,12 @@
 //! The check comes before authentication. Otherwise a server of another cluster would reject the caller's token, and
 //! the caller would stop instead of trying another server.
 
-use super::counted::{GuardLayer, ResponseBody, is_grpc, refusal, unguarded};
+use super::counted::{GuardLayer, Guarded, ResponseBody, is_grpc, refusal};
 use crate::identity::{OwnId, Refusal, ignores_ids};
+use crate::tls::Caller;
 use axum::body::Body;
 use axum::http::{Request, Response, StatusCode};
+use futures::FutureExt;
 use hyper::body::Incoming;
 
 #[derive(Clone, Debug)]
@@ -20,18 +22,25 @@ impl IdentityLayer {
         IdentityLayer { inner, own }
     }
 
-    pub async fn call(&mut self, request: Request<Incoming>) -> Response<ResponseBody> {
-        if ignores_ids(request.uri().path(), request.headers()) {
-            return self.inner.call(request).await;
-        }
-        let checked = self.own.check(request.uri().path(), request.headers());
-        let mismatch = checked.as_ref().err().and_then(|refusal| refusal.mismatch);
-        let mut response = match checked {
-            Ok(()) => self.inner.call(request).await,
-            Err(why) => unguarded(response_to(&request, why)),
+    pub fn call(
+        &self,
+        connection: &Caller,
+        request: Request<Incoming>,
+    ) -> impl Future<Output = Response<ResponseBody>> + Unpin + use<> {
+        let (path, headers) = (request.uri().path(), request.headers());
+        let own = (!ignores_ids(path, headers)).then(|| self.own.clone());
+        let refusal = own.as_ref().and_then(|own| own.check(path, headers).err());
+        let mismatch = refusal.as_ref().and_then(|refusal| refusal.mismatch);
+        let responding = match refusal {
+            None => self.inner.call(connection, request),
+            Some(why) => Guarded::refused(response_to(&request, why)),
         };
-        self.own.write(response.headers_mut(), mismatch);
-        response
+        responding.map(move |mut response| {
+            if let Some(own) = own {
+                own.write(response.headers_mut(), mismatch);
+            }
+            response
+        })
     }
 }
 

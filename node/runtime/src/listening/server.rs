@@ -11,9 +11,9 @@ use crate::access::calls::is_etcd;
 use crate::config::Network;
 use crate::memory::backlog::BACKLOG;
 use crate::on_wake::OnWake;
+use crate::tls::Caller;
 use axum::BoxError;
 use axum::http::{Request, Response};
-use futures::TryFutureExt;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -115,14 +115,7 @@ impl Server {
         let mut evicted = evict
             .as_ref()
             .map(|it| OnWake::new(Box::pin(it.notified())));
-        let service = service_fn(|mut request: Request<Incoming>| {
-            request.extensions_mut().insert(caller.clone());
-            let evict = evict.clone();
-            respond(services.clone(), request).map_ok(|mut response| {
-                response.body_mut().set_eviction(evict);
-                response
-            })
-        });
+        let service = service_fn(|request| respond(services, &caller, request, evict.clone()));
         let (connection, sender) = Coalesced::pair(connection);
         let mut serving = pin!(self.0.serve_connection(TokioIo::new(connection), service));
         let mut closing = Some(OnWake::new(Box::pin(closing.changed())));
@@ -150,22 +143,40 @@ impl Server {
     }
 }
 
-/// Runs a call, and cancels it if its response has not begun within its `grpc-timeout`.
-async fn respond(
-    mut services: IdentityLayer,
+/// Starts a call, and cancels it if its response has not begun within its `grpc-timeout`. `evict` closes the connection.
+fn respond(
+    services: &IdentityLayer,
+    connection: &Caller,
     request: Request<Incoming>,
-) -> Result<Response<ResponseBody>, Infallible> {
+    evict: Option<Arc<Notify>>,
+) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + use<> {
     // A plain HTTP client would take the gRPC status for a success.
-    let Some(timeout) = grpc_timeout(request.headers()).filter(|_| is_grpc(request.headers()))
-    else {
-        return Ok(services.call(request).await);
-    };
-    let is_etcd = is_etcd(request.uri().path());
-    let response = tokio::time::timeout(timeout, services.call(request)).await;
-    Ok(response.unwrap_or_else(|_| match is_etcd {
+    let headers = Some(request.headers()).filter(|headers| is_grpc(headers));
+    let timeout = headers.and_then(grpc_timeout);
+    let is_etcd = timeout.is_some() && is_etcd(request.uri().path());
+    let mut responding = services.call(connection, request);
+    let mut timer = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
+    poll_fn(move |context| {
+        if let Poll::Ready(mut response) = Pin::new(&mut responding).poll(context) {
+            response.body_mut().set_eviction(evict.clone());
+            return Poll::Ready(Ok(response));
+        }
+        let Some(timer) = &mut timer else {
+            return Poll::Pending;
+        };
+        timer
+            .as_mut()
+            .poll(context)
+            .map(|()| Ok(timed_out(is_etcd)))
+    })
+}
+
+#[cold]
+fn timed_out(is_etcd: bool) -> Response<ResponseBody> {
+    match is_etcd {
         true => Status::deadline_exceeded("context deadline exceeded").into_http(),
         false => Status::cancelled(TimeoutExpired(()).to_string()).into_http(),
-    }))
+    }
 }
 
 /// The timer for HTTP/2 pings, which hyper polls whenever the connection has work.

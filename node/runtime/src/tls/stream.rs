@@ -29,7 +29,7 @@ const NO_PLAIN_HTTP1: &[u8] =
 this port speaks TLS: use https:// and a certificate of the cluster\n";
 
 /// The peer of a connection. Services find it in the request's extensions.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Caller {
     pub address: Option<SocketAddr>,
     /// The peer's certificate, if any. Set by the handshake, before the first request. Unset on a plaintext connection.

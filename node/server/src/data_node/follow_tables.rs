@@ -10,6 +10,7 @@
 use super::manager_client::TablesUpdate;
 use super::node::Node;
 use super::services::namespace_restore;
+use crate::shard::Group;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -174,7 +175,16 @@ fn apply_update(node: &Arc<Node>, update: TablesUpdate) -> bool {
         .map(|shard| {
             let assignment = directory.assignment(shard, me);
             let deleted = || Assignment::for_deleted(directory.revision);
-            (shard, assignment.unwrap_or_else(deleted))
+            let assignment = assignment.unwrap_or_else(deleted);
+            let is_needed = assignment.lists(me) || assignment.open_cut_lists_me();
+            let group = directory
+                .shard(shard)
+                .filter(|_| is_needed)
+                .map(|row| Group {
+                    namespace: row.namespace,
+                    primary: row.primary.map(|primary| primary.node),
+                });
+            (shard, assignment, group)
         })
         .collect();
     node.database
@@ -193,8 +203,8 @@ fn apply_update(node: &Arc<Node>, update: TablesUpdate) -> bool {
     if let Some(others) = others {
         node.managers.known().set_nodes(node.cluster, others);
     }
-    for (shard, assignment) in assignments {
-        node.host.assign(shard, assignment);
+    for (shard, assignment, group) in assignments {
+        node.host.assign(shard, assignment, group);
     }
     for reservation in removed_restores {
         tokio::spawn(namespace_restore::discard(node.clone(), reservation));

@@ -6,12 +6,12 @@
 //! that refuses writes is still reported. A *probe* is a synced write that only tests the disk.
 
 use super::node::Node;
+use crate::shared_control::ControlGuard;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use understudy_proto::{NamespaceId, NodeId};
-use understudy_protocol::control::NodeControl;
 use understudy_protocol::control::message::{CONFLICT_COUNTS_PER_HEARTBEAT_MAX, HeartbeatAnswer};
 use understudy_protocol::tables::NodeState;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
@@ -131,7 +131,7 @@ fn open_conflicts(node: &Node) -> Vec<(NamespaceId, u64)> {
 }
 
 /// Locks the control state and updates its list of managers, because a response may name a leader from a new list.
-fn lock_control(node: &Node) -> MutexGuard<'_, NodeControl> {
+fn lock_control(node: &Node) -> ControlGuard<'_> {
     let mut control = node.control();
     if let Some(managers) = node.managers.changed_ids() {
         tracing::info!(?managers, "heartbeat: the list of managers changed");

@@ -1,4 +1,4 @@
-//! Runs calls that may be slow, such as scans and all JSON requests, on the process's other threads, so that they delay
+//! Runs calls that may be slow, such as scans and large JSON requests, on the process's other threads, so that they delay
 //! no write. Only their bytes pass through the data thread that owns the connection.
 
 use axum::body::{Body, HttpBody};

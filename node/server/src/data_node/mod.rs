@@ -5,8 +5,10 @@
 //! applies changes of the tables, and the [data threads](crate::data_threads) run the shards. These tasks and the
 //! `services` share the `node::Node`.
 
+mod activity;
 mod arrivals;
 mod damage;
+mod dispatch;
 mod etcd;
 mod follow_tables;
 mod health;
@@ -15,6 +17,7 @@ mod http;
 pub mod inventory;
 mod leader_revision;
 mod leave;
+mod links;
 mod long_calls;
 mod manager_client;
 mod memory;
@@ -33,17 +36,21 @@ pub mod start_check;
 mod status;
 mod stopping_peers;
 mod store_reads;
+mod unary;
 
 use crate::data_threads::{DataThread, data_threads};
 use crate::directory::{Directory, KnownClients};
 use crate::peers::Peers;
 use crate::shard::admission::Admission;
 use crate::shard::{Counts, Environment, EtcdLeases, NodePace, ShardHost, condition};
+use crate::shared_control::SharedControl;
 use axum::middleware::from_fn_with_state;
+use dispatch::Targets;
 use etcd::EtcdServer;
 use futures::future::LocalBoxFuture;
 use inventory::InventorySource;
 use leader_revision::LeaderRevision;
+use links::Links;
 use manager_client::ManagerClient;
 use node::Node;
 use parking_lot::RwLock;
@@ -61,8 +68,8 @@ use services::usage::UsageServer;
 use sessions::Sessions;
 use stall::StallDetector;
 use start_check::StartCheck;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use stopping_peers::StoppingPeers;
 use store_reads::StoreReads;
@@ -271,19 +278,22 @@ fn start(
     let ids = managers.changed_ids().unwrap_or_else(|| managers.ids());
     let mut control = NodeControl::new(me, ids, interval).with_link_reports();
     control.set_condition(condition(&source.database));
-    let control = Arc::new(Mutex::new(control));
+    let control = Arc::new(SharedControl::new(control));
     let urgent = Arc::new(Notify::new());
     let directory = Arc::new(RwLock::new(Directory::new(config.site.clone())));
     let budget = Budget::new(config, Machine::current());
     let threads = budget.data_threads;
     let data_threads = data_threads(threads)
         .map_err(|error| RoleError::Failed(format!("cannot start the data threads: {error}")))?;
+    let connector = process.transport.connector().with_timeouts(&config.network);
+    let handles = || data_threads.iter().map(DataThread::handle);
+    let links = Links::new(registered.cluster, &directory, &connector, handles());
     let peers = Arc::new(Peers::new(
         me,
         registered.cluster,
         directory.clone(),
-        Channels::new(process.transport.connector().with_timeouts(&config.network)),
-        data_threads.iter().map(DataThread::handle).collect(),
+        Channels::new(connector),
+        handles().collect(),
     ));
     let database = source.database.clone();
     let writer = Writer::start(database.clone(), Arc::new(clock::now));
@@ -354,6 +364,7 @@ fn start(
         tracer,
         managers,
         channels,
+        links,
         peers,
         pace,
         stall: StallDetector::new(1 + threads, clock::now()),
@@ -436,7 +447,7 @@ async fn serve(
     let internal = tokio::spawn(listening::serve_on(
         data_threads.clone(),
         internal_server(&config),
-        ports.internal(internal_routes(&node)),
+        ports.internal(internal_routes(&node)).into(),
         internal,
         connections_max.internal,
         stopped.clone(),
@@ -478,18 +489,23 @@ async fn serve(
     let main_runtime = Handle::current();
     let routes = routes
         .merge(stream_route(node.clone()))
-        .merge(over_http.router())
+        .merge(over_http.clone().router())
         .merge(etcd_over_http)
         .layer(from_fn_with_state(main_runtime, long_calls::run_elsewhere));
-    let routes = etcd::direct::add_routes(routes, etcd_server);
     let routes = ports.public(
         Routes::from(routes),
         "for the data, also over HTTP as its /openapi.json says; managers answer for the cluster",
     );
+    let targets = Targets {
+        objects: ObjectsServer::new(node.clone()),
+        http: over_http,
+        etcd: etcd_server,
+        general: routes.into(),
+    };
     let public = tokio::spawn(listening::serve_on(
         data_threads,
         listening::server_with(&config.network).limit_stream_window(budget.stream_window_bytes()),
-        routes,
+        dispatch::dispatcher(targets),
         public.with_http1(),
         connections_max.public,
         stopped,

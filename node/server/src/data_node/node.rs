@@ -8,6 +8,7 @@
 
 use super::inventory::InventorySource;
 use super::leader_revision::LeaderRevision;
+use super::links::Links;
 use super::manager_client::ManagerClient;
 use super::metrics::Metrics;
 use super::scouts::Scouts;
@@ -19,9 +20,10 @@ use super::store_reads::StoreReads;
 use crate::directory::Directory;
 use crate::peers::Peers;
 use crate::shard::{Counts, EtcdLeases, NodePace, ShardHost};
+use crate::shared_control::{ControlGuard, SharedControl};
 use parking_lot::RwLock;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc};
@@ -36,8 +38,8 @@ use understudy_proto::v1::distribution_client::DistributionClient;
 use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::v1::request_log_client::RequestLogClient;
 use understudy_proto::{ClusterId, NodeId, ProcessId, ShardId, v1};
-use understudy_protocol::control::NodeControl;
 use understudy_protocol::features::Feature;
+use understudy_protocol::shard::effect::Lease;
 use understudy_protocol::shard::forwarding::after_retry;
 use understudy_protocol::store::{StoreError, Stored};
 use understudy_protocol::tables::{Namespace, NodeState};
@@ -70,7 +72,7 @@ pub struct Node {
     /// Whether the operator has declared this store lost, according to the leader's last response.
     pub store_lost: AtomicBool,
     /// The node's state towards the managers: its lease, and the news for its next heartbeat.
-    pub control: Arc<Mutex<NodeControl>>,
+    pub control: Arc<SharedControl>,
     /// The access control of the node's ports.
     pub access: Access,
     /// Wakes the heartbeat task when `control` has news that must not wait for the next heartbeat.
@@ -87,6 +89,7 @@ pub struct Node {
     pub tracer: Tracer,
     pub managers: Arc<ManagerClient>,
     pub channels: Channels,
+    pub links: Links,
     pub sessions: Sessions,
     pub peers: Arc<Peers>,
     pub pace: Arc<NodePace>,
@@ -156,6 +159,9 @@ impl Node {
 
     /// Returns the namespace, even if it was created just now.
     pub async fn resolve_namespace(&self, name: &str) -> Result<Arc<Namespace>, Failure> {
+        if let Some(namespace) = self.directory.read().namespace(name) {
+            return Ok(namespace);
+        }
         self.wait_for_namespace(name).await;
         self.namespace(name)
     }
@@ -256,7 +262,7 @@ impl Node {
 
     /// Returns the time that remains until an expiry time, unless this node has not learned the managers' time yet.
     pub fn ttl_ms(&self, at_ms: u64) -> Option<u64> {
-        let time = self.control().cluster_time(clock::now());
+        let time = self.control.cluster_time(clock::now());
         time.map(|time| time.remaining_ms(at_ms))
     }
 }
@@ -407,8 +413,8 @@ impl Node {
 
 /// The store, and the leases.
 impl Node {
-    pub(super) fn control(&self) -> MutexGuard<'_, NodeControl> {
-        self.control.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn control(&self) -> ControlGuard<'_> {
+        self.control.lock()
     }
 
     /// Like `read_store`, for the data of one replica. If that is corrupt, the replica is marked as damaged.
@@ -511,7 +517,7 @@ where
 }
 
 /// The reason why a forwarded call failed.
-enum ForwardError {
+pub enum ForwardError {
     Refused(Failure),
     NeverConnected(String),
     /// The connection broke after the request may have been sent.
@@ -520,7 +526,7 @@ enum ForwardError {
 }
 
 impl ForwardError {
-    fn failure(self) -> Failure {
+    pub(super) fn failure(self) -> Failure {
         let not_reached = |why| format!("the primary was not reached: {why}");
         match self {
             ForwardError::Refused(failure) => failure,
@@ -533,6 +539,12 @@ impl ForwardError {
             }
         }
     }
+}
+
+/// Returns the failure of a forwarded write that was abandoned, because the tables name another primary.
+pub(super) fn primary_replaced() -> Failure {
+    let why = "the primary was replaced before it responded; retry with the same request id or idempotency key";
+    Failure::unknown(Reason::PeerUnreachable, why)
 }
 
 async fn await_response<T>(

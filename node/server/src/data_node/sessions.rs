@@ -6,20 +6,22 @@
 //!
 //! A client id that is derived from an idempotency key has no session, and so no registration, activity or owner.
 
+use super::activity::Activity;
 use super::manager_client::ManagerClient;
 use crate::directory::Directory;
 use crate::request_ids::IdClaim;
+use crate::shared_control::SharedControl;
+use crate::stripes::Stripes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::RwLock;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::REGISTRATIONS_MAX;
 use understudy_proto::{ClientId, RequestId, Sequence};
-use understudy_protocol::control::NodeControl;
 use understudy_protocol::shard::effect::ClientSession;
 use understudy_protocol::shard::forwarding::after_registration;
 use understudy_protocol::tables::{Session, SessionState};
@@ -40,7 +42,8 @@ const ELECTION_MARGIN: CoreDuration = CoreDuration::from_millis(2_000);
 pub struct Sessions {
     managers: Arc<ManagerClient>,
     directory: Arc<RwLock<Directory>>,
-    control: Arc<Mutex<NodeControl>>,
+    control: Arc<SharedControl>,
+    activity: Stripes<Activity>,
     started_at: Instant,
     /// The client id under which this process sends requests to the managers.
     own_id: ClientId,
@@ -56,13 +59,14 @@ impl Sessions {
     pub fn new(
         managers: Arc<ManagerClient>,
         directory: Arc<RwLock<Directory>>,
-        control: Arc<Mutex<NodeControl>>,
+        control: Arc<SharedControl>,
     ) -> Sessions {
         let own_id = ClientId::from_parts(clock::unix_ms(), rand::random());
         Sessions {
             managers,
             directory,
             control,
+            activity: Stripes::default(),
             started_at: clock::now(),
             own_id,
             sequence: AtomicU64::new(0),
@@ -85,14 +89,10 @@ impl Sessions {
     }
 
     /// Records that the client has written. The next heartbeat reports the activity.
-    pub fn mark_active(&self, client: ClientId) {
-        if client.is_keyed() {
-            return;
+    pub fn mark_active(&self, client: ClientId, now: impl FnOnce() -> Instant) {
+        if !client.is_keyed() && self.activity.own().on_write(client, now()) {
+            self.control.lock().mark_active(client);
         }
-        self.control
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .mark_active(client);
     }
 
     /// Checks that the caller may write as this client, and registers the client first if this node does not know it.
@@ -126,7 +126,7 @@ impl Sessions {
     /// Returns a failure if there has been no leader for longer than an election takes. Its `lasting` flag shows the
     /// client that waiting is useless. Returns `None` if there is a leader, or an election may be in progress.
     fn no_leader(&self) -> Option<Failure> {
-        let control = self.control.lock().unwrap_or_else(PoisonError::into_inner);
+        let control = self.control.lock();
         let (last_response, interval) = (control.accepted_at(), control.interval());
         drop(control);
         let silent = clock::now().since(last_response.unwrap_or(self.started_at));

@@ -1,7 +1,8 @@
 //! Sorts the messages of one batch from a peer by data thread, and merges a shard's messages where possible.
 
 use super::command::Command;
-use super::host::thread_of;
+use super::threads::ShardThreads;
+use std::sync::Arc;
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::flow;
 use understudy_protocol::shard::message::Message;
@@ -13,19 +14,20 @@ const KEPT_COMMANDS_MAX: usize = 32;
 
 /// The messages of one batch, on their way to the mailboxes. A stream reuses it for all its batches.
 pub struct Delivery {
+    threads: Arc<ShardThreads>,
     by_thread: Vec<Vec<Command>>,
 }
 
 impl Delivery {
-    pub(super) fn new(threads: usize) -> Delivery {
-        let by_thread = (0..threads).map(|_| Vec::new()).collect();
-        Delivery { by_thread }
+    pub(super) fn new(threads: Arc<ShardThreads>) -> Delivery {
+        let by_thread = (0..threads.count()).map(|_| Vec::new()).collect();
+        Delivery { threads, by_thread }
     }
 
     /// Adds a message. All messages of a batch are from the same node.
     #[inline]
     pub fn push(&mut self, from: NodeId, shard: ShardId, mut message: Message) {
-        let thread = thread_of(shard, self.by_thread.len());
+        let thread = self.threads.of(shard);
         let commands = &mut self.by_thread[thread];
         let mut recent = commands.iter_mut().rev().take(LOOKBACK);
         let previous = recent.find_map(|command| match command {
@@ -81,7 +83,7 @@ mod tests {
             })
         };
         let reject = || Message::Reject(Reject { epoch: Epoch(2) });
-        let mut delivery = Delivery::new(2);
+        let mut delivery = Delivery::new(Arc::new(ShardThreads::new(2)));
         let sent = [ack(1), ack(2), ack(3), ack(4), reject(), ack(5)];
         for (shard, message) in [2, 4, 1, 2, 2, 2].into_iter().zip(sent) {
             delivery.push(node, ShardId(shard), message);

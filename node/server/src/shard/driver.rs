@@ -13,7 +13,7 @@ mod restore;
 
 use super::command::Command;
 use super::counts::ReadKind;
-use super::environment::{ControlLease, Environment, context, lock};
+use super::environment::{Environment, context};
 use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
 use super::tail::Tails;
@@ -244,7 +244,7 @@ impl Driver {
     async fn tick(&mut self) {
         let now = self.now;
         // `control` is the node's state towards the managers: its lease, and the news for its next heartbeat.
-        let heartbeat = lock(&self.environment.control).interval();
+        let heartbeat = self.environment.control.lock().interval();
         self.replicas.set_interval(heartbeat);
         for shard in self.replicas.take_due(now) {
             self.step(shard, Input::Tick);
@@ -259,7 +259,7 @@ impl Driver {
         self.flush_notices();
         // Pass on each site's share of the writes, so that the managers can move a primary near its writers.
         for write_stats in self.replicas.take_writer_stats(now) {
-            lock(&self.environment.control).set_writers(write_stats);
+            self.environment.control.lock().set_writers(write_stats);
         }
         // A tick of thousands of shards takes long. At least half of the thread's time is left for requests.
         let tick_end = clock::now();
@@ -298,13 +298,7 @@ impl Driver {
 
     /// Runs a query with the current time.
     fn with_context<T>(&self, action: impl FnOnce(&Context<'_>) -> T) -> T {
-        let lease = ControlLease(&self.environment.control);
-        action(&context(
-            &self.environment,
-            &lease,
-            clock::now(),
-            self.wall_ms,
-        ))
+        action(&context(&self.environment, clock::now(), self.wall_ms))
     }
 }
 

@@ -5,17 +5,17 @@ use super::counts::Counts;
 use super::etcd_leases::EtcdLeases;
 use super::pace::NodePace;
 use crate::peers::Peers;
+use crate::shared_control::SharedControl;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::Notify;
 use understudy_etcd::EtcdFunctions;
-use understudy_proto::{Epoch, ProcessId, ShardId};
-use understudy_protocol::control::NodeControl;
+use understudy_proto::{ProcessId, ShardId};
 use understudy_protocol::control::message::Condition;
 use understudy_protocol::shard::Settings;
-use understudy_protocol::shard::effect::{Clients, Context, Lease};
+use understudy_protocol::shard::effect::{Clients, Context};
 use understudy_protocol::store::StoreError;
-use understudy_protocol::time::{ClusterTime, Duration as CoreDuration, Instant};
+use understudy_protocol::time::Instant;
 use understudy_store::storage::Database;
 
 /// The callback for a replica that has failed.
@@ -28,7 +28,7 @@ pub struct Environment {
     pub settings: Settings,
     pub database: Arc<Database>,
     /// The node's state towards the managers: its lease, and the news for its next heartbeat.
-    pub control: Arc<Mutex<NodeControl>>,
+    pub control: Arc<SharedControl>,
     /// Wakes the heartbeat task when `control` has news that must not wait for the next heartbeat.
     pub wake_heartbeat: Arc<Notify>,
     pub clients: Arc<dyn Clients + Send + Sync>,
@@ -43,31 +43,6 @@ pub struct Environment {
     pub etcd_leases: Arc<EtcdLeases>,
 }
 
-/// The `Lease` implementation that queries the node's control.
-pub(super) struct ControlLease<'a>(pub &'a Mutex<NodeControl>);
-
-impl Lease for ControlLease<'_> {
-    fn holds(&self, shard: ShardId, epoch: Epoch, now: Instant) -> bool {
-        lock(self.0).holds(shard, epoch, now)
-    }
-
-    fn beacon_lease(&self, now: Instant) -> Option<CoreDuration> {
-        lock(self.0).beacon_lease(now)
-    }
-
-    fn cluster_time(&self, now: Instant) -> Option<ClusterTime> {
-        lock(self.0).cluster_time(now)
-    }
-
-    fn is_retired(&self) -> bool {
-        lock(self.0).is_retired()
-    }
-}
-
-pub(super) fn lock(control: &Mutex<NodeControl>) -> MutexGuard<'_, NodeControl> {
-    control.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Returns the condition to report for a node whose store accepts writes.
 pub fn condition(database: &Database) -> Condition {
     match database.damage() {
@@ -77,17 +52,12 @@ pub fn condition(database: &Database) -> Condition {
 }
 
 /// Returns the context for one step of a replica.
-pub(super) fn context<'a>(
-    environment: &'a Environment,
-    lease: &'a ControlLease<'a>,
-    now: Instant,
-    wall_ms: u64,
-) -> Context<'a> {
+pub(super) fn context(environment: &Environment, now: Instant, wall_ms: u64) -> Context<'_> {
     Context {
         now,
         wall_ms,
         stored: &*environment.database,
-        lease,
+        lease: &*environment.control,
         clients: &*environment.clients,
         pace: &*environment.pace,
         functions: &EtcdFunctions,

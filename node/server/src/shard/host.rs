@@ -12,6 +12,7 @@ use super::environment::Environment;
 use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
 use super::tail::Tail;
+use super::threads::{Group, ShardThreads};
 use crate::data_threads::DataThread;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -42,6 +43,7 @@ const SCRUB_GRACE: std::time::Duration = std::time::Duration::from_secs(1);
 /// The data threads of one node.
 pub struct ShardHost {
     threads: Vec<ShardThread>,
+    thread_of: Arc<ShardThreads>,
     panics: Panics,
     pub admission: Arc<Admission>,
 }
@@ -64,6 +66,7 @@ impl ShardHost {
     ) -> Result<ShardHost, StoreError> {
         let stored = environment.database.shards()?;
         let count = data_threads.len();
+        let thread_of = Arc::new(ShardThreads::new(count));
         let mut started = Vec::with_capacity(count);
         let panics = Panics::default();
         for (index, data_thread) in data_threads.into_iter().enumerate() {
@@ -77,7 +80,7 @@ impl ShardHost {
             );
             for shard in stored
                 .iter()
-                .filter(|shard| thread_of(**shard, count) == index)
+                .filter(|shard| thread_of.pin(**shard) == index)
             {
                 match driver.open(*shard) {
                     // This replica is known to be damaged. The other shards are still served.
@@ -90,7 +93,7 @@ impl ShardHost {
                 .name(format!("data-{index}"))
                 .spawn(move || {
                     let _guard = panic_guard;
-                    data_thread.run(driver.run());
+                    data_thread.run(index, driver.run());
                 })
                 .map_err(|error| StoreError::Io(format!("cannot start a data thread: {error}")))?;
             started.push(ShardThread {
@@ -102,6 +105,7 @@ impl ShardHost {
         }
         Ok(ShardHost {
             threads: started,
+            thread_of,
             panics,
             admission: environment.admission,
         })
@@ -119,14 +123,12 @@ impl ShardHost {
     }
 
     fn mailbox(&self, shard: ShardId) -> &Mailbox<Command> {
-        &self.threads[thread_of(shard, self.threads.len())].mailbox
+        &self.threads[self.thread_of.of(shard)].mailbox
     }
 
     /// Returns a function that passes the error of a read to the replica, if the error shows corruption.
     pub fn corruption_reporter(&self, shard: ShardId) -> impl Fn(&StoreError) + Send + use<> {
-        let mailbox = self.threads[thread_of(shard, self.threads.len())]
-            .mailbox
-            .clone();
+        let mailbox = self.threads[self.thread_of.of(shard)].mailbox.clone();
         move |error| {
             if let StoreError::Corrupt(what) = error.clone() {
                 mailbox.push(Command::Corrupt { shard, what });
@@ -310,9 +312,10 @@ impl ShardHost {
         ahead
     }
 
-    pub fn assign(&self, shard: ShardId, assignment: Assignment) {
-        self.mailbox(shard)
-            .push(Command::Assign { shard, assignment });
+    /// Passes a new assignment to the shard's thread. `group` is `None` if the assignment needs no replica on this node.
+    pub fn assign(&self, shard: ShardId, assignment: Assignment, group: Option<Group>) {
+        let thread = &self.threads[self.thread_of.assign(shard, group)];
+        thread.mailbox.push(Command::Assign { shard, assignment });
     }
 
     pub fn delete(&self, shard: ShardId, revision: Revision) {
@@ -321,7 +324,7 @@ impl ShardHost {
     }
 
     pub fn new_delivery(&self) -> Delivery {
-        Delivery::new(self.threads.len())
+        Delivery::new(self.thread_of.clone())
     }
 
     /// Queues a batch of messages from a peer, so that each thread handles its share in one iteration.
@@ -357,6 +360,7 @@ impl ShardHost {
 
     /// Changes the stored data of a shard that is not assigned to this node. The changes are durable on return.
     pub async fn restore(&self, shard: ShardId, changes: Vec<StoreChange>) -> Result<(), Failure> {
+        self.thread_of.pin(shard);
         self.call(shard, |reply| Command::Restore {
             shard,
             changes,
@@ -399,10 +403,6 @@ impl Drop for ShardHost {
     fn drop(&mut self) {
         self.stop();
     }
-}
-
-pub(super) fn thread_of(shard: ShardId, threads: usize) -> usize {
-    (shard.0 % threads as u64) as usize
 }
 
 fn overloaded() -> Failure {

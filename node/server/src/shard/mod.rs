@@ -6,7 +6,7 @@
 //! that a driver uses. `responder` returns responses to callers. `counts` and `usage` hold statistics, and `traced`
 //! adds spans to traced writes. `delivery` sorts the messages from a peer by thread. `admission` bounds the queued bytes.
 //! `etcd_leases` holds the timers of etcd leases.
-//! `tail` passes new records to readers of a log.
+//! `tail` passes new records to readers of a log. `threads` chooses the thread of each replica.
 
 pub mod admission;
 mod command;
@@ -20,6 +20,7 @@ mod mailbox;
 mod pace;
 pub mod responder;
 mod tail;
+mod threads;
 mod traced;
 mod usage;
 
@@ -32,3 +33,4 @@ pub use host::ShardHost;
 pub use pace::NodePace;
 pub use responder::{ReadResponder, Responder, StreamReply, StreamSink};
 pub use tail::Tail;
+pub use threads::Group;

@@ -1,25 +1,32 @@
 //! Counts the load on this node's replicas by namespace and by the callers' site, and the latency of updates. The
 //! numbers serve to plan where replicas should be.
 //!
-//! A request only increments counters, under locks that protect nothing else.
+//! A request only increments counters, in the stripe of its thread.
 
+use crate::stripes::Stripes;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::limits::WRITER_SITES_MAX;
 use understudy_proto::{NamespaceId, ShardId};
 use understudy_protocol::request::Op;
-use understudy_protocol::time::{Duration, Instant};
-use understudy_runtime::clock;
+use understudy_protocol::time::Duration;
 
 /// The load on the existing namespaces since the process started.
 #[derive(Debug, Default)]
 pub struct Usage {
-    namespaces: Mutex<FxHashMap<NamespaceId, Sites>>,
-    /// The reads and updates of deleted namespaces. Only changed while `namespaces` is locked.
-    deleted_requests: AtomicU64,
-    updates: Mutex<FxHashMap<ShardId, UpdateTimes>>,
+    stripes: Stripes<Stripe>,
+    /// The sites that are counted by name. Locked after a stripe, and only for a site that is new to the stripe.
+    named: Mutex<FxHashMap<NamespaceId, BTreeSet<String>>>,
+}
+
+/// The load that one thread has counted.
+#[derive(Debug, Default)]
+struct Stripe {
+    namespaces: FxHashMap<NamespaceId, Sites>,
+    /// The reads and updates of deleted namespaces.
+    deleted_requests: u64,
+    updates: FxHashMap<ShardId, UpdateTimes>,
 }
 
 /// The load by site name. At most [`WRITER_SITES_MAX`] sites are named, and all others share the empty name.
@@ -72,25 +79,43 @@ impl Usage {
     }
 
     fn with_site(&self, namespace: NamespaceId, site: &str, add: impl FnOnce(&mut SiteUsage)) {
-        let mut namespaces = self.namespaces.lock();
-        let sites = namespaces.entry(namespace).or_default();
+        let mut stripe = self.stripes.own();
+        let sites = stripe.namespaces.entry(namespace).or_default();
         if let Some(usage) = sites.get_mut(site) {
             return add(usage);
         }
-        let named = sites.keys().filter(|site| !site.is_empty()).count();
-        let site = if named < WRITER_SITES_MAX { site } else { "" };
+        if !site.is_empty()
+            && sites.keys().filter(|site| !site.is_empty()).count() < WRITER_SITES_MAX
+        {
+            let mut named = self.named.lock();
+            let named = named.entry(namespace).or_default();
+            if named.len() < WRITER_SITES_MAX {
+                named.insert(site.to_string());
+            }
+            for site in named.iter() {
+                sites.entry(site.clone()).or_default();
+            }
+        }
+        let site = if sites.contains_key(site) { site } else { "" };
         add(sites.entry(site.to_string()).or_default());
     }
 
     pub fn sites(&self, namespace: NamespaceId) -> Sites {
-        let namespaces = self.namespaces.lock();
-        namespaces.get(&namespace).cloned().unwrap_or_default()
+        let mut all = Sites::new();
+        for stripe in self.stripes.all() {
+            for (site, usage) in stripe.namespaces.get(&namespace).into_iter().flatten() {
+                all.entry(site.clone()).or_default().add(usage);
+            }
+        }
+        all
     }
 
     /// Returns the total of reads and updates in all namespaces, including deleted ones.
     pub fn requests(&self) -> u64 {
-        let namespaces = self.namespaces.lock();
-        self.deleted_requests.load(Relaxed) + namespaces.values().map(requests).sum::<u64>()
+        let of_stripe = |stripe: &Stripe| {
+            stripe.deleted_requests + stripe.namespaces.values().map(requests).sum::<u64>()
+        };
+        self.stripes.all().map(|stripe| of_stripe(&stripe)).sum()
     }
 
     /// Drops the counters of deleted namespaces and shards. Counters that a late request recreates are dropped by the
@@ -100,36 +125,58 @@ impl Usage {
         has_namespace: impl Fn(NamespaceId) -> bool,
         has_shard: impl Fn(ShardId) -> bool,
     ) {
-        self.namespaces.lock().retain(|namespace, sites| {
-            let exists = has_namespace(*namespace);
-            if !exists {
-                self.deleted_requests.fetch_add(requests(sites), Relaxed);
-            }
-            exists
-        });
-        self.updates.lock().retain(|shard, _| has_shard(*shard));
+        for mut stripe in self.stripes.all() {
+            let stripe = &mut *stripe;
+            stripe.namespaces.retain(|namespace, sites| {
+                let exists = has_namespace(*namespace);
+                if !exists {
+                    stripe.deleted_requests += requests(sites);
+                }
+                exists
+            });
+            stripe.updates.retain(|shard, _| has_shard(*shard));
+        }
+        self.named
+            .lock()
+            .retain(|namespace, _| has_namespace(*namespace));
     }
 
     /// Records the latency of an update, unless the update failed without an outcome.
-    pub(super) fn record_latency(&self, shard: ShardId, arrived: Instant, has_outcome: bool) {
-        if !has_outcome {
-            return;
+    pub(super) fn record_latency(&self, shard: ShardId, Duration(us): Duration, has_outcome: bool) {
+        if has_outcome {
+            let mut stripe = self.stripes.own();
+            let times = stripe.updates.entry(shard).or_default();
+            times.count += 1;
+            times.us += us;
         }
-        let Duration(us) = clock::now().since(arrived);
-        let mut updates = self.updates.lock();
-        let times = updates.entry(shard).or_default();
-        times.count += 1;
-        times.us += us;
     }
 
     /// Returns the sum of the update times of these shards.
     pub fn update_times(&self, shards: impl Iterator<Item = ShardId>) -> UpdateTimes {
-        let updates = self.updates.lock();
-        let times = shards.filter_map(|shard| updates.get(&shard));
-        times.fold(UpdateTimes::default(), |sum, times| UpdateTimes {
-            count: sum.count + times.count,
-            us: sum.us + times.us,
-        })
+        let (shards, mut sum) = (Vec::from_iter(shards), UpdateTimes::default());
+        for stripe in self
+            .stripes
+            .all()
+            .filter(|stripe| !stripe.updates.is_empty())
+        {
+            for times in shards.iter().filter_map(|shard| stripe.updates.get(shard)) {
+                sum.count += times.count;
+                sum.us += times.us;
+            }
+        }
+        sum
+    }
+}
+
+impl SiteUsage {
+    fn add(&mut self, other: &SiteUsage) {
+        self.reads += other.reads;
+        self.reads_anywhere += other.reads_anywhere;
+        self.keys += other.keys;
+        self.updates += other.updates;
+        self.operations += other.operations;
+        self.writes += other.writes;
+        self.written_bytes += other.written_bytes;
     }
 }
 
@@ -155,7 +202,10 @@ mod tests {
         };
         for site in 0..WRITER_SITES_MAX + 3 {
             let site = format!("site-{site}");
-            usage.count_read(NamespaceId(1), &site, 2, true);
+            // Each read is counted in another stripe.
+            std::thread::scope(|scope| {
+                drop(scope.spawn(|| usage.count_read(NamespaceId(1), &site, 2, true)))
+            });
             usage.count_update(NamespaceId(1), &site, &[put.clone(), get.clone()]);
         }
         usage.count_read(NamespaceId(2), "site-0", 1, false);
@@ -184,7 +234,7 @@ mod tests {
     fn only_completed_updates_are_timed() {
         let usage = Usage::default();
         for done in [true, false, true] {
-            usage.record_latency(ShardId(7), clock::now(), done);
+            usage.record_latency(ShardId(7), Duration(1), done);
         }
         let times = usage.update_times([ShardId(7), ShardId(8)].into_iter());
         assert_eq!(times.count, 2);

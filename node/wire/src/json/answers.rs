@@ -1,14 +1,15 @@
 //! Converts the results of reads, writes and watches to JSON.
 
 use super::binary::to_json;
+use super::documents::{ObjectFields, Results, encode_written, found_document, to_tree};
+use super::expiry::Expiry;
 use serde_json::{Map, Value, json};
 use understudy_client::object::{pair, request_id, wire_pair};
 use understudy_client::proto::failure::Failure;
 use understudy_client::v1::get_outcome_response::found::Where;
 use understudy_client::{
-    Change, Component, DeclineCause, Declined, Event, Explained, FailedOp, Found, Level,
-    LogPosition, Object, OpResult, Outcome, Refusal, RequestId, Trace, Value as ObjectValue,
-    Written, v1,
+    Change, DeclineCause, Declined, Event, Explained, FailedOp, Found, Level, LogPosition, Object,
+    Outcome, Refusal, RequestId, Trace, Written, v1,
 };
 
 pub fn position_json(position: LogPosition) -> Value {
@@ -32,37 +33,9 @@ pub fn position_from_json(value: &Value) -> Result<v1::Pair, String> {
     }
 }
 
-pub fn value_json(value: &ObjectValue) -> Value {
-    match value {
-        ObjectValue::Data(data) => to_json(data),
-        ObjectValue::Counter(counter) => json!({ "counter": counter }),
-    }
-}
-
 /// Converts an object. The result has `value` if the object is one plain value, and otherwise `components`.
 pub fn object_json(object: &Object) -> Value {
-    let mut map = Map::new();
-    map.insert("key".to_string(), to_json(&object.key));
-    map.insert("pair".to_string(), position_json(object.pair));
-    match object.components.as_slice() {
-        [] => {}
-        [plain] if plain.name.is_empty() => {
-            map.insert("value".to_string(), value_json(&plain.value));
-        }
-        components => {
-            let components = components.iter().map(component_json).collect();
-            map.insert("components".to_string(), Value::Array(components));
-        }
-    }
-    Value::Object(map)
-}
-
-fn component_json(component: &Component) -> Value {
-    json!({
-        "name": to_json(&component.name),
-        "value": value_json(&component.value),
-        "pair": position_json(component.pair),
-    })
+    to_tree(ObjectFields::of(object, Expiry::default()))
 }
 
 pub fn level_text(level: Level) -> &'static str {
@@ -107,8 +80,11 @@ pub fn outcome_fields(outcome: &Outcome, declined: Option<&Declined>) -> Map<Str
     }
     match outcome {
         Outcome::Applied(results) => {
-            let results = results.iter().map(result_json).collect();
-            map.insert("results".to_string(), Value::Array(results));
+            let expiries = &[];
+            map.insert(
+                "results".to_string(),
+                to_tree(Results { results, expiries }),
+            );
         }
         Outcome::ConditionFailed { index } => {
             map.insert("failed_index".to_string(), json!(index));
@@ -121,7 +97,7 @@ pub fn outcome_fields(outcome: &Outcome, declined: Option<&Declined>) -> Map<Str
     map
 }
 
-fn declined_json(declined: &Declined) -> Value {
+pub(super) fn declined_json(declined: &Declined) -> Value {
     json!({
         "cause": cause_text(declined.cause),
         "subscribers": declined.subscribers.iter().map(refusal_json).collect::<Vec<_>>(),
@@ -161,15 +137,6 @@ pub fn open_update_json(open: &v1::OpenUpdate) -> Value {
     })
 }
 
-fn result_json(result: &OpResult) -> Value {
-    match result {
-        OpResult::Existed(existed) => json!({ "existed": existed }),
-        OpResult::Counter(counter) => json!({ "counter": counter }),
-        OpResult::Length(length) => json!({ "length": length }),
-        OpResult::Object(object) => json!({ "object": object.as_ref().map(object_json) }),
-    }
-}
-
 /// Adds the field `conflict`, and hides the outcome that a conflict has suspended.
 fn mark_conflict(map: &mut Map<String, Value>, conflict: bool) {
     map.insert("conflict".to_string(), json!(conflict));
@@ -179,21 +146,7 @@ fn mark_conflict(map: &mut Map<String, Value>, conflict: bool) {
 }
 
 pub fn written_json(written: &Written) -> Value {
-    let mut map = outcome_fields(&written.outcome, written.declined.as_ref());
-    mark_conflict(&mut map, written.conflict);
-    map.extend([
-        (
-            "request_id".to_string(),
-            json!(written.request_id.to_string()),
-        ),
-        ("pair".to_string(), position_json(written.pair)),
-        ("shard_id".to_string(), json!(written.shard.0)),
-        ("duplicate".to_string(), json!(written.duplicate)),
-        ("level".to_string(), json!(level_text(written.level))),
-        ("copies_durable".to_string(), json!(written.copies_durable)),
-        ("primary".to_string(), json!(written.primary.0)),
-    ]);
-    Value::Object(map)
+    serde_json::from_slice(&encode_written(written, &[])).expect("the encoder writes JSON")
 }
 
 pub fn request_id_json(wire: Option<&v1::RequestId>) -> Value {
@@ -240,16 +193,7 @@ pub fn change_json(change: &v1::ObjectChange) -> Value {
 
 /// Converts one object of a read, with the log position and maximum age of the replica that served it.
 pub fn found_json(key: &[u8], object: Option<&Object>, response: &Found) -> Value {
-    let mut document = match object {
-        Some(object) => object_json(object),
-        None => json!({ "key": to_json(key), "absent": true }),
-    };
-    document["read"] = json!({
-        "token": position_json(response.token),
-        "node_id": response.node.0,
-        "age_ms": response.age.map(|age| age.as_millis() as u64),
-    });
-    document
+    to_tree(found_document(key, object, Expiry::default(), response))
 }
 
 pub fn event_json(event: &Event) -> Value {

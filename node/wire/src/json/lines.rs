@@ -13,8 +13,9 @@
 
 use super::answers::position_from_json;
 use super::binary::from_json;
+use super::fields::{Fields, unknown_error};
 use bytes::Bytes;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use understudy_client::v1::{self, op, precondition};
 
 /// One parsed line.
@@ -31,14 +32,13 @@ pub fn parse(text: &str) -> Result<Line, String> {
     let value: Value =
         serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
     match value {
-        Value::Object(map) => parse_map(map),
+        Value::Object(map) => parse_fields(map.into()),
         _ => Err("has to be an object, {...}".to_string()),
     }
 }
 
 /// Like `parse`, for a line that is already a JSON object.
-pub fn parse_map(map: Map<String, Value>) -> Result<Line, String> {
-    let mut fields = Fields(map);
+pub fn parse_fields(mut fields: Fields) -> Result<Line, String> {
     let line = if let Some(kind) = fields.optional("op") {
         Line::Op(parse_op(text_of("op", &kind)?, &mut fields)?)
     } else if let Some(kind) = fields.optional("if") {
@@ -76,9 +76,9 @@ impl Line {
     }
 }
 
-fn parse_op(kind: String, fields: &mut Fields) -> Result<v1::Op, String> {
+fn parse_op(kind: &str, fields: &mut Fields) -> Result<v1::Op, String> {
     let key = fields.bytes("key")?;
-    Ok(to_op(match kind.as_str() {
+    Ok(to_op(match kind {
         "put" => op::Kind::Put(op::Put {
             key,
             value: fields.bytes("value")?,
@@ -117,7 +117,7 @@ fn parse_op(kind: String, fields: &mut Fields) -> Result<v1::Op, String> {
 fn parse_expire(key: Bytes, fields: &mut Fields) -> Result<op::Expire, String> {
     let named = ["after_ms", "at_ms"]
         .into_iter()
-        .find(|name| fields.0.contains_key(*name));
+        .find(|name| fields.contains(name));
     let (after_ms, at_ms) = (
         fields.milliseconds("after_ms")?,
         fields.milliseconds("at_ms")?,
@@ -136,9 +136,9 @@ fn parse_expire(key: Bytes, fields: &mut Fields) -> Result<op::Expire, String> {
     })
 }
 
-fn parse_condition(kind: String, fields: &mut Fields) -> Result<v1::Precondition, String> {
+fn parse_condition(kind: &str, fields: &mut Fields) -> Result<v1::Precondition, String> {
     let key = fields.bytes("key")?;
-    let kind = match kind.as_str() {
+    let kind = match kind {
         "absent" => precondition::Kind::Absent(true),
         "present" => precondition::Kind::Absent(false),
         "pair" => precondition::Kind::Pair(position_from_json(&fields.required("pair")?)?),
@@ -203,7 +203,7 @@ fn parse_object(key: &Bytes, fields: &mut Fields) -> Result<Vec<v1::Op>, String>
                 let Value::Object(map) = component else {
                     return Err("components have to be objects with name and value".to_string());
                 };
-                let mut fields = Fields(map);
+                let mut fields = Fields::from(map);
                 fields.optional("pair");
                 let (name, value) = (fields.bytes("name")?, fields.required("value")?);
                 fields.reject_unknown(&["name", "value", "pair"])?;
@@ -261,86 +261,9 @@ fn to_op(kind: op::Kind) -> v1::Op {
     v1::Op { kind: Some(kind) }
 }
 
-fn text_of(field: &str, value: &Value) -> Result<String, String> {
-    let text = value.as_str().map(str::to_string);
+fn text_of<'a>(field: &str, value: &'a Value) -> Result<&'a str, String> {
+    let text = value.as_str();
     text.ok_or_else(|| format!("{field} is {value}, has to be a text"))
-}
-
-fn unknown_error(field: &str, given: &str, known: &[&str]) -> String {
-    let nearest = known
-        .iter()
-        .min_by_key(|each| strsim::damerau_levenshtein(each, given));
-    let nearest = nearest.copied().unwrap_or_default();
-    format!(
-        "{field} '{given}' does not exist; the nearest is '{nearest}' (there are {})",
-        known.join(", ")
-    )
-}
-
-/// The fields of a line that have not been consumed yet.
-struct Fields(Map<String, Value>);
-
-impl Fields {
-    fn optional(&mut self, name: &str) -> Option<Value> {
-        self.0.remove(name)
-    }
-
-    fn required(&mut self, name: &str) -> Result<Value, String> {
-        self.optional(name).ok_or_else(|| match self.0.is_empty() {
-            true => format!("the field '{name}' is missing"),
-            false => {
-                let remaining: Vec<&str> = self.0.keys().map(String::as_str).collect();
-                format!(
-                    "the field '{name}' is missing (there are {})",
-                    remaining.join(", ")
-                )
-            }
-        })
-    }
-
-    fn bytes(&mut self, name: &str) -> Result<Bytes, String> {
-        let value = self.required(name)?;
-        from_json(&value).map_err(|why| format!("{name}: {why}"))
-    }
-
-    /// Takes the component's name. Without one, the plain value is meant.
-    fn name(&mut self) -> Result<Bytes, String> {
-        match self.optional("name") {
-            Some(value) => from_json(&value).map_err(|why| format!("name: {why}")),
-            None => Ok(Bytes::new()),
-        }
-    }
-
-    fn number(&mut self, name: &str) -> Result<i64, String> {
-        let value = self.required(name)?;
-        let number = value.as_i64();
-        number.ok_or_else(|| format!("{name} is {value}, has to be a whole number of 64 bits"))
-    }
-
-    /// Takes an optional time. Null counts as missing.
-    fn milliseconds(&mut self, name: &str) -> Result<Option<u64>, String> {
-        let value = self.optional(name).filter(|value| !value.is_null());
-        let parse = |value: Value| {
-            let ms = value.as_u64();
-            ms.ok_or_else(|| format!("{name} is {value}, has to be a whole number of milliseconds"))
-        };
-        value.map(parse).transpose()
-    }
-
-    fn flag(&mut self, name: &str) -> Result<bool, String> {
-        match self.optional(name) {
-            None => Ok(false),
-            Some(Value::Bool(flag)) => Ok(flag),
-            Some(value) => Err(format!("{name} is {value}, has to be true or false")),
-        }
-    }
-
-    fn reject_unknown(&self, known: &[&str]) -> Result<(), String> {
-        match self.0.keys().next() {
-            Some(field) => Err(unknown_error("the field", field, known)),
-            None => Ok(()),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,9 @@
 
 mod answers;
 mod binary;
+mod documents;
 mod expiry;
+mod fields;
 mod lines;
 
 pub use answers::{
@@ -13,5 +15,7 @@ pub use answers::{
     position_json, request_id_json, wire_value_json, written_json,
 };
 pub use binary::{from_base64, from_hex, from_json, to_json, to_text};
+pub use documents::{encode_written, found_document};
 pub use expiry::Expiry;
-pub use lines::{Line, parse, parse_map};
+pub use fields::Fields;
+pub use lines::{Line, parse, parse_fields};

@@ -173,6 +173,8 @@ const LEN_5: u8 = bytes_key(5);
 const LEN_9: u8 = bytes_key(9);
 const LEN_10: u8 = bytes_key(10);
 const LEN_11: u8 = bytes_key(11);
+const LEN_14: u8 = bytes_key(14);
+const LEN_15: u8 = bytes_key(15);
 
 fn decode_item(mut fields: Fields, message: &Bytes, item: &mut v1::StreamItem) -> Option<()> {
     let mut has_kind = false;
@@ -224,6 +226,10 @@ fn decode_execute(
             INT_8 => request.answered_upto = fields.varint()?,
             INT_9 => request.refuse_forwarding = fields.varint()? != 0,
             LEN_11 => fields.name(&mut request.site)?,
+            LEN_14 if request.call.is_none() => {
+                request.call = Some(fields.nested()?.by_prost(message)?)
+            }
+            LEN_15 => request.idempotency_key = message.slice_ref(fields.bytes()?),
             _ => return None,
         }
     }

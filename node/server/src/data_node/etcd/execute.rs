@@ -60,6 +60,18 @@ fn is_repeatable(kind: &Kind) -> bool {
     )
 }
 
+/// Whether the call is an etcd command whose response has no keys or values.
+pub fn has_small_response(call: &v1::Call) -> bool {
+    let is_etcd = [ETCD, ETCD_LEASE].contains(&call.function.as_str());
+    let command = is_etcd.then(|| Command::decode(call.input.clone()).ok());
+    match command.flatten().and_then(|command| command.kind) {
+        Some(Kind::Put(put)) => !put.prev_kv,
+        Some(Kind::DeleteRange(delete)) => !delete.prev_kv,
+        Some(Kind::Grant(_) | Kind::KeepAlive(_)) => true,
+        _ => false,
+    }
+}
+
 impl EtcdServer {
     /// Executes the command. Returns the response, and the log position of the state that the response reflects.
     pub(super) async fn execute(

@@ -20,7 +20,7 @@ mod call_stats;
 mod caller;
 mod cluster;
 mod deferred;
-pub mod direct;
+mod direct;
 mod election;
 mod execute;
 pub mod expiry;
@@ -58,6 +58,7 @@ mod tombstones;
 mod transaction;
 mod watch;
 
+pub use execute::has_small_response;
 pub use tombstones::check_native_write;
 
 use super::node::Node;

@@ -3,11 +3,13 @@
 
 use super::conditional::{Conditions, entity_tag};
 use axum::Json;
-use axum::http::header::ETAG;
-use axum::http::{HeaderMap, StatusCode};
+use axum::body::Body;
+use axum::http::header::{CONTENT_TYPE, ETAG};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::Serialize;
 use serde_json::{Value, json};
 use tonic::Status;
 use understudy_client::{Explained, Found, Object, Outcome, RequestId, Written};
@@ -19,6 +21,7 @@ use understudy_wire::json::{self, Expiry};
 
 /// The response header with an object's remaining time. A response without a body can have it too.
 const TTL_HEADER: &str = "understudy-ttl-ms";
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// The error response of a call.
 #[derive(Debug)]
@@ -131,29 +134,49 @@ pub fn read_response(key: &[u8], answer: v1::ReadResponse, conditions: &Conditio
     let expiry = first.map(Expiry::of).unwrap_or_default();
     let answer = &Found::from_wire(answer);
     let Some(object) = answer.objects.first().and_then(Option::as_ref) else {
-        let document = json::found_json(key, None, answer);
-        return (StatusCode::NOT_FOUND, Json(document)).into_response();
+        return json_response(
+            StatusCode::NOT_FOUND,
+            json::found_document(key, None, expiry, answer),
+        );
     };
-    let status = conditions.read_status(Some(object.pair));
-    let etag = [(ETAG, entity_tag(object.pair))];
-    let mut ttl = HeaderMap::new();
-    if let Some(ttl_ms) = expiry.ttl_ms {
-        ttl.insert(TTL_HEADER, ttl_ms.into());
-    }
-    let document = match status {
-        StatusCode::NOT_MODIFIED => return (status, etag, ttl).into_response(),
-        StatusCode::PRECONDITION_FAILED => json!({
-            "outcome": "condition_failed",
-            "key": json::to_json(key),
-            "pair": json::position_json(object.pair),
-        }),
-        _ => {
-            let mut document = json::found_json(key, Some(object), answer);
-            expiry.add_to(&mut document);
-            document
+    let mut response = match conditions.read_status(Some(object.pair)) {
+        status @ StatusCode::NOT_MODIFIED => status.into_response(),
+        status @ StatusCode::PRECONDITION_FAILED => {
+            let document = json!({
+                "outcome": "condition_failed",
+                "key": json::to_json(key),
+                "pair": json::position_json(object.pair),
+            });
+            json_response(status, document)
         }
+        status => json_response(
+            status,
+            json::found_document(key, Some(object), expiry, answer),
+        ),
     };
-    (status, etag, ttl, Json(document)).into_response()
+    let etag = HeaderValue::try_from(entity_tag(object.pair));
+    response
+        .headers_mut()
+        .insert(ETAG, etag.expect("a tag has only digits, a dot and quotes"));
+    if let Some(ttl_ms) = expiry.ttl_ms {
+        response.headers_mut().insert(TTL_HEADER, ttl_ms.into());
+    }
+    response
+}
+
+/// Like axum's `Json`, with buffers that a usual response does not outgrow.
+fn json_response(status: StatusCode, document: impl Serialize) -> Response {
+    let mut body = Vec::with_capacity(384);
+    serde_json::to_writer(&mut body, &document).expect("all keys of the document are strings");
+    encoded_response(status, body)
+}
+
+fn encoded_response(status: StatusCode, body: Vec<u8>) -> Response {
+    let mut response = Response::new(Body::from(body));
+    *response.status_mut() = status;
+    *response.headers_mut() = HeaderMap::with_capacity(6);
+    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    response
 }
 
 /// The result of a write.
@@ -162,27 +185,39 @@ pub struct Executed {
     pub written: Written,
     /// The expiry of each object that the write read, with the index of its result.
     expiries: Vec<(usize, Expiry)>,
+    /// The size of these objects.
+    object_bytes: usize,
 }
 
 impl Executed {
     pub fn from_wire(response: v1::ExecuteResponse, id: RequestId) -> Result<Executed, Failure> {
         let results = response.outcome.iter().flat_map(|outcome| &outcome.results);
+        let mut object_bytes = 0;
         let expiries = results
             .enumerate()
             .filter_map(|(index, result)| match &result.kind {
                 Some(v1::op_result::Kind::Object(found)) => {
+                    object_bytes += prost::Message::encoded_len(found);
                     Some((index, Expiry::of(found.object.as_ref()?)))
                 }
                 _ => None,
             });
         let expiries = expiries.collect();
         let written = Written::from_wire(response, id)?;
-        Ok(Executed { written, expiries })
+        Ok(Executed {
+            written,
+            expiries,
+            object_bytes,
+        })
+    }
+
+    pub fn object_bytes(&self) -> usize {
+        self.object_bytes
     }
 }
 
 /// Builds the response to a write. A failed condition is an outcome too, and a retry returns the same outcome.
-pub fn write_response(executed: &Executed) -> (StatusCode, Json<Value>) {
+pub fn write_response(executed: &Executed) -> Response {
     let written = &executed.written;
     let status = match written.outcome {
         _ if written.conflict => StatusCode::CONFLICT,
@@ -191,13 +226,7 @@ pub fn write_response(executed: &Executed) -> (StatusCode, Json<Value>) {
         Outcome::ConditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
         Outcome::Failed { .. } => StatusCode::UNPROCESSABLE_ENTITY,
     };
-    let mut document = json::written_json(written);
-    for (index, expiry) in &executed.expiries {
-        if let Some(object) = document.pointer_mut(&format!("/results/{index}/object")) {
-            expiry.add_to(object);
-        }
-    }
-    (status, Json(document))
+    encoded_response(status, json::encode_written(written, &executed.expiries))
 }
 
 /// Converts an object, with its expiry.

@@ -5,12 +5,11 @@ use super::answer::ApiError;
 use axum::extract::FromRequestParts;
 use axum::http::header::{ACCEPT_LANGUAGE, HOST};
 use axum::http::request::Parts;
-use axum::http::{Extensions, HeaderMap};
+use axum::http::{Extensions, HeaderMap, Method};
 use std::net::Ipv4Addr;
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 use understudy_proto::failure::Failure;
-use understudy_runtime::access::Principal;
 use understudy_runtime::tls;
 
 #[derive(Clone, Debug)]
@@ -20,15 +19,6 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Returns the owner of the sessions that this caller opens, or an empty string for an anonymous caller.
-    pub fn owner(&self) -> String {
-        let identity = self.extensions.get::<Principal>();
-        identity
-            .and_then(Principal::owner)
-            .unwrap_or_default()
-            .to_string()
-    }
-
     /// Wraps a message in a gRPC request from this caller.
     pub fn request<T>(self, message: T) -> Request<T> {
         Request::from_parts(self.metadata, self.extensions, message)
@@ -39,17 +29,26 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Caller, ApiError> {
-        if !parts.method.is_safe() {
-            check_site(&parts.headers)?;
-        }
-        let connection = parts.extensions.get::<tls::Caller>();
-        if connection.is_some_and(is_plain_and_local) {
-            check_host(&parts.headers)?;
-        }
+        check_browser(&parts.method, &parts.headers, parts.extensions.get())?;
         Ok(Caller {
             metadata: MetadataMap::from_headers(parts.headers.clone()),
             extensions: parts.extensions.clone(),
         })
+    }
+}
+
+/// Refuses the requests that a web page must not send.
+pub fn check_browser(
+    method: &Method,
+    headers: &HeaderMap,
+    connection: Option<&tls::Caller>,
+) -> Result<(), Failure> {
+    if !method.is_safe() {
+        check_site(headers)?;
+    }
+    match connection.is_some_and(is_plain_and_local) {
+        true => check_host(headers),
+        false => Ok(()),
     }
 }
 

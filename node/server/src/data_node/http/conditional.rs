@@ -1,9 +1,6 @@
 //! Conditional requests on one object (RFC 9110, section 13): `If-Match` and `If-None-Match`. An object's entity tag
 //! is the log position of its last write, `"EPOCH.VERSION"`.
 
-use super::answer::ApiError;
-use axum::extract::FromRequestParts;
-use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use understudy_proto::LogPosition;
 use understudy_proto::failure::Failure;
@@ -39,14 +36,14 @@ impl Tags {
 }
 
 /// The conditional headers of a request.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Conditions {
     if_match: Option<Tags>,
     if_none_match: Option<Tags>,
 }
 
 impl Conditions {
-    fn parse(headers: &HeaderMap) -> Result<Conditions, Failure> {
+    pub fn parse(headers: &HeaderMap) -> Result<Conditions, Failure> {
         Ok(Conditions {
             if_match: parse_tags(headers, "If-Match", Comparison::Strong)?,
             if_none_match: parse_tags(headers, "If-None-Match", Comparison::Weak)?,
@@ -95,14 +92,6 @@ impl Conditions {
             Some(position) => vec![Kind::Pair(wire::log_position(position))],
             None => vec![Kind::Absent(true)],
         }
-    }
-}
-
-impl<S: Send + Sync> FromRequestParts<S> for Conditions {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Conditions, ApiError> {
-        Ok(Conditions::parse(&parts.headers)?)
     }
 }
 

@@ -1,16 +1,21 @@
 //! Extractors that wrap axum's, and report an invalid request in this API's error format.
 
 use super::answer::ApiError;
+use crate::data_node::long_calls::PrefetchedBody;
+use crate::data_node::unary::next_frame;
 use axum::Json;
-use axum::body::Bytes;
+use axum::body::{Bytes, HttpBody};
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{self, FromRequest, FromRequestParts, Query, Request};
-use axum::http::StatusCode;
-use axum::http::header::CONTENT_LENGTH;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::request::Parts;
+use axum::http::{StatusCode, Uri};
+use futures::future::poll_immediate;
 use serde::de::DeserializeOwned;
 use std::error::Error;
+use std::mem::take;
 use std::time::Duration;
+use tokio::time::timeout;
 use tonic::Status;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{HTTP_WAIT_MS_MAX, PUBLIC_MESSAGE_BYTES_MAX};
@@ -39,14 +44,22 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T>
 #[derive(Debug)]
 pub struct Params<T>(pub T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
+impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequestParts<S> for Params<T> {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Params<T>, ApiError> {
-        match Query::try_from_uri(&parts.uri) {
-            Ok(Query(values)) => Ok(Params(values)),
-            Err(why) => Err(Failure::field("query", why.body_text()).into()),
-        }
+        Ok(Params(query(&parts.uri)?))
+    }
+}
+
+/// Parses the query parameters, all of which are optional.
+pub fn query<T: DeserializeOwned + Default>(uri: &Uri) -> Result<T, Failure> {
+    if uri.query().is_none() {
+        return Ok(T::default());
+    }
+    match Query::try_from_uri(uri) {
+        Ok(Query(values)) => Ok(values),
+        Err(why) => Err(Failure::field("query", why.body_text())),
     }
 }
 
@@ -76,10 +89,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequest<S> for Body<T> {
         let reading = Bytes::from_request(Request::from_parts(parts.clone(), body), state);
         let reading = progress.unless_stalled(limit, BODY_PROGRESS_BYTES_MIN, reading);
         let Ok(text) = reading.await else {
-            return Err(ApiError::with_status(
-                StatusCode::REQUEST_TIMEOUT,
-                Failure::field("body", "the body did not arrive in time"),
-            ));
+            return Err(timed_out());
         };
         let text = text.map_err(|why| from_rejection(&why.into()))?;
         if count_values(&text) > VALUES_MAX {
@@ -93,6 +103,45 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequest<S> for Body<T> {
             .map_err(|why| from_rejection(&why))?;
         Ok(Body(body))
     }
+}
+
+/// Reads a body like [`Body`]. A short, valid body that arrives in one piece needs none of that extractor's wrappers.
+pub async fn json_body<T: DeserializeOwned + Send>(request: &mut Request) -> Result<T, ApiError> {
+    let is_short = request
+        .body()
+        .size_hint()
+        .upper()
+        .is_some_and(|bytes| bytes <= VALUES_MAX as u64);
+    if is_short
+        && request
+            .headers()
+            .get(CONTENT_TYPE)
+            .is_some_and(|it| it == "application/json")
+    {
+        let body = request.body_mut();
+        let first = match poll_immediate(next_frame(body)).await {
+            Some(first) => first,
+            None => {
+                let arriving = timeout(Duration::from_millis(HTTP_WAIT_MS_MAX), next_frame(body));
+                Box::pin(arriving).await.map_err(|_| timed_out())?
+            }
+        };
+        if let Some(Ok(frame)) = &first
+            && let Some(text) = frame.data_ref().filter(|_| body.is_end_stream())
+            && let Ok(value) = serde_json::from_slice(text)
+        {
+            return Ok(value);
+        }
+        let rest = take(body);
+        *body = axum::body::Body::new(PrefetchedBody { first, rest });
+    }
+    let Body(value) = Box::pin(Body::from_request(take(request), &())).await?;
+    Ok(value)
+}
+
+fn timed_out() -> ApiError {
+    let failure = Failure::field("body", "the body did not arrive in time");
+    ApiError::with_status(StatusCode::REQUEST_TIMEOUT, failure)
 }
 
 /// Estimates the number of values, by counting opening brackets, opening braces and commas outside of strings.

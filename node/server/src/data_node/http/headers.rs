@@ -25,17 +25,49 @@ const UNSUPPORTED: [(&str, &str); 4] = [
     ("X-Idempotency-Key", "use Idempotency-Key"),
 ];
 
+/// Whether the request has only headers that no check and no condition of this API looks at. An unlisted header merely
+/// makes a request slower.
+pub fn are_ordinary(headers: &HeaderMap) -> bool {
+    headers.keys().all(|name| {
+        matches!(
+            name.as_str(),
+            "accept"
+                | "accept-encoding"
+                | "authorization"
+                | "connection"
+                | "content-length"
+                | "content-type"
+                | "host"
+                | "idempotency-key"
+                | "traceparent"
+                | "tracestate"
+                | "user-agent"
+                | "x-forwarded-for"
+                | "x-forwarded-host"
+                | "x-forwarded-proto"
+                | "x-real-ip"
+                | "x-request-id"
+        )
+    })
+}
+
 /// The middleware that checks each request before its handler runs.
 pub async fn refuse_unsupported(request: Request, next: Next) -> Response {
+    match refusal(&request) {
+        Some(refusal) => refusal,
+        None => next.run(request).await,
+    }
+}
+
+/// Returns the response to a request with an unsupported header.
+pub fn refusal(request: &Request) -> Option<Response> {
     if is_encoded(request.headers()) {
         let failure = unsupported("Content-Encoding", "send the body uncompressed");
         let error = ApiError::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, failure);
-        return ([(ACCEPT_ENCODING, "identity")], error).into_response();
+        return Some(([(ACCEPT_ENCODING, "identity")], error).into_response());
     }
-    match check(request.method(), request.uri().path(), request.headers()) {
-        Ok(()) => next.run(request).await,
-        Err(failure) => ApiError::from(failure).into_response(),
-    }
+    let refused = check(request.method(), request.uri().path(), request.headers());
+    Some(ApiError::from(refused.err()?).into_response())
 }
 
 fn is_encoded(headers: &HeaderMap) -> bool {
@@ -102,6 +134,29 @@ pub fn header_map(pairs: &[(&str, &str)]) -> HeaderMap {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_checked_header_is_ordinary() {
+        let unsupported = UNSUPPORTED.map(|(name, _)| name);
+        let others = [
+            "Content-Encoding",
+            "If-Unmodified-Since",
+            "If-Match",
+            "If-None-Match",
+            "Sec-Fetch-Site",
+            "Accept-Language",
+        ];
+        for name in unsupported
+            .into_iter()
+            .chain(METHOD_OVERRIDES)
+            .chain(others)
+        {
+            assert!(
+                !are_ordinary(&header_map(&[("Host", "a"), (name, "a")])),
+                "{name}"
+            );
+        }
+    }
 
     #[test]
     fn a_header_that_changes_the_meaning_is_refused_unless_it_is_implemented() {

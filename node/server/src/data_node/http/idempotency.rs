@@ -20,19 +20,23 @@ pub struct IdempotencyKey(Option<Bytes>);
 /// The identity under which a write runs once.
 #[derive(Debug)]
 pub enum WriteId {
-    Key(Bytes),
-    Request(RequestId),
+    /// The caller's request id, or the id that its idempotency key stands for.
+    Given(RequestId),
     /// The caller gave neither a key nor a request id, so the node generates an id.
     Generated,
 }
 
 impl IdempotencyKey {
+    pub fn parse(headers: &HeaderMap) -> Result<IdempotencyKey, Failure> {
+        parse(headers).map(IdempotencyKey)
+    }
+
     /// Combines the key with the query parameter `request_id`. A write may have only one of them.
     pub fn write_id(self, request_id: Option<RequestId>) -> Result<WriteId, Failure> {
         match (self.0, request_id) {
             (Some(_), Some(_)) => Err(invalid("cannot be combined with request_id")),
-            (Some(key), None) => Ok(WriteId::Key(key)),
-            (None, Some(id)) => Ok(WriteId::Request(id)),
+            (Some(key), None) => Ok(WriteId::Given(RequestId::from_idempotency_key(&key))),
+            (None, Some(id)) => Ok(WriteId::Given(id)),
             (None, None) => Ok(WriteId::Generated),
         }
     }
@@ -48,7 +52,7 @@ impl<S: Send + Sync> FromRequestParts<S> for IdempotencyKey {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<IdempotencyKey, ApiError> {
-        Ok(IdempotencyKey(parse(&parts.headers)?))
+        Ok(IdempotencyKey::parse(&parts.headers)?)
     }
 }
 

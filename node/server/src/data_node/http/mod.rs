@@ -13,6 +13,7 @@ mod extract;
 mod headers;
 mod idempotency;
 mod ids;
+mod objects;
 mod params;
 mod watch;
 mod write;
@@ -27,39 +28,54 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, post};
 use axum::{Json, Router};
 pub use caller::Caller;
-use conditional::Conditions;
 use cursor::Cursor;
-use extract::{Body, Params, Path};
+use extract::{Params, Path};
 use idempotency::IdempotencyKey;
 use ids::Ids;
-use params::{
-    ReadParams, RequestParams, ScanParams, TransactionBody, TransactionParams, WatchParams,
-    WriteParams,
-};
-use serde_json::{Map, Value};
+pub use objects::ObjectCall;
+use objects::routed;
+use params::{RequestParams, ScanParams, WatchParams};
+use serde_json::Value;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::runtime::Handle;
 use understudy_client::{Explained, RequestId};
 use understudy_proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
 use understudy_proto::v1;
 use understudy_proto::v1::objects_server::Objects;
 use understudy_proto::v1::request_log_server::RequestLog;
 
-/// The gRPC services behind the HTTP API.
+/// The gRPC services behind the HTTP API. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Services {
+pub struct Services(Arc<Shared>);
+
+#[derive(Debug)]
+pub struct Shared {
     objects: ObjectsServer,
     request_log: RequestLogServer,
-    ids: Arc<Ids>,
+    ids: Ids,
+    /// The runtime for work that would delay a data thread.
+    long_calls: Handle,
+}
+
+impl Deref for Services {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        &self.0
+    }
 }
 
 impl Services {
+    /// Slow work runs on the current runtime.
     pub fn new(objects: ObjectsServer, request_log: RequestLogServer) -> Services {
-        Services {
+        Services(Arc::new(Shared {
             objects,
             request_log,
-            ids: Arc::default(),
-        }
+            ids: Ids::default(),
+            long_calls: Handle::current(),
+        }))
     }
 
     pub fn router(self) -> Router {
@@ -71,13 +87,13 @@ impl Services {
             .method_not_allowed_fallback(|| async { ApiError::method_not_allowed() })
             .route_layer(from_fn(headers::refuse_unsupported))
             .layer(DefaultBodyLimit::max(PUBLIC_MESSAGE_BYTES_MAX))
-            .layer(map_response(forbid_caching))
+            .layer(map_response(async |response| forbid_caching(response)))
             .with_state(self)
     }
 }
 
 /// Forbids caching. Some proxies would otherwise keep responses for a day, and serve them to other clients.
-async fn forbid_caching(mut answer: Response) -> Response {
+fn forbid_caching(mut answer: Response) -> Response {
     let no_store = HeaderValue::from_static("no-store");
     let cache_control = answer.headers_mut().entry(header::CACHE_CONTROL);
     cache_control.or_insert(no_store);
@@ -91,15 +107,15 @@ fn routes() -> [(&'static str, MethodRouter<Services>); 10] {
         ("/v1/{namespace}/objects", get(scan)),
         (
             "/v1/{namespace}/objects/{*key}",
-            get(read).put(put).delete(delete),
+            get(routed).put(routed).delete(routed),
         ),
         (
             "/v1/{namespace}/expiry/{*key}",
-            MethodRouter::new().put(set_expiry).delete(remove_expiry),
+            MethodRouter::new().put(routed).delete(routed),
         ),
         ("/v1/{namespace}/read", post(across_shards::read_many)),
         ("/v1/{namespace}/count", get(across_shards::count)),
-        ("/v1/{namespace}/transactions", post(transaction)),
+        ("/v1/{namespace}/transactions", post(routed)),
         ("/v1/{namespace}/watch", get(watch)),
         ("/v1/{namespace}/requests", get(look_up_key)),
         (
@@ -118,23 +134,6 @@ async fn openapi() -> Response {
 /// The result of a call: an HTTP status and a JSON document.
 type Answer = Result<(StatusCode, Json<Value>), ApiError>;
 
-async fn read(
-    State(services): State<Services>,
-    caller: Caller,
-    Path((namespace, key)): Path<(String, String)>,
-    Params(params): Params<ReadParams>,
-    conditions: Conditions,
-) -> Result<Response, ApiError> {
-    let key = params.encoding.decode("key", &key)?;
-    let req = params.message(namespace, key.clone())?;
-    let answer = services.objects.read(caller.request(req)).await?;
-    Ok(answer::read_response(
-        &key,
-        answer.into_inner(),
-        &conditions,
-    ))
-}
-
 async fn scan(
     State(services): State<Services>,
     caller: Caller,
@@ -145,88 +144,6 @@ async fn scan(
     let req = params.message(namespace)?;
     let page = services.objects.scan(caller.request(req)).await?;
     Ok(answer::scan_response(page.into_inner(), keys_only))
-}
-
-async fn put(
-    State(services): State<Services>,
-    caller: Caller,
-    Path((namespace, key)): Path<(String, String)>,
-    Params(params): Params<WriteParams>,
-    idempotency_key: IdempotencyKey,
-    conditions: Conditions,
-    Body(object): Body<Map<String, Value>>,
-) -> Answer {
-    let key = params.encoding.decode("key", &key)?;
-    let mut ops = params::put(&key, object)?;
-    ops.extend(params.expiry().after_put(&key)?);
-    let (id, req) = params.message(namespace, key.clone(), ops)?;
-    let id = idempotency_key.write_id(id)?;
-    let written = services.write_object(caller, id, &key, &conditions, req);
-    Ok(answer::write_response(&written.await?))
-}
-
-async fn delete(
-    State(services): State<Services>,
-    caller: Caller,
-    Path((namespace, key)): Path<(String, String)>,
-    Params(params): Params<WriteParams>,
-    idempotency_key: IdempotencyKey,
-    conditions: Conditions,
-) -> Answer {
-    let key = params.encoding.decode("key", &key)?;
-    params.expiry().refuse()?;
-    let ops = params::delete(&key);
-    let (id, req) = params.message(namespace, key.clone(), ops)?;
-    let id = idempotency_key.write_id(id)?;
-    let written = services.write_object(caller, id, &key, &conditions, req);
-    Ok(answer::write_response(&written.await?))
-}
-
-async fn set_expiry(
-    State(services): State<Services>,
-    caller: Caller,
-    Path((namespace, key)): Path<(String, String)>,
-    Params(params): Params<WriteParams>,
-    idempotency_key: IdempotencyKey,
-    conditions: Conditions,
-) -> Answer {
-    let key = params.encoding.decode("key", &key)?;
-    let ops = vec![params.expiry().set(&key)?];
-    let (id, req) = params.message(namespace, key.clone(), ops)?;
-    let id = idempotency_key.write_id(id)?;
-    let written = services.write_object(caller, id, &key, &conditions, req);
-    Ok(answer::write_response(&written.await?))
-}
-
-async fn remove_expiry(
-    State(services): State<Services>,
-    caller: Caller,
-    Path((namespace, key)): Path<(String, String)>,
-    Params(params): Params<WriteParams>,
-    idempotency_key: IdempotencyKey,
-    conditions: Conditions,
-) -> Answer {
-    let key = params.encoding.decode("key", &key)?;
-    params.expiry().refuse()?;
-    let ops = vec![expiry::remove(&key)];
-    let (id, req) = params.message(namespace, key.clone(), ops)?;
-    let id = idempotency_key.write_id(id)?;
-    let written = services.write_object(caller, id, &key, &conditions, req);
-    Ok(answer::write_response(&written.await?))
-}
-
-async fn transaction(
-    State(services): State<Services>,
-    caller: Caller,
-    Path(namespace): Path<String>,
-    Params(params): Params<TransactionParams>,
-    idempotency_key: IdempotencyKey,
-    Body(lines): Body<TransactionBody>,
-) -> Answer {
-    let (id, req) = params.message(namespace, lines)?;
-    let id = idempotency_key.write_id(id)?;
-    let written = services.write(caller, id, req).await?;
-    Ok(answer::write_response(&written))
 }
 
 impl Services {

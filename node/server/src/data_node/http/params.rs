@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::str::FromStr;
@@ -15,7 +15,9 @@ use understudy_proto::failure::Failure;
 use understudy_proto::v1::{self, op, precondition};
 use understudy_proto::{LogPosition, RequestId};
 use understudy_wire as wire;
-use understudy_wire::json::{Line, from_base64, from_hex, from_json, parse_map, to_json};
+use understudy_wire::json::{
+    Fields, Line, from_base64, from_hex, from_json, parse_fields, to_json,
+};
 
 /// The encoding of keys in the URL.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
@@ -37,6 +39,14 @@ impl Encoding {
         };
         let decoded = decoded.map(Bytes::from);
         decoded.map_err(|why| Failure::field(field, format!("{field} {why}")))
+    }
+
+    /// Like `decode`, without a copy of plain text.
+    pub fn decode_owned(self, field: &str, text: String) -> Result<Bytes, Failure> {
+        match self {
+            Encoding::Text => Ok(text.into()),
+            _ => self.decode(field, &text),
+        }
     }
 }
 
@@ -301,9 +311,9 @@ pub struct TransactionParams {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TransactionBody {
-    ops: Vec<Map<String, Value>>,
+    ops: Vec<Fields>,
     #[serde(default)]
-    conditions: Vec<Map<String, Value>>,
+    conditions: Vec<Fields>,
 }
 
 impl TransactionParams {
@@ -316,8 +326,8 @@ impl TransactionParams {
             consent_willing: self.consent_willing,
             ..v1::ExecuteRequest::default()
         };
-        for (index, map) in body.ops.into_iter().enumerate() {
-            match parse_map(map) {
+        for (index, line) in body.ops.into_iter().enumerate() {
+            match parse_fields(line) {
                 Ok(Line::Op(op)) => req.ops.push(op),
                 Ok(Line::Object(ops)) => req.ops.extend(ops),
                 Ok(Line::Condition(_)) => return Err(invalid("ops", index, "it is a condition")),
@@ -328,8 +338,8 @@ impl TransactionParams {
             let expiries = expiry::for_written(&req.ops, ttl_ms)?;
             req.ops.extend(expiries);
         }
-        for (index, map) in body.conditions.into_iter().enumerate() {
-            match parse_map(map) {
+        for (index, line) in body.conditions.into_iter().enumerate() {
+            match parse_fields(line) {
                 Ok(Line::Condition(condition)) => req.preconditions.push(condition),
                 Ok(_) => return Err(invalid("conditions", index, "it is not a condition")),
                 Err(why) => return Err(invalid("conditions", index, &why)),
@@ -345,15 +355,16 @@ fn invalid(field: &str, index: usize, why: &str) -> Failure {
 
 /// Builds the operations that replace the object. The body has the format of a read's response, and the key is
 /// optional.
-pub fn put(key: &Bytes, mut object: Map<String, Value>) -> Result<Vec<v1::Op>, Failure> {
+pub fn put(key: &Bytes, mut object: Fields) -> Result<Vec<v1::Op>, Failure> {
     let invalid = |why: &str| Failure::field("body", why);
     // Drop the metadata of the read that returned the object.
-    object.remove("read");
-    let body_key = object.insert("key".to_string(), to_json(key));
+    object.optional("read");
+    let body_key = object.optional("key");
+    object.insert("key", to_json(key));
     if body_key.is_some_and(|body_key| from_json(&body_key).ok().as_ref() != Some(key)) {
         return Err(invalid("the body has another key than the path"));
     }
-    match parse_map(object) {
+    match parse_fields(object) {
         Ok(Line::Object(ops)) => Ok(ops),
         Ok(_) => Err(invalid("an operation or a condition goes to /transactions")),
         Err(why) => Err(invalid(&why)),
@@ -400,11 +411,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn body(value: Value) -> Map<String, Value> {
-        let Value::Object(map) = value else {
-            panic!("an object")
-        };
-        map
+    fn body(value: Value) -> Fields {
+        serde_json::from_value(value).unwrap()
     }
 
     #[test]

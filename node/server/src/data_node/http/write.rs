@@ -1,14 +1,14 @@
 //! Executes HTTP writes: chooses the request id, and applies the conditional headers.
 
+use super::Services;
 use super::answer::{ApiError, Executed};
 use super::conditional::Conditions;
 use super::idempotency::WriteId;
-use super::{Caller, Services};
+use crate::data_node::services::objects::CallContext;
 use bytes::Bytes;
-use understudy_client::{Found, Outcome, RequestId};
+use understudy_client::{Found, Outcome};
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::v1::objects_server::Objects;
 use understudy_proto::v1::{self, precondition};
 use understudy_runtime::clock;
 use understudy_wire::deadline::deadline_ms;
@@ -17,19 +17,31 @@ impl Services {
     /// Executes a write of the object `key`, if the conditional headers hold.
     pub(super) async fn write_object(
         &self,
-        caller: Caller,
+        caller: CallContext,
         id: WriteId,
         key: &Bytes,
         conditions: &Conditions,
         mut req: v1::ExecuteRequest,
     ) -> Result<Executed, ApiError> {
-        let header = match conditions.preconditions() {
-            Ok(kinds) => {
-                add_preconditions(&mut req, key, kinds);
-                return self.write(caller, id, req).await;
+        match conditions.preconditions() {
+            Ok(kinds) => add_preconditions(&mut req, key, kinds),
+            Err(header) => {
+                return Box::pin(self.read_and_write(caller, id, key, (header, conditions), req))
+                    .await;
             }
-            Err(header) => header,
-        };
+        }
+        self.write(caller, id, req).await
+    }
+
+    /// Executes a write with a conditional header that preconditions cannot express.
+    async fn read_and_write(
+        &self,
+        caller: CallContext,
+        id: WriteId,
+        key: &Bytes,
+        (header, conditions): (&str, &Conditions),
+        mut req: v1::ExecuteRequest,
+    ) -> Result<Executed, ApiError> {
         // The preconditions depend on a read from here on. A retry would read another state, and so have other content.
         if !matches!(id, WriteId::Generated) {
             let why = format!(
@@ -38,7 +50,7 @@ impl Services {
             return Err(Failure::field(header, why).into());
         }
         let began = clock::now();
-        let current = self.position_of(caller.clone(), key, &req).await?;
+        let current = self.position_of(&caller, key, &req).await?;
         let spent_ms = clock::now().since(began).0 / 1_000;
         // A deadline of 0 would mean the default.
         req.deadline_ms = deadline_ms(req.deadline_ms).saturating_sub(spent_ms).max(1) as u32;
@@ -60,19 +72,19 @@ impl Services {
     /// Reads the log position of the object's last write from the primary. Returns `None` if the object is absent.
     async fn position_of(
         &self,
-        caller: Caller,
+        caller: &CallContext,
         key: &Bytes,
         write: &v1::ExecuteRequest,
     ) -> Result<Option<LogPosition>, ApiError> {
-        let req = v1::ReadRequest {
+        let mut req = v1::ReadRequest {
             namespace: write.namespace.clone(),
             keys: vec![key.clone()],
             level: v1::ReadLevel::Primary.into(),
             deadline_ms: write.deadline_ms,
             ..v1::ReadRequest::default()
         };
-        let answer = self.objects.read(caller.request(req)).await?;
-        let found = Found::from_wire(answer.into_inner());
+        let answer = self.objects.serve_read(caller, &mut req).await?;
+        let found = Found::from_wire(answer);
         let object = found.objects.into_iter().next().flatten();
         Ok(object.map(|object| object.pair))
     }
@@ -80,56 +92,39 @@ impl Services {
     /// Executes a write. The service retries it until its deadline, for example during a failover.
     pub(super) async fn write(
         &self,
-        caller: Caller,
+        caller: CallContext,
         id: WriteId,
         mut req: v1::ExecuteRequest,
     ) -> Result<Executed, ApiError> {
         req.wait = true;
-        let id = match id {
-            WriteId::Generated => return self.write_with_generated_id(caller, req).await,
-            WriteId::Request(id) => id,
-            WriteId::Key(key) => {
-                req.idempotency_key = key;
-                RequestId::from_idempotency_key(&req.idempotency_key)
-            }
+        let owner = caller.caller.owner().unwrap_or_default();
+        let (mut request_id, mut retry) = match id {
+            WriteId::Given(id) => (id, None),
+            WriteId::Generated => (self.ids.take(owner), Some(Box::new(req.clone()))),
         };
-        let answer = self.attempt(caller, id, req).await;
-        answer.map_err(|refused| refused.for_request(true))
-    }
-
-    async fn write_with_generated_id(
-        &self,
-        caller: Caller,
-        req: v1::ExecuteRequest,
-    ) -> Result<Executed, ApiError> {
-        let owner = caller.owner();
-        let id = self.ids.take(&owner);
-        let answer = match self.attempt(caller.clone(), id, req.clone()).await {
-            // The id is new, so nothing ran under it, and a retry under another id is safe. If a forwarding node had
-            // sent the request twice, the refusal would have another reason.
-            Err(refused) if refused.needs_new_client_id() => {
-                self.ids.replace(&owner, id.client, refused.table_time_ms());
-                self.attempt(caller, self.ids.take(&owner), req).await
+        loop {
+            req.request_id = Some(understudy_wire::request_id(request_id));
+            let answer = self.objects.serve_write(caller.clone(), req).await;
+            let refused = match answer.and_then(|answer| Executed::from_wire(answer, request_id)) {
+                Ok(executed) => return Ok(executed),
+                Err(failure) => ApiError::from(failure),
+            };
+            match retry.take() {
+                // The id is new, so nothing ran under it, and a retry under another id is safe. If a forwarding node had
+                // sent the request twice, the refusal would have another reason.
+                Some(retry) if refused.needs_new_client_id() => {
+                    self.ids
+                        .replace(owner, request_id.client, refused.table_time_ms());
+                    (request_id, req) = (self.ids.take(owner), *retry);
+                }
+                _ => {
+                    let is_callers_id = matches!(id, WriteId::Given(_));
+                    return Err(refused
+                        .with_request_id(request_id)
+                        .for_request(is_callers_id));
+                }
             }
-            answer => answer,
-        };
-        answer.map_err(|refused| refused.for_request(false))
-    }
-
-    async fn attempt(
-        &self,
-        caller: Caller,
-        id: RequestId,
-        mut req: v1::ExecuteRequest,
-    ) -> Result<Executed, ApiError> {
-        if req.idempotency_key.is_empty() {
-            req.request_id = Some(understudy_wire::request_id(id));
         }
-        let answer = self.objects.execute(caller.request(req)).await;
-        let written = answer
-            .map_err(ApiError::from)
-            .and_then(|answer| Ok(Executed::from_wire(answer.into_inner(), id)?));
-        written.map_err(|refused| refused.with_request_id(id))
     }
 }
 

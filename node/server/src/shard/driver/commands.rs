@@ -4,7 +4,7 @@ use super::restore::RESTORE_BASE;
 use super::{Driver, PendingReply, no_replica};
 use crate::shard::PrimaryState;
 use crate::shard::command::{ClientWrite, Command};
-use crate::shard::environment::{condition, lock};
+use crate::shard::environment::condition;
 use tokio::sync::oneshot;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{NodeId, ShardId};
@@ -249,7 +249,7 @@ impl Driver {
                 }
             }
             StoreReport::State(state) => {
-                let mut control = lock(&self.environment.control);
+                let mut control = self.environment.control.lock();
                 match &state {
                     State::Writing => {
                         control.set_store_condition(condition(&self.environment.database))

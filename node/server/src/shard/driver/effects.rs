@@ -2,7 +2,7 @@
 //! managers.
 
 use super::{Driver, PendingReply};
-use crate::shard::environment::{ControlLease, context, lock};
+use crate::shard::environment::context;
 use crate::shard::etcd_leases::StepFunctions;
 use understudy_proto::ShardId;
 use understudy_protocol::shard::effect::{Context, Effect, Input};
@@ -26,7 +26,6 @@ impl Driver {
             }
             _ => true,
         };
-        let lease = ControlLease(&self.environment.control);
         let functions = StepFunctions {
             leases: &self.environment.etcd_leases,
             shard,
@@ -34,7 +33,7 @@ impl Driver {
         };
         let context = Context {
             functions: &functions,
-            ..context(&self.environment, &lease, self.now, self.wall_ms)
+            ..context(&self.environment, self.now, self.wall_ms)
         };
         let has_replica = self.replicas.step(&context, shard, input, &mut self.out);
         if !self.out.notices.is_empty() {
@@ -56,7 +55,7 @@ impl Driver {
         if self.out.notices.is_empty() {
             return;
         }
-        let mut control = lock(&self.environment.control);
+        let mut control = self.environment.control.lock();
         for notice in self.out.notices.drain(..) {
             notice.apply_to(&mut control);
         }
@@ -86,7 +85,7 @@ impl Driver {
                     self.pending.remove(&caller.0)
                 {
                     let usage = &self.environment.counts.usage;
-                    usage.record_latency(shard, arrived, answer.is_ok());
+                    usage.record_latency(shard, self.now.since(arrived), answer.is_ok());
                     if let (Some(site), Ok(answer)) = (site, &answer)
                         && !answer.duplicate
                     {

@@ -3,7 +3,7 @@
 use super::{Driver, PendingReply};
 use crate::shard::command::{Command, DedupLookup, ReadMode, ShardView};
 use crate::shard::counts::ReadKind;
-use crate::shard::environment::{ControlLease, context};
+use crate::shard::environment::context;
 use crate::shard::responder::ReadResponder;
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -69,8 +69,7 @@ impl Driver {
         level: ReadLevel,
     ) -> Result<ReadAnswer, Failure> {
         let replica = self.replica(shard)?;
-        let lease = ControlLease(&self.environment.control);
-        let context = context(&self.environment, &lease, self.now, self.wall_ms);
+        let context = context(&self.environment, self.now, self.wall_ms);
         let answer = replica.read(&context, keys, level)?;
         if level == ReadLevel::Primary {
             // The lease is checked again after the values were read.

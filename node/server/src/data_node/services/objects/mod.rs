@@ -1,12 +1,13 @@
 //! The `Objects` service of a data node. A handler finds the shard, and passes the request to the shard's thread or
 //! forwards it to the primary.
 //!
-//! A write does not run in its handler's future: once it reaches the shard's mailbox, it completes even if the call is
-//! cancelled.
+//! A write completes its current attempt even if its call is cancelled.
 
-mod activity;
 mod arrival;
+mod context;
 mod count;
+mod detach;
+mod forward;
 mod range;
 mod read;
 mod read_many;
@@ -19,21 +20,19 @@ mod write;
 
 use crate::data_node::node::Node;
 use crate::request_stats::{Operation, Timer};
+pub use context::CallContext;
+use detach::DetachOnDrop;
 use prost::Message;
 pub use scan::PARTS_MAX as SCAN_PARTS_MAX;
 use std::sync::Arc;
 pub use stream::route as stream_route;
-use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, Streaming};
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::v1;
 use understudy_proto::v1::objects_server::Objects;
-use understudy_protocol::time::Instant;
+use understudy_proto::{NodeId, v1};
 use understudy_runtime::access::{Principal, is_forwarded, principal_of};
 use understudy_runtime::clock;
 use understudy_runtime::share::Call;
-use understudy_runtime::traces::{TRACEPARENT, TraceContext};
-use understudy_wire::deadline::{call_timeout, deadline_ms};
 use watch::WatchOut;
 use write::Trace;
 
@@ -65,45 +64,86 @@ impl ObjectsServer {
     pub async fn execute_for(
         &self,
         caller: &Principal,
-        request: v1::ExecuteRequest,
+        mut request: v1::ExecuteRequest,
     ) -> Result<v1::ExecuteResponse, Failure> {
         caller.check(&request)?;
         let arrived = self.node.stall.arrived(clock::now());
         let trace = Trace::begin(&self.node, &request, None);
-        write::run(&self.node, caller, request, arrived, trace, || false).await
+        write::run(&self.node, caller, &mut request, arrived, &trace, || false).await
     }
 
-    /// Runs a write in its own task. If the future is dropped, the current attempt continues, even if it was forwarded,
-    /// but the node starts no further attempt.
-    async fn spawn_write(
+    /// Serves a client's write. If the future is dropped, the current attempt continues, even if it was forwarded, but
+    /// the node starts no further attempt.
+    pub async fn serve_write(
         &self,
-        caller: Principal,
-        request: v1::ExecuteRequest,
-        arrived: Instant,
-        trace: Trace,
-        call: Option<Arc<Call>>,
+        context: CallContext,
+        mut request: v1::ExecuteRequest,
     ) -> Result<v1::ExecuteResponse, Failure> {
+        let operation = Operation::of_write(&request);
+        let timer =
+            (!context.is_forwarded).then(|| self.node.time_request(&request.namespace, operation));
+        let arrived = self.node.stall.arrived(clock::now());
+        request.deadline_ms = context.cap_deadline(request.deadline_ms);
         let node = self.node.clone();
-        // The channel closes when this future is dropped.
-        let channel = waiting::is_requested(&request).then(oneshot::channel::<()>);
-        let (sender, _receiver) = channel.unzip();
-        let run = tokio::spawn(async move {
-            let is_caller_gone = move || sender.as_ref().is_some_and(oneshot::Sender::is_closed);
-            let answer = write::run(&node, &caller, request, arrived, trace, is_caller_gone).await;
-            // The write counts against the client's limits until it ends, even if the caller is gone.
-            drop(call);
-            answer
+        let running = DetachOnDrop::new(move |detached| {
+            Box::pin(async move {
+                // The write counts against the client's limits until it ends, even if the caller is gone.
+                let context = &context;
+                context.caller.check(&request)?;
+                let trace = Trace::begin(&node, &request, context.parent);
+                write::run(
+                    &node,
+                    &context.caller,
+                    &mut request,
+                    arrived,
+                    &trace,
+                    || detached.get(),
+                )
+                .await
+            })
         });
-        run.await.map_err(|_| write::stopping())?
+        record(timer, running.await)
+    }
+
+    /// Like `serve_write`, and adds the primary's address, which a gRPC client may use for its next call.
+    pub async fn serve_execute(
+        &self,
+        context: CallContext,
+        request: v1::ExecuteRequest,
+    ) -> Result<v1::ExecuteResponse, Failure> {
+        let mut response = self.serve_write(context, request).await?;
+        let directory = self.node.directory.read();
+        let address = directory.public_address(NodeId(response.primary_node), directory.site());
+        response.primary_address = address.unwrap_or_default();
+        Ok(response)
+    }
+
+    /// Serves a client's read.
+    pub async fn serve_read(
+        &self,
+        context: &CallContext,
+        request: &mut v1::ReadRequest,
+    ) -> Result<v1::ReadResponse, Failure> {
+        let timer = (!context.is_forwarded)
+            .then(|| self.node.time_request(&request.namespace, Operation::Get));
+        let serve = async {
+            context.caller.check(&*request)?;
+            let response = read::run(&self.node, &context.caller, request).await?;
+            if let Some(call) = &context.call {
+                call.add_response(response.encoded_len())?;
+            }
+            Ok(response)
+        };
+        record(timer, serve.await)
     }
 
     pub async fn read_for(
         &self,
         caller: &Principal,
-        request: v1::ReadRequest,
+        mut request: v1::ReadRequest,
     ) -> Result<v1::ReadResponse, Failure> {
         caller.check(&request)?;
-        read::run(&self.node, caller, request).await
+        read::run(&self.node, caller, &mut request).await
     }
 
     pub async fn scan_for(
@@ -117,23 +157,21 @@ impl ObjectsServer {
 }
 
 /// Records the result of a call in the request metrics, and passes it on.
-fn finish<T>(timer: Option<Timer<'_>>, result: Result<T, Failure>) -> Result<T, Status> {
+fn record<T>(timer: Option<Timer<'_>>, result: Result<T, Failure>) -> Result<T, Failure> {
     if let Some(timer) = timer {
         timer.finish(result.as_ref().err().map(|failure| failure.reason));
     }
-    Ok(result?)
+    result
+}
+
+/// Like `record`, for the generated service.
+fn finish<T>(timer: Option<Timer<'_>>, result: Result<T, Failure>) -> Result<T, Status> {
+    Ok(record(timer, result)?)
 }
 
 /// Returns the handle that counts this request against its client's limits.
 fn call_handle<T>(request: &Request<T>) -> Option<Arc<Call>> {
     request.extensions().get().cloned()
-}
-
-/// Returns the caller's trace context. The context is kept even if this node exports no traces, because the next node
-/// may.
-fn trace_context<T>(request: &Request<T>) -> Option<TraceContext> {
-    let header = request.metadata().get(TRACEPARENT)?;
-    header.to_str().ok().and_then(TraceContext::parse)
 }
 
 /// Wraps the response to a read-only call. Fails if the client already has too many response bytes waiting.
@@ -144,39 +182,16 @@ fn respond<T: Message>(call: Option<Arc<Call>>, answer: T) -> Result<Response<T>
     Ok(Response::new(answer))
 }
 
-/// Caps the request's deadline at the gRPC timeout, after which the caller is gone and treats the request as lost.
-fn with_capped_deadline(request: Request<v1::ExecuteRequest>) -> v1::ExecuteRequest {
-    let has_timeout = request.metadata().contains_key("grpc-timeout");
-    let timeout_ms = has_timeout.then(|| call_timeout(&request).as_millis() as u64);
-    let mut request = request.into_inner();
-    if let Some(timeout_ms) = timeout_ms {
-        let deadline = deadline_ms(request.deadline_ms).min(timeout_ms);
-        request.deadline_ms = (deadline as u32).max(1);
-    }
-    request
-}
-
 #[tonic::async_trait]
 impl Objects for ObjectsServer {
     async fn execute(
         &self,
         request: Request<v1::ExecuteRequest>,
     ) -> Result<Response<v1::ExecuteResponse>, Status> {
-        let operation = Operation::of_write(request.get_ref());
-        let timer = self.timer(&request, &request.get_ref().namespace, operation);
-        let serve = async {
-            let arrived = self.node.stall.arrived(clock::now());
-            let caller = principal_of(&request)?;
-            caller.check(request.get_ref())?;
-            let call = call_handle(&request);
-            let parent = trace_context(&request);
-            let request = with_capped_deadline(request);
-            let trace = Trace::begin(&self.node, &request, parent);
-            // The server drops this future at the call's deadline.
-            let answer = self.spawn_write(caller, request, arrived, trace, call);
-            Ok(Response::new(answer.await?))
-        };
-        finish(timer, serve.await)
+        let context = CallContext::of(&request)?;
+        Ok(Response::new(
+            self.serve_execute(context, request.into_inner()).await?,
+        ))
     }
 
     type ExecuteStreamStream = futures::stream::Empty<Result<v1::StreamResponse, Status>>;
@@ -193,14 +208,10 @@ impl Objects for ObjectsServer {
         &self,
         request: Request<v1::ReadRequest>,
     ) -> Result<Response<v1::ReadResponse>, Status> {
-        let timer = self.timer(&request, &request.get_ref().namespace, Operation::Get);
-        let serve = async {
-            let (caller, call) = (principal_of(&request)?, call_handle(&request));
-            caller.check(request.get_ref())?;
-            let answer = read::run(&self.node, &caller, request.into_inner()).await?;
-            respond(call, answer)
-        };
-        finish(timer, serve.await)
+        let context = CallContext::of(&request)?;
+        Ok(Response::new(
+            self.serve_read(&context, &mut request.into_inner()).await?,
+        ))
     }
 
     async fn read_many(
@@ -276,29 +287,5 @@ impl Objects for ObjectsServer {
             ))
         };
         finish(timer, serve.await)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::time::Duration;
-
-    #[test]
-    fn the_call_timeout_caps_the_request_deadline() {
-        let deadline = |requested: u32, call: Option<u64>| {
-            let mut request = Request::new(v1::ExecuteRequest {
-                deadline_ms: requested,
-                ..v1::ExecuteRequest::default()
-            });
-            if let Some(call) = call {
-                request.set_timeout(Duration::from_millis(call));
-            }
-            with_capped_deadline(request).deadline_ms
-        };
-        assert_eq!(deadline(0, Some(700)), 700);
-        assert_eq!(deadline(300, Some(700)), 300);
-        assert_eq!(deadline(60_000, None), 60_000);
-        assert_eq!(deadline(0, None), 0, "the default");
     }
 }

@@ -1,12 +1,12 @@
 //! Validates a read of keys, and passes it to the shard's local thread or forwards it to the shard's primary.
 
+use super::forward;
 use super::write::stopping;
-use crate::data_node::node::{Node, forwarded_with_retry};
+use crate::data_node::node::Node;
 use crate::shard::{ReadMode, ReadResponder};
 use bytes::Bytes;
-use std::time::Duration;
 use tokio::sync::oneshot;
-use understudy_proto::failure::{Applied, Failure, Reason};
+use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{KEYS_PER_READ_MAX, NAME_BYTES_MAX, SESSION_TOKENS_MAX};
 use understudy_proto::{LogPosition, NodeId, ShardId, v1};
 use understudy_protocol::shard::{Freshness, ReadAnswer, ReadLevel};
@@ -20,10 +20,9 @@ use understudy_wire::deadline::deadline_ms;
 /// A validated read.
 pub(super) struct CheckedRead {
     pub shard: ShardId,
-    pub keys: Vec<Bytes>,
     pub mode: ReadMode,
-    /// Whether another node has to serve the read.
-    pub is_remote: bool,
+    /// The shard's primary, if the read needs the primary and that is another node.
+    pub primary: Option<NodeId>,
 }
 
 /// Validates a read in `namespace`. Its deadline counts from `now`.
@@ -49,8 +48,9 @@ pub(super) fn check(
         .expect("the index is below the count");
     let mode = mode(request, now)?;
     let at_primary = mode.needs_primary();
+    let primary = at_primary.then(|| node.other_primary(shard)).flatten();
     let is_remote = match at_primary {
-        true => node.other_primary(shard).is_some(),
+        true => primary.is_some(),
         false => {
             let directory = node.directory.read();
             let assignment = directory.shard(shard);
@@ -66,22 +66,9 @@ pub(super) fn check(
     }
     Ok(CheckedRead {
         shard,
-        keys: request.keys.clone(),
         mode,
-        is_remote,
+        primary,
     })
-}
-
-async fn run_locally(node: &Node, read: CheckedRead) -> Result<v1::ReadResponse, Failure> {
-    let (reply, answer) = oneshot::channel();
-    node.host.read(
-        read.shard,
-        read.keys.clone(),
-        read.mode,
-        ReadResponder::Unary(reply),
-    );
-    let answer = answer.await.map_err(|_| stopping())??;
-    Ok(response(node, read.shard, &read.keys, answer))
 }
 
 /// Converts a replica's result to the client's response.
@@ -102,52 +89,43 @@ pub(super) fn response(
 pub(super) async fn run(
     node: &Node,
     caller: &Principal,
-    request: v1::ReadRequest,
+    request: &mut v1::ReadRequest,
 ) -> Result<v1::ReadResponse, Failure> {
-    node.wait_for_namespace(&request.namespace).await;
-    let namespace = node.namespace(&request.namespace)?;
-    let read = check(node, &namespace, &request, clock::now())?;
-    let shard = read.shard;
-    let primary_only = read.mode.needs_primary();
-    let local_failure = match run_locally(node, read).await {
-        Ok(answer) => return Ok(answer),
-        Err(local_failure) => local_failure,
+    let namespace = node.resolve_namespace(&request.namespace).await?;
+    let now = clock::now();
+    let CheckedRead {
+        shard,
+        mode,
+        primary,
+    } = check(node, &namespace, request, now)?;
+    let primary = match primary.filter(|_| !request.refuse_forwarding) {
+        Some(primary) => primary,
+        None => {
+            let primary_only = mode.needs_primary();
+            let (reply, answer) = oneshot::channel();
+            node.host.read(
+                shard,
+                request.keys.clone(),
+                mode,
+                ReadResponder::Unary(reply),
+            );
+            let failure = match answer
+                .await
+                .map_err(|_| stopping())
+                .and_then(|answer| answer)
+            {
+                Ok(answer) => return Ok(response(node, shard, &request.keys, answer)),
+                Err(failure) => failure,
+            };
+            // A read below level `Primary` is only forwarded if this node has no replica. If the replica is merely
+            // stale, the failure goes to the client.
+            let may_forward = !request.refuse_forwarding
+                && (primary_only || failure.reason == Reason::NotPrimary);
+            let primary = node.forward_target(shard, &failure).filter(|_| may_forward);
+            primary.ok_or_else(|| node.with_primary(shard, failure))?
+        }
     };
-    // A read below level `Primary` is only forwarded if this node has no replica. If the replica is merely stale, the
-    // failure goes to the client.
-    let forwardable = primary_only || local_failure.reason == Reason::NotPrimary;
-    let forward = forwardable && !request.refuse_forwarding;
-    match node
-        .forward_target(shard, &local_failure)
-        .filter(|_| forward)
-    {
-        // The box keeps the future of a local read small.
-        Some(primary) => Box::pin(forward_to(node, caller, primary, request)).await,
-        None => Err(node.with_primary(shard, local_failure)),
-    }
-}
-
-async fn forward_to(
-    node: &Node,
-    caller: &Principal,
-    primary: NodeId,
-    request: v1::ReadRequest,
-) -> Result<v1::ReadResponse, Failure> {
-    let limit = Duration::from_millis(deadline_ms(request.deadline_ms));
-    let client = node.objects_client_for(primary, prost::Message::encoded_len(&request))?;
-    let onward = v1::ReadRequest {
-        refuse_forwarding: true,
-        ..request
-    };
-    let read = || {
-        let (mut client, call) = (client.clone(), caller.forwarded(onward.clone()));
-        async move { client.read(call).await }
-    };
-    let answer = forwarded_with_retry(limit, read).await;
-    answer.map_err(|failure| Failure {
-        applied: Applied::No,
-        ..node.with_address(primary, failure)
-    })
+    forward::read(node, caller, primary, request, now).await
 }
 
 fn mode(request: &v1::ReadRequest, now: Instant) -> Result<ReadMode, Failure> {

@@ -124,11 +124,11 @@ async fn read_shard(
     );
     let Some(primary) = node.other_primary(shard).filter(|_| !at_primary) else {
         request.deadline_ms = to_ms(left());
-        return read::run(node, caller, request).await;
+        return read::run(node, caller, &mut request).await;
     };
     request.refuse_forwarding = true;
     request.deadline_ms = to_ms(left() / LOCAL_WAIT_DIVISOR);
-    match read::run(node, caller, request.clone()).await {
+    match read::run(node, caller, &mut request).await {
         Err(failure) if range::is_for_primary(&failure) => {}
         result => return result,
     }

@@ -8,10 +8,10 @@
 
 mod outgoing;
 
-use super::activity::Activity;
 use super::arrival::Arrivals;
 use super::write::{CheckedWrite, Trace};
-use super::{ObjectsServer, call_handle, read, waiting, write};
+use super::{CallContext, ObjectsServer, read, waiting, write};
+use crate::data_node::links::LINK_HEADER;
 use crate::data_node::node::Node;
 use crate::framing::MessageReader;
 use crate::request_stats::{Operation, RequestKind, RequestStart};
@@ -39,13 +39,12 @@ use understudy_proto::limits::{PUBLIC_MESSAGE_BYTES_MAX, STREAM_BATCH_MAX, STREA
 use understudy_proto::v1::objects_server::ObjectsServer as ObjectsService;
 use understudy_proto::v1::stream_answer::Kind as AnswerKind;
 use understudy_proto::v1::stream_item::Kind as ItemKind;
-use understudy_proto::{ClientId, ShardId, v1};
+use understudy_proto::{ShardId, v1};
 use understudy_protocol::tables::Namespace;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
-use understudy_runtime::access::{Principal, Rights, principal_of};
+use understudy_runtime::access::{Principal, Rights};
 use understudy_runtime::clock;
-use understudy_runtime::share::Call;
-use understudy_runtime::traces::Span;
+use understudy_runtime::traces::{Span, TraceContext};
 use understudy_wire as wire;
 use understudy_wire::stream::RequestBatch;
 
@@ -63,18 +62,22 @@ async fn open(State(node): State<Arc<Node>>, request: Request) -> Response {
         return service.call(request).await.into_response();
     }
     let request = tonic::Request::from_http(request);
-    let (caller, call) = match principal_of(&request) {
-        Ok(caller) => (caller, call_handle(&request)),
+    let context = match CallContext::of(&request) {
+        Ok(context) => context,
         Err(failure) => return Status::from(failure).into_http(),
     };
     // The rights are checked for each item.
-    caller.mark_checked();
+    context.caller.mark_checked();
+    let is_link = request.metadata().contains_key(LINK_HEADER);
     let incoming = MessageReader::new(request.into_inner(), PUBLIC_MESSAGE_BYTES_MAX);
-    let outgoing = start(node, caller, incoming, call);
+    let outgoing = start(node, context, incoming, is_link);
     let mut response = Response::new(Body::new(outgoing));
     response
         .headers_mut()
         .insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    if is_link {
+        response.headers_mut().insert(LINK_HEADER, 1.into());
+    }
     response
 }
 
@@ -86,24 +89,34 @@ struct Session {
     /// Limits the items in flight. Each item holds a permit until its response is sent.
     permits: Arc<Semaphore>,
     arrivals: Arrivals,
-    activity: Activity,
+    /// Whether the stream is another node's [link](crate::data_node::links).
+    is_link: bool,
+    /// The trace context of all items of a link.
+    parent: Option<TraceContext>,
     /// The time at which the current message was read, or at which its current item got a permit after waiting.
     now: Instant,
 }
 
-/// Starts a stream. `call`, if present, is the accounting handle that counts the items against the client's limits.
 fn start(
     node: Arc<Node>,
-    caller: Principal,
+    context: CallContext,
     incoming: MessageReader,
-    call: Option<Arc<Call>>,
+    is_link: bool,
 ) -> Outgoing {
+    let CallContext {
+        caller,
+        call,
+        parent,
+        ..
+    } = context;
+    // A client's trace context belongs to no single request, so this node alone decides whether to trace each.
+    let parent = parent.filter(|_| is_link);
     if let Some(call) = &call {
         call.begin_stream();
     }
     let sink = Arc::new(StreamSink::new(call));
     let permits = Arc::new(Semaphore::new(STREAM_IN_FLIGHT_MAX));
-    let outgoing = Outgoing::new(node.clone(), sink.clone(), permits.clone());
+    let outgoing = Outgoing::new(node.clone(), sink.clone(), permits.clone(), is_link);
     let now = clock::now();
     let session = Session {
         node,
@@ -111,7 +124,8 @@ fn start(
         sink: sink.clone(),
         permits: permits.clone(),
         arrivals: Arrivals::new(now),
-        activity: Activity::default(),
+        is_link,
+        parent,
         now,
     };
     tokio::spawn(async move {
@@ -166,7 +180,8 @@ impl Session {
                     self.reply(ticket, ShardId::ZERO, kind);
                 }
             } else {
-                if message.len() >= LARGE_WRITE_BYTES {
+                // A link has the requests of many clients, which must not wait for each other.
+                if message.len() >= LARGE_WRITE_BYTES && !self.is_link {
                     self.wait_for_room(batch.items()).await;
                 }
                 let rights = self.caller.rights();
@@ -283,8 +298,7 @@ impl Session {
         request: &mut v1::ExecuteRequest,
         arrived: Instant,
     ) {
-        // The stream's metadata belongs to no single request, so this node alone decides whether to trace the request.
-        let trace = Trace::begin(&self.node, request, None);
+        let trace = Trace::begin(&self.node, request, self.parent);
         // A write that waits for another node or for newer tables must not block other items.
         let Some(namespace) = namespace.filter(|it| !self.may_wait(it, request)) else {
             return self.execute_in_task(ticket, take(request), arrived, trace);
@@ -298,7 +312,7 @@ impl Session {
         let client = write.claim.client;
         match self.node.sessions.check_cached(&write.claim, &self.caller) {
             Some(Ok(())) => {
-                self.note_activity(client);
+                self.node.sessions.mark_active(client, || self.now);
                 submit_write(&self.node, &self.sink, ticket, write, trace.span);
             }
             Some(Err(failure)) => self.reply(ticket, write.shard, StreamReplyKind::Failed(failure)),
@@ -310,7 +324,7 @@ impl Session {
                 tokio::spawn(async move {
                     match write::admit(&node, &caller, &write.claim, write.write.deadline).await {
                         Ok(()) => {
-                            node.sessions.mark_active(client);
+                            node.sessions.mark_active(client, clock::now);
                             submit_write(&node, &sink, ticket, write, trace.span);
                         }
                         Err(failure) => {
@@ -320,12 +334,6 @@ impl Session {
                     }
                 });
             }
-        }
-    }
-
-    fn note_activity(&mut self, client: ClientId) {
-        if !client.is_keyed() && self.activity.on_write(client, self.now) {
-            self.node.sessions.mark_active(client);
         }
     }
 
@@ -351,7 +359,7 @@ impl Session {
     fn execute_in_task(
         &self,
         ticket: Ticket,
-        request: v1::ExecuteRequest,
+        mut request: v1::ExecuteRequest,
         arrived: Instant,
         trace: Trace,
     ) {
@@ -359,7 +367,15 @@ impl Session {
         let (caller, permits) = (self.caller.clone(), self.permits.clone());
         tokio::spawn(async move {
             let is_caller_gone = move || permits.is_closed();
-            let answer = write::run(&node, &caller, request, arrived, trace, is_caller_gone).await;
+            let answer = write::run(
+                &node,
+                &caller,
+                &mut request,
+                arrived,
+                &trace,
+                is_caller_gone,
+            )
+            .await;
             let kind = match answer {
                 Ok(response) => {
                     StreamReplyKind::Forwarded(Box::new(AnswerKind::Executed(response)))
@@ -385,7 +401,7 @@ impl Session {
                 return self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
         };
-        if read.is_remote && read.mode.needs_primary() && !request.refuse_forwarding {
+        if read.primary.is_some() && !request.refuse_forwarding {
             return self.read_in_task(ticket, take(request));
         }
         let slot = StreamSlot {
@@ -393,21 +409,21 @@ impl Session {
             ticket,
             shard: read.shard,
             copies: 0,
-            keys: read.keys.clone(),
+            keys: request.keys.clone(),
         };
         self.node.host.read(
             read.shard,
-            read.keys,
+            request.keys.clone(),
             read.mode,
             ReadResponder::Stream(slot),
         );
     }
 
-    fn read_in_task(&self, ticket: Ticket, request: v1::ReadRequest) {
+    fn read_in_task(&self, ticket: Ticket, mut request: v1::ReadRequest) {
         let (node, sink) = (self.node.clone(), self.sink.clone());
         let caller = self.caller.clone();
         tokio::spawn(async move {
-            let answer = read::run(&node, &caller, request)
+            let answer = read::run(&node, &caller, &mut request)
                 .await
                 .and_then(|response| {
                     let unsent = sink.reserve(response.encoded_len())?;

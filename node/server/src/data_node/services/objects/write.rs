@@ -4,15 +4,16 @@
 //! *function call*. A function call names a built-in function, from which the primary computes the operations. The etcd
 //! API uses function calls.
 //!
-//! The futures of rare steps are boxed, because a write's future is copied several times when its task starts and ends.
+//! The futures of rare steps are boxed, and the request is passed by reference, because a write's future is copied when it
+//! starts.
 
-use super::waiting;
+use super::forward::ForwardedWrite;
+use super::waiting::{self, Retries};
 use crate::data_node::etcd;
-use crate::data_node::node::{Node, forwarded_with_retry};
+use crate::data_node::node::Node;
 use crate::request_ids::{self, IdClaim};
 use crate::shard::{ClientWrite, Responder};
 use bytes::Bytes;
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -30,7 +31,7 @@ use understudy_protocol::tables::Namespace;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::access::Principal;
 use understudy_runtime::clock;
-use understudy_runtime::traces::{Kind, Span, TRACEPARENT, TraceContext, Value};
+use understudy_runtime::traces::{Kind, Span, TraceContext, Value};
 use understudy_wire as wire;
 use understudy_wire::deadline::deadline_ms;
 
@@ -42,6 +43,8 @@ pub(super) struct CheckedWrite {
     pub shard: ShardId,
     pub write: ClientWrite,
     pub claim: IdClaim,
+    /// The shard's primary, if that is another node.
+    pub primary: Option<NodeId>,
     /// The key of each operation, for the objects in the response. Empty if no operation reads.
     pub keys: Vec<Bytes>,
 }
@@ -51,7 +54,7 @@ pub(super) struct Trace {
     /// The write's span, if this node traces the write.
     pub span: Option<Arc<Span>>,
     /// The sender's trace context, if the sender supplied one.
-    parent: Option<TraceContext>,
+    pub parent: Option<TraceContext>,
 }
 
 impl Trace {
@@ -168,6 +171,7 @@ pub(super) fn check(
             shard,
             write,
             claim,
+            primary: node.other_primary(shard),
             keys,
         });
     }
@@ -192,7 +196,8 @@ pub(super) fn check(
         .shard(content.shard_index)
         .expect("the index is below the count");
     // Only the node that runs the write counts it in the usage statistics.
-    if node.other_primary(shard).is_none() {
+    let primary = node.other_primary(shard);
+    if primary.is_none() {
         let usage = &node.counts.usage;
         usage.count_update(namespace.id, &request.site, &content.ops);
     }
@@ -223,6 +228,7 @@ pub(super) fn check(
             client: id.client,
             reads_only: reads_only.then_some(namespace),
         },
+        primary,
         keys,
     })
 }
@@ -246,40 +252,9 @@ pub(super) async fn admit(
     claim: &IdClaim,
     deadline: Instant,
 ) -> Result<(), Failure> {
-    let left = time_left(deadline)?;
+    let left = time_left(deadline, clock::now())?;
     let admitted = tokio::time::timeout(left, node.sessions.admit(claim, caller)).await;
     admitted.unwrap_or_else(|_| Err(deadline_passed()))
-}
-
-async fn run_locally(
-    node: &Node,
-    caller: &Principal,
-    write: CheckedWrite,
-    span: Option<Arc<Span>>,
-) -> Result<v1::ExecuteResponse, Failure> {
-    let CheckedWrite {
-        shard,
-        write,
-        claim,
-        keys,
-    } = write;
-    match node.sessions.check_cached(&claim, caller) {
-        // The deadline is not checked here. The replica checks it, after looking for an earlier outcome of this
-        // request.
-        Some(verdict) => verdict?,
-        None => Box::pin(admit(node, caller, &claim, write.deadline)).await?,
-    }
-    node.sessions.mark_active(claim.client);
-    let (reply, answer) = oneshot::channel();
-    let responder = Responder::Unary(reply).traced(span);
-    node.host.write(shard, write, responder);
-    let answer = answer.await.map_err(|_| stopping())??;
-    let directory = node.directory.read();
-    let address = directory.public_address(node.me.node, directory.site());
-    Ok(v1::ExecuteResponse {
-        primary_address: address.unwrap_or_default(),
-        ..response(node, shard, answer, &keys)
-    })
 }
 
 /// Converts a replica's result to the client's response.
@@ -305,112 +280,136 @@ pub(super) fn response(
 pub(super) async fn run(
     node: &Node,
     caller: &Principal,
-    request: v1::ExecuteRequest,
+    request: &mut v1::ExecuteRequest,
     arrived: Instant,
-    trace: Trace,
+    trace: &Trace,
     is_caller_gone: impl Fn() -> bool,
 ) -> Result<v1::ExecuteResponse, Failure> {
-    let answer = if waiting::is_requested(&request) {
-        let retries = waiting::run(node, caller, request, arrived, &trace, is_caller_gone);
-        Box::pin(retries).await
-    } else {
-        let for_forwarding = (!request.refuse_forwarding).then(|| Cow::Owned(request.clone()));
-        attempt(node, caller, request, for_forwarding, arrived, &trace).await
+    let mut retries = waiting::is_requested(request).then(|| Retries::new(request, arrived));
+    let failure = loop {
+        let failure = match attempt(node, caller, request, arrived, trace).await {
+            Ok(response) => return Ok(response),
+            Err(failure) => failure,
+        };
+        let Some(retries) = &mut retries else {
+            break failure;
+        };
+        let waiting = retries.wait(node, caller, request, failure, &is_caller_gone);
+        if let Err(failure) = Box::pin(waiting).await {
+            break failure;
+        }
     };
-    if let (Some(span), Err(failure)) = (&trace.span, &answer) {
+    if let Some(span) = &trace.span {
         span.fail(failure.reason.as_str());
     }
-    answer
+    Err(failure)
 }
 
-/// Makes one attempt. `for_forwarding` is the same request again, or `None` if the write must not be forwarded.
-pub(super) async fn attempt(
+/// Makes one attempt. Leaves `request` as it was, unless the write must not be forwarded.
+async fn attempt(
     node: &Node,
     caller: &Principal,
-    mut request: v1::ExecuteRequest,
-    for_forwarding: Option<Cow<'_, v1::ExecuteRequest>>,
+    request: &mut v1::ExecuteRequest,
     arrived: Instant,
     trace: &Trace,
 ) -> Result<v1::ExecuteResponse, Failure> {
-    node.wait_for_namespace(&request.namespace).await;
-    if let Some((feature, name)) = missing_feature(node, &request) {
+    let mut namespace = node.resolve_namespace(&request.namespace).await;
+    if let Some((feature, name)) = missing_feature(node, request) {
         Box::pin(node.require_feature(feature, name)).await?;
+        namespace = node.namespace(&request.namespace);
     }
-    let namespace = node.namespace(&request.namespace);
-    let write = check(node, namespace, &mut request, arrived)?;
-    drop(request);
-    let (shard, deadline) = (write.shard, write.write.deadline);
-    let local_failure = match run_locally(node, caller, write, trace.span.clone()).await {
-        Ok(answer) => return Ok(answer),
-        Err(local_failure) => local_failure,
+    let may_forward = !request.refuse_forwarding;
+    let (shard, deadline, mut step) = match may_forward {
+        true => start(
+            node,
+            caller,
+            check(node, namespace, &mut request.clone(), arrived)?,
+            true,
+            trace,
+        ),
+        false => start(
+            node,
+            caller,
+            check(node, namespace, request, arrived)?,
+            false,
+            trace,
+        ),
     };
-    match (node.forward_target(shard, &local_failure), for_forwarding) {
-        (Some(primary), Some(request)) => {
-            let is_waiting = waiting::is_requested(&request);
-            let request = request.into_owned();
-            let forwarding = move || forward(node, caller, primary, request, deadline, trace);
-            if is_waiting {
-                Box::pin(waiting::while_primary(node, shard, primary, forwarding())).await
-            } else {
-                Box::pin(forwarding()).await
+    let to = loop {
+        step = match step {
+            Step::Register(write) => {
+                match Box::pin(admit(node, caller, &write.claim, deadline)).await {
+                    Ok(()) => submit(node, *write, trace),
+                    Err(failure) => Step::Failed(failure),
+                }
             }
-        }
-        _ => Err(node.with_primary(shard, local_failure)),
-    }
+            Step::Submitted(answer, keys) => match answer.await {
+                Ok(Ok(answer)) => return Ok(response(node, shard, answer, &keys)),
+                Ok(Err(failure)) => Step::Failed(failure),
+                Err(_) => Step::Failed(stopping()),
+            },
+            Step::Failed(failure) => match node.forward_target(shard, &failure) {
+                Some(primary) if may_forward => break primary,
+                _ => return Err(node.with_primary(shard, failure)),
+            },
+            Step::Forward(primary) => break primary,
+        };
+    };
+    let forwarded = ForwardedWrite {
+        node,
+        caller,
+        to,
+        deadline,
+        while_primary_of: waiting::is_requested(request).then_some(shard),
+        trace,
+    };
+    forwarded.run(request).await
 }
 
-async fn forward(
+/// The next step of an attempt.
+enum Step {
+    /// The client is unknown, and has to be registered with the managers.
+    Register(Box<CheckedWrite>),
+    /// The write is queued for the local replica. The keys are those of [`CheckedWrite`].
+    Submitted(oneshot::Receiver<Result<WriteAnswer, Failure>>, Vec<Bytes>),
+    Failed(Failure),
+    Forward(NodeId),
+}
+
+/// Returns the write's shard, its deadline and its first step.
+fn start(
     node: &Node,
     caller: &Principal,
-    to: NodeId,
-    request: v1::ExecuteRequest,
-    deadline: Instant,
+    write: CheckedWrite,
+    may_forward: bool,
     trace: &Trace,
-) -> Result<v1::ExecuteResponse, Failure> {
-    let timeout = time_left(deadline)?;
-    // The primary gets a slightly shorter deadline, so that its response arrives in time.
-    let primary_timeout = timeout - (timeout / 20).min(ANSWER_MARGIN);
-    let client = node.objects_client_for(to, prost::Message::encoded_len(&request))?;
-    let request = v1::ExecuteRequest {
-        refuse_forwarding: true,
-        // A deadline of 0 would mean the default.
-        deadline_ms: (primary_timeout.as_millis() as u32).max(1),
-        ..request
+) -> (ShardId, Instant, Step) {
+    let (shard, deadline) = (write.shard, write.write.deadline);
+    // The deadline is not checked here. The replica checks it, after looking for an earlier outcome of this request.
+    let step = match (
+        node.sessions.check_cached(&write.claim, caller),
+        write.primary,
+    ) {
+        (Some(Err(failure)), _) => Step::Failed(failure),
+        (Some(Ok(())), Some(primary)) if may_forward => Step::Forward(primary),
+        (Some(Ok(())), _) => submit(node, write, trace),
+        // This is not left to the primary, which in an earlier release reports every failed registration as not applied.
+        (None, _) => Step::Register(Box::new(write)),
     };
-    let span = trace
-        .span
-        .as_ref()
-        .map(|span| span.handle().begin("forward", Kind::Client));
-    let context = match &span {
-        Some(span) => {
-            span.set_attribute("understudy.node", Value::Number(to.0));
-            Some(span.context())
-        }
-        None => node.tracer.without_span(trace.parent),
-    };
-    // Retries are safe, because the request id prevents a second execution.
-    let mut request = request;
-    let execute = || {
-        let (mut client, mut attempt) = (client.clone(), caller.forwarded(request.clone()));
-        if let Some(call) = &mut request.call {
-            // Only one attempt of a function call may be marked as the first. This attempt may still arrive after its
-            // retries.
-            call.first_attempt = false;
-        }
-        if let Some(context) = &context {
-            let context = context.to_string().parse();
-            let context = context.expect("a traceparent has only digits, letters and hyphens");
-            attempt.metadata_mut().insert(TRACEPARENT, context);
-        }
-        async move { client.execute(attempt).await }
-    };
-    let answer = forwarded_with_retry(timeout, execute).await;
-    answer.map_err(|failure| node.with_address(to, failure))
+    (shard, deadline, step)
+}
+
+fn submit(node: &Node, write: CheckedWrite, trace: &Trace) -> Step {
+    node.sessions.mark_active(write.claim.client, clock::now);
+    let (reply, answer) = oneshot::channel();
+    let responder = Responder::Unary(reply).traced(trace.span.clone());
+    node.host.write(write.shard, write.write, responder);
+    Step::Submitted(answer, write.keys)
 }
 
 /// Returns the time until the deadline. Fails if the deadline has passed, so that the attempt does not start.
-pub(super) fn time_left(deadline: Instant) -> Result<Duration, Failure> {
-    match deadline.since(clock::now()) {
+pub(super) fn time_left(deadline: Instant, now: Instant) -> Result<Duration, Failure> {
+    match deadline.since(now) {
         CoreDuration::ZERO => Err(deadline_passed()),
         left => Ok(Duration::from_micros(left.0)),
     }

@@ -43,17 +43,25 @@ pub(super) struct Outgoing {
     /// Replies that were taken from the sink and are not in a message yet.
     pending: VecDeque<StreamReply>,
     builder: MessageBuilder,
+    /// Whether another node reads the stream. That node counts the requests in its metrics.
+    is_link: bool,
     has_ended: bool,
 }
 
 impl Outgoing {
-    pub fn new(node: Arc<Node>, sink: Arc<StreamSink>, permits: Arc<Semaphore>) -> Outgoing {
+    pub fn new(
+        node: Arc<Node>,
+        sink: Arc<StreamSink>,
+        permits: Arc<Semaphore>,
+        is_link: bool,
+    ) -> Outgoing {
         Outgoing {
             node,
             sink,
             permits,
             pending: VecDeque::new(),
             builder: MessageBuilder::new(),
+            is_link,
             has_ended: false,
         }
     }
@@ -81,7 +89,12 @@ impl Outgoing {
         {
             if self.builder.add_directly(&self.node, reply) {
                 self.pending.pop_front();
-            } else if let Some(reply) = self.pending.pop_front() {
+            } else if let Some(mut reply) = self.pending.pop_front() {
+                if self.is_link && matches!(reply.kind, StreamReplyKind::Read(_)) {
+                    let why =
+                        "the response is too large for a shared stream; read in a call of its own";
+                    reply.kind = StreamReplyKind::Failed(Failure::no(Reason::TooLarge, why));
+                }
                 self.builder.add(to_stream_answer(&self.node, reply));
             }
         }
@@ -120,7 +133,9 @@ impl Body for Outgoing {
             if !ready!(this.sink.poll_take(cx, &mut this.pending)) {
                 return Poll::Ready(this.end().map(Ok));
             }
-            this.record_pending();
+            if !this.is_link {
+                this.record_pending();
+            }
         }
         Poll::Ready(Some(Ok(Frame::data(this.next_message()))))
     }

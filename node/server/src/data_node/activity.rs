@@ -1,4 +1,4 @@
-//! Throttles the reports of client activity from one stream to the node's session table.
+//! Throttles the reports of client activity from one thread to the node's next heartbeat.
 
 use foldhash::HashMap;
 use understudy_proto::ClientId;
@@ -10,7 +10,7 @@ const INTERVAL: Duration = Duration::from_millis(1_000);
 const CLIENTS_MAX: usize = 4_096;
 
 /// The time of the last report for each client.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Activity(HashMap<ClientId, Instant>);
 
 impl Activity {
@@ -21,7 +21,7 @@ impl Activity {
             return false;
         }
         if self.0.len() >= CLIENTS_MAX {
-            // A gateway's stream carries many clients. Forgetting a client only costs one extra report.
+            // Forgetting a client only costs one extra report.
             self.0.clear();
         }
         self.0.insert(client, now);
