@@ -14,6 +14,7 @@ mod restore;
 use super::command::Command;
 use super::counts::ReadKind;
 use super::environment::{Environment, context};
+use super::log_watchers::LogWatchers;
 use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
 use super::tail::Tails;
@@ -26,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::Poll;
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Sleep, sleep};
 use understudy_proto::ShardId;
@@ -34,7 +35,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_protocol::copies::{Copies, StepOutput};
 use understudy_protocol::shard::effect::{Caller, Context, Input, SealedCopy};
 use understudy_protocol::shard::subscriber_call::SubscriberReply;
-use understudy_protocol::shard::{LogView, Replica, ScrubbedPage};
+use understudy_protocol::shard::{Replica, ScrubbedPage};
 use understudy_protocol::store::{Batch, StoreError};
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::clock;
@@ -68,8 +69,7 @@ pub(super) struct Driver {
     progress: Arc<AtomicU64>,
     /// The state machines of this thread's replicas.
     replicas: Copies,
-    /// The channels that notify local readers when a shard's log has grown.
-    log_watchers: BTreeMap<ShardId, watch::Sender<LogView>>,
+    log_watchers: LogWatchers,
     tails: Tails,
     /// The callers that wait for a response, by `Caller` number.
     pending: FxHashMap<u64, PendingReply>,
@@ -129,7 +129,7 @@ impl Driver {
             environment,
             mailbox,
             progress,
-            log_watchers: BTreeMap::new(),
+            log_watchers: LogWatchers::default(),
             tails: Tails::default(),
             pending: FxHashMap::default(),
             last_caller: 0,
@@ -273,6 +273,7 @@ impl Driver {
             if let Err(error) = &saved {
                 tracing::warn!(%shard, %error, "cannot reopen a failed copy: reading its state from disk failed");
             }
+            self.log_watchers.on_step(shard);
             if let Some(assignment) = self.replicas.reopen(shard, saved, now) {
                 tracing::info!(%shard, "reopened a failed copy; it will be rebuilt with a full copy");
                 self.now = clock::now();

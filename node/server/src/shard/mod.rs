@@ -6,7 +6,8 @@
 //! that a driver uses. `responder` returns responses to callers. `counts` and `usage` hold statistics, and `traced`
 //! adds spans to traced writes. `delivery` sorts the messages from a peer by thread. `admission` bounds the queued bytes.
 //! `etcd_leases` holds the timers of etcd leases.
-//! `tail` passes new records to readers of a log. `threads` chooses the thread of each replica.
+//! `tail` passes new records to readers of a log, and `log_watchers` wakes these readers. `threads` chooses the thread of
+//! each replica.
 
 pub mod admission;
 mod command;
@@ -16,6 +17,7 @@ mod driver;
 mod environment;
 mod etcd_leases;
 mod host;
+mod log_watchers;
 mod mailbox;
 mod pace;
 pub mod responder;

@@ -47,6 +47,7 @@ impl Driver {
             }
             self.out.effects = effects;
         }
+        self.log_watchers.on_step(shard);
         has_replica
     }
 
@@ -159,18 +160,9 @@ impl Driver {
                 self.store_state = State::Failed(failure);
             }
         }
-        self.log_watchers.retain(|_, sender| !sender.is_closed());
-        for (shard, sender) in &self.log_watchers {
-            if let Some(replica) = self.replicas.get(*shard) {
-                let visible = replica.report().applied;
-                sender.send_if_modified(|view| {
-                    let advanced = view.durable != visible;
-                    if advanced {
-                        *view = replica.log_view();
-                    }
-                    advanced
-                });
-            }
-        }
+        self.log_watchers.publish(|shard, published| {
+            let replica = self.replicas.get(shard)?;
+            (replica.report().applied != published.durable).then(|| replica.log_view())
+        });
     }
 }

@@ -167,11 +167,6 @@ impl Driver {
 
     pub(super) fn follow(&mut self, shard: ShardId) -> Result<watch::Receiver<LogView>, Failure> {
         let view = self.replica(shard)?.log_view();
-        let sender = self
-            .log_watchers
-            .entry(shard)
-            .or_insert_with(|| watch::Sender::new(view.clone()));
-        sender.send_if_modified(|current| std::mem::replace(current, view.clone()) != view);
-        Ok(sender.subscribe())
+        Ok(self.log_watchers.subscribe(shard, view))
     }
 }
