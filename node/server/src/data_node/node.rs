@@ -98,7 +98,7 @@ pub struct Node {
     pub scouts: Scouts,
     pub stop: Stop,
     pub stopping_peers: StoppingPeers,
-    /// Limits concurrent reads for scans over several shards. A *part* is one shard's share of a page of results.
+    /// Limits concurrent reads for scans over several shards. A *part* is the share of a group of shards in a page.
     pub scan_parts: Semaphore,
     /// Limits concurrent backup streams, because each one occupies a thread and makes the store keep overwritten data.
     pub backup_permits: Arc<Semaphore>,

@@ -140,6 +140,12 @@ pub(super) enum Command {
         level: Option<ReadLevel>,
         reply: oneshot::Sender<Result<ShardView, Failure>>,
     },
+    /// Like `View`, for several shards of the thread.
+    Views {
+        shards: Vec<ShardId>,
+        level: ReadLevel,
+        reply: oneshot::Sender<Vec<Result<ShardView, Failure>>>,
+    },
     /// Looks up a request's dedup entry.
     Dedup {
         shard: ShardId,

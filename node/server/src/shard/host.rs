@@ -192,6 +192,34 @@ impl ShardHost {
         .await?
     }
 
+    /// Like `view` for each of the shards, in their order, with one command per thread.
+    pub async fn views(
+        &self,
+        shards: impl IntoIterator<Item = ShardId>,
+        level: ReadLevel,
+    ) -> Result<Vec<Result<ShardView, Failure>>, Failure> {
+        let (mut batches, mut order) = (Vec::<Vec<ShardId>>::new(), Vec::new());
+        let mut batch_of = rustc_hash::FxHashMap::default();
+        for shard in shards {
+            let thread = std::ptr::from_ref(self.mailbox(shard)).addr();
+            let batch = *batch_of.entry(thread).or_insert(batches.len());
+            batches.resize_with(batch_of.len(), Vec::new);
+            batches[batch].push(shard);
+            order.push(batch);
+        }
+        let calls = batches.into_iter().map(|shards| {
+            self.call(shards[0], move |reply| Command::Views {
+                shards,
+                level,
+                reply,
+            })
+        });
+        let views = futures::future::try_join_all(calls).await?;
+        let mut views = Vec::from_iter(views.into_iter().map(Vec::into_iter));
+        let next = |batch: usize| views[batch].next().expect("each shard has a view");
+        Ok(order.into_iter().map(next).collect())
+    }
+
     /// Like `view`, but also for a joining replica that is not readable yet. The operator may still choose to promote
     /// it.
     pub async fn view_contents(&self, shard: ShardId) -> Result<ShardView, Failure> {

@@ -62,6 +62,14 @@ impl Driver {
                 level,
                 reply,
             } => drop(reply.send(self.view(shard, level))),
+            Command::Views {
+                shards,
+                level,
+                reply,
+            } => {
+                let views = shards.iter().map(|shard| self.view(*shard, Some(level)));
+                drop(reply.send(views.collect()));
+            }
             Command::Dedup { shard, id, reply } => drop(reply.send(self.dedup(shard, id))),
             Command::Tail { shard, reply } => {
                 let committed = self

@@ -7,7 +7,6 @@
 
 use super::range;
 use crate::data_node::node::{Node, forwarded_with_retry};
-use crate::shard::ReadMode;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use std::time::{Duration, Instant};
@@ -179,7 +178,7 @@ async fn count_part(
             COUNT_BYTES_MAX,
         )
     };
-    let failure = match range::read_local(node, shard, ReadMode::Now(level), until, read).await {
+    let failure = match range::read_local(node, shard, level, until, read).await {
         Ok(counted) => return Ok(counted.result),
         Err(failure) => failure,
     };

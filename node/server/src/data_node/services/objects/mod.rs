@@ -12,6 +12,7 @@ mod range;
 mod read;
 mod read_many;
 mod scan;
+mod shard_list;
 mod stream;
 pub(crate) mod verify;
 mod waiting;
@@ -152,7 +153,7 @@ impl ObjectsServer {
         request: v1::ScanRequest,
     ) -> Result<v1::ScanResponse, Failure> {
         caller.check(&request)?;
-        scan::run(&self.node, caller, request).await
+        scan::run(&self.node, caller, &Default::default(), request).await
     }
 }
 
@@ -249,10 +250,11 @@ impl Objects for ObjectsServer {
         let timer = self.timer(&request, &request.get_ref().namespace, Operation::Scan);
         let serve = async {
             let (caller, call) = (principal_of(&request)?, call_handle(&request));
-            let request = request.into_inner();
+            let (headers, _, request) = request.into_parts();
             caller.check(&request)?;
             self.node.wait_for_namespace(&request.namespace).await;
-            respond(call, scan::run(&self.node, &caller, request).await?)
+            let page = scan::run(&self.node, &caller, &headers, request).await?;
+            respond(call, page)
         };
         finish(timer, serve.await)
     }

@@ -1,4 +1,4 @@
-//! Reads a range of keys from the local store at a read level, for `Scan` and `Count`.
+//! Checks that ranges of keys that `Scan` and `Count` read from the local store satisfy a read level.
 //!
 //! The read bypasses the shard's thread, so the replica's state is checked before and after it.
 
@@ -11,7 +11,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{LogPosition, ShardId};
 use understudy_protocol::record::conflict::RESERVED_PREFIX;
 use understudy_protocol::shard::{ReadLevel, branch};
-use understudy_protocol::store::StoreError;
+use understudy_protocol::store::{Generation, StoreError};
 use understudy_protocol::tables::Namespace;
 use understudy_store::storage::{Database, ObjectRange, Scanned};
 
@@ -55,56 +55,112 @@ pub(super) fn is_for_primary(failure: &Failure) -> bool {
     )
 }
 
-/// Runs `read` on a store thread, and fails unless the state that it saw satisfies `level`.
+/// Waits until the store has the state that `level` requires of each shard, and at least the given position. Returns a
+/// result for each shard.
+pub(super) async fn check_before(
+    node: &Node,
+    level: ReadLevel,
+    shards: &[(ShardId, LogPosition)],
+    until: Instant,
+) -> Result<Vec<Result<(), Failure>>, Failure> {
+    let ids = Vec::from_iter(shards.iter().map(|(shard, _)| *shard));
+    let views = node.host.views(ids, level).await?;
+    let mut results = Vec::with_capacity(shards.len());
+    for (&(shard, minimum), view) in shards.iter().zip(views) {
+        let check = async {
+            let view = view?;
+            // The store may not yet contain all committed, and thus acknowledged, writes.
+            let required = match level {
+                ReadLevel::Primary => view.report.committed,
+                ReadLevel::Any => minimum,
+            };
+            if view.log.durable < required {
+                wait_until_durable(node, shard, required, until).await?;
+            }
+            Ok(())
+        };
+        results.push(check.await);
+    }
+    Ok(results)
+}
+
+/// The state from which a range of one shard was read.
+pub(super) struct ReadState {
+    shard: ShardId,
+    /// The position that the state has to include.
+    minimum: LogPosition,
+    generation: Generation,
+    position: LogPosition,
+}
+
+impl ReadState {
+    pub fn of<T>(shard: ShardId, minimum: LogPosition, scanned: &Scanned<T>) -> ReadState {
+        ReadState {
+            shard,
+            minimum,
+            generation: scanned.generation,
+            position: scanned.position,
+        }
+    }
+}
+
+/// Checks again that the leases hold, and that no full copy has replaced the data (which changes its generation).
+/// Returns a result for each shard.
+pub(super) async fn check_after(
+    node: &Node,
+    level: ReadLevel,
+    states: &[ReadState],
+    until: Instant,
+) -> Result<Vec<Result<(), Failure>>, Failure> {
+    let ids = Vec::from_iter(states.iter().map(|state| state.shard));
+    let views = node.host.views(ids, level).await?;
+    let mut results = Vec::with_capacity(states.len());
+    for (state, view) in states.iter().zip(views) {
+        let check = async {
+            let mut log = view?.log;
+            // The store may be ahead of the position that the replica knows to be durable. A later read of a key must
+            // see everything that the scan has returned.
+            if level == ReadLevel::Primary && log.durable < state.position {
+                wait_until_durable(node, state.shard, state.position, until).await?;
+                log = node.host.view(state.shard, level).await?.log;
+            }
+            let end = log.durable.max(state.position);
+            let is_in_log = |position| branch::contains(&log.epoch_starts, end, position);
+            let is_intact = log.generation == state.generation
+                && state.minimum <= state.position
+                && is_in_log(state.minimum)
+                && is_in_log(state.position);
+            let why = "the copy was rebuilt or its log was truncated during the scan; retry";
+            match is_intact {
+                true => Ok(()),
+                false => Err(Failure::no(Reason::Starting, why)),
+            }
+        };
+        results.push(check.await);
+    }
+    Ok(results)
+}
+
+/// Runs `read` for one shard on a store thread, and fails unless the state that it saw satisfies `level`.
 pub(super) async fn read_local<T: Send + 'static>(
     node: &Node,
     shard: ShardId,
-    level: ReadMode,
+    level: ReadLevel,
     until: Instant,
     read: impl FnOnce(&Database) -> Result<Scanned<T>, StoreError> + Send + 'static,
 ) -> Result<Scanned<T>, Failure> {
-    // A bounded or session scan first waits, like a read of no keys, until the replica is fresh enough. After that, the
-    // scan only checks that the position that the replica reached is still in its log.
-    let (level, reached) = match level {
-        ReadMode::Now(level) => (level, None),
-        fresh => (
-            ReadLevel::Any,
-            Some(wait_until_fresh(node, shard, fresh).await?),
-        ),
-    };
-    // A scan reads the store, which may not yet contain all committed, and thus acknowledged, writes.
-    let view = node.host.view(shard, level).await?;
-    let required = match level {
-        ReadLevel::Primary => Some(view.report.committed),
-        ReadLevel::Any => reached,
-    };
-    if required.is_some_and(|required| view.log.durable < required) {
-        wait_until_durable(node, shard, required.unwrap_or(LogPosition::ZERO), until).await?;
-    }
+    let checked = check_before(node, level, &[(shard, LogPosition::ZERO)], until).await?;
+    checked.into_iter().collect::<Result<(), _>>()?;
     let scanned = node.read_copy(shard, read).await?;
     let scanned = scanned.map_err(|error| store_failure(&error))?;
-    if level == ReadLevel::Primary {
-        // A later read of a key must see everything that the scan has returned.
-        wait_until_durable(node, shard, scanned.position, until).await?;
-    }
-    // After the read, check again that the lease holds, and that no full copy has replaced the data (which changes its
-    // generation). The store may be ahead of the position that the replica knows to be durable.
-    let log = node.host.view(shard, level).await?.log;
-    let end = log.durable.max(scanned.position);
-    let is_in_log = |position| branch::contains(&log.epoch_starts, end, position);
-    let minimum = reached.unwrap_or(LogPosition::ZERO);
-    let intact = minimum <= scanned.position && is_in_log(minimum) && is_in_log(scanned.position);
-    if log.generation != scanned.generation || !intact {
-        return Err(Failure::no(
-            Reason::Starting,
-            "the copy was rebuilt or its log was truncated during the scan; retry",
-        ));
-    }
+    let state = ReadState::of(shard, LogPosition::ZERO, &scanned);
+    let checked = check_after(node, level, &[state], until).await?;
+    checked.into_iter().collect::<Result<(), _>>()?;
     Ok(scanned)
 }
 
 /// Waits until the replica is fresh enough for `mode`, and returns its log position at that time.
-async fn wait_until_fresh(
+pub(super) async fn wait_until_fresh(
     node: &Node,
     shard: ShardId,
     mode: ReadMode,

@@ -1,14 +1,17 @@
 //! `Scan`: one page of a range of keys over all shards of a namespace, in ascending or descending key order.
 //!
-//! Each shard contributes a *part*: its first objects in the range, read from the local replica or from the primary.
-//! The size requested for a part is the shard's *share*. The first keys of all parts form the page (see `page`). A
-//! page is consistent only within each shard. The page token holds the last key returned (see `direction`).
+//! The shards are read in groups: from the local replicas (see `local`), and with one call to each node that has
+//! primaries of the others (see `shard_list`). Each group contributes a *part*: its first objects in the range. The size
+//! requested for a part is the group's *share*. The first keys of all parts form the page (see `page`). A page is
+//! consistent only within each shard. The page token holds the last key returned (see `direction`).
 
 mod direction;
+mod local;
 mod page;
 
 use super::range;
 use super::read::bounded;
+use super::shard_list::{self, Group, Shard};
 use crate::data_node::node::{Node, forwarded_with_retry};
 use crate::shard::ReadMode;
 use direction::Direction;
@@ -16,16 +19,16 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use page::{Page, Part, Share};
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tonic::metadata::MetadataMap;
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::limits::{SCAN_PAGE_BYTES_MAX, SCAN_PAGE_OBJECTS_MAX, SESSION_TOKENS_MAX};
-use understudy_proto::{ShardId, v1};
+use understudy_proto::{NodeId, v1};
 use understudy_protocol::features;
 use understudy_protocol::shard::{Freshness, ReadLevel};
 use understudy_protocol::time::Duration as CoreDuration;
 use understudy_runtime::access::Principal;
 use understudy_runtime::clock;
-use understudy_store::storage::Database;
 use understudy_wire as wire;
 use understudy_wire::deadline::deadline_ms;
 
@@ -33,6 +36,9 @@ use understudy_wire::deadline::deadline_ms;
 const DEFAULT_LIMIT: usize = 1_000;
 /// The maximum number of parts that the node reads at once, across all scans. Each part may be an object of 1 MiB.
 pub const PARTS_MAX: usize = 256;
+/// The maximum number of local shards that one store thread reads in a row. Larger groups are split, because a read may
+/// wait for the disk.
+const LOCAL_GROUP_MAX: usize = 128;
 /// The local replica may use the deadline divided by this number to catch up. After that, the primary is queried.
 pub(super) const LOCAL_WAIT_DIVISOR: u32 = 4;
 
@@ -94,175 +100,198 @@ pub(super) fn check_tokens(
     Ok(())
 }
 
+/// One call of `Scan`.
+struct Scan<'a> {
+    node: &'a Node,
+    caller: &'a Principal,
+    request: v1::ScanRequest,
+    level: ScanLevel,
+    /// False if the request names its shards. Its caller may then be a node that assembles a page.
+    may_forward: bool,
+}
+
 pub(super) async fn run(
     node: &Node,
     caller: &Principal,
+    headers: &MetadataMap,
     request: v1::ScanRequest,
 ) -> Result<v1::ScanResponse, Failure> {
     let namespace = node.namespace(&request.namespace)?;
     let level = ScanLevel::from_request(&request, namespace.shards)?;
-    let limit = match request.limit as usize {
-        0 => DEFAULT_LIMIT,
-        limit => limit.min(SCAN_PAGE_OBJECTS_MAX),
+    let full = Share {
+        objects: match request.limit as usize {
+            0 => DEFAULT_LIMIT,
+            limit => limit.min(SCAN_PAGE_OBJECTS_MAX),
+        },
+        bytes: match request.bytes as usize {
+            0 => SCAN_PAGE_BYTES_MAX,
+            bytes => bytes.min(SCAN_PAGE_BYTES_MAX),
+        },
     };
-    let shards = range::shards(&namespace, request.shard)?;
+    let (shards, may_forward) = match shard_list::parse(headers, &namespace)? {
+        Some(listed) => (listed, false),
+        None => (
+            range::shards(&namespace, request.shard)?,
+            request.shard.is_none(),
+        ),
+    };
     let direction = Direction::of(&request);
     direction.parse_token(&request.page_token)?;
     if request.reverse {
         node.require_feature(features::RANGE_READS, "reverse scans")
             .await?;
     }
-    let mut page = Page::new(limit, direction);
-    let share = match request.bytes as usize {
-        0 => page.share(shards.len()),
-        bytes => Share {
-            objects: limit,
-            bytes: bytes.min(SCAN_PAGE_BYTES_MAX),
-        },
+    let scan = Scan {
+        node,
+        caller,
+        request,
+        level,
+        may_forward,
     };
-    let mut pending: Vec<_> = shards.into_iter().map(|shard| (shard, share)).collect();
-    while !pending.is_empty() {
-        gather(node, caller, &request, &level, pending, &mut page).await?;
-        let short = page.too_short().into_iter().filter(|_| request.bytes == 0);
-        let shard_id = |index| namespace.shard(index).expect("the shard was read before");
-        pending = short
-            .map(|(index, share)| ((index, shard_id(index)), share))
-            .collect();
-    }
-    Ok(page.finish(request.keys_only))
+    scan.assemble(shards, Page::new(full, direction)).await
 }
 
-/// Reads the pending shards, a few at a time. Each is only queried for keys that can still be in the page.
-async fn gather(
-    node: &Node,
-    caller: &Principal,
-    request: &v1::ScanRequest,
-    level: &ScanLevel,
-    pending: Vec<((u32, ShardId), Share)>,
-    page: &mut Page,
-) -> Result<(), Failure> {
-    let mut pending = pending.into_iter();
-    let mut reading = FuturesUnordered::new();
-    loop {
-        while reading.len() < page.parts_at_once()
-            && let Some((shard, share)) = pending.next()
-        {
-            let (start, end) = page.narrow(&request.start, &request.end);
-            let request = v1::ScanRequest {
-                start,
-                end,
-                ..request.clone()
-            };
-            reading.push(async move {
-                // A single-shard scan takes no permit: its caller may be a node that assembles a page and already holds
-                // one.
-                let _permit = match request.shard {
-                    None => node.scan_parts.acquire().await.ok(),
-                    Some(_) => None,
-                };
-                let part = read_part(node, caller, &request, shard, level, share).await;
-                (shard.0, share, part)
-            });
-        }
-        match reading.next().await {
-            Some((index, share, part)) => page.add(index, share, part?),
-            None => return Ok(()),
+impl Scan<'_> {
+    /// Reads in rounds. A later round queries the groups whose parts were too short, and the primaries of the shards that
+    /// the local replicas could not serve.
+    async fn assemble(
+        &self,
+        shards: Vec<Shard>,
+        mut page: Page,
+    ) -> Result<v1::ScanResponse, Failure> {
+        let total = shards.len();
+        let mut new = match self.level {
+            ScanLevel::Now(ReadLevel::Primary) if self.may_forward => {
+                shard_list::by_primary(self.node, &shards)
+            }
+            _ => vec![Group::local(shards)],
+        };
+        let mut groups: Vec<Group> = Vec::new();
+        loop {
+            let mut pending = page.too_short();
+            for group in new.into_iter().flat_map(split_local) {
+                pending.push((groups.len(), page.share(group.shards.len(), total)));
+                groups.push(group);
+            }
+            if pending.is_empty() {
+                return Ok(page.finish(self.request.keys_only));
+            }
+            let mut refused = Vec::new();
+            for (source, shards) in self.gather(&groups, pending, &mut page).await? {
+                groups[source]
+                    .shards
+                    .retain(|shard| !shards.contains(shard));
+                refused.extend(shards);
+            }
+            new = shard_list::by_primary(self.node, &refused);
         }
     }
-}
 
-async fn read_part(
-    node: &Node,
-    caller: &Principal,
-    query: &v1::ScanRequest,
-    (index, shard): (u32, ShardId),
-    level: &ScanLevel,
-    share: Share,
-) -> Result<Part, Failure> {
-    let began = Instant::now();
-    let wait = Duration::from_millis(deadline_ms(query.deadline_ms));
-    let is_remote = query.shard.is_none() && node.other_primary(shard).is_some();
-    let local_wait = if is_remote {
-        wait / LOCAL_WAIT_DIVISOR
-    } else {
-        wait
-    };
-    let mode = level.read_mode(query, index, local_wait);
-    match read_local_part(node, query, shard, mode, share, began + local_wait).await {
-        Err(failure) if range::is_for_primary(&failure) && query.shard.is_none() => {
-            let Some(primary) = node.other_primary(shard) else {
-                return Err(node.with_primary(shard, failure));
+    /// Reads the pending groups, a few at a time. Each is only queried for keys that can still be in the page. Returns the
+    /// shards of each group that only their primaries can serve.
+    async fn gather(
+        &self,
+        groups: &[Group],
+        pending: Vec<(usize, Share)>,
+        page: &mut Page,
+    ) -> Result<Vec<(usize, Vec<Shard>)>, Failure> {
+        let mut pending = pending.into_iter();
+        let (mut reading, mut refused) = (FuturesUnordered::new(), Vec::new());
+        loop {
+            while reading.len() < page.parts_at_once()
+                && let Some((source, share)) = pending.next()
+            {
+                let query = self.query(&groups[source].shards, share, page);
+                reading
+                    .push(async move { (source, share, self.read(&groups[source], query).await) });
+            }
+            let Some((source, share, result)) = reading.next().await else {
+                return Ok(refused);
             };
-            let wait = wait.saturating_sub(began.elapsed());
-            let seen = query.tokens.get(&index);
-            let request = v1::ScanRequest {
-                namespace: query.namespace.clone(),
-                prefix: query.prefix.clone(),
-                start: query.start.clone(),
-                end: query.end.clone(),
-                limit: share.objects as u32,
-                bytes: share.bytes as u32,
-                page_token: query.page_token.clone(),
-                level: query.level,
-                deadline_ms: (wait.as_millis() as u32).max(1),
-                keys_only: query.keys_only,
-                reverse: query.reverse,
-                shard: Some(index),
-                staleness_ms: query.staleness_ms,
-                tokens: seen.map(|seen| (index, seen.clone())).into_iter().collect(),
-            };
-            let client = node.objects_client(primary)?;
-            let scan = || {
-                let (mut client, request) = (client.clone(), caller.forwarded(request.clone()));
-                async move { client.scan(request).await }
-            };
-            let page = forwarded_with_retry(wait, scan).await;
-            let page = page.map_err(|failure| Failure {
-                applied: Applied::No,
-                ..node.with_address(primary, failure)
-            })?;
-            remote_part(Direction::of(query), index, page)
+            let (response, shards) = result?;
+            page.add(
+                source,
+                share,
+                to_part(Direction::of(&self.request), response)?,
+            );
+            refused.push((source, shards));
         }
-        Err(failure) => Err(node.with_primary(shard, failure)),
-        Ok(part) => Ok(part),
+    }
+
+    /// Builds the request for the part of a group.
+    fn query(&self, shards: &[Shard], share: Share, page: &Page) -> v1::ScanRequest {
+        let request = &self.request;
+        let (start, end) = page.narrow(&request.start, &request.end);
+        let tokens_of = |(index, _): &Shard| Some((*index, request.tokens.get(index)?.clone()));
+        v1::ScanRequest {
+            namespace: request.namespace.clone(),
+            prefix: request.prefix.clone(),
+            start,
+            end,
+            limit: share.objects as u32,
+            bytes: share.bytes as u32,
+            page_token: request.page_token.clone(),
+            shard: (shards.len() == 1).then(|| shards[0].0),
+            tokens: shards.iter().filter_map(tokens_of).collect(),
+            ..*request
+        }
+    }
+
+    /// Returns the group's page, and the shards that the page leaves to their primaries.
+    async fn read(
+        &self,
+        group: &Group,
+        query: v1::ScanRequest,
+    ) -> Result<(v1::ScanResponse, Vec<Shard>), Failure> {
+        // A node that assembles a page already holds a permit. If the called node needed one too, two nodes could wait
+        // for each other.
+        let _permit = match self.may_forward {
+            true => self.node.scan_parts.acquire().await.ok(),
+            false => None,
+        };
+        match group.primary {
+            None => local::read(self, &group.shards, query).await,
+            Some(primary) => Ok((self.call(primary, &group.shards, query).await?, Vec::new())),
+        }
+    }
+
+    async fn call(
+        &self,
+        primary: NodeId,
+        shards: &[Shard],
+        query: v1::ScanRequest,
+    ) -> Result<v1::ScanResponse, Failure> {
+        let client = self.node.objects_client(primary)?;
+        let scan = || {
+            let (mut client, mut request) = (client.clone(), self.caller.forwarded(query.clone()));
+            if query.shard.is_none() {
+                shard_list::attach(&mut request, shards);
+            }
+            async move { client.scan(request).await }
+        };
+        let page = forwarded_with_retry(self.timeout(), scan).await;
+        page.map_err(|failure| Failure {
+            applied: Applied::No,
+            ..self.node.with_address(primary, failure)
+        })
+    }
+
+    /// Returns the longest wait for one part.
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(deadline_ms(self.request.deadline_ms))
     }
 }
 
-async fn read_local_part(
-    node: &Node,
-    query: &v1::ScanRequest,
-    shard: ShardId,
-    level: ReadMode,
-    share: Share,
-    until: Instant,
-) -> Result<Part, Failure> {
-    let range = range::user_keys(&query.prefix, &query.start, &query.end);
-    let direction = Direction::of(query);
-    let last = direction.parse_token(&query.page_token)?;
-    let read = move |database: &Database| {
-        let (last, Share { objects, bytes }) = (last.as_deref(), share);
-        match direction {
-            Direction::Forward => database.scan(shard, &range, last, objects, bytes),
-            Direction::Reverse => database.scan_reverse(shard, &range, last, objects, bytes),
-        }
-    };
-    let scanned = range::read_local(node, shard, level, until, read).await?;
-    let items = scanned.result.items;
-    let last = items.last().map(|(key, _)| key.clone());
-    let objects = items.into_iter().map(|(key, object)| {
-        let mut object = wire::object(&key, object);
-        node.fill_ttl(&mut object);
-        object
-    });
-    Ok(Part {
-        upto: last.filter(|_| !scanned.result.done),
-        objects: objects.collect(),
-        token: Some(wire::log_position(scanned.position)),
-    })
+fn split_local(group: Group) -> Vec<Group> {
+    if group.primary.is_some() {
+        return vec![group];
+    }
+    let chunks = group.shards.chunks(LOCAL_GROUP_MAX);
+    chunks.map(|chunk| Group::local(chunk.to_vec())).collect()
 }
 
-/// Converts the page that a shard's primary returned.
-fn remote_part(direction: Direction, index: u32, page: v1::ScanResponse) -> Result<Part, Failure> {
+/// Converts the page of a group.
+fn to_part(direction: Direction, page: v1::ScanResponse) -> Result<Part, Failure> {
     if direction == Direction::Reverse && !page.reversed {
         let why = "the primary of a shard has an older version, which cannot scan in reverse; upgrade all nodes";
         return Err(Failure::no(Reason::NotAllowed, why));
@@ -270,7 +299,7 @@ fn remote_part(direction: Direction, index: u32, page: v1::ScanResponse) -> Resu
     Ok(Part {
         upto: direction.parse_token(&page.page_token)?,
         objects: page.objects,
-        token: page.tokens.get(&index).copied(),
+        tokens: page.tokens.into_iter().collect(),
     })
 }
 
@@ -281,8 +310,8 @@ mod tests {
     #[test]
     fn a_reverse_scan_refuses_an_ascending_page_of_an_older_node() {
         let page = v1::ScanResponse::default;
-        assert!(remote_part(Direction::Forward, 0, page()).is_ok());
-        let refused = remote_part(Direction::Reverse, 0, page()).unwrap_err();
+        assert!(to_part(Direction::Forward, page()).is_ok());
+        let refused = to_part(Direction::Reverse, page()).unwrap_err();
         assert_eq!(refused.reason, Reason::NotAllowed);
     }
 }

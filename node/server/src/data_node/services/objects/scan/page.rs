@@ -1,10 +1,10 @@
-//! Assembles one page of a scan from the parts of many shards. Decides how much to request from each shard (its share),
-//! and which shards to query again.
+//! Assembles one page of a scan from the parts of many *sources*, each of which is a shard or a group of shards. Decides
+//! how much to request from each source (its share), and which sources to query again.
 //!
-//! Keys are spread evenly, so each shard's share is little more than an even split. Objects beyond the end of the page
-//! are dropped as soon as that end is known, and later shards are not queried for them. The cost of a page is therefore
-//! close to its size, whatever the number of shards. If objects are large, few shards are read at once, because the
-//! first parts narrow the range for the others.
+//! Keys are spread evenly over the shards, so a share is little more than an even split. Objects beyond the end of the
+//! page are dropped as soon as that end is known, and later sources are not queried for them. The bytes read for a page
+//! are therefore close to its size, whatever the number of shards. If objects are large, few sources are read at once,
+//! because the first parts narrow the range for the others.
 //!
 //! *First*, *last* and *after* refer to the direction of the scan. This module does no I/O. The caller reads the parts.
 
@@ -19,13 +19,13 @@ use understudy_proto::v1;
 const EXTRA_BYTES: usize = 16 * 1024;
 /// The target for the bytes that one page reads concurrently.
 const IN_FLIGHT_BYTES: usize = 2 * SCAN_PAGE_BYTES_MAX;
-/// The bounds on the number of shards read at once. The minimum applies while the object size is unknown.
+/// The bounds on the number of sources read at once. The minimum applies while the object size is unknown.
 const CONCURRENCY_MIN: usize = 4;
 const CONCURRENCY_MAX: usize = 64;
-/// The factor by which a shard's share grows if its part was too short.
+/// The factor by which a source's share grows if its part was too short.
 const GROWTH_FACTOR: usize = 4;
 
-/// The amount requested from one shard. A shard returns at least one object, if it has any.
+/// The amount requested from one source. A source returns at least one object, if it has any.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Share {
     pub objects: usize,
@@ -33,36 +33,14 @@ pub struct Share {
 }
 
 impl Share {
-    /// Returns the size of a full page.
-    fn full_page(limit: usize) -> Share {
-        Share {
-            objects: limit,
-            bytes: SCAN_PAGE_BYTES_MAX,
-        }
-    }
-
-    /// Returns one shard's share of a page that `shards` shards fill together.
-    fn split(limit: usize, shards: usize) -> Share {
-        let even = limit.div_ceil(shards.max(1));
-        // A margin of four standard deviations, so that a shard is rarely queried twice.
-        let spread = 8 + 4 * even.isqrt();
-        Share {
-            objects: even + spread,
-            bytes: 2 * SCAN_PAGE_BYTES_MAX / shards.max(1) + EXTRA_BYTES,
-        }
-        .at_most(limit)
-    }
-
-    fn grown(self, limit: usize) -> Share {
+    fn grown(self) -> Share {
         Share {
             objects: self.objects * GROWTH_FACTOR,
             bytes: self.bytes * GROWTH_FACTOR,
         }
-        .at_most(limit)
     }
 
-    fn at_most(self, limit: usize) -> Share {
-        let full = Share::full_page(limit);
+    fn at_most(self, full: Share) -> Share {
         Share {
             objects: self.objects.min(full.objects),
             bytes: self.bytes.min(full.bytes),
@@ -70,44 +48,45 @@ impl Share {
     }
 }
 
-/// One shard's first objects in the range, in the order of the scan, read from one consistent state.
-#[derive(Debug)]
+/// One source's first objects in the range, in the order of the scan. Each shard was read from one consistent state.
+#[derive(Debug, Default)]
 pub struct Part {
     pub objects: Vec<v1::Object>,
-    /// The key after which the shard may have more objects. `None` if the part reaches the end of the range.
+    /// The key after which the source may have more objects. `None` if the part reaches the end of the range.
     pub upto: Option<Bytes>,
-    /// The log position of the state that was read.
-    pub token: Option<v1::Pair>,
+    /// The log positions of the states that were read, by shard index.
+    pub tokens: Vec<(u32, v1::Pair)>,
 }
 
-/// The last query of one shard, and the extent of its result.
+/// The last query of one source, and the extent of its result.
 #[derive(Debug)]
-struct ShardQuery {
+struct Query {
     share: Share,
     upto: Option<Bytes>,
-    token: Option<v1::Pair>,
+    tokens: Vec<(u32, v1::Pair)>,
 }
 
 /// A page under construction.
 #[derive(Debug)]
 pub struct Page {
-    limit: usize,
+    /// The maximum size of the page.
+    full: Share,
     direction: Direction,
-    objects: BTreeMap<Bytes, (u32, v1::Object)>,
+    objects: BTreeMap<Bytes, (usize, v1::Object)>,
     /// The total size of `objects`.
     bytes: usize,
     /// The last key that can be in the page, once objects have been dropped.
     end: Option<Bytes>,
-    queries: BTreeMap<u32, ShardQuery>,
+    queries: BTreeMap<usize, Query>,
     /// The total size of all received parts, including dropped objects.
     bytes_read: usize,
     parts: usize,
 }
 
 impl Page {
-    pub fn new(limit: usize, direction: Direction) -> Page {
+    pub fn new(full: Share, direction: Direction) -> Page {
         Page {
-            limit,
+            full,
             direction,
             objects: BTreeMap::new(),
             bytes: 0,
@@ -118,15 +97,19 @@ impl Page {
         }
     }
 
-    /// Returns the initial share of each of `shards` shards.
-    pub fn share(&self, shards: usize) -> Share {
-        match shards {
-            1 => Share::full_page(self.limit),
-            shards => Share::split(self.limit, shards),
-        }
+    /// Returns the initial share of a source with `shards` of the page's `total` shards.
+    pub fn share(&self, shards: usize, total: usize) -> Share {
+        let even = (self.full.objects * shards).div_ceil(total);
+        // A margin of four standard deviations, so that a source is rarely queried twice.
+        let spread = 8 + 4 * even.isqrt();
+        let share = Share {
+            objects: even + spread,
+            bytes: 2 * self.full.bytes * shards / total + EXTRA_BYTES,
+        };
+        share.at_most(self.full)
     }
 
-    /// Returns how many shards may be read at once. Each returns at least one object, however large.
+    /// Returns how many sources may be read at once. Each returns at least one object, however large.
     pub fn parts_at_once(&self) -> usize {
         match self.parts {
             0 => CONCURRENCY_MIN,
@@ -159,23 +142,27 @@ impl Page {
         end.is_some_and(|end| self.direction.compare(key, end).is_gt())
     }
 
-    fn last_entry(&mut self) -> Option<OccupiedEntry<'_, Bytes, (u32, v1::Object)>> {
+    fn last_entry(&mut self) -> Option<OccupiedEntry<'_, Bytes, (usize, v1::Object)>> {
         match self.direction {
             Direction::Forward => self.objects.last_entry(),
             Direction::Reverse => self.objects.first_entry(),
         }
     }
 
-    /// Adds a shard's part, which replaces any earlier part of that shard.
-    pub fn add(&mut self, index: u32, share: Share, part: Part) {
+    /// Adds a source's part, which replaces any earlier part of that source.
+    pub fn add(&mut self, source: usize, share: Share, part: Part) {
         let Part {
             objects,
             upto,
-            token,
+            tokens,
         } = part;
-        let query = ShardQuery { share, upto, token };
-        if self.queries.insert(index, query).is_some() {
-            self.objects.retain(|_, (shard, _)| *shard != index);
+        let query = Query {
+            share,
+            upto,
+            tokens,
+        };
+        if self.queries.insert(source, query).is_some() {
+            self.objects.retain(|_, (from, _)| *from != source);
             self.bytes = self.objects.values().map(|(_, object)| size(object)).sum();
         }
         self.parts += 1;
@@ -186,10 +173,10 @@ impl Page {
                 continue;
             }
             self.bytes += size(&object);
-            self.objects.insert(object.key.clone(), (index, object));
+            self.objects.insert(object.key.clone(), (source, object));
         }
-        while self.objects.len() > self.limit
-            || (self.bytes > SCAN_PAGE_BYTES_MAX && self.objects.len() > 1)
+        while self.objects.len() > self.full.objects
+            || (self.bytes > self.full.bytes && self.objects.len() > 1)
         {
             let last = self.last_entry();
             let (_, object) = last.expect("the page has at least two objects").remove();
@@ -198,17 +185,17 @@ impl Page {
         }
     }
 
-    /// Returns the shards that must be queried again to complete the page, with their larger shares.
-    pub fn too_short(&self) -> Vec<(u32, Share)> {
-        let full = Share::full_page(self.limit);
-        let ends_early = |query: &&ShardQuery| match (&query.upto, &self.end) {
+    /// Returns the sources that must be queried again to complete the page, with their larger shares.
+    pub fn too_short(&self) -> Vec<(usize, Share)> {
+        let full = self.full;
+        let ends_early = |query: &&Query| match (&query.upto, &self.end) {
             (Some(upto), Some(end)) => self.direction.compare(upto, end).is_lt(),
             (upto, _) => upto.is_some(),
         };
         let query = self.queries.iter();
         let short = query.filter(|(_, query)| ends_early(query) && query.share != full);
         short
-            .map(|(index, query)| (*index, query.share.grown(self.limit)))
+            .map(|(source, query)| (*source, query.share.grown().at_most(full)))
             .collect()
     }
 
@@ -238,8 +225,7 @@ impl Page {
             true => objects.rev().collect(),
             false => objects.collect(),
         };
-        let tokens = self.queries.iter();
-        let tokens = tokens.filter_map(|(index, query)| Some((*index, query.token?)));
+        let tokens = self.queries.into_values().flat_map(|query| query.tokens);
         // The next page starts after the last object, or after `upto` if this page is empty.
         let last = objects.last().map(|object| object.key.clone());
         let page_token = upto.map(|upto| direction.token(last.unwrap_or(upto)));
@@ -264,6 +250,11 @@ mod tests {
     use super::*;
 
     const DIRECTIONS: [Direction; 2] = [Direction::Forward, Direction::Reverse];
+
+    fn full(objects: usize) -> Share {
+        let bytes = SCAN_PAGE_BYTES_MAX;
+        Share { objects, bytes }
+    }
 
     fn object(key: &str, bytes: usize) -> v1::Object {
         v1::Object {
@@ -305,12 +296,12 @@ mod tests {
 
         fn part(
             &mut self,
-            index: u32,
+            index: usize,
             after: Option<&[u8]>,
             (start, end): &(Bytes, Bytes),
             share: Share,
         ) -> Part {
-            let keys = self.all[index as usize].iter();
+            let keys = self.all[index].iter();
             let behind = |key: &&String| {
                 after.is_none_or(|after| self.direction.compare(key.as_bytes(), after).is_gt())
             };
@@ -327,15 +318,15 @@ mod tests {
             Part {
                 upto: last.filter(|_| keys.len() > count),
                 objects,
-                token: None,
+                tokens: Vec::new(),
             }
         }
 
         fn page(&mut self, limit: usize, token: &Bytes) -> v1::ScanResponse {
             let after = self.direction.parse_token(token).unwrap();
-            let mut page = Page::new(limit, self.direction);
-            let share = page.share(self.all.len());
-            let mut pending: Vec<_> = (0..self.all.len() as u32).map(|i| (i, share)).collect();
+            let mut page = Page::new(full(limit), self.direction);
+            let share = page.share(1, self.all.len());
+            let mut pending: Vec<_> = (0..self.all.len()).map(|i| (i, share)).collect();
             while !pending.is_empty() {
                 let mut rest = &pending[..];
                 while !rest.is_empty() {
@@ -425,24 +416,19 @@ mod tests {
             (Direction::Forward, ["a", "b", "c", "d"]),
             (Direction::Reverse, ["d", "c", "b", "a"]),
         ] {
-            let mut page = Page::new(10, direction);
-            let share = page.share(3);
+            let mut page = Page::new(full(10), direction);
+            let share = page.share(1, 3);
             let parts = [
                 vec![object(first, large)],
                 vec![object(dropped, large)],
                 vec![object(small, 1), object(last, large)],
             ];
             for (index, objects) in (0..).zip(parts) {
-                let (upto, token) = (None, None);
-                page.add(
-                    index,
-                    share,
-                    Part {
-                        objects,
-                        upto,
-                        token,
-                    },
-                );
+                let part = Part {
+                    objects,
+                    ..Part::default()
+                };
+                page.add(index, share, part);
             }
             let page = page.finish(true);
             assert_eq!(page.objects.len(), 1);
@@ -452,12 +438,12 @@ mod tests {
 
     #[test]
     fn objects_deleted_between_two_queries_do_not_end_the_scan() {
-        let mut page = Page::new(2, Direction::Forward);
-        let share = page.share(2);
+        let mut page = Page::new(full(2), Direction::Forward);
+        let share = page.share(1, 2);
         let part = |keys: &[&str], upto: Option<&'static str>| Part {
             objects: keys.iter().map(|key| object(key, 1)).collect(),
             upto: upto.map(Bytes::from),
-            token: None,
+            tokens: Vec::new(),
         };
         page.add(0, share, part(&["a", "b", "c"], None));
         page.add(0, share, part(&[], None));
