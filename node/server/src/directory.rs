@@ -7,6 +7,7 @@ use foldhash::HashMap;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tokio::sync::watch;
 use understudy_etcd::{COMPACTED, TOMBSTONES};
 use understudy_proto::{ClientId, CopyId, NamespaceId, NodeId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
@@ -49,6 +50,8 @@ pub struct Directory {
     settings: ClusterSettings,
     access: AccessTable,
     site: String,
+    /// Signals that a shard has another primary, or that a namespace was deleted.
+    route_changes: watch::Sender<()>,
 }
 
 /// The minimum interval between two sweeps of the sessions, on the tables' clock.
@@ -291,6 +294,11 @@ impl Directory {
         self.shards.get(&shard)?.primary.map(|primary| primary.node)
     }
 
+    /// Subscribes to changes of primaries and to deletions of namespaces.
+    pub fn route_changes(&self) -> watch::Receiver<()> {
+        self.route_changes.subscribe()
+    }
+
     pub fn internal_address(&self, node: NodeId) -> Option<String> {
         let entry = self.nodes.get(&node)?;
         Some(
@@ -396,6 +404,7 @@ impl Directory {
             .iter()
             .map(|(id, session)| (*id, session.clone().into()))
             .collect();
+        self.route_changes.send_replace(());
         self.shards.keys().copied().chain(removed).collect()
     }
 
@@ -404,6 +413,9 @@ impl Directory {
         self.revision = self.revision.max(change.revision);
         match change.what {
             Changed::Shard(shard, entry) => {
+                if self.primary(shard) != entry.primary.map(|primary| primary.node) {
+                    self.route_changes.send_replace(());
+                }
                 self.shards.insert(shard, entry);
                 return Some(shard);
             }
@@ -422,6 +434,7 @@ impl Directory {
             Changed::NamespaceDeleted(id) => {
                 self.by_id.remove(&id);
                 self.by_name.retain(|_, namespace| namespace.id != id);
+                self.route_changes.send_replace(());
             }
             Changed::Restore(id, Some(reservation)) => {
                 self.reservations.insert(id, reservation.into());

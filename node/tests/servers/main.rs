@@ -9,6 +9,7 @@ mod consent;
 mod earlier_attempts;
 mod etcd;
 mod forwarding;
+mod fan_out;
 mod http;
 mod idempotency;
 mod large_objects;

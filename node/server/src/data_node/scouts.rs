@@ -1,6 +1,8 @@
 //! Wakes watches that wait for records with a key prefix. For each shard, one shared reader (a *scout*) scans the log
 //! for all waiters, and wakes those that a record matches. So a write costs a thousand watches of other prefixes only
-//! one comparison each.
+//! one comparison each. Waiters without a prefix have a scout of their own, which only follows the end of the log.
+//!
+//! One waiter can wait at the scouts of many shards, and needs no task or timer for each.
 //!
 //! This file neither reads the log nor delivers records. A woken waiter reads the log itself, from the position up to
 //! which the scout found no match.
@@ -8,10 +10,10 @@
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::sync::Notify;
+use tokio::time::Instant;
 use understudy_proto::{LogPosition, ShardId};
 
 /// The number of recent records whose keys are kept, for waiters that arrive slightly behind the scout.
@@ -23,9 +25,9 @@ const TIMEOUT_FACTOR_MAX: usize = 10;
 /// The time without waiters after which a scout ends.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The scouts of a node, by shard.
+/// The scouts of a node, by shard and by whether they compare keys.
 #[derive(Default)]
-pub struct Scouts(Mutex<HashMap<ShardId, Arc<Scout>>>);
+pub struct Scouts(Mutex<HashMap<(ShardId, bool), Arc<Scout>>>);
 
 pub struct Scout(Mutex<ScoutState>);
 
@@ -33,69 +35,113 @@ pub struct Scout(Mutex<ScoutState>);
 pub type RecordKeys = (LogPosition, Vec<Bytes>);
 
 struct ScoutState {
+    shard: ShardId,
     /// The position up to which the log was scanned.
     through: LogPosition,
     /// The recent records, oldest first.
     recent: VecDeque<RecordKeys>,
-    waiters: Vec<Waiter>,
+    waits: Vec<Wait>,
     /// The last time at which there was a waiter.
     used_at: Instant,
     ended: bool,
 }
 
-struct Waiter {
+/// A reader that waits for records with a key prefix. Dropping it ends its waits.
+pub struct Waiter {
+    prefix: Bytes,
+    /// The shards whose waits have ended, each with the position up to which no record matches.
+    woken: Mutex<Vec<(ShardId, LogPosition)>>,
+    notify: Notify,
+}
+
+/// The wait of one waiter at one scout.
+struct Wait {
     /// The position up to which the waiter has read.
     at: LogPosition,
     prefix: Bytes,
-    /// Receives the position up to which no record matches.
-    wake: oneshot::Sender<LogPosition>,
+    waiter: Weak<Waiter>,
+}
+
+impl Waiter {
+    pub fn new(prefix: Bytes) -> Arc<Waiter> {
+        Arc::new(Waiter {
+            prefix,
+            woken: Mutex::default(),
+            notify: Notify::new(),
+        })
+    }
+
+    pub fn has_prefix(&self) -> bool {
+        !self.prefix.is_empty()
+    }
+
+    /// Returns after a wait has ended, possibly one that `take_woken` has already returned.
+    pub async fn until_woken(&self) {
+        self.notify.notified().await;
+    }
+
+    /// Returns the shards to read again, each with the position up to which no record matches.
+    pub fn take_woken(&self) -> Vec<(ShardId, LogPosition)> {
+        std::mem::take(&mut self.woken.lock())
+    }
+}
+
+impl Wait {
+    fn wake(&self, shard: ShardId, skippable: LogPosition) {
+        if let Some(waiter) = self.waiter.upgrade() {
+            waiter.woken.lock().push((shard, skippable));
+            waiter.notify.notify_one();
+        }
+    }
 }
 
 impl Scouts {
     /// Returns the shard's scout, and whether it is new. The caller has to start a new scout after `at`.
-    pub fn get_or_create(&self, shard: ShardId, at: LogPosition) -> (Arc<Scout>, bool) {
-        let mut scouts = self.0.lock();
-        if let Some(scout) = scouts.get(&shard).filter(|scout| !scout.0.lock().ended) {
+    pub fn get_or_create(
+        &self,
+        shard: ShardId,
+        compares_keys: bool,
+        at: LogPosition,
+    ) -> (Arc<Scout>, bool) {
+        let (mut scouts, key) = (self.0.lock(), (shard, compares_keys));
+        if let Some(scout) = scouts.get(&key).filter(|scout| !scout.0.lock().ended) {
             return (scout.clone(), false);
         }
-        let scout = Arc::new(Scout(Mutex::new(ScoutState::from(at))));
-        scouts.insert(shard, scout.clone());
+        let scout = Arc::new(Scout(Mutex::new(ScoutState::new(shard, at))));
+        scouts.insert(key, scout.clone());
         (scout, true)
     }
 
     /// Removes a scout that has ended, and wakes all its waiters.
-    pub fn on_ended(&self, shard: ShardId, ended: &Arc<Scout>) {
+    pub fn on_ended(&self, shard: ShardId, compares_keys: bool, ended: &Arc<Scout>) {
         ended.0.lock().end();
-        let mut scouts = self.0.lock();
+        let (mut scouts, key) = (self.0.lock(), (shard, compares_keys));
         if scouts
-            .get(&shard)
+            .get(&key)
             .is_some_and(|scout| Arc::ptr_eq(scout, ended))
         {
-            scouts.remove(&shard);
+            scouts.remove(&key);
         }
     }
 }
 
 impl Scout {
-    /// Waits until a record after `at` touches a key with the prefix, or until `limit`, which is extended if there are
-    /// many waiters. Returns the position up to which no record matches, or `None` if the scout has ended.
-    pub async fn wait_for_match(
-        &self,
-        at: LogPosition,
-        prefix: &Bytes,
-        limit: Duration,
-    ) -> Option<LogPosition> {
-        let (wake, mut woken) = oneshot::channel();
-        let limit = {
-            let mut state = self.0.lock();
-            let prefix = prefix.clone();
-            state.add_waiter(Waiter { at, prefix, wake });
-            state.scaled_timeout(limit)
-        };
-        match timeout(limit, &mut woken).await {
-            Ok(result) => result.ok(),
-            Err(_) => Some(self.0.lock().on_timeout(at, &mut woken)),
-        }
+    /// Wakes the waiter once, when a record after `at` touches a key with its prefix or begins an epoch, or when the scout
+    /// ends.
+    pub fn add_waiter(&self, at: LogPosition, waiter: &Arc<Waiter>) {
+        self.0.lock().add_waiter(at, waiter);
+    }
+
+    /// Returns the position up to which no record matches a waiter that was added at `at`. The result is valid only if a
+    /// later `take_woken` does not return the shard.
+    pub fn skippable(&self, at: LogPosition) -> LogPosition {
+        skip_to(at, self.through())
+    }
+
+    /// Extends the timeout of a wait if there are many waiters.
+    pub fn scaled_timeout(&self, base: Duration) -> Duration {
+        let steps = self.0.lock().waits.len() / WAITERS_PER_STEP;
+        base * steps.clamp(1, TIMEOUT_FACTOR_MAX) as u32
     }
 
     pub fn through(&self) -> LogPosition {
@@ -109,64 +155,63 @@ impl Scout {
 
     /// Processes the next records of the log.
     pub fn on_records(&self, records: Vec<RecordKeys>) {
-        self.0.lock().on_records(records);
+        let mut state = self.0.lock();
+        for (position, keys) in records {
+            state.advance(position, |wait| {
+                position.epoch != wait.at.epoch || matches_prefix(&keys, &wait.prefix)
+            });
+            state.recent.push_back((position, keys));
+        }
+        let excess = state.recent.len().saturating_sub(RECENT_RECORDS_MAX);
+        state.recent.drain(..excess);
+    }
+
+    /// Wakes all waiters before the end of the log. For a scout that does not compare keys.
+    pub fn on_log_end(&self, end: LogPosition) {
+        self.0.lock().advance(end, |_| true);
+    }
+}
+
+/// Returns how far a waiter at `at` may skip towards `to`. Positions of one epoch are on one branch of the log. Across
+/// epochs, the waiter has to check for itself whether its position is still in the log.
+fn skip_to(at: LogPosition, to: LogPosition) -> LogPosition {
+    match at.epoch == to.epoch {
+        true => at.max(to),
+        false => at,
     }
 }
 
 impl ScoutState {
-    fn from(at: LogPosition) -> ScoutState {
+    fn new(shard: ShardId, at: LogPosition) -> ScoutState {
         ScoutState {
+            shard,
             through: at,
             recent: VecDeque::new(),
-            waiters: Vec::new(),
+            waits: Vec::new(),
             used_at: Instant::now(),
             ended: false,
         }
     }
 
     fn check_used(&mut self) -> bool {
-        self.waiters.retain(|waiter| !waiter.wake.is_closed());
-        if !self.waiters.is_empty() {
+        self.waits.retain(|wait| wait.waiter.strong_count() > 0);
+        if !self.waits.is_empty() {
             self.used_at = Instant::now();
         }
         self.used_at.elapsed() < IDLE_TIMEOUT
     }
 
-    fn scaled_timeout(&self, base: Duration) -> Duration {
-        base * (self.waiters.len() / WAITERS_PER_STEP).clamp(1, TIMEOUT_FACTOR_MAX) as u32
-    }
-
     /// Adds a waiter, or wakes it at once if it has records to read.
-    fn add_waiter(&mut self, waiter: Waiter) {
+    fn add_waiter(&mut self, at: LogPosition, waiter: &Arc<Waiter>) {
         self.used_at = Instant::now();
-        let skippable = self.no_match_until(waiter.at, &waiter.prefix);
-        if skippable < self.through {
-            let _ = waiter.wake.send(skippable);
-        } else if !self.ended {
-            self.waiters.push(Waiter {
-                at: skippable,
-                ..waiter
-            });
-        }
-    }
-
-    /// Returns the position for a waiter that timed out, and that may have been woken at the last moment.
-    fn on_timeout(
-        &self,
-        at: LogPosition,
-        woken: &mut oneshot::Receiver<LogPosition>,
-    ) -> LogPosition {
-        woken
-            .try_recv()
-            .unwrap_or_else(|_| self.skip_to(at, self.through))
-    }
-
-    /// Returns how far a waiter at `at` may skip towards `to`. Positions of one epoch are on one branch of the log.
-    /// Across epochs, the waiter has to check for itself whether its position is still in the log.
-    fn skip_to(&self, at: LogPosition, to: LogPosition) -> LogPosition {
-        match at.epoch == to.epoch {
-            true => at.max(to),
-            false => at,
+        let wait = Wait {
+            at: self.no_match_until(at, &waiter.prefix),
+            prefix: waiter.prefix.clone(),
+            waiter: Arc::downgrade(waiter),
+        };
+        match wait.at < self.through || self.ended {
+            true => wait.wake(self.shard, wait.at),
+            false => self.waits.push(wait),
         }
     }
 
@@ -183,31 +228,23 @@ impl ScoutState {
         let skippable = later.take_while(|(_, keys)| !matches_prefix(keys, prefix));
         skippable
             .last()
-            .map_or(at, |(position, _)| self.skip_to(at, *position))
+            .map_or(at, |(position, _)| skip_to(at, *position))
     }
 
-    fn on_records(&mut self, records: Vec<RecordKeys>) {
-        for (position, keys) in records {
-            let mut next = 0;
-            while let Some(waiter) = self.waiters.get(next) {
-                if position <= waiter.at || !matches_prefix(&keys, &waiter.prefix) {
-                    next += 1;
-                    continue;
-                }
-                let woken = self.waiters.swap_remove(next);
-                let _ = woken.wake.send(self.skip_to(woken.at, self.through));
-            }
-            self.through = position;
-            self.recent.push_back((position, keys));
+    /// Moves on to `position`, and wakes the waiters before it that `is_match` selects.
+    fn advance(&mut self, position: LogPosition, is_match: impl Fn(&Wait) -> bool) {
+        let is_over = |wait: &mut Wait| wait.at < position && is_match(wait);
+        for wait in self.waits.extract_if(.., is_over) {
+            wait.wake(self.shard, skip_to(wait.at, self.through));
         }
-        let excess = self.recent.len().saturating_sub(RECENT_RECORDS_MAX);
-        self.recent.drain(..excess);
+        self.through = position;
     }
 
     fn end(&mut self) {
         self.ended = true;
-        // Dropping the senders wakes the waiters.
-        self.waiters.clear();
+        for wait in self.waits.drain(..) {
+            wait.wake(self.shard, skip_to(wait.at, self.through));
+        }
     }
 }
 
@@ -223,82 +260,91 @@ mod tests {
         (LogPosition::new(epoch, version), vec![key.into()])
     }
 
-    fn wait(
-        state: &mut ScoutState,
-        at: (u64, u64),
-        prefix: &'static str,
-    ) -> oneshot::Receiver<LogPosition> {
-        let (wake, woken) = oneshot::channel();
-        state.add_waiter(Waiter {
-            at: LogPosition::new(at.0, at.1),
-            prefix: prefix.into(),
-            wake,
-        });
-        woken
+    /// Returns a scout at (1, 5).
+    fn scout() -> Scout {
+        let state = ScoutState::new(ShardId(1), LogPosition::new(1, 5));
+        Scout(Mutex::new(state))
+    }
+
+    fn wait(scout: &Scout, at: (u64, u64), prefix: &'static str) -> Arc<Waiter> {
+        let waiter = Waiter::new(prefix.into());
+        scout.add_waiter(LogPosition::new(at.0, at.1), &waiter);
+        waiter
+    }
+
+    fn woken_at(waiter: &Waiter) -> Option<(u64, u64)> {
+        let (_, at) = waiter.take_woken().pop()?;
+        Some((at.epoch.0, at.version.0))
     }
 
     #[test]
     fn record_wakes_only_matching_waiters() {
-        let mut state = ScoutState::from(LogPosition::new(1, 5));
-        let mut orders = wait(&mut state, (1, 5), "order/");
-        let mut carts = wait(&mut state, (1, 5), "cart/");
+        let scout = scout();
+        let orders = wait(&scout, (1, 5), "order/");
+        let carts = wait(&scout, (1, 5), "cart/");
         let records = [
             record(1, 6, "user/1"),
             record(1, 7, "cart/1"),
             record(1, 8, "user/2"),
         ];
-        state.on_records(records.into());
-        assert_eq!(carts.try_recv(), Ok(LogPosition::new(1, 6)));
-        assert!(orders.try_recv().is_err());
-        // The waiter times out, and skips all these records.
-        let at = LogPosition::new(1, 5);
-        assert_eq!(state.on_timeout(at, &mut orders), LogPosition::new(1, 8));
+        scout.on_records(records.into());
+        assert_eq!(woken_at(&carts), Some((1, 6)));
+        assert_eq!(woken_at(&orders), None);
+        let skippable = scout.skippable(LogPosition::new(1, 5));
+        assert_eq!(skippable, LogPosition::new(1, 8));
     }
 
     #[test]
     fn timeout_grows_with_the_number_of_waiters() {
-        let mut state = ScoutState::from(LogPosition::new(1, 5));
+        let scout = scout();
         let mut crowd = Vec::new();
         for (waiting, seconds) in [(1, 1), (199, 1), (500, 5), (5_000, 10)] {
-            crowd.resize_with(waiting, || wait(&mut state, (1, 5), "a"));
-            assert_eq!(
-                state.scaled_timeout(Duration::from_secs(1)).as_secs(),
-                seconds
-            );
+            crowd.resize_with(waiting, || wait(&scout, (1, 5), "a"));
+            let timeout = scout.scaled_timeout(Duration::from_secs(1));
+            assert_eq!(timeout.as_secs(), seconds);
         }
     }
 
     #[test]
     fn late_waiter_is_woken_for_recent_records() {
-        let mut state = ScoutState::from(LogPosition::new(1, 5));
-        state.on_records(vec![
+        let scout = scout();
+        scout.on_records(vec![
             record(1, 6, "a"),
             record(1, 7, "b"),
             record(1, 8, "a"),
         ]);
-        assert_eq!(
-            wait(&mut state, (1, 5), "b").try_recv(),
-            Ok(LogPosition::new(1, 6))
-        );
-        assert_eq!(
-            wait(&mut state, (1, 6), "b").try_recv(),
-            Ok(LogPosition::new(1, 6))
-        );
-        assert!(wait(&mut state, (1, 7), "b").try_recv().is_err());
+        assert_eq!(woken_at(&wait(&scout, (1, 5), "b")), Some((1, 6)));
+        assert_eq!(woken_at(&wait(&scout, (1, 6), "b")), Some((1, 6)));
+        assert_eq!(woken_at(&wait(&scout, (1, 7), "b")), None);
         // Records from before the scout's start are unknown.
-        assert_eq!(
-            wait(&mut state, (1, 4), "c").try_recv(),
-            Ok(LogPosition::new(1, 4))
-        );
+        assert_eq!(woken_at(&wait(&scout, (1, 4), "c")), Some((1, 4)));
     }
 
     #[test]
     fn waiter_does_not_skip_across_an_epoch_change() {
-        let mut state = ScoutState::from(LogPosition::new(1, 5));
-        let mut ahead = wait(&mut state, (1, 7), "a");
-        state.on_records(vec![record(2, 6, "x"), record(2, 7, "x")]);
-        let at = LogPosition::new(1, 7);
-        assert_eq!(state.on_timeout(at, &mut ahead), at);
-        assert_eq!(wait(&mut state, (1, 7), "a").try_recv(), Ok(at));
+        let scout = scout();
+        let ahead = wait(&scout, (1, 7), "a");
+        scout.on_records(vec![record(2, 6, "x"), record(2, 7, "x")]);
+        assert_eq!(woken_at(&ahead), Some((1, 7)));
+        assert_eq!(woken_at(&wait(&scout, (1, 7), "a")), Some((1, 7)));
+    }
+
+    #[test]
+    fn waiter_without_a_prefix_skips_nothing() {
+        let scout = scout();
+        let (behind, at_end) = (wait(&scout, (1, 5), ""), wait(&scout, (1, 9), ""));
+        scout.on_log_end(LogPosition::new(1, 9));
+        assert_eq!((woken_at(&behind), woken_at(&at_end)), (Some((1, 5)), None));
+        assert_eq!(woken_at(&wait(&scout, (1, 7), "")), Some((1, 7)));
+    }
+
+    #[test]
+    fn an_ended_scout_wakes_its_waiters_and_later_ones() {
+        let scout = scout();
+        let early = wait(&scout, (1, 5), "a");
+        scout.on_records(vec![record(1, 6, "x")]);
+        scout.0.lock().end();
+        assert_eq!(woken_at(&early), Some((1, 6)));
+        assert_eq!(woken_at(&wait(&scout, (1, 6), "a")), Some((1, 6)));
     }
 }

@@ -278,14 +278,17 @@ impl Objects for ObjectsServer {
         &self,
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<WatchOut>, Status> {
-        let timer = self.timer(&request, &request.get_ref().namespace, Operation::Watch);
+        let timer = match shard_list::is_attached(&request) {
+            true => None,
+            false => self.timer(&request, &request.get_ref().namespace, Operation::Watch),
+        };
         let serve = async {
             let caller = principal_of(&request)?;
-            let request = request.into_inner();
+            let (headers, _, request) = request.into_parts();
             caller.check_while_open(request.clone())?;
             self.node.wait_for_namespace(&request.namespace).await;
             Ok(Response::new(
-                watch::start(self.node.clone(), request).await?,
+                watch::start(self.node.clone(), &headers, request).await?,
             ))
         };
         finish(timer, serve.await)

@@ -11,12 +11,13 @@ mod outcome;
 mod records;
 mod scout;
 
-pub(super) use records::RecordReader;
-pub(super) use scout::until_touched;
+pub(super) use records::{LogCursor, with_acked_end};
+pub(super) use scout::add_waiter;
 
 use crate::data_node::node::{Node, request_log_client};
 use follow::{Filter, follow};
 use futures::StreamExt;
+use records::RecordReader;
 use std::pin::Pin;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};

@@ -20,88 +20,47 @@ const MESSAGE_BYTES: usize = 256 * 1024;
 /// The interval at which a reader of an idle log checks that the primary is still on this node.
 pub(super) const IDLE_POLL: Duration = Duration::from_secs(1);
 
-/// A cursor on the growing log of a local primary.
-pub(crate) struct RecordReader {
+/// A position in the log of a local primary, from which the next records can be read.
+pub(crate) struct LogCursor {
     node: Arc<Node>,
     shard: ShardId,
     /// The last version that was returned.
     version: Version,
-    /// The log position of `at`, once known. It must stay part of this log, even if another node was primary in
+    /// The log position of `version`, once known. It must stay part of this log, even if another node was primary in
     /// between.
     last: Option<LogPosition>,
-    /// The end of the log at the last check. It covers all writes acknowledged before that check, whereas `views` may
-    /// lag.
+    /// The end of the log at the last check. It covers all writes acknowledged before that check.
     end: LogPosition,
+}
+
+/// A cursor that can wait for the log to grow.
+pub(super) struct RecordReader {
+    cursor: LogCursor,
     views: tokio::sync::watch::Receiver<LogView>,
     tail: Option<Arc<Tail>>,
     /// The time at which this node was last known to be the primary.
     checked_at: Instant,
 }
 
-impl RecordReader {
-    /// Opens a reader after the position `after`, or else at version `from`. `after` must be part of this log, and the
-    /// next record must still be kept.
-    pub async fn open(
-        node: Arc<Node>,
-        shard: ShardId,
-        after: Option<LogPosition>,
-        from: Version,
-    ) -> Result<RecordReader, Failure> {
-        let view = with_acked_end(node.host.view(shard, ReadLevel::Primary).await?);
-        let at = match after {
-            Some(position) if !branch::contains(&view.epoch_starts, view.durable, position) => {
-                return Err(forked(&view, position));
-            }
-            Some(position) => position.version,
-            None if from.0 == 0 => view.base.version,
-            None => Version(from.0 - 1),
-        };
-        check_kept(&view, at)?;
-        let views = node.host.follow(shard).await?;
-        Ok(RecordReader {
+impl LogCursor {
+    /// Returns a cursor after this position, which `next` validates.
+    pub fn after(node: Arc<Node>, shard: ShardId, position: LogPosition) -> LogCursor {
+        LogCursor {
             node,
             shard,
-            version: at,
-            last: after,
-            end: view.durable,
-            views,
-            tail: None,
-            checked_at: Instant::now(),
-        })
-    }
-
-    /// Makes the reader take new records from the data thread's memory, for as long as it keeps up.
-    pub(super) async fn open_tail(&mut self) -> Result<(), Failure> {
-        self.tail = self.node.host.tail(self.shard).await?;
-        Ok(())
-    }
-
-    pub(super) fn node(&self) -> &Arc<Node> {
-        &self.node
-    }
-
-    pub(super) fn shard(&self) -> ShardId {
-        self.shard
-    }
-
-    pub fn end(&self) -> LogPosition {
-        self.end
-    }
-
-    /// Returns the position of the last record that was read or skipped.
-    pub fn last(&self) -> Option<LogPosition> {
-        self.last
-    }
-
-    pub fn first(&self) -> Version {
-        self.views.borrow().base.version.next()
-    }
-
-    /// Returns the next durable records, or none if the reader is at the end.
-    pub async fn next(&mut self) -> Result<Vec<EncodedRecord>, Failure> {
-        if let Some(records) = self.next_from_tail() {
-            return Ok(records);
+            version: position.version,
+            last: Some(position),
+            end: position,
         }
+    }
+
+    /// Returns whether the cursor has reached the end that the log had at the last `next`.
+    pub fn is_at_end(&self) -> bool {
+        self.version >= self.end.version
+    }
+
+    /// Returns the next durable records, or none if the cursor is at the end.
+    pub async fn next(&mut self) -> Result<Vec<EncodedRecord>, Failure> {
         let mut view = self.checked_view().await?;
         while self.version < view.durable.version {
             if let Some(records) = self.read(&view).await? {
@@ -118,21 +77,6 @@ impl RecordReader {
         Ok(Vec::new())
     }
 
-    /// Returns `None` if the tail lacks the next record, or if the check of an idle primary is due.
-    fn next_from_tail(&mut self) -> Option<Vec<EncodedRecord>> {
-        let last = self.last?;
-        let (records, committed) = self.tail.as_ref()?.take_after(last, MESSAGE_BYTES);
-        match records.last() {
-            Some(record) => {
-                self.skip_to(record.position);
-                (self.end, self.checked_at) = (self.end.max(committed), Instant::now());
-            }
-            None if committed != last || self.checked_at.elapsed() >= IDLE_POLL => return None,
-            None => {}
-        }
-        Some(records)
-    }
-
     /// Returns the current view of the log. Fails if the last returned record was cut off, or if the next one is no
     /// longer kept.
     async fn checked_view(&mut self) -> Result<LogView, Failure> {
@@ -143,7 +87,7 @@ impl RecordReader {
             }
             _ => check_kept(&view, self.version)?,
         }
-        (self.end, self.checked_at) = (view.durable, Instant::now());
+        self.end = view.durable;
         Ok(view)
     }
 
@@ -184,10 +128,105 @@ impl RecordReader {
         );
         Failure::no(Reason::Compacted, message).with("first", first.to_string())
     }
+}
+
+impl RecordReader {
+    /// Opens a reader after the position `after`, or else at version `from`. `after` must be part of this log, and the
+    /// next record must still be kept.
+    pub async fn open(
+        node: Arc<Node>,
+        shard: ShardId,
+        after: Option<LogPosition>,
+        from: Version,
+    ) -> Result<RecordReader, Failure> {
+        let view = with_acked_end(node.host.view(shard, ReadLevel::Primary).await?);
+        let at = match after {
+            Some(position) if !branch::contains(&view.epoch_starts, view.durable, position) => {
+                return Err(forked(&view, position));
+            }
+            Some(position) => position.version,
+            None if from.0 == 0 => view.base.version,
+            None => Version(from.0 - 1),
+        };
+        check_kept(&view, at)?;
+        let views = node.host.follow(shard).await?;
+        Ok(RecordReader {
+            cursor: LogCursor {
+                node,
+                shard,
+                version: at,
+                last: after,
+                end: view.durable,
+            },
+            views,
+            tail: None,
+            checked_at: Instant::now(),
+        })
+    }
+
+    /// Makes the reader take new records from the data thread's memory, for as long as it keeps up.
+    pub(super) async fn open_tail(&mut self) -> Result<(), Failure> {
+        self.tail = self.cursor.node.host.tail(self.cursor.shard).await?;
+        Ok(())
+    }
+
+    pub(super) fn node(&self) -> &Arc<Node> {
+        &self.cursor.node
+    }
+
+    pub(super) fn shard(&self) -> ShardId {
+        self.cursor.shard
+    }
+
+    pub fn end(&self) -> LogPosition {
+        self.cursor.end
+    }
+
+    /// Returns the position of the last record that was read or skipped.
+    pub fn last(&self) -> Option<LogPosition> {
+        self.cursor.last
+    }
+
+    pub fn first(&self) -> Version {
+        self.views.borrow().base.version.next()
+    }
+
+    /// Returns the next durable records, or none if the reader is at the end.
+    pub async fn next(&mut self) -> Result<Vec<EncodedRecord>, Failure> {
+        if let Some(records) = self.next_from_tail() {
+            return Ok(records);
+        }
+        let records = self.cursor.next().await?;
+        self.checked_at = Instant::now();
+        Ok(records)
+    }
+
+    /// Returns `None` if the tail lacks the next record, or if the check of an idle primary is due.
+    fn next_from_tail(&mut self) -> Option<Vec<EncodedRecord>> {
+        let last = self.cursor.last?;
+        let (records, committed) = self.tail.as_ref()?.take_after(last, MESSAGE_BYTES);
+        match records.last() {
+            Some(record) => {
+                self.skip_to(record.position);
+                (self.cursor.end, self.checked_at) =
+                    (self.cursor.end.max(committed), Instant::now());
+            }
+            None if committed != last || self.checked_at.elapsed() >= IDLE_POLL => return None,
+            None => {}
+        }
+        Some(records)
+    }
+
+    /// Skips all records up to the current end of the log, and returns that end.
+    pub(super) async fn skip_to_end(&mut self) -> Result<LogPosition, Failure> {
+        let end = self.cursor.checked_view().await?.durable;
+        self.skip_to(end);
+        Ok(end)
+    }
 
     /// Skips all records up to `upto`, which the caller knows to be irrelevant.
     pub(super) fn skip_to(&mut self, upto: LogPosition) {
-        (self.version, self.last) = (upto.version, Some(upto));
+        (self.cursor.version, self.cursor.last) = (upto.version, Some(upto));
     }
 
     /// Waits until the log changes, for at most `IDLE_POLL`.
@@ -206,7 +245,7 @@ impl RecordReader {
 /// Returns the view with its end raised to the last acknowledged record. An `in_sync` shard acknowledges a write when
 /// the commit point reaches it. The store records that point only with the next sync, or much later if the disk is
 /// full. The records themselves are already stored, so they can be read.
-fn with_acked_end(view: ShardView) -> LogView {
+pub(crate) fn with_acked_end(view: ShardView) -> LogView {
     LogView {
         durable: view.log.durable.max(view.report.committed),
         ..view.log

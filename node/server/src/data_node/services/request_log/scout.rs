@@ -3,55 +3,76 @@
 
 use super::records::{IDLE_POLL, RecordReader};
 use crate::data_node::node::Node;
-use crate::data_node::scouts::{RecordKeys, Scout};
+use crate::data_node::scouts::{RecordKeys, Scout, Waiter};
 use bytes::Bytes;
 use std::sync::Arc;
+use tokio::time::timeout;
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::{ShardId, Version, v1};
+use understudy_proto::{LogPosition, ShardId, Version, v1};
 use understudy_protocol::record::EncodedRecord;
 use understudy_wire as wire;
 use understudy_wire::log_record::log_record;
 
 /// Waits until a record touches a key with the prefix, and skips the records before it. Times out after a second, or
 /// later if there are many waiters.
-pub(crate) async fn until_touched(
+pub(super) async fn until_touched(
     reader: &mut RecordReader,
     prefix: &Bytes,
 ) -> Result<(), Failure> {
     let Some(at) = reader.last().filter(|_| !prefix.is_empty()) else {
         return reader.wait_for_change().await;
     };
-    let (node, shard) = (reader.node(), reader.shard());
-    let (scout, is_new) = node.scouts.get_or_create(shard, at);
-    if is_new {
-        tokio::spawn(run(node.clone(), shard, scout.clone()));
-    }
-    match scout.wait_for_match(at, prefix, IDLE_POLL).await {
-        Some(skippable) => {
-            reader.skip_to(skippable);
-            Ok(())
-        }
-        None => reader.wait_for_change().await,
-    }
+    let waiter = Waiter::new(prefix.clone());
+    let scout = add_waiter(reader.node(), reader.shard(), at, &waiter);
+    let _ = timeout(scout.scaled_timeout(IDLE_POLL), waiter.until_woken()).await;
+    let skippable = scout.skippable(at);
+    reader.skip_to(waiter.take_woken().pop().map_or(skippable, |(_, to)| to));
+    Ok(())
 }
 
-async fn run(node: Arc<Node>, shard: ShardId, scout: Arc<Scout>) {
+/// Makes the waiter wait for a matching record after `at`, and starts the shard's scout if necessary. The scout also wakes
+/// the waiter if this node is no longer the primary.
+pub(crate) fn add_waiter(
+    node: &Arc<Node>,
+    shard: ShardId,
+    at: LogPosition,
+    waiter: &Arc<Waiter>,
+) -> Arc<Scout> {
+    let compares_keys = waiter.has_prefix();
+    let (scout, is_new) = node.scouts.get_or_create(shard, compares_keys, at);
+    scout.add_waiter(at, waiter);
+    if is_new {
+        tokio::spawn(run(node.clone(), shard, compares_keys, scout.clone()));
+    }
+    scout
+}
+
+async fn run(node: Arc<Node>, shard: ShardId, compares_keys: bool, scout: Arc<Scout>) {
     // The error can be ignored, because each waiter's own reader will run into it.
-    let _ = scan_log(&node, shard, &scout).await;
-    node.scouts.on_ended(shard, &scout);
+    let _ = scan_log(&node, shard, compares_keys, &scout).await;
+    node.scouts.on_ended(shard, compares_keys, &scout);
 }
 
 /// Scans the log for as long as the scout has users.
-async fn scan_log(node: &Arc<Node>, shard: ShardId, scout: &Scout) -> Result<(), Failure> {
+async fn scan_log(
+    node: &Arc<Node>,
+    shard: ShardId,
+    compares_keys: bool,
+    scout: &Scout,
+) -> Result<(), Failure> {
     let from = Some(scout.through());
     let mut reader = RecordReader::open(node.clone(), shard, from, Version::ZERO).await?;
     while scout.check_used() {
-        let records = reader.next().await?;
-        if records.is_empty() {
-            reader.wait_for_change().await?;
-            continue;
+        if compares_keys {
+            let records = reader.next().await?;
+            if !records.is_empty() {
+                scout.on_records(records.iter().map(keys_of).collect::<Result<_, _>>()?);
+                continue;
+            }
+        } else {
+            scout.on_log_end(reader.skip_to_end().await?);
         }
-        scout.on_records(records.iter().map(keys_of).collect::<Result<_, _>>()?);
+        reader.wait_for_change().await?;
     }
     Ok(())
 }

@@ -1,0 +1,168 @@
+//! Follows the logs of a watch's shards whose primaries are on this node.
+//!
+//! The shards with unread records take turns, one batch each. An idle shard costs the watch only a position and an entry
+//! at the shard's [scout](crate::data_node::scouts). A shard that cannot be read is retried, and delays no other shard.
+
+use super::change::change_of;
+use super::{PROGRESS_EVERY, RETRY_DELAY, Watch, client_gone, is_gap, remote};
+use crate::data_node::node::store_failure;
+use crate::data_node::scouts::{Scout, Waiter};
+use crate::data_node::services::objects::shard_list::Shard;
+use crate::data_node::services::request_log::{
+    LogCursor, add_waiter, size_of_records, with_acked_end,
+};
+use prost::Message;
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use tokio::time::{Instant, timeout_at};
+use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::{LogPosition, ShardId};
+use understudy_protocol::shard::ReadLevel;
+use understudy_runtime::memory::backlog::Reader;
+use understudy_wire as wire;
+use understudy_wire::log_record::log_record;
+
+/// Each shard is in one of `unopened`, `behind` and `idle`.
+struct LocalShards<'a> {
+    watch: &'a Watch,
+    waiter: Arc<Waiter>,
+    /// The shards that were not read yet, or whose last read has failed.
+    unopened: Vec<Shard>,
+    /// The shards that may have records after a position, in the order in which they are read.
+    behind: VecDeque<(Shard, LogPosition)>,
+    /// The shards that wait at their scouts, each with its index and position.
+    idle: HashMap<ShardId, (u32, LogPosition, Arc<Scout>)>,
+}
+
+/// Returns only if a change is too large to relay.
+pub(super) async fn follow(watch: &Watch, shards: &[Shard]) -> Failure {
+    let mut local = LocalShards {
+        watch,
+        waiter: Waiter::new(watch.prefix.clone()),
+        unopened: shards.to_vec(),
+        behind: VecDeque::new(),
+        idle: HashMap::new(),
+    };
+    // Large changes can end a relayed stream again and again, so no shard may always be the first.
+    let first = rand::random::<u32>() as usize % shards.len();
+    local.unopened.rotate_left(first);
+    let (mut open_at, mut skip_at) = (Instant::now(), Instant::now() + PROGRESS_EVERY);
+    loop {
+        if !local.unopened.is_empty() && Instant::now() >= open_at {
+            local.open().await;
+            open_at = Instant::now() + RETRY_DELAY;
+        }
+        if Instant::now() >= skip_at {
+            local.skip_unrelated().await;
+            skip_at = Instant::now() + PROGRESS_EVERY;
+        }
+        local.take_woken();
+        let Some((shard, at)) = local.behind.pop_front() else {
+            let until = match local.unopened.is_empty() {
+                true => skip_at,
+                false => open_at,
+            };
+            let _ = timeout_at(until, local.waiter.until_woken()).await;
+            continue;
+        };
+        match local.read(shard, at).await {
+            Ok(()) => {}
+            Err(failure) if failure.reason == Reason::TooLarge => return failure,
+            Err(failure) => {
+                if is_gap(&failure) {
+                    watch.out.on_gap(shard.0);
+                }
+                local.unopened.push(shard);
+            }
+        }
+    }
+}
+
+impl LocalShards<'_> {
+    /// Starts or resumes the unopened shards that this node serves as primary.
+    async fn open(&mut self) {
+        let (node, out) = (&self.watch.node, &self.watch.out);
+        let ids = Vec::from_iter(self.unopened.iter().map(|(_, id)| *id));
+        let Ok(views) = node.host.views(ids, ReadLevel::Primary).await else {
+            return;
+        };
+        let mut starts = Vec::new();
+        for (shard, view) in std::mem::take(&mut self.unopened).into_iter().zip(views) {
+            let Ok(view) = view else {
+                self.unopened.push(shard);
+                continue;
+            };
+            let end = with_acked_end(view).durable;
+            let at = match out.position(shard.0) {
+                None => {
+                    starts.push((shard.0, end));
+                    end
+                }
+                position => wire::to_log_position(position),
+            };
+            self.resume(shard, at, at == end);
+        }
+        out.advance(starts).await;
+    }
+
+    fn resume(&mut self, (index, id): Shard, at: LogPosition, is_at_end: bool) {
+        if is_at_end {
+            let scout = add_waiter(&self.watch.node, id, at, &self.waiter);
+            self.idle.insert(id, (index, at, scout));
+        } else {
+            self.behind.push_back(((index, id), at));
+        }
+    }
+
+    fn take_woken(&mut self) {
+        for (id, at) in self.waiter.take_woken() {
+            let (index, ..) = self.idle.remove(&id).expect("a wait ends only once");
+            self.behind.push_back(((index, id), at));
+        }
+    }
+
+    /// Moves the idle shards past the records in which their scouts found no match.
+    async fn skip_unrelated(&mut self) {
+        let mut skips = Vec::new();
+        for (id, (_, at, scout)) in &self.idle {
+            let to = scout.skippable(*at);
+            skips.extend((to != *at).then_some((*id, to)));
+        }
+        self.take_woken();
+        let mut positions = Vec::new();
+        for (id, to) in skips {
+            if let Some((index, at, _)) = self.idle.get_mut(&id) {
+                *at = to;
+                positions.push((*index, to));
+            }
+        }
+        self.watch.out.advance(positions).await;
+    }
+
+    /// Sends the changes of the shard's next batch of records.
+    async fn read(&mut self, (index, id): Shard, mut at: LogPosition) -> Result<(), Failure> {
+        let (watch, out) = (self.watch, &self.watch.out);
+        let turn = out
+            .queue
+            .turn(Reader::Stream)
+            .await
+            .ok_or_else(client_gone)?;
+        let mut cursor = LogCursor::after(watch.node.clone(), id, at);
+        let records = cursor.next().await?;
+        let (bytes, mut changes, mut result) = (size_of_records(&records), Vec::new(), Ok(()));
+        for encoded in records {
+            let record = log_record(&encoded).map_err(|error| store_failure(&error))?;
+            if let Some(change) = change_of(index, record, &watch.prefix) {
+                result = remote::check_size(index, change.encoded_len(), watch.change_bytes_max);
+                if result.is_err() {
+                    break;
+                }
+                changes.push(change);
+            }
+            at = encoded.position;
+        }
+        out.send_changes(Some(turn), bytes, changes).await;
+        out.advance(vec![(index, at)]).await;
+        result.map(|()| self.resume((index, id), at, cursor.is_at_end()))
+    }
+}

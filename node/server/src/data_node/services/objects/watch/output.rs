@@ -1,0 +1,143 @@
+//! The response stream of a watch, and the position up to which each shard was sent.
+//!
+//! A position moves in the same step in which its change or gap is queued. So a reader may be dropped at any await, and
+//! its successor neither repeats nor misses a message. Messages for a client that is gone are dropped.
+
+use crate::client_queue::{ClientQueue, Turn};
+use parking_lot::Mutex;
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use understudy_proto::v1::watch_response::{Change, Gap, Kind, Progress};
+use understudy_proto::{LogPosition, v1};
+use understudy_wire as wire;
+
+pub(super) struct Output {
+    pub queue: ClientQueue<v1::WatchResponse>,
+    shards: Mutex<Shards>,
+    all_started: Notify,
+    /// Whether the stream leads to another node, which gets each new position at once.
+    is_relay: bool,
+}
+
+/// The state of the shards, by index. A shard that is in neither field resumes with a gap.
+#[derive(Default)]
+struct Shards {
+    /// The positions up to which changes were sent.
+    reached: HashMap<u32, v1::Pair>,
+    /// The shards that can still begin at the end of their logs without a gap.
+    unstarted: HashSet<u32>,
+}
+
+impl Output {
+    /// `starts` has the index of each shard, and the position after which the shard begins, if any.
+    pub fn new(
+        queue: ClientQueue<v1::WatchResponse>,
+        starts: impl Iterator<Item = (u32, Option<v1::Pair>)>,
+        is_relay: bool,
+    ) -> Output {
+        let mut shards = Shards::default();
+        for (index, after) in starts {
+            match after {
+                Some(after) => shards.reached.extend([(index, after)]),
+                None => shards.unstarted.extend([index]),
+            }
+        }
+        Output {
+            queue,
+            shards: Mutex::new(shards),
+            all_started: Notify::new(),
+            is_relay,
+        }
+    }
+
+    /// Waits until each shard has a position. After `limit`, the others will begin with a gap.
+    pub async fn wait_for_starts(&self, limit: Duration) {
+        if !self.shards.lock().unstarted.is_empty() {
+            let _ = timeout(limit, self.all_started.notified()).await;
+        }
+        self.shards.lock().unstarted = HashSet::new();
+    }
+
+    /// Returns the position after which the shard resumes. `None` means the current end of its log.
+    pub fn position(&self, index: u32) -> Option<v1::Pair> {
+        self.shards.lock().reached.get(&index).copied()
+    }
+
+    /// Forgets the shard's position. The next `advance` reports a gap, which covers all writes up to the new position.
+    pub fn on_gap(&self, index: u32) {
+        let mut shards = self.shards.lock();
+        shards.reached.remove(&index);
+        shards.unstarted.remove(&index);
+    }
+
+    /// Moves shards to positions up to which all their changes were sent. A shard without a position starts there.
+    pub async fn advance(&self, positions: Vec<(u32, LogPosition)>) {
+        let (mut progress, mut gaps) = (Progress::default(), Vec::new());
+        {
+            let mut shards = self.shards.lock();
+            for (index, to) in positions {
+                let (from, to) = (shards.reached.get(&index).copied(), wire::log_position(to));
+                if from.is_none() || (self.is_relay && from != Some(to)) {
+                    progress.positions.insert(index, to);
+                }
+                match from.is_some() || shards.unstarted.remove(&index) {
+                    true => shards.reached.extend([(index, to)]),
+                    false => gaps.push((index, Some(to))),
+                }
+            }
+            if shards.unstarted.is_empty() {
+                self.all_started.notify_one();
+            }
+        }
+        for (shard, first) in gaps {
+            self.send(Kind::Gap(Gap { shard, first })).await;
+        }
+        if !progress.positions.is_empty() {
+            self.send(Kind::Progress(progress)).await;
+        }
+    }
+
+    /// Sends a batch of changes that takes `bytes` of memory.
+    pub async fn send_changes(&self, turn: Option<Turn>, bytes: usize, changes: Vec<Change>) {
+        if changes.is_empty() {
+            return;
+        }
+        let sending = async {
+            for change in changes {
+                self.send(Kind::Change(change)).await?;
+            }
+            Some(())
+        };
+        self.queue.deliver(turn, bytes, sending).await;
+    }
+
+    /// Reports the positions of all shards that have one.
+    pub async fn send_positions(&self) {
+        let Ok(permit) = self.queue.reserve().await else {
+            return;
+        };
+        // The message is sent under the lock, so that a position never follows a change or gap that lies beyond it.
+        let shards = self.shards.lock();
+        if !shards.reached.is_empty() {
+            let positions = shards.reached.clone();
+            let kind = Some(Kind::Progress(Progress { positions }));
+            permit.send(Ok(v1::WatchResponse { kind }));
+        }
+    }
+
+    /// Returns `None` if the client is gone.
+    async fn send(&self, kind: Kind) -> Option<()> {
+        let permit = self.queue.reserve().await.ok()?;
+        let moved = match &kind {
+            Kind::Change(change) => change.pair.map(|to| (change.shard, to)),
+            Kind::Gap(gap) => gap.first.map(|to| (gap.shard, to)),
+            Kind::Progress(_) => None,
+        };
+        let mut shards = self.shards.lock();
+        shards.reached.extend(moved);
+        permit.send(Ok(v1::WatchResponse { kind: Some(kind) }));
+        Some(())
+    }
+}
