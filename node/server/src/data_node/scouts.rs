@@ -10,7 +10,8 @@
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -47,51 +48,58 @@ struct ScoutState {
 }
 
 /// A reader that waits for records with a key prefix. Dropping it ends its waits.
-pub struct Waiter {
+pub struct Waiter(Arc<WaiterState>);
+
+struct WaiterState {
     prefix: Bytes,
     /// The shards whose waits have ended, each with the position up to which no record matches.
     woken: Mutex<Vec<(ShardId, LogPosition)>>,
     notify: Notify,
+    is_dropped: AtomicBool,
 }
 
-/// The wait of one waiter at one scout.
+/// The wait of one waiter at one scout. A watch has one for each shard, so it has to be small.
 struct Wait {
     /// The position up to which the waiter has read.
     at: LogPosition,
-    prefix: Bytes,
-    waiter: Weak<Waiter>,
+    waiter: Arc<WaiterState>,
 }
 
 impl Waiter {
-    pub fn new(prefix: Bytes) -> Arc<Waiter> {
-        Arc::new(Waiter {
+    pub fn new(prefix: Bytes) -> Waiter {
+        Waiter(Arc::new(WaiterState {
             prefix,
             woken: Mutex::default(),
             notify: Notify::new(),
-        })
+            is_dropped: AtomicBool::new(false),
+        }))
     }
 
     pub fn has_prefix(&self) -> bool {
-        !self.prefix.is_empty()
+        !self.0.prefix.is_empty()
     }
 
     /// Returns after a wait has ended, possibly one that `take_woken` has already returned.
     pub async fn until_woken(&self) {
-        self.notify.notified().await;
+        self.0.notify.notified().await;
     }
 
     /// Returns the shards to read again, each with the position up to which no record matches.
     pub fn take_woken(&self) -> Vec<(ShardId, LogPosition)> {
-        std::mem::take(&mut self.woken.lock())
+        std::mem::take(&mut self.0.woken.lock())
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        self.0.is_dropped.store(true, Relaxed);
     }
 }
 
 impl Wait {
     fn wake(&self, shard: ShardId, skippable: LogPosition) {
-        if let Some(waiter) = self.waiter.upgrade() {
-            waiter.woken.lock().push((shard, skippable));
-            waiter.notify.notify_one();
-        }
+        self.waiter.woken.lock().push((shard, skippable));
+        self.waiter.notify.notify_one();
     }
 }
 
@@ -128,7 +136,7 @@ impl Scouts {
 impl Scout {
     /// Wakes the waiter once, when a record after `at` touches a key with its prefix or begins an epoch, or when the scout
     /// ends.
-    pub fn add_waiter(&self, at: LogPosition, waiter: &Arc<Waiter>) {
+    pub fn add_waiter(&self, at: LogPosition, waiter: &Waiter) {
         self.0.lock().add_waiter(at, waiter);
     }
 
@@ -158,7 +166,7 @@ impl Scout {
         let mut state = self.0.lock();
         for (position, keys) in records {
             state.advance(position, |wait| {
-                position.epoch != wait.at.epoch || matches_prefix(&keys, &wait.prefix)
+                position.epoch != wait.at.epoch || matches_prefix(&keys, &wait.waiter.prefix)
             });
             state.recent.push_back((position, keys));
         }
@@ -194,7 +202,8 @@ impl ScoutState {
     }
 
     fn check_used(&mut self) -> bool {
-        self.waits.retain(|wait| wait.waiter.strong_count() > 0);
+        self.waits
+            .retain(|wait| !wait.waiter.is_dropped.load(Relaxed));
         if !self.waits.is_empty() {
             self.used_at = Instant::now();
         }
@@ -202,12 +211,11 @@ impl ScoutState {
     }
 
     /// Adds a waiter, or wakes it at once if it has records to read.
-    fn add_waiter(&mut self, at: LogPosition, waiter: &Arc<Waiter>) {
+    fn add_waiter(&mut self, at: LogPosition, waiter: &Waiter) {
         self.used_at = Instant::now();
         let wait = Wait {
-            at: self.no_match_until(at, &waiter.prefix),
-            prefix: waiter.prefix.clone(),
-            waiter: Arc::downgrade(waiter),
+            at: self.no_match_until(at, &waiter.0.prefix),
+            waiter: waiter.0.clone(),
         };
         match wait.at < self.through || self.ended {
             true => wait.wake(self.shard, wait.at),
@@ -266,7 +274,7 @@ mod tests {
         Scout(Mutex::new(state))
     }
 
-    fn wait(scout: &Scout, at: (u64, u64), prefix: &'static str) -> Arc<Waiter> {
+    fn wait(scout: &Scout, at: (u64, u64), prefix: &'static str) -> Waiter {
         let waiter = Waiter::new(prefix.into());
         scout.add_waiter(LogPosition::new(at.0, at.1), &waiter);
         waiter

@@ -81,7 +81,11 @@ mod tests {
     fn a_flush_visits_only_the_stepped_shards() {
         let mut watchers = LogWatchers::default();
         let readers = Vec::from_iter((0..100).map(|id| watchers.subscribe(ShardId(id), view(1))));
-        for (stepped, expected) in [(&[7, 500, 7][..], &[7][..]), (&[], &[]), (&[7], &[7])] {
+        for (stepped, expected) in [
+            (vec![7, 500, 7], vec![7]),
+            (vec![], vec![]),
+            (vec![7], vec![7]),
+        ] {
             stepped.iter().for_each(|id| watchers.on_step(ShardId(*id)));
             let mut visited = Vec::new();
             watchers.publish(|shard, _| {

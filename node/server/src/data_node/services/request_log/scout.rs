@@ -36,7 +36,7 @@ pub(crate) fn add_waiter(
     node: &Arc<Node>,
     shard: ShardId,
     at: LogPosition,
-    waiter: &Arc<Waiter>,
+    waiter: &Waiter,
 ) -> Arc<Scout> {
     let compares_keys = waiter.has_prefix();
     let (scout, is_new) = node.scouts.get_or_create(shard, compares_keys, at);

@@ -25,7 +25,7 @@ use understudy_wire::log_record::log_record;
 /// Each shard is in one of `unopened`, `behind` and `idle`.
 struct LocalShards<'a> {
     watch: &'a Watch,
-    waiter: Arc<Waiter>,
+    waiter: Waiter,
     /// The shards that were not read yet, or whose last read has failed.
     unopened: Vec<Shard>,
     /// The shards that may have records after a position, in the order in which they are read.
