@@ -1,6 +1,6 @@
 //! Tests that a scan or a watch of many shards makes one call to each other node, and that a watch follows its primaries.
 
-use crate::nodes::{client, create, policy, run_configured};
+use crate::nodes::{client, create, policy, run_at_first_level, run_configured};
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -18,6 +18,7 @@ use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::v1::watch_response::Kind;
 use understudy_protocol::features::FeatureLevel;
 use understudy_runtime::config::NodeConfig;
+use understudy_runtime::process::Stopper;
 use understudy_wire::to_log_position;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,7 +36,7 @@ struct Cluster {
     calls: Arc<AtomicUsize>,
 }
 
-async fn with_cluster(test: impl AsyncFnOnce(Cluster)) {
+async fn with_cluster(level: FeatureLevel, test: impl AsyncFnOnce(Cluster)) {
     let proxies = try_join_all([0; 3].map(|_| TcpListener::bind("127.0.0.1:0")));
     let proxies = proxies.await.unwrap();
     let advertised = Vec::from_iter(proxies.iter().map(|it| it.local_addr().unwrap()));
@@ -44,7 +45,7 @@ async fn with_cluster(test: impl AsyncFnOnce(Cluster)) {
         config.advertise.inside = advertised[number - 1].to_string();
     };
     let dir = tempfile::tempdir().unwrap();
-    let run = run_configured(dir.path(), configure, async |servers, _| {
+    let test = async |servers: &[String; 4], _: &[Stopper; 4]| {
         let calls = Arc::new(AtomicUsize::new(0));
         for (proxy, target) in proxies.into_iter().zip(servers[1..].to_vec()) {
             let calls = calls.clone();
@@ -56,7 +57,7 @@ async fn with_cluster(test: impl AsyncFnOnce(Cluster)) {
         }
         let testing = async {
             let client = client(servers).await;
-            while !is_complete(&client).await {
+            while !is_complete(&client, level).await {
                 sleep(Duration::from_millis(50)).await;
             }
             create(&client, NAMESPACE, policy(SHARDS, 2), true).await;
@@ -71,15 +72,18 @@ async fn with_cluster(test: impl AsyncFnOnce(Cluster)) {
             .await;
         };
         timeout(TIMEOUT, testing).await.expect("the test ends");
-    });
-    Box::pin(run).await;
+    };
+    match level.is_released() {
+        true => Box::pin(run_at_first_level(dir.path(), configure, test)).await,
+        false => Box::pin(run_configured(dir.path(), configure, test)).await,
+    }
 }
 
-/// Returns whether all nodes have joined, and the cluster has the newest feature level.
-async fn is_complete(client: &Client) -> bool {
+/// Returns whether all nodes have joined, and the cluster has this feature level.
+async fn is_complete(client: &Client, wanted: FeatureLevel) -> bool {
     let level = client.cluster().status().await.unwrap().feature_level;
     let nodes = client.cluster().nodes().await.unwrap().nodes;
-    level.is_some_and(|it| it.level == FeatureLevel::KNOWN.0) && nodes.len() > OTHER_NODES
+    level.is_some_and(|it| it.level == wanted.0) && nodes.len() > OTHER_NODES
 }
 
 /// Relays an HTTP/2 connection, and counts the client's HEADERS frames.
@@ -194,7 +198,7 @@ impl Watch {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_page_takes_one_call_to_each_other_node() {
-    with_cluster(async |cluster| {
+    with_cluster(FeatureLevel::KNOWN, async |cluster| {
         let keys_of = |page: v1::ScanResponse| page.objects.into_iter().map(|object| object.key);
         let ten = v1::ScanRequest {
             limit: 10,
@@ -241,18 +245,34 @@ async fn a_page_takes_one_call_to_each_other_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_has_one_stream_to_each_other_node_and_follows_moving_primaries() {
-    with_cluster(async |cluster| {
+    with_cluster(FeatureLevel::KNOWN, async |cluster| {
         cluster
             .check_calls(async || drop(cluster.watch("").await))
             .await;
-        let mut watches = [cluster.watch("").await, cluster.watch("new").await];
-        for prefix in ["new-1", "new-2", "new-3"] {
-            let admin = cluster.client.cluster();
-            let moves = join_all((0..6).map(|shard| admin.transfer(NAMESPACE, shard, None)));
-            let watching = join_all(watches.iter_mut().map(|watch| watch.expect_keys(prefix)));
-            let (moves, ..) = tokio::join!(moves, put_keys(&cluster.client, prefix), watching);
-            assert!(moves.iter().any(Result::is_ok), "{moves:?}");
-        }
+        check_watches_while_primaries_move(&cluster).await;
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn at_an_earlier_feature_level_each_remote_shard_gets_its_own_call() {
+    with_cluster(FeatureLevel::RELEASED, async |cluster| {
+        let before = cluster.calls.load(SeqCst);
+        let objects = cluster.scan(v1::ScanRequest::default()).await.objects;
+        assert!(objects.into_iter().map(|it| it.key).eq(keys("old")));
+        assert!(cluster.calls.load(SeqCst) - before >= SHARDS as usize / 3);
+        check_watches_while_primaries_move(&cluster).await;
+    })
+    .await;
+}
+
+async fn check_watches_while_primaries_move(cluster: &Cluster) {
+    let mut watches = [cluster.watch("").await, cluster.watch("new").await];
+    for prefix in ["new-1", "new-2", "new-3"] {
+        let admin = cluster.client.cluster();
+        let moves = join_all((0..6).map(|shard| admin.transfer(NAMESPACE, shard, None)));
+        let watching = join_all(watches.iter_mut().map(|watch| watch.expect_keys(prefix)));
+        let (moves, ..) = tokio::join!(moves, put_keys(&cluster.client, prefix), watching);
+        assert!(moves.iter().any(Result::is_ok), "{moves:?}");
+    }
 }

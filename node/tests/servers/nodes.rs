@@ -58,12 +58,50 @@ pub async fn run_configured(
     configure: impl Fn(&mut NodeConfig),
     test: impl AsyncFnOnce(&[String; 4], &[Stopper; 4]),
 ) {
+    run_with_manager(dir, |_| (), configure, test).await;
+}
+
+/// Like `run_configured`, but the cluster stays at the first feature level, because one of its three managers never starts.
+pub async fn run_at_first_level(
+    dir: &Path,
+    configure: impl Fn(&mut NodeConfig),
+    test: impl AsyncFnOnce(&[String; 4], &[Stopper; 4]),
+) {
+    let ((second, stop_second), (absent, _stop_absent)) = (process().await, process().await);
+    let others = [(2, second.bound), (3, absent.bound)];
+    let others = others.map(|(id, bound)| format!("{id}@{}/{}", bound.internal, bound.public));
+    let (send_config, config) = tokio::sync::oneshot::channel();
+    let add_others = |first: &mut ManagerConfig| {
+        first.initial_managers.extend(others);
+        drop(send_config.send(ManagerConfig {
+            id: 2,
+            data_dir: dir.join("manager-2"),
+            ..first.clone()
+        }));
+    };
+    let (managed, ()) = tokio::join!(
+        Box::pin(async { manager::run(config.await.unwrap(), second).await }),
+        Box::pin(async {
+            run_with_manager(dir, add_others, configure, test).await;
+            stop_second.stop();
+        }),
+    );
+    assert_eq!(managed, Ok(()));
+}
+
+async fn run_with_manager(
+    dir: &Path,
+    configure_manager: impl FnOnce(&mut ManagerConfig),
+    configure: impl Fn(&mut NodeConfig),
+    test: impl AsyncFnOnce(&[String; 4], &[Stopper; 4]),
+) {
     let (managing, stop_manager) = process().await;
     let (first, stop_first) = process().await;
     let (second, stop_second) = process().await;
     let (third, stop_third) = process().await;
     let managers = managing.bound;
-    let manager = manager_config(dir, managing.bound);
+    let mut manager = manager_config(dir, managing.bound);
+    configure_manager(&mut manager);
     let node = |name: &str| {
         let mut config = NodeConfig {
             name: name.to_string(),
