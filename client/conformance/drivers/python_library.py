@@ -17,9 +17,12 @@ T = TypeVar("T", understudy.Transaction, understudy.AsyncTransaction)
 
 class Driver:
     def __init__(self, endpoints: list[str], attempt_seconds: float) -> None:
-        self._client = understudy.Client(endpoints, timeout=DEADLINE_SECONDS, attempt_timeout=attempt_seconds)
+        direct = os.environ.get("DIRECT_ROUTING") != "off"
+        self._client = understudy.Client(
+            endpoints, timeout=DEADLINE_SECONDS, attempt_timeout=attempt_seconds, direct_routing=direct
+        )
         self._async_client = understudy.AsyncClient(
-            endpoints, timeout=DEADLINE_SECONDS, attempt_timeout=attempt_seconds
+            endpoints, timeout=DEADLINE_SECONDS, attempt_timeout=attempt_seconds, direct_routing=direct
         )
         self._unknown: dict[int, understudy.OutcomeUnknown] = {}
         self._cancellable: dict[int, Future[understudy.Written]] = {}

@@ -7,7 +7,8 @@ import { Client, NotApplied, OutcomeUnknown } from "understudy-client";
 const DEADLINE_MS = 200_000;
 
 const [endpoints, attemptTimeoutMs] = process.argv.slice(2);
-const client = new Client(endpoints.split(","), { timeoutMs: DEADLINE_MS, attemptTimeoutMs: Number(attemptTimeoutMs) });
+const directRouting = process.env.DIRECT_ROUTING !== "off";
+const client = new Client(endpoints.split(","), { timeoutMs: DEADLINE_MS, attemptTimeoutMs: Number(attemptTimeoutMs), directRouting });
 const unknown = new Map();
 const cancellations = new Map();
 let cursor;

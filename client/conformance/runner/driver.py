@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import json
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -26,7 +27,7 @@ class Client:
     speaks_http: bool = False
     """True for plain HTTP, which has no sessions, and whose follower is a watch."""
     routes: bool = False
-    """True if the client looks up routes, and so asks a manager whether a namespace is unknown."""
+    """True if the client always looks up routes, and asks a manager whether a namespace is unknown."""
     forks: bool = False
 
 
@@ -46,12 +47,13 @@ class Driver:
 
     @classmethod
     async def start(
-        cls, client: Client, endpoints: Sequence[str], namespace: str, attempt_ms: int
+        cls, client: Client, endpoints: Sequence[str], namespace: str, attempt_ms: int, direct_routing: bool
     ) -> "Driver":
         arguments = [*client.command, ",".join(endpoints), str(attempt_ms)]
         pipe = asyncio.subprocess.PIPE
+        environment = {**os.environ, "DIRECT_ROUTING": "on" if direct_routing else "off"}
         process = await asyncio.create_subprocess_exec(
-            *arguments, stdin=pipe, stdout=pipe, limit=LINE_BYTES_MAX
+            *arguments, stdin=pipe, stdout=pipe, env=environment, limit=LINE_BYTES_MAX
         )
         return cls(process, namespace)
 

@@ -125,8 +125,10 @@ class Trial:
         endpoints = [node.public for node in cluster.nodes] if direct else await self.proxies(cluster)
         return await self.driver_at(endpoints, attempt_ms)
 
-    async def driver_at(self, endpoints: list[str], attempt_ms: int = LONG_ATTEMPT_MS) -> Driver:
-        driver = await Driver.start(self.client, endpoints, NAMESPACE, attempt_ms)
+    async def driver_at(
+        self, endpoints: list[str], attempt_ms: int = LONG_ATTEMPT_MS, direct_routing: bool = True
+    ) -> Driver:
+        driver = await Driver.start(self.client, endpoints, NAMESPACE, attempt_ms, direct_routing)
         self.resources.push_async_callback(driver.close)
         return driver
 

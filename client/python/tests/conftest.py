@@ -26,7 +26,7 @@ class Cluster:
 
     def command(self, *arguments):
         environment = {**os.environ, "UNDERSTUDY_ENDPOINTS": self.manager}
-        subprocess.run([BINARY, *arguments], env=environment, check=True, timeout=60)
+        return subprocess.check_output([BINARY, *arguments], env=environment, timeout=60)
 
 
 @pytest.fixture(scope="session")

@@ -18,6 +18,7 @@ UNARY = {
     _effects.COUNT.path: (objects_pb2.CountRequest, None),
     _effects.SCAN.path: (objects_pb2.ScanRequest, None),
     _effects.ROUTE.path: (naming_pb2.RouteRequest, None),
+    _effects.HEALTH.path: (None, APPLIED),
 }
 STREAMS = {
     _effects.WATCH.path: objects_pb2.WatchRequest,
@@ -56,24 +57,30 @@ def respond(response):
 
 
 class FakeNode(grpc.GenericRpcHandler):
-    """Each call except Route takes one step from `script`. A stream takes a list of messages and steps."""
+    """Each call except Route and a probe takes one step from `script`. A stream takes a list of steps."""
 
-    def __init__(self, upstream=None, credentials=None):
+    def __init__(self, upstream=None, credentials=None, host="127.0.0.1"):
         self.script = deque()
         self.default = lambda context, run: run()
         # Requests of other types take the default step.
         self.scripted_type = object
         self.namespace_id = 7
+        self.ids = {"understudy-cluster-id": CLUSTER_ID}
+        # The primary of each shard, as its id and its address.
+        self.primaries = []
+        self.on_probe = self.default
+        self.probes = []
+        self.lookups = 0
         self.requests = []
         self.headers = []
         self.called = threading.Event()
         self._upstream = upstream and grpc.insecure_channel(upstream)
         self._server = grpc.server(ThreadPoolExecutor(8), [self])
         if credentials:
-            port = self._server.add_secure_port("127.0.0.1:0", credentials)
+            port = self._server.add_secure_port(f"{host}:0", credentials)
         else:
-            port = self._server.add_insecure_port("127.0.0.1:0")
-        self.address = f"127.0.0.1:{port}"
+            port = self._server.add_insecure_port(f"{host}:0")
+        self.address = f"{host}:{port}"
         self._server.start()
 
     def close(self):
@@ -89,8 +96,14 @@ class FakeNode(grpc.GenericRpcHandler):
     def _unary(self, path, data, context):
         request_type, response = UNARY[path]
         if path == _effects.ROUTE.path:
-            response = naming_pb2.RouteResponse(namespace_id=self.namespace_id, shard_count=1)
-        context.send_initial_metadata([("understudy-cluster-id", CLUSTER_ID)])
+            self.lookups += 1
+            response = naming_pb2.RouteResponse(
+                namespace_id=self.namespace_id,
+                shard_count=len(self.primaries) or 1,
+                shards=[{"index": index, "primary": node} for index, (node, _) in enumerate(self.primaries)],
+                nodes=[{"node": node, "address": address} for node, address in self.primaries],
+            )
+        context.send_initial_metadata(list(self.ids.items()))
 
         def run():
             if self._upstream is None:
@@ -103,6 +116,9 @@ class FakeNode(grpc.GenericRpcHandler):
 
         if path == _effects.ROUTE.path:
             return run()
+        if path == _effects.HEALTH.path:
+            self.probes.append(dict(context.invocation_metadata()))
+            return self.on_probe(context, run)
         return self._next_step(request_type.FromString(data), context)(context, run)
 
     def _stream(self, request, context):

@@ -160,7 +160,8 @@ def test_without_a_cursor_a_follower_sees_the_past_and_a_watch_does_not(cluster,
         assert event.result().objects[0].components[0].added == 1
 
 
-def test_a_manager_is_skipped_and_an_unknown_namespace_is_refused(cluster, connect, key):
+def test_a_manager_is_skipped_and_an_unknown_namespace_is_refused(cluster, connect, key, monkeypatch):
+    monkeypatch.setattr("random.choice", lambda endpoints: endpoints[0])
     client = connect([cluster.manager, *cluster.nodes])
     assert client.namespace("shop").add(key, 1) == 1
     with pytest.raises(understudy.Refused, match="NAMESPACE_UNKNOWN"):

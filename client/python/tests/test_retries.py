@@ -101,10 +101,20 @@ def test_a_refused_connection_is_unknown(connect):
             shop.put("k", "v")
 
 
+def test_clients_start_at_random_endpoints(node, other_node, connect):
+    for _ in range(60):
+        connect([node.address, other_node.address]).namespace("shop").get("k")
+        if node.requests and other_node.requests:
+            return
+    pytest.fail("all clients started at the same endpoint")
+
+
 def test_a_frozen_node_is_left_for_the_next_one(node, other_node, connect):
-    node.default = hang
+    node.script = other_node.script
+    node.script.append(hang)
     shop = connect([node.address, other_node.address], attempt_timeout=0.2).namespace("shop")
     assert shop.add("k", 1) == 1
+    assert other_node.requests
     assert len(set(ids(node) + ids(other_node))) == 1
 
 

@@ -1,28 +1,31 @@
-"""TLS and tokens, against a fake node with certificates from `understudy cert`."""
+"""TLS and tokens, with certificates from `understudy cert`."""
 
 import contextlib
+import re
+import socket
 import subprocess
 
 import grpc
 import pytest
 from fake_node import FakeNode
+from routing_support import Relay, advertise, eventually
 
-from understudy_client import Tls, Unavailable
+from understudy_client import Refused, Tls, Unavailable
 
 
 @pytest.fixture(scope="module")
 def certs(binary, tmp_path_factory):
     directory = tmp_path_factory.mktemp("tls")
-    for command in ["create-ca", "create-server n1 127.0.0.1", "create-client alice"]:
+    for command in ["create-ca", "create-server n1 127.0.0.1", "create-client alice --admin"]:
         subprocess.run([binary, "cert", *command.split()], cwd=directory, check=True, timeout=60)
     subprocess.run([binary, "cert", "create-ca", "--dir", "other"], cwd=directory, check=True, timeout=60)
     return directory / "certs"
 
 
-def tls_node(certs, needs_certificate):
+def tls_node(certs, needs_certificate, host="127.0.0.1"):
     key, cert, ca = ((certs / name).read_bytes() for name in ("n1.key", "n1.crt", "ca.crt"))
     credentials = grpc.ssl_server_credentials([(key, cert)], ca, needs_certificate)
-    return contextlib.closing(FakeNode(credentials=credentials))
+    return contextlib.closing(FakeNode(credentials=credentials, host=host))
 
 
 def test_a_client_presents_its_certificate(certs, connect):
@@ -38,3 +41,81 @@ def test_a_token_goes_only_to_a_server_of_the_ca(certs, connect):
             stranger.namespace("shop").get("k")
         connect(node.address, tls=Tls(certs / "ca.crt"), token="secret\n").namespace("shop").get("k")
         assert [headers["authorization"] for headers in node.headers] == ["Bearer secret"]
+
+
+def test_a_token_goes_only_to_a_primary_of_the_same_cluster_with_a_valid_name(certs, connect):
+    with (
+        tls_node(certs, False) as node,
+        tls_node(certs, False) as own,
+        tls_node(certs, False) as foreign,
+        tls_node(certs, False, host="127.0.0.2") as misnamed,
+    ):
+        advertise(node, misnamed, foreign, own)
+        foreign.ids["understudy-cluster-id"] = "00000000-0000-4000-8000-000000000000"
+        shop = connect(node.address, tls=Tls(certs / "ca.crt"), token="secret").namespace("shop")
+        eventually(lambda: [shop.add(str(n), 1) for n in range(12)] and own.requests and foreign.probes)
+        assert own.headers[0]["authorization"] == "Bearer secret"
+        assert not any("authorization" in headers for headers in own.probes + foreign.probes)
+        assert foreign.requests == misnamed.requests == misnamed.probes == []
+
+
+def test_a_client_without_credentials_stays_with_its_proxy(certs, connect):
+    with tls_node(certs, False) as node:
+        shop = connect(node.address, tls=Tls(certs / "ca.crt")).namespace("shop")
+        for _ in range(20):
+            shop.get("k")
+        assert node.lookups == 0
+
+
+@pytest.fixture(scope="module")
+def secure_node(binary, certs):
+    """Yields the address of a real node. The token in `robot.token` may only read one prefix."""
+
+    def start(line, **options):
+        line = (
+            f"timeout --foreground -k 5 600 {binary} {line} --tls-cert certs/n1.crt --shutdown-timeout-ms 500"
+        )
+        process = stack.enter_context(subprocess.Popen(line.split(), cwd=certs.parent, text=True, **options))
+        stack.callback(process.terminate)
+        return process
+
+    with contextlib.ExitStack() as stack:
+        # A bound socket that does not listen reserves its port, and still lets the manager bind it.
+        reserved = [stack.enter_context(socket.socket()) for _ in range(2)]
+        for it in reserved:
+            it.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            it.bind(("127.0.0.1", 0))
+        manager, internal = (f"127.0.0.1:{it.getsockname()[1]}" for it in reserved)
+        ports = f"--listen-public {manager} --listen-internal {internal} --listen-admin 127.0.0.1:0"
+        start(f"manager --id 1 --data-dir m {ports} --initial-managers 1@{internal}/{manager}")
+        node = start(
+            f"node --name n1 --data-dir n --port-base 0 --audit-file log --managers {internal}",
+            stdout=subprocess.PIPE,
+        )
+        address = next(match[1] for line in node.stdout if (match := re.search(r"public (\S+) ", line)))
+        for line in [
+            "namespace create shop --shards 1 --copies 1",
+            "token create robot --file robot.token",
+            "grant robot read shop --prefix public/",
+        ]:
+            line += f" --endpoints https://{manager} --tls-cert certs/alice.crt --deadline-ms 30000"
+            subprocess.run([binary, *line.split()], cwd=certs.parent, check=True, timeout=60)
+        yield address.removeprefix("https://")
+
+
+def test_a_caller_with_the_least_permissions_reads_directly(certs, secure_node, connect):
+    token = (certs.parent / "robot.token").read_text()
+    with contextlib.closing(Relay(secure_node)) as relay:
+        shop = connect(relay.address, tls=Tls(certs / "ca.crt"), token=token).namespace("shop")
+        key = "public/" + "k" * 4000
+
+        def bypasses_relay():
+            before = relay.sent
+            return shop.get(key) is None and relay.sent - before < len(key)
+
+        eventually(bypasses_relay)
+        with pytest.raises(Refused, match="PERMISSION_DENIED"):
+            shop.put(key, "v")
+    refused = certs.parent / "log.refused"
+    eventually(lambda: refused.exists() and "Execute" in refused.read_text())
+    assert "Health" not in refused.read_text()

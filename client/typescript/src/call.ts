@@ -19,7 +19,7 @@ export const TIMEOUT_MS_MAX = 600_000;
 const BACKOFF_MS_FIRST = 10;
 const BACKOFF_MS_MAX = 500;
 /** No retry starts with less time than this, because its timeout would turn a definite failure into an unknown outcome. */
-const RETRY_MS_MIN = 100;
+export const RETRY_MS_MIN = 100;
 
 export class Call {
   readonly signal: AbortSignal | undefined;

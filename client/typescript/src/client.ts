@@ -1,8 +1,9 @@
 // The client, which owns the connections and the session that its namespaces share.
 
 import { TIMEOUT_MS_MAX } from "./call.js";
-import { checkOptions, inRange, toBytes } from "./input.js";
+import { checkOptions, inRange, invalid, toBytes } from "./input.js";
 import { Namespace } from "./namespace.js";
+import { Routes } from "./routes.js";
 import { type SecurityOptions, Transport } from "./transport.js";
 import { Writer } from "./writer.js";
 
@@ -11,6 +12,8 @@ export interface ClientOptions extends SecurityOptions {
   timeoutMs?: number | undefined;
   /** The time after which a call tries the next endpoint. It doubles after each round with a timeout. The default is 2,000. */
   attemptTimeoutMs?: number | undefined;
+  /** Sends a request straight to its shard's primary if that node is reachable. If false, the client connects only to the endpoints. The default is true. */
+  directRouting?: boolean | undefined;
 }
 
 const NAMESPACE_BYTES_MAX = 255;
@@ -20,11 +23,16 @@ export class Client {
 
   /** `endpoints` are the public addresses of data nodes, as `host:port`. The client connects at its first call. */
   constructor(endpoints: readonly string[], options: ClientOptions = {}) {
-    checkOptions(options, ["timeoutMs", "attemptTimeoutMs", "tls", "token", "clusterId"]);
+    checkOptions(options, ["timeoutMs", "attemptTimeoutMs", "tls", "token", "clusterId", "directRouting"]);
+    const { directRouting = true, tls, token } = options;
+    if (typeof directRouting !== "boolean") throw invalid("directRouting", "must be a boolean");
+    // Nodes refuse a TLS client without credentials, so such a client depends on a proxy that adds them.
+    const isAnonymous = tls && tls.cert === undefined && token === undefined;
     this.#writer = new Writer({
       timeoutMs: inRange("timeoutMs", options.timeoutMs ?? 10_000, 1, TIMEOUT_MS_MAX),
       attemptTimeoutMs: inRange("attemptTimeoutMs", options.attemptTimeoutMs ?? 2000, 1, TIMEOUT_MS_MAX),
       transport: Transport.create(endpoints, options),
+      routes: directRouting && !isAnonymous ? new Routes() : undefined,
     });
   }
 

@@ -8,6 +8,7 @@ import { Objects } from "./generated/understudy/v1/objects_pb.js";
 import { type Bytes, inRange, toKeyBound } from "./input.js";
 import { decodeObject, type StoredObject } from "./object.js";
 import { retryRead, type Sender, serverDeadlineMs } from "./retry.js";
+import { retryAtPrimary } from "./routing.js";
 import { shardIndex } from "./shards.js";
 
 /** The option `timeoutMs` applies to each page. */
@@ -59,10 +60,11 @@ export class Reader {
   async read(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[]> {
     const { sender, namespace } = this;
     try {
-      const { objects } = await retryRead(sender, call, (attempt) =>
+      const ending = await retryAtPrimary(sender, call, namespace, keys[0], (attempt) =>
         sender.transport.unary(Objects.method.read, { namespace, keys, deadlineMs: serverDeadlineMs(attempt) }, attempt),
       );
-      return objects.map(({ object }) => object && decodeObject(object));
+      if (ending.failure) throw new NotApplied(ending.failure);
+      return ending.response.objects.map(({ object }) => object && decodeObject(object));
     } catch (error) {
       if (keys.length < 2 || !hasReason(error, "TOO_LARGE")) throw error;
       // The objects do not fit into one response.

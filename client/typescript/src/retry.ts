@@ -3,11 +3,14 @@
 import type { Call } from "./call.js";
 import { NotApplied } from "./errors.js";
 import { Failure } from "./failure.js";
+import type { Routes } from "./routes.js";
 import type { Attempt, Transport } from "./transport.js";
 
 /** The connections and the timeouts with which a client sends its requests. */
 export interface Sender {
   readonly transport: Transport;
+  /** Undefined if direct routing is off. */
+  readonly routes: Routes | undefined;
   readonly timeoutMs: number;
   readonly attemptTimeoutMs: number;
 }

@@ -1,11 +1,13 @@
-// The connections to the endpoints. Each method that sends makes exactly one attempt.
+// The connections to the endpoints and to advertised nodes. Each method that sends makes exactly one attempt.
 
-import { createSecureContext } from "node:tls";
+import { createSecureContext, type SecureContext } from "node:tls";
 import { create, type DescMessage, fromBinary, type MessageInitShape, type MessageShape, toBinary } from "@bufbuild/protobuf";
+import { EmptySchema } from "@bufbuild/protobuf/wkt";
 import * as grpc from "@grpc/grpc-js";
 import { onAbort } from "./abort.js";
 import { Failure } from "./failure.js";
 import { checkOptions, invalid, tooLarge } from "./input.js";
+import { checkReachable } from "./reachable.js";
 import { failureOf } from "./status.js";
 
 /** The contents of PEM files. */
@@ -35,15 +37,29 @@ export interface Method<I extends DescMessage, O extends DescMessage> {
   output: O;
 }
 
+/** A node's id, and the address that it advertises. */
+export interface NodeAddress {
+  readonly node: bigint;
+  readonly address: string;
+  /** Both fields as one text, for use in maps. */
+  readonly key: string;
+}
+
 /** The destination and the limits of one attempt. */
 export interface Attempt {
   address: string;
+  /** Set if the address is not an endpoint. The attempt then uses the connection of the node's probe, or fails without being sent. */
+  node?: NodeAddress;
   timeoutMs: number;
   signal: AbortSignal | undefined;
 }
 
 const ENDPOINTS_MAX = 1000;
 const CLUSTER_HEADER = "understudy-cluster-id";
+const MEMBER_HEADER = "understudy-member-id";
+/** The library reads only the headers of the response. */
+const HEALTH = { name: "Check", parent: { typeName: "grpc.health.v1.Health" }, input: EmptySchema, output: EmptySchema };
+const ENDPOINT = /^(?:(https?):\/\/)?([\w.-]{1,253}|\[[\da-fA-F:.]{2,45}\]):(\d{1,5})\/?$/;
 const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   // A retry inside gRPC would hide an attempt that may have run.
   "grpc.enable_retries": 0,
@@ -58,10 +74,14 @@ const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   "grpc.keepalive_timeout_ms": 10_000,
 };
 
+/** gRPC closes an unused connection to an advertised address after this time. */
+const NODE_CHANNEL_OPTIONS: grpc.ChannelOptions = { ...CHANNEL_OPTIONS, "grpc.client_idle_timeout_ms": 60_000 };
+
 /** The state that a client's transport shares with the transports of its watches and followers. */
 interface Shared {
   readonly addresses: readonly string[];
   readonly credentials: grpc.ChannelCredentials;
+  readonly secureContext: SecureContext | undefined;
   readonly token: string | undefined;
   readonly open: Set<Transport>;
   clusterId: string | undefined;
@@ -71,6 +91,8 @@ interface Shared {
 export class Transport {
   readonly #shared: Shared;
   readonly #channels = new Map<string, grpc.Client>();
+  /** The channels that have passed a probe, by the key of their node. */
+  readonly #nodeChannels = new Map<string, grpc.Client>();
   readonly #calls = new Set<{ cancel(): void }>();
 
   private constructor(shared: Shared) {
@@ -88,9 +110,10 @@ export class Transport {
     }
     if (clusterId !== undefined && !/^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/i.test(clusterId)) throw invalid("clusterId", "must be a UUID");
     const addresses = [...new Set(endpoints.map((endpoint) => toAddress(endpoint, tls ? "https" : "http")))];
-    const credentials = tls ? tlsCredentials(tls) : grpc.credentials.createInsecure();
+    const secureContext = tls ? toSecureContext(tls) : undefined;
+    const credentials = secureContext ? grpc.credentials.createFromSecureContext(secureContext) : grpc.credentials.createInsecure();
     const preferred = Math.floor(Math.random() * addresses.length);
-    return new Transport({ addresses, credentials, token: token?.trim(), open: new Set(), clusterId, preferred });
+    return new Transport({ addresses, credentials, secureContext, token: token?.trim(), open: new Set(), clusterId, preferred });
   }
 
   /** Returns a transport with its own connections, so that a stream with a slow reader cannot stall other calls. */
@@ -110,6 +133,34 @@ export class Transport {
   avoid(address: string): void {
     const shared = this.#shared;
     if (shared.addresses[shared.preferred] === address) shared.preferred = (shared.preferred + 1) % shared.addresses.length;
+  }
+
+  /** A probe needs the cluster's id. The id is unknown before the first response, and old nodes send none. */
+  canProbe(): boolean {
+    return this.#shared.clusterId !== undefined;
+  }
+
+  /** Connects to an advertised address, and keeps the connection if it leads to this node of this cluster. Sends no token. */
+  async probe({ node, address, key }: NodeAddress, timeoutMs: number): Promise<boolean> {
+    if (this.cancellation(undefined, "no")) return false;
+    for (const [other, channel] of this.#nodeChannels) if (!isConnected(channel)) this.#disconnect(other, channel);
+    let channel = this.#nodeChannels.get(key);
+    if (!channel) {
+      const check = checkReachable(address, this.#shared.secureContext, timeoutMs);
+      const isReachable = await check.isReachable.finally(this.#track(check, undefined));
+      if (!isReachable || this.cancellation(undefined, "no")) return false;
+      channel = new grpc.Client(`dns:${address}`, this.#shared.credentials, NODE_CHANNEL_OPTIONS);
+    }
+    const headers = await this.#identify(channel, timeoutMs);
+    const isExpected = headers[CLUSTER_HEADER] === this.#shared.clusterId?.toLowerCase() && headers[MEMBER_HEADER] === `node-${node.toString()}`;
+    if (!isExpected || this.cancellation(undefined, "no")) {
+      this.#nodeChannels.delete(key);
+      channel.close();
+      return false;
+    }
+    // A channel that was closed during the probe is harmless, because an attempt checks the connection first.
+    this.#nodeChannels.set(key, channel);
+    return true;
   }
 
   unary<I extends DescMessage, O extends DescMessage>(method: Method<I, O>, request: MessageInitShape<I>, attempt: Attempt) {
@@ -167,8 +218,9 @@ export class Transport {
   close(): void {
     this.#shared.open.delete(this);
     for (const call of this.#calls) call.cancel();
-    for (const channel of this.#channels.values()) channel.close();
+    for (const channel of [...this.#channels.values(), ...this.#nodeChannels.values()]) channel.close();
     this.#channels.clear();
+    this.#nodeChannels.clear();
   }
 
   /** Closes this transport and all dedicated ones. */
@@ -182,15 +234,44 @@ export class Transport {
     return this.#shared.open.has(this) ? undefined : Failure.local("CANCELLED", "the client is closed", applied);
   }
 
-  #channel({ address, signal }: Attempt): grpc.Client {
+  #channel({ address, node, signal }: Attempt): grpc.Client {
     const cancelled = this.cancellation(signal, "no");
     if (cancelled) throw cancelled;
+    if (node) {
+      const probed = this.#nodeChannels.get(node.key);
+      if (probed && isConnected(probed)) return probed;
+      if (probed) this.#disconnect(node.key, probed);
+      throw Failure.local("NO_RESPONSE", `${address}: the connection to the node is closed`, "no");
+    }
     let channel = this.#channels.get(address);
     if (!channel) {
       channel = new grpc.Client(`dns:${address}`, this.#shared.credentials, CHANNEL_OPTIONS);
       this.#channels.set(address, channel);
     }
     return channel;
+  }
+
+  #disconnect(key: string, channel: grpc.Client): void {
+    if (this.#nodeChannels.get(key) !== channel) return;
+    this.#nodeChannels.delete(key);
+    channel.close();
+  }
+
+  /** Returns the headers with which a server responds to an empty call. */
+  #identify(channel: grpc.Client, timeoutMs: number): Promise<Record<string, unknown>> {
+    // No node has the id 0. So a server refuses the call with its own ids before it asks for credentials, and its audit log
+    // records no unauthenticated call.
+    const expected = new grpc.Metadata();
+    expected.set(MEMBER_HEADER, "node-0");
+    return new Promise((resolve) => {
+      let headers = {};
+      const call = channel.makeUnaryRequest(...codec(HEALTH), {}, expected, { deadline: Date.now() + timeoutMs }, (error) => {
+        release();
+        resolve({ ...headers, ...error?.metadata.getMap() });
+      });
+      call.on("metadata", (metadata: grpc.Metadata) => (headers = metadata.getMap()));
+      const release = this.#track(call, undefined);
+    });
   }
 
   #headers(): grpc.Metadata {
@@ -215,14 +296,28 @@ export class Transport {
     };
   }
 
-  #failure({ address, signal }: Attempt, channel: grpc.Client, error: grpc.ServiceError): Failure {
+  #failure({ address, node, signal }: Attempt, channel: grpc.Client, error: grpc.ServiceError): Failure {
+    const isWrongServer = error.metadata.get("understudy-mismatch").length > 0;
     // The address leads to another cluster. A new channel resolves the name again.
-    if (error.metadata.get("understudy-mismatch").length > 0 && this.#channels.get(address) === channel) {
+    if (isWrongServer && this.#channels.get(address) === channel) {
       this.#channels.delete(address);
       channel.close();
     }
-    return this.cancellation(signal, "unknown") ?? failureOf(address, error);
+    const failure = this.cancellation(signal, "unknown") ?? failureOf(address, error);
+    // gRPC would otherwise reconnect to an advertised address on its own.
+    if (node && (isWrongServer || failure.reason === "NO_RESPONSE")) this.#disconnect(node.key, channel);
+    return failure;
   }
+}
+
+function isConnected(channel: grpc.Client): boolean {
+  return channel.getChannel().getConnectivityState(false) === grpc.connectivityState.READY;
+}
+
+/** Returns whether the text is `host:port`, without a scheme. */
+export function isAddress(text: string): boolean {
+  const [, , host, port] = ENDPOINT.exec(text) ?? [];
+  return host !== undefined && text === `${host}:${Number(port)}` && Number(port) >= 1 && Number(port) <= 65_535;
 }
 
 /** Returns the path, the encoder and the decoder of a method. */
@@ -235,7 +330,7 @@ function codec<I extends DescMessage, O extends DescMessage>({ parent, name, inp
 }
 
 function toAddress(endpoint: string, expectedScheme: string): string {
-  const [, scheme, host, port] = /^(?:(https?):\/\/)?([\w.-]{1,253}|\[[\da-fA-F:.]{2,45}\]):(\d{1,5})\/?$/.exec(endpoint) ?? [];
+  const [, scheme, host, port] = ENDPOINT.exec(endpoint) ?? [];
   if (host === undefined || Number(port) < 1 || Number(port) > 65_535) throw invalid("endpoints", `must be host:port, but one is '${endpoint}'`);
   if (scheme !== undefined && scheme !== expectedScheme) {
     throw invalid("endpoints", `must use https:// with the option tls and http:// without it, but one is '${endpoint}'`);
@@ -243,7 +338,7 @@ function toAddress(endpoint: string, expectedScheme: string): string {
   return `${host}:${Number(port)}`;
 }
 
-function tlsCredentials(tls: TlsOptions): grpc.ChannelCredentials {
+function toSecureContext(tls: TlsOptions): SecureContext {
   checkOptions(tls, ["ca", "cert", "key"]);
   const pem = (field: string, input: unknown) => {
     const text = input instanceof Uint8Array ? Buffer.from(input).toString() : input;
@@ -254,7 +349,7 @@ function tlsCredentials(tls: TlsOptions): grpc.ChannelCredentials {
   const identity = hasCertificate ? { cert: pem("tls.cert", tls.cert), key: pem("tls.key", tls.key) } : {};
   const ca = pem("tls.ca", tls.ca);
   try {
-    return grpc.credentials.createFromSecureContext(createSecureContext({ ca, ...identity, minVersion: "TLSv1.3" }));
+    return createSecureContext({ ca, ...identity, minVersion: "TLSv1.3" });
   } catch (error) {
     throw invalid("tls", `is not usable: ${String(error)}`);
   }

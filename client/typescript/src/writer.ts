@@ -5,7 +5,8 @@ import { type ErrorDetails, NotApplied, OutcomeUnknown } from "./errors.js";
 import { Objects } from "./generated/understudy/v1/objects_pb.js";
 import { type Op, Outcome_Status, type Precondition } from "./generated/understudy/v1/types_pb.js";
 import { type Bytes, toBytes } from "./input.js";
-import { retry, type Sender, serverDeadlineMs } from "./retry.js";
+import { type Sender, serverDeadlineMs } from "./retry.js";
+import { retryAtPrimary } from "./routing.js";
 import { type Session, Sessions } from "./sessions.js";
 import { decodeWritten, type Written } from "./written.js";
 
@@ -53,7 +54,7 @@ export class Writer {
   async #send<T>(write: Write<T>, call: Call, history: "new" | "replacement" | "maybe-sent"): Promise<T> {
     const { id } = write;
     const { implied, ...content } = write.content;
-    const ending = await retry(this.sender, call, (attempt) => {
+    const ending = await retryAtPrimary(this.sender, call, content.namespace, firstKey(write.content), (attempt) => {
       const identity = id.session
         ? { requestId: { clientId: id.session.clientId, sequence: id.sequence }, answeredUpto: id.session.answeredUpto() }
         : { idempotencyKey: id.idempotencyKey };
@@ -94,6 +95,12 @@ export class Writer {
     };
     return new OutcomeUnknown(details, resend, () => release(write.id));
   }
+}
+
+/** Returns a key that identifies the write's shard. */
+function firstKey({ ops, preconditions }: Content): Buffer | undefined {
+  const key = ops[0]?.kind.value?.key ?? preconditions[0]?.key;
+  return key && Buffer.from(key.buffer, key.byteOffset, key.length);
 }
 
 function release(id: Id): void {

@@ -7,11 +7,11 @@ import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 import { Client, comparePositions, NotApplied, OutcomeUnknown, UnderstudyError } from "understudy-client";
-import { collect, failure, next } from "./support/checks.js";
+import { collect, eventually, failure, next } from "./support/checks.js";
 import { command, startServer } from "./support/processes.js";
 import { startProxy } from "./support/proxy.js";
 
-let cluster, manager, nodes, pids, client, shop;
+let cluster, members, manager, nodes, pids, client, shop;
 const cli = (...args) => command([...args, "--endpoints", manager]);
 const text = (object) => object?.value.toString();
 
@@ -23,7 +23,7 @@ function connect(t, endpoints, options) {
 
 before(async () => {
   cluster = await startServer(["dev", "--port-base", "0", "--output", "json"], /^}$/m);
-  const { members } = JSON.parse(cluster.stdout);
+  ({ members } = JSON.parse(cluster.stdout));
   [manager, ...nodes] = members.map((member) => member.endpoint);
   pids = members.slice(1).map((member) => member.pid);
   await cli("namespace", "create", "shop", "--shards", "5", "--mode", "in_sync");
@@ -121,7 +121,7 @@ test("the README's example runs twice with the same result", async () => {
 
 test("a lost response is an unknown outcome, and a retry gets the first outcome", async (t) => {
   const proxy = await startProxy(t, nodes[0]);
-  const proxied = connect(t, [proxy.address]);
+  const proxied = connect(t, [proxy.address], { directRouting: false });
   await proxied.add("lost", 1);
   proxy.dropping = true;
   const abort = new AbortController();
@@ -197,6 +197,42 @@ test("a follower that restarts from its cursors sees each change once", async ()
     cursor = event.cursor;
   }
   assert.deepEqual(seen.sort(), ["f/a append", "f/a remove", "f/a set", "f/b add", "f/c add", "f/d add"]);
+});
+
+const json = async (...args) => JSON.parse(await cli(...args, "--output", "json"));
+
+async function requestsAt(member, name) {
+  const metrics = await (await fetch(`${member.admin}/metrics`)).text();
+  return [...metrics.matchAll(new RegExp(`^understudy_requests_total{.*namespace="${name}".*} (\\d+)`, "gm"))].reduce((sum, match) => sum + Number(match[1]), 0);
+}
+
+/** Returns whether a write and a read in each shard arrive at the primary that the cluster reports. */
+async function isDirect(namespace) {
+  const [{ shards }, { nodes }] = await Promise.all([json("cluster", "shards", "--namespace", namespace.name), json("cluster", "nodes")]);
+  let direct = 0;
+  for (const { shard, primary } of shards) {
+    const member = members.find(({ name }) => name === nodes.find(({ id }) => id === primary)?.name);
+    if (!member) return false;
+    const [{ key }] = await collect(namespace.scan({ shard }));
+    const before = await requestsAt(member, namespace.name);
+    await namespace.add(key, 1);
+    await namespace.get(key);
+    if ((await requestsAt(member, namespace.name)) === before + 2) direct++;
+  }
+  return direct === shards.length;
+}
+
+test("requests go to the primaries, also after a namespace is created again and after a primary moves", async () => {
+  const routed = client.namespace("routed");
+  for (const shards of ["2", "5"]) {
+    if (shards === "5") await cli("namespace", "delete", "routed");
+    await cli("namespace", "create", "routed", "--shards", shards, "--mode", "in_sync");
+    await eventually(async () => (await Promise.all(nodes.map((node) => fetch(`${node}/v1/routed/count`).then((it) => it.text())))).every((it) => /"count": ?0/.test(it)));
+    await Promise.all(Array.from({ length: 30 }, (_, n) => routed.add(`k${n}`, 1)));
+    await eventually(() => isDirect(routed));
+  }
+  await cli("cluster", "transfer", "0", "--namespace", "routed");
+  await eventually(() => isDirect(routed));
 });
 
 test("additions run once while a node is killed, and a follower sees them all", async () => {

@@ -7,9 +7,12 @@ import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
+import grpc from "@grpc/grpc-js";
 import { Client, NotApplied } from "understudy-client";
-import { failure, next } from "./support/checks.js";
+import { eventually, failure, next } from "./support/checks.js";
 import { command, startServer } from "./support/processes.js";
+import { startProxy } from "./support/proxy.js";
+import { startEndpoint, startNode } from "./support/routing.js";
 
 async function freeAddresses(count) {
   const servers = Array.from({ length: count }, () => createServer().listen(0, "127.0.0.1"));
@@ -55,8 +58,8 @@ test("certificates and tokens", async (t) => {
   const [ca, cert, key, otherCa, token] = await Promise.all(
     ["certs/ca.crt", "certs/alice.crt", "certs/alice.key", "other/ca.crt", "robot.token"].map((file) => readFile(join(dir, file), "utf8")),
   );
-  const connect = (options) => {
-    const client = new Client([node], options);
+  const connect = (options, endpoint = node) => {
+    const client = new Client([endpoint], options);
     t.after(() => client.close());
     return client.namespace("shop");
   };
@@ -67,4 +70,37 @@ test("certificates and tokens", async (t) => {
   await failure(robot.put("k", "w"), NotApplied, "PERMISSION_DENIED");
   await failure(connect({ tls: { ca } }).put("k", "w"), NotApplied, "UNAUTHENTICATED");
   await failure(connect({ tls: { ca: otherCa }, token, timeoutMs: 500 }).get("k"), NotApplied, "NO_RESPONSE");
+
+  await t.test("a caller with the least permissions reads directly", async (t) => {
+    await admin("token create guest --file guest.token");
+    await admin("grant guest read shop --prefix public/");
+    const proxy = await startProxy(t, `https://${node.replace("https://", "")}`);
+    const guest = connect({ tls: { ca }, token: await readFile(join(dir, "guest.token"), "utf8") }, proxy.address);
+    const long = `public/${"k".repeat(4000)}`;
+    await eventually(async () => {
+      const before = proxy.sent;
+      return (await guest.get(long)) === undefined && proxy.sent - before < long.length;
+    });
+    await failure(guest.put(long, "v"), NotApplied, "PERMISSION_DENIED");
+  });
+
+  await t.test("a token goes only to a primary of the same cluster with a valid name", async (t) => {
+    const [chain, secret] = await Promise.all(["crt", "key"].map((type) => readFile(join(dir, `certs/n1.${type}`))));
+    const credentials = grpc.ServerCredentials.createSsl(null, [{ cert_chain: chain, private_key: secret }]);
+    const misnamed = await startNode(t, 1, { credentials, host: "127.0.0.2" });
+    const foreign = await startNode(t, 2, { credentials, cluster: "00000000-0000-4000-8000-000000000000" });
+    const own = await startNode(t, 3, { credentials });
+    const endpoint = await startEndpoint(t, [misnamed, foreign, own], { credentials });
+    const anonymous = connect({ tls: { ca } }, endpoint.address);
+    for (let n = 0; n < 20; n++) await anonymous.add("k", 1);
+    assert.equal(endpoint.requests.route.length, 0, "a client without credentials stays with its proxy");
+
+    const shop = connect({ tls: { ca }, token: "secret" }, endpoint.address);
+    await eventually(async () => {
+      for (let n = 0; n < 12; n++) await shop.add(`${n}`, 1);
+      return own.requests.execute.length > 0 && foreign.requests.check.length > 0;
+    });
+    assert.deepEqual([own.tokens[0], own.tokens.at(-1)], [undefined, "Bearer secret"]);
+    assert.deepEqual([foreign.tokens.filter(Boolean), foreign.requests.execute, misnamed.tokens], [[], [], []]);
+  });
 });

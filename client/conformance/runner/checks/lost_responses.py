@@ -35,7 +35,7 @@ async def retried_much_later(trial: Trial) -> None:
     relay = Relay(proxy)
     await relay.start()
     trial.resources.push_async_callback(relay.close)
-    driver = await trial.driver_at([relay.address])
+    driver = await trial.driver_at([relay.address], direct_routing=False)
     unknown = {}
     for identity in trial.identities():
         key = trial.new_key()
@@ -53,7 +53,7 @@ async def retried_much_later(trial: Trial) -> None:
             for _ in range(OTHER_WRITES // CONCURRENT_WRITES):
                 await driver.apply(add(other))
 
-        # A client that routes would learn the node's own address, and never return to the proxy.
+        # A client that always routes would learn the node's own address, and never return to the proxy.
         await relay.switch_to(proxy if trial.client.routes else cluster.nodes[0].public)
         await asyncio.gather(*(write_others() for _ in range(CONCURRENT_WRITES)))
         await relay.switch_to(proxy)

@@ -7,9 +7,19 @@ from typing import Any, TypeVar
 import grpc
 import grpc.aio
 
-from ._channels import STREAM_ENDED, Pool, failure_of, header, is_wrong_server, open_channel, stub
+from ._channels import (
+    NOT_CONNECTED,
+    STREAM_ENDED,
+    Pool,
+    failure_of,
+    header,
+    headers_of,
+    open_channel,
+    should_discard,
+    stub,
+)
 from ._core import CLOSED, Core
-from ._effects import Emit, Plan, Receive, Send, Sleep, Subscribe
+from ._effects import CLUSTER_HEADER, Background, Emit, Plan, Receive, Send, Sleep, Subscribe
 from ._errors import OutcomeUnknown
 from ._process import PerProcess
 
@@ -55,6 +65,26 @@ class _LoopState:
     def __init__(self, core: Core) -> None:
         self.pool = Pool(grpc.aio, core)
         self.streams: set[_Streams] = set()
+        self._background: set[asyncio.Task[None]] = set()
+
+    def start(self, effect: Background) -> None:
+        task = asyncio.create_task(self._call(effect))
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+
+    async def _call(self, effect: Background) -> None:
+        send = effect.send
+        for channel in self.pool.drain_idle():
+            await channel.close()
+        connection, discard = self.pool.acquire(send), bool(send.node)
+        try:
+            call = connection.unary(send.method)(send.request, timeout=send.timeout, metadata=effect.headers)
+            discard = not effect.on_result(await call, dict(tuple(await call.initial_metadata())))
+        except grpc.RpcError as error:
+            discard = not effect.on_result(failure_of(error), headers_of(error))
+        finally:
+            if self.pool.release(connection, discard):
+                await connection.channel.close()
 
     async def close_streams(self, streams: _Streams | None) -> None:
         if streams is not None and streams in self.streams:
@@ -62,6 +92,9 @@ class _LoopState:
             await streams.close()
 
     async def close(self) -> None:
+        for task in self._background:
+            task.cancel()
+        await asyncio.gather(*self._background, return_exceptions=True)
         for channel in self.pool.drain():
             await channel.close()
         for streams in self.streams.copy():
@@ -127,19 +160,25 @@ class AsyncioDriver:
     async def _perform(self, effect: object) -> Any:
         if isinstance(effect, Sleep):
             return await asyncio.sleep(effect.seconds)
+        if isinstance(effect, Background):
+            return (await self._state()).start(effect)
         assert isinstance(effect, Send)
         core, pool = self._core, (await self._state()).pool
-        connection, discard = pool.acquire(effect.address), False
+        connection, discard = pool.acquire(effect), False
         try:
+            if effect.node and connection.channel.get_state() != grpc.ChannelConnectivity.READY:
+                discard = True
+                return NOT_CONNECTED
             send = connection.unary(effect.method)
             call = send(effect.request, timeout=effect.timeout, metadata=core.headers())
             response = await call
             if core.cluster_id is None:
-                core.cluster_id = header(await call.initial_metadata(), "understudy-cluster-id")
+                core.cluster_id = header(await call.initial_metadata(), CLUSTER_HEADER)
             return response
         except grpc.RpcError as error:
-            discard = is_wrong_server(error)
-            return failure_of(error)
+            failure = failure_of(error)
+            discard = should_discard(effect, error, failure)
+            return failure
         finally:
             if pool.release(connection, discard):
                 await connection.channel.close()

@@ -19,6 +19,9 @@ class Client:
     `endpoints` are the public addresses of nodes. `timeout` limits a call with all its retries, and
     `attempt_timeout` limits the first attempt, both in seconds. Servers of other clusters than
     `cluster_id` refuse the client. By default, the client takes this id from the first response.
+
+    With `direct_routing`, a request goes straight to its shard's primary if the client can reach the address
+    that this node advertises. Without it, the client connects only to `endpoints`.
     """
 
     def __init__(
@@ -30,8 +33,11 @@ class Client:
         tls: Tls | None = None,
         token: str | None = None,
         cluster_id: str | None = None,
+        direct_routing: bool = True,
     ) -> None:
-        self._core = Core(Settings(endpoints, timeout, attempt_timeout, tls, token, cluster_id))
+        self._core = Core(
+            Settings(endpoints, timeout, attempt_timeout, tls, token, cluster_id, direct_routing)
+        )
         self._driver = BlockingDriver(self._core)
 
     def namespace(self, name: str, *, timeout: float | None = None) -> "Namespace":

@@ -9,9 +9,19 @@ from typing import Any, TypeVar
 
 import grpc
 
-from ._channels import STREAM_ENDED, Pool, failure_of, header, is_wrong_server, open_channel, stub
+from . import _background
+from ._channels import (
+    NOT_CONNECTED,
+    STREAM_ENDED,
+    Pool,
+    failure_of,
+    header,
+    open_channel,
+    should_discard,
+    stub,
+)
 from ._core import Core
-from ._effects import Emit, Plan, Receive, Send, Sleep, Subscribe
+from ._effects import CLUSTER_HEADER, Background, Emit, Plan, Receive, Send, Sleep, Subscribe
 from ._errors import OutcomeUnknown
 from ._process import PerProcess, process_id
 
@@ -58,6 +68,15 @@ class _Streams:
                 taken.release(2)
 
 
+def _is_connected(channel: Any) -> bool:
+    # grpcio's only public way to the state, `subscribe`, needs a permanent thread, and makes forks unsafe.
+    # So this function asks the innermost channel. If that ever fails, requests use the endpoints.
+    while hasattr(channel, "_channel"):
+        channel = channel._channel
+    check = getattr(channel, "check_connectivity_state", None)
+    return check is not None and bool(check(False) == grpc.ChannelConnectivity.READY.value[0])
+
+
 class BlockingDriver:
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -102,6 +121,7 @@ class BlockingDriver:
 
     def close(self) -> None:
         self._core.closed = True
+        _background.stop(self._pool.get())
         for channel in self._pool.get().drain():
             channel.close()
         for streams in self._streams.get().copy():
@@ -115,17 +135,23 @@ class BlockingDriver:
     def _perform(self, effect: object) -> Any:
         if isinstance(effect, Sleep):
             return time.sleep(effect.seconds)
+        if isinstance(effect, Background):
+            return _background.start(self._pool.get(), effect)
         assert isinstance(effect, Send)
         core, pool = self._core, self._pool.get()
-        connection, discard = pool.acquire(effect.address), False
+        connection, discard = pool.acquire(effect), False
         try:
+            if effect.node and not _is_connected(connection.channel):
+                discard = True
+                return NOT_CONNECTED
             send = connection.unary(effect.method).with_call
             response, call = send(effect.request, timeout=effect.timeout, metadata=core.headers())
-            core.cluster_id = core.cluster_id or header(call.initial_metadata(), "understudy-cluster-id")
+            core.cluster_id = core.cluster_id or header(call.initial_metadata(), CLUSTER_HEADER)
             return response
         except grpc.RpcError as error:
-            discard = is_wrong_server(error)
-            return failure_of(error)
+            failure = failure_of(error)
+            discard = should_discard(effect, error, failure)
+            return failure
         finally:
             if pool.release(connection, discard):
                 connection.channel.close()

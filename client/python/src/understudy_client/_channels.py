@@ -1,6 +1,7 @@
 """The parts of the gRPC transport that both drivers share."""
 
 import threading
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
@@ -9,11 +10,14 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from ._core import Core
-from ._effects import Method
+from ._effects import MISMATCH_HEADER, Method, Send
 from ._failure import Failure
 from ._generated.error_details_pb2 import ErrorInfo, Status
 
 STREAM_ENDED = Failure("UNAVAILABLE", "the server ended the stream")
+NOT_CONNECTED = Failure("UNAVAILABLE", "the connection to the node is closed", "", {"applied": "no"})
+# The time after which an unused connection to an advertised address is closed.
+IDLE_SECONDS_MAX = 60
 
 _OPTIONS = [
     # The library has to see every attempt, or it could not know whether a write may have run.
@@ -32,12 +36,14 @@ _OPTIONS = [
 ]
 
 
-def open_channel(api: Any, core: Core, address: str) -> Any:
+def open_channel(api: Any, core: Core, address: str, is_advertised: bool = False) -> Any:
     """Opens a channel to one node. `api` is the module `grpc` or `grpc.aio`."""
+    # The variable `no_proxy` may list only the endpoints, so an advertised address never uses an HTTP proxy.
+    options = [*_OPTIONS, ("grpc.enable_http_proxy", 0)] if is_advertised else _OPTIONS
     target, pem = f"dns:///{address}", core.settings.pem
     if pem is None:
-        return api.insecure_channel(target, _OPTIONS)
-    return api.secure_channel(target, grpc.ssl_channel_credentials(*pem), _OPTIONS)
+        return api.insecure_channel(target, options)
+    return api.secure_channel(target, grpc.ssl_channel_credentials(*pem), options)
 
 
 def stub(create: Callable[..., Any], method: Method) -> Any:
@@ -47,9 +53,10 @@ def stub(create: Callable[..., Any], method: Method) -> Any:
 
 @dataclass
 class Connection:
-    address: str
+    key: tuple[str, int]
     channel: Any
     calls: int = 0
+    used_at: float = 0.0
     stubs: dict[Method, Any] = field(default_factory=dict)
 
     def unary(self, method: Method) -> Any:
@@ -59,28 +66,46 @@ class Connection:
 
 
 class Pool:
-    """One channel for each node, opened at its first use. A channel is never closed during a call."""
+    """One channel for each endpoint and for each advertised node, opened at its first use.
+
+    A channel is never closed during a call.
+    """
 
     def __init__(self, api: Any, core: Core) -> None:
         self._api = api
         self._core = core
         self._lock = threading.Lock()
-        self._connections: dict[str, Connection] = {}
+        self._connections: dict[tuple[str, int], Connection] = {}
 
-    def acquire(self, address: str) -> Connection:
+    def acquire(self, send: Send) -> Connection:
+        key = send.address, send.node
         with self._lock:
-            if address not in self._connections:
-                self._connections[address] = Connection(address, open_channel(self._api, self._core, address))
-            self._connections[address].calls += 1
-            return self._connections[address]
+            connection = self._connections.get(key)
+            if connection is None:
+                channel = open_channel(self._api, self._core, send.address, bool(send.node))
+                connection = self._connections[key] = Connection(key, channel)
+            connection.calls += 1
+            connection.used_at = time.monotonic()
+            return connection
 
     def release(self, connection: Connection, discard: bool) -> bool:
         """Ends a call. Returns True if the caller has to close the channel."""
         with self._lock:
             connection.calls -= 1
-            if (discard or self._core.closed) and self._connections.get(connection.address) is connection:
-                del self._connections[connection.address]
-            return connection.calls == 0 and self._connections.get(connection.address) is not connection
+            if (discard or self._core.closed) and self._connections.get(connection.key) is connection:
+                del self._connections[connection.key]
+            return connection.calls == 0 and self._connections.get(connection.key) is not connection
+
+    def drain_idle(self) -> list[Any]:
+        """Removes the unused channels to advertised addresses. The caller has to close them."""
+        oldest = time.monotonic() - IDLE_SECONDS_MAX
+        with self._lock:
+            idle = [
+                key
+                for key, it in self._connections.items()
+                if key[1] and not it.calls and it.used_at < oldest
+            ]
+            return [self._connections.pop(key).channel for key in idle]
 
     def drain(self) -> list[Any]:
         """Empties the pool. Returns the idle channels, which the caller has to close."""
@@ -93,9 +118,17 @@ def header(headers: Iterable[Any] | None, name: str) -> Any:
     return next((value for key, value in headers or () if key == name), None)
 
 
-def is_wrong_server(error: Any) -> bool:
-    """Whether the address leads to another cluster, so that its name has to be resolved again."""
-    return header(error.trailing_metadata(), "understudy-mismatch") is not None
+def headers_of(error: Any) -> dict[str, Any]:
+    """Returns the headers and the trailers of a `grpc.RpcError`."""
+    return dict([*(error.initial_metadata() or ()), *(error.trailing_metadata() or ())])
+
+
+def should_discard(send: Send, error: Any, failure: Failure) -> bool:
+    """Whether to close the channel after a failed call."""
+    # The name of an address that leads to another cluster has to be resolved again.
+    is_wrong_server = header(error.trailing_metadata(), MISMATCH_HEADER) is not None
+    # gRPC would reconnect to an advertised address on its own, without a probe.
+    return is_wrong_server or (send.node != 0 and not failure.reason)
 
 
 def failure_of(error: Any) -> Failure:

@@ -5,10 +5,11 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from ._effects import Method, Plan, Send, Sleep
+from ._effects import CLUSTER_HEADER, Method, Plan, Send, Sleep
 from ._errors import OutcomeExpired, OutcomeUnknown, Refused, Unavailable, UnderstudyError
 from ._failure import ENDS_SESSION, Failure
 from ._process import PerProcess
+from ._routes import Routes
 from ._sessions import Sessions
 from ._settings import Settings, check_timeout
 
@@ -26,8 +27,9 @@ class Core:
         self.sessions = PerProcess(Sessions)
         self.cluster_id = settings.cluster_id
         self.closed = False
-        # All calls use this address until an attempt fails there.
-        self.address = settings.addresses[0]
+        self.routes = Routes()
+        # Calls use this endpoint until an attempt fails there. A random start spreads clients over the nodes.
+        self.address = random.choice(settings.addresses)
 
     def address_after(self, failed: str) -> str:
         """Returns the address for the next attempt. Later calls avoid the failed address, too."""
@@ -46,7 +48,7 @@ class Core:
 
     def headers(self) -> tuple[tuple[str, str], ...]:
         token = self.settings.token
-        headers = {"understudy-cluster-id": self.cluster_id, "authorization": token and f"Bearer {token}"}
+        headers = {CLUSTER_HEADER: self.cluster_id, "authorization": token and f"Bearer {token}"}
         return tuple((name, value) for name, value in headers.items() if value)
 
 
@@ -81,28 +83,24 @@ def call(
     *,
     optional: bool = False,
 ) -> Plan[Any]:
-    """Sends the request to one node after another, and returns the first response.
+    """Sends the request to one endpoint after another, and returns the first response.
 
     If the method is `optional`, the result is None as soon as one server does not implement it.
     """
-    if request.ByteSize() > MESSAGE_BYTES_MAX:
-        raise Refused(f"TOO_LARGE: the request has more than {MESSAGE_BYTES_MAX} bytes", "TOO_LARGE")
+    check_size(request)
     address, attempt_timeout = core.address, core.settings.attempt_timeout
     last, last_address, failures = CLOSED, address, 0
     unimplemented = set()
     while not core.closed:
         timeout = min(attempt_timeout, max(deadline - time.monotonic(), RETRY_SECONDS_MIN))
-        if hasattr(request, "deadline_ms"):
-            # The server's deadline is earlier, so that its error arrives and says whether the write ran.
-            request.deadline_ms = max(1, int(timeout * 800))
-        response = yield Send(address, method, request, timeout)
+        response = yield attempt(address, method, request, timeout)
         if not isinstance(response, Failure):
             return response
         if optional and response.code == "UNIMPLEMENTED":
             return None
         if write is not None and response.may_have_run:
             write.may_have_run = True
-        if response.is_final or response.metadata.get("lasting") == "true":
+        if response.ends_call:
             raise error_for(response, write)
         if response.code == "UNIMPLEMENTED":
             unimplemented.add(address)
@@ -124,6 +122,18 @@ def call(
         if pause:
             yield Sleep(pause)
     raise error_for(last, write)
+
+
+def check_size(request: Any) -> None:
+    if request.ByteSize() > MESSAGE_BYTES_MAX:
+        raise Refused(f"TOO_LARGE: the request has more than {MESSAGE_BYTES_MAX} bytes", "TOO_LARGE")
+
+
+def attempt(address: str, method: Method, request: Any, timeout: float, node: int = 0) -> Send:
+    if hasattr(request, "deadline_ms"):
+        # The server's deadline is earlier, so that its error arrives and says whether the write ran.
+        request.deadline_ms = max(1, int(timeout * 800))
+    return Send(address, method, request, timeout, node)
 
 
 def error_for(last: Failure, write: Attempts | None) -> UnderstudyError:

@@ -4,13 +4,18 @@ Each call is a generator, called a plan. The plan yields effects. A driver perfo
 sends its result into the plan.
 """
 
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
+from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from ._generated import naming_pb2, objects_pb2, request_log_pb2
+
+CLUSTER_HEADER = "understudy-cluster-id"
+MEMBER_HEADER = "understudy-member-id"
+MISMATCH_HEADER = "understudy-mismatch"
 
 
 class Method(NamedTuple):
@@ -26,16 +31,36 @@ SCAN = Method("/understudy.v1.Objects/Scan", objects_pb2.ScanResponse)
 WATCH = Method("/understudy.v1.Objects/Watch", objects_pb2.WatchResponse)
 FOLLOW = Method("/understudy.v1.RequestLog/Follow", request_log_pb2.FollowResponse)
 ROUTE = Method("/understudy.v1.Naming/Route", naming_pb2.RouteResponse)
+# The library reads only the headers of the response.
+HEALTH = Method("/grpc.health.v1.Health/Check", Empty)
 
 
 @dataclass
 class Send:
-    """Makes one unary call. The result is the response or a `Failure`."""
+    """Makes one unary call. The result is the response or a `Failure`.
+
+    `node` is the id of the node that advertises the address, or 0 for an endpoint. A call to a node uses
+    only a connection that is already open, and otherwise fails without being sent.
+    """
 
     address: str
     method: Method
     request: Message
     timeout: float
+    node: int = 0
+
+
+@dataclass
+class Background:
+    """Starts a unary call, which may open a connection to a node. The plan continues at once.
+
+    `on_result` gets the response or a `Failure`, and the server's headers. It returns whether to keep the
+    connection.
+    """
+
+    send: Send
+    headers: tuple[tuple[str, str], ...]
+    on_result: Callable[[Any, dict[str, Any]], bool]
 
 
 @dataclass
@@ -66,4 +91,4 @@ class Emit:
 
 
 T = TypeVar("T")
-Plan = Generator[Send | Sleep | Subscribe | Receive | Emit, Any, T]
+Plan = Generator[Send | Background | Sleep | Subscribe | Receive | Emit, Any, T]

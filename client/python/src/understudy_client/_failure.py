@@ -66,6 +66,11 @@ class Failure:
         return is_certain and self.reason in _ABOUT_REQUEST
 
     @property
+    def ends_call(self) -> bool:
+        """Whether a retry within the call's timeout is pointless."""
+        return self.is_final or self.metadata.get("lasting") == "true"
+
+    @property
     def is_final(self) -> bool:
         """Whether every node would refuse the request in the same way."""
         if not self.reason or self.reason in _TEMPORARY:

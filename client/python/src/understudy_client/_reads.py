@@ -8,6 +8,7 @@ from ._cursor import Cursor
 from ._effects import COUNT, READ, READ_MANY, ROUTE, SCAN, Emit, Plan
 from ._errors import Refused
 from ._generated import naming_pb2, objects_pb2
+from ._routing import call_primary
 from ._sharding import shard_of, tag_of
 from ._values import Data, Object, object_of, object_or_none, position_of, to_bytes
 
@@ -141,5 +142,5 @@ def _read_by_shard(scope: Scope, keys: list[bytes], deadline: float) -> Plan[dic
 
 def _read(scope: Scope, keys: list[bytes], deadline: float) -> Plan[list[Object | None]]:
     request = objects_pb2.ReadRequest(namespace=scope.name, keys=keys)
-    response = yield from call(scope.core, READ, request, deadline, None)
+    response = yield from call_primary(scope, keys[0], READ, request, deadline, None)
     return [object_or_none(found) for found in response.objects]

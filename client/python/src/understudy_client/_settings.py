@@ -29,6 +29,7 @@ class Settings:
         tls: Tls | None,
         token: str | None,
         cluster_id: str | None,
+        direct_routing: bool,
     ) -> None:
         endpoints = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         self.addresses = list(dict.fromkeys(_address(endpoint, tls is not None) for endpoint in endpoints))
@@ -42,6 +43,9 @@ class Settings:
             raise ValueError("a token is only sent over TLS; also pass tls=Tls(ca=...)")
         if self.token is not None and not re.fullmatch(r"[!-~]{1,4096}", self.token):
             raise ValueError("token must have 1 to 4096 printable ASCII characters, without spaces")
+        # Nodes refuse a TLS client without credentials, so such a client depends on a proxy that adds them.
+        is_anonymous = tls is not None and tls.cert is None and token is None
+        self.direct_routing = direct_routing and not is_anonymous
         try:
             self.cluster_id = None if cluster_id is None else str(uuid.UUID(cluster_id))
         except ValueError:
@@ -52,6 +56,12 @@ def check_timeout(what: str, seconds: float) -> float:
     if not 0 < seconds <= TIMEOUT_MAX:
         raise ValueError(f"{what} must be more than 0 and at most {TIMEOUT_MAX} seconds, not {seconds}")
     return seconds
+
+
+def is_address(text: str) -> bool:
+    """Whether the text is HOST:PORT, without a scheme."""
+    match = _ENDPOINT.fullmatch(text)
+    return match is not None and match[2] == text and 0 < int(match[3]) < 65536
 
 
 def _address(endpoint: str, has_tls: bool) -> str:

@@ -8,7 +8,7 @@ from typing import Any, TypeVar, cast
 
 from . import _reads
 from ._builder import Builder
-from ._core import BACKOFF_FIRST, BACKOFF_MAX, RETRY_SECONDS_MIN, Attempts, Scope, call
+from ._core import BACKOFF_FIRST, BACKOFF_MAX, RETRY_SECONDS_MIN, Attempts, Scope
 from ._effects import EXECUTE, Plan, Sleep
 from ._errors import (
     InConflict,
@@ -23,6 +23,7 @@ from ._errors import (
 from ._failure import ENDS_SESSION
 from ._generated import objects_pb2
 from ._generated.types_pb2 import Outcome
+from ._routing import call_primary
 from ._sessions import RequestId
 from ._ttl import Ttl, to_ttl_ms
 from ._values import Data, Written, position_of, result_of, to_bytes
@@ -38,6 +39,7 @@ class Write:
     """One request with its id. `send` can be repeated until the outcome is known."""
 
     def __init__(self, scope: Scope, builder: Builder, idempotency_key: Data | None) -> None:
+        self._scope = scope
         self._core = scope.core
         self._request = objects_pb2.ExecuteRequest(namespace=scope.name)
         self._request.MergeFrom(builder._request)
@@ -67,10 +69,12 @@ class Write:
         return _written(self._response, self._implied)
 
     def _execute(self, deadline: float) -> Plan[objects_pb2.ExecuteResponse]:
-        may_replace_id = True
+        request, key, may_replace_id = self._request, _first_key(self._request), True
         while True:
             try:
-                response = yield from call(self._core, EXECUTE, self._request, deadline, self._attempts)
+                response = yield from call_primary(
+                    self._scope, key, EXECUTE, request, deadline, self._attempts
+                )
             except UnderstudyError as error:
                 if self._id is None or error.reason not in ENDS_SESSION:
                     raise
@@ -166,6 +170,14 @@ def _prepare_update(
         return Write(scope, builder if ttl is None else builder.expire(key, ttl), None), None
     new = to_bytes("the function's result", result)
     return Write(scope, builder.put(key, new, name=name, ttl=ttl), None), new
+
+
+def _first_key(request: objects_pb2.ExecuteRequest) -> bytes:
+    """Returns a key that identifies the request's shard."""
+    if request.ops:
+        operation = request.ops[0]
+        return cast(bytes, getattr(operation, str(operation.WhichOneof("kind"))).key)
+    return request.preconditions[0].key if request.preconditions else b""
 
 
 def _retryable(plan: Callable[[], Plan[T]]) -> Plan[T]:

@@ -1,6 +1,7 @@
 // Helpers for assertions on errors and events.
 
 import assert from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
 
 /** Returns the error of a promise, after checking its class and reason. */
 export async function failure(promise, type, reason) {
@@ -17,6 +18,11 @@ export async function next(events, kind) {
     if (value.kind === kind) return value;
     assert.equal(value.kind, "progress");
   }
+}
+
+/** Repeats a check until it returns a true value. */
+export async function eventually(check) {
+  for (const deadline = performance.now() + 60_000; !(await check()); await sleep(20)) assert.ok(performance.now() < deadline, `never true: ${check}`);
 }
 
 export async function collect(iterator) {

@@ -2,7 +2,7 @@
 
 import { promisify } from "node:util";
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
-import { anyPack } from "@bufbuild/protobuf/wkt";
+import { anyPack, EmptySchema } from "@bufbuild/protobuf/wkt";
 import grpc from "@grpc/grpc-js";
 import { Client } from "understudy-client";
 
@@ -12,6 +12,8 @@ const { Naming } = await generated("understudy/v1/naming");
 const { RequestLog } = await generated("understudy/v1/request_log");
 const { StatusSchema } = await generated("google/rpc/status");
 const { ErrorInfoSchema } = await generated("google/rpc/error_details");
+
+const HEALTH = { parent: { typeName: "grpc.health.v1.Health" }, name: "Check", localName: "check", methodKind: "unary", input: EmptySchema, output: EmptySchema };
 
 export const APPLIED = { outcome: { status: 1, results: [{ kind: { case: "counter", value: 1n } }] } };
 
@@ -31,18 +33,20 @@ export function lost(code = grpc.status.UNAVAILABLE) {
 
 /**
  * Each handler gets a request and the number of earlier ones. It returns a response or an error, or an array of them for a
- * stream, which then stays open. `requests` records the requests of each method.
+ * stream, which then stays open. `requests` records the requests of each method. `server` can set the `host`, the `credentials`,
+ * and the `headers` of responses.
  */
-export async function startFake(t, handlers, options = {}) {
+export async function startFake(t, handlers, options = {}, { host = "127.0.0.1", credentials = grpc.ServerCredentials.createInsecure(), headers } = {}) {
   const server = new grpc.Server();
   const requests = {};
   handlers = { route: () => ({ namespaceId: 7n, shardCount: 1 }), ...handlers };
   // A method without a handler is unknown to the server, as it is to an older node.
-  const optional = [Objects.method.readMany, Objects.method.count, Objects.method.scan].filter(({ localName }) => localName in handlers);
+  const optional = [Objects.method.readMany, Objects.method.count, Objects.method.scan, HEALTH].filter(({ localName }) => localName in handlers);
   for (const method of [Objects.method.execute, Objects.method.read, Objects.method.watch, Naming.method.route, RequestLog.method.follow, ...optional]) {
     const seen = (requests[method.localName] = []);
     const respond = (call) => handlers[method.localName](call.request, seen.push(call.request) - 1, call);
     const unary = async (call, done) => {
+      if (headers) call.sendMetadata(grpc.Metadata.fromHttp2Headers(headers));
       const response = await respond(call);
       return response instanceof Error ? done(response) : done(null, response);
     };
@@ -56,12 +60,12 @@ export async function startFake(t, handlers, options = {}) {
     const [handler, type] = method.methodKind === "unary" ? [unary, "unary"] : [stream, "serverStream"];
     server.register(`/${method.parent.typeName}/${method.name}`, handler, encode, (bytes) => fromBinary(method.input, bytes), type);
   }
-  const port = await promisify(server.bindAsync.bind(server))("127.0.0.1:0", grpc.ServerCredentials.createInsecure());
-  const address = `127.0.0.1:${port}`;
+  const port = await promisify(server.bindAsync.bind(server))(`${host}:0`, credentials);
+  const address = `${host}:${port}`;
   const client = new Client([address], { attemptTimeoutMs: 10_000, ...options });
   t.after(() => {
     client.close();
     server.forceShutdown();
   });
-  return { address, client, shop: client.namespace("shop"), requests };
+  return { address, client, shop: client.namespace("shop"), requests, stop: () => server.forceShutdown() };
 }

@@ -12,13 +12,15 @@ export async function startProxy(t, target) {
       sockets.add(socket);
       socket.on("error", () => undefined).on("close", () => other.destroy());
     }
-    near.pipe(far);
+    near.on("data", (data) => (proxy.sent += data.length)).pipe(far);
     far.on("data", (data) => proxy.dropping || near.write(data));
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
   const proxy = {
     address: `127.0.0.1:${server.address().port}`,
     dropping: false,
+    /** The number of bytes that clients have sent. */
+    sent: 0,
     /** Breaks all connections, and passes responses again. */
     reset() {
       for (const socket of sockets) socket.destroy();
