@@ -10,7 +10,8 @@ from understudy_client import Client, NotApplied, OutcomeUnknown
 
 NODES = os.environ["NODES"].split(",")
 # Each client stays with one node, so that a partitioned primary still gets requests.
-store = Client([NODES[int(os.environ["INDEX"]) % len(NODES)]], timeout=3).namespace("test")
+NODE = NODES[int(os.environ["INDEX"]) % len(NODES)]
+store = Client([NODE], timeout=3, direct_routing=False).namespace("test")
 
 
 def cluster(table: str) -> Any:
