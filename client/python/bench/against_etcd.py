@@ -71,7 +71,7 @@ async def in_tasks(put, seconds):
 
 
 def understudy_threads(address, seconds):
-    with Client(address) as client:
+    with Client(address, direct_routing=False) as client:
         return in_threads(client.namespace("bench").put, seconds)
 
 
@@ -82,7 +82,7 @@ def etcd3_threads(address, seconds):
 
 
 async def understudy_tasks(address, seconds):
-    async with AsyncClient(address) as client:
+    async with AsyncClient(address, direct_routing=False) as client:
         return await in_tasks(client.namespace("bench").put, seconds)
 
 

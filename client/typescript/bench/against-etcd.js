@@ -1,20 +1,19 @@
 // Compares 16 concurrent puts with those of the package etcd3. `bash .ci/typescript bench BINARY` runs this file.
 // The rounds alternate between the clients, and rotate through the three nodes. So each client talks to the primary or
-// leader in a third of its rounds.
+// leader in a third of its rounds. etcd3 does not route, so direct routing is off.
 
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { Etcd3 } from "etcd3";
 import { Client } from "understudy-client";
 import { startEtcd, startUnderstudy, stopAll } from "./clusters.js";
+import { CALLERS, callsPerSecond, VALUE } from "./load.js";
 
-const WRITERS = 16;
 const ROUNDS = 6;
 const WARM_UP_SECONDS = 1;
-const VALUE = Buffer.alloc(256);
 
 function connectUnderstudy(address) {
-  const client = new Client([address]);
+  const client = new Client([address], { directRouting: false });
   const namespace = client.namespace("bench");
   return { client, put: (key) => namespace.put(key, VALUE) };
 }
@@ -22,16 +21,6 @@ function connectUnderstudy(address) {
 function connectEtcd(address) {
   const client = new Etcd3({ hosts: address });
   return { client, put: (key) => client.put(key).value(VALUE).exec() };
-}
-
-async function putsPerSecond(put, seconds) {
-  const start = performance.now();
-  let total = 0;
-  const write = async (_, writer) => {
-    for (let count = 0; performance.now() < start + seconds * 1000; count++, total++) await put(`${writer}/${count % 1000}`);
-  };
-  await Promise.all(Array.from({ length: WRITERS }, write));
-  return (total * 1000) / (performance.now() - start);
 }
 
 const [binary, seconds] = [process.argv[2], Number(process.argv[3] ?? 3)];
@@ -42,20 +31,20 @@ if (!(seconds >= 0.1 && seconds <= 20)) {
 const directory = await mkdtemp(`${tmpdir()}/understudy-bench-`);
 try {
   const subjects = [
-    { name: "understudy", connect: connectUnderstudy, addresses: await startUnderstudy(binary, directory), rates: [] },
+    { name: "understudy", connect: connectUnderstudy, addresses: await startUnderstudy(binary, directory, "in_sync", 1), rates: [] },
     { name: "etcd3", connect: connectEtcd, addresses: await startEtcd(directory), rates: [] },
   ];
   for (let round = 0; round < ROUNDS; round++) {
     for (const { connect, addresses, rates } of round % 2 ? subjects.toReversed() : subjects) {
       const { client, put } = connect(addresses[round % 3]);
-      await putsPerSecond(put, WARM_UP_SECONDS);
-      rates.push(await putsPerSecond(put, seconds));
+      await callsPerSecond(put, WARM_UP_SECONDS);
+      rates.push(await callsPerSecond(put, seconds));
       client.close();
     }
   }
   const mean = ({ rates }) => rates.reduce((sum, rate) => sum + rate) / ROUNDS;
   const column = (rate) => rate.toFixed(0).padStart(6);
-  console.log(`Puts of ${VALUE.length} bytes per second, with ${WRITERS} writers: the mean, and each round`);
+  console.log(`Puts of ${VALUE.length} bytes per second, with ${CALLERS} writers: the mean, and each round`);
   for (const subject of subjects) console.log(subject.name.padEnd(12), column(mean(subject)), "  ", ...subject.rates.map(column));
   console.log(`Understudy / etcd: ${(mean(subjects[0]) / mean(subjects[1])).toFixed(2)}`);
 } finally {

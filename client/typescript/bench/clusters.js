@@ -1,7 +1,8 @@
-// Starts three-node clusters of Understudy and etcd on loopback.
+// Starts three-node clusters of Understudy, etcd and Redis on loopback.
 
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
+import { mkdir } from "node:fs/promises";
 import { createServer } from "node:net";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -12,8 +13,8 @@ const START_MS_MAX = 60_000;
 const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !/^(UNDERSTUDY|ETCD)_/.test(name)));
 const servers = [];
 
-/** Returns the nodes' addresses. The namespace `bench` is `in_sync` and has one shard, as etcd has one log. */
-export async function startUnderstudy(binary, directory) {
+/** Returns the nodes' addresses. The namespace `bench` has this mode and number of shards. */
+export async function startUnderstudy(binary, directory, mode, shards) {
   const child = start([binary, "dev", "--port-base", "0", "--data-dir", `${directory}/understudy`, "-o", "json"], ["ignore", "pipe", "inherit"]);
   let text = "";
   for await (const line of createInterface(child.stdout)) {
@@ -22,7 +23,7 @@ export async function startUnderstudy(binary, directory) {
   }
   if (!text.endsWith("}")) throw new Error("`understudy dev` ended before it printed its addresses");
   const [manager, ...nodes] = JSON.parse(text).members.map((member) => member.endpoint);
-  const create = ["namespace", "create", "bench", "--mode", "in_sync", "--shards", "1", "--endpoints", manager];
+  const create = ["namespace", "create", "bench", "--mode", mode, "--shards", String(shards), "--endpoints", manager];
   await promisify(execFile)(binary, create, { env, timeout: START_MS_MAX });
   return nodes;
 }
@@ -46,6 +47,26 @@ export async function startEtcd(directory) {
     }
   }
   return clients;
+}
+
+/** Returns the port of a primary with two replicas. All three sync each write to their disks. `Redis` is the class of ioredis. */
+export async function startRedis(directory, Redis) {
+  const ports = (await freeUrls(3)).map((url) => new URL(url).port);
+  for (const port of ports) {
+    await mkdir(`${directory}/redis${port}`);
+    const command = ["redis-server", "--bind", "127.0.0.1", "--port", port, "--dir", `${directory}/redis${port}`, "--save", ""];
+    command.push("--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0");
+    start(port === ports[0] ? command : [...command, "--replicaof", "127.0.0.1", ports[0]], "ignore");
+  }
+  const primary = new Redis(Number(ports[0]), "127.0.0.1").on("error", () => undefined);
+  try {
+    for (const deadline = Date.now() + START_MS_MAX; (await primary.info("replication")).match(/state=online/g)?.length !== 2; await sleep(100)) {
+      if (Date.now() > deadline) throw new Error(`Redis had no two replicas after ${START_MS_MAX} ms`);
+    }
+  } finally {
+    primary.disconnect();
+  }
+  return Number(ports[0]);
 }
 
 export async function stopAll() {
