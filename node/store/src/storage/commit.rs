@@ -63,7 +63,7 @@ fn outcome_weight(entry: &DedupEntry) -> usize {
     }
 }
 
-fn object_weight(object: &Object) -> usize {
+pub(super) fn object_weight(object: &Object) -> usize {
     let component = |c: &Component| c.name.len() + c.value.size() + 24;
     object.components.iter().map(component).sum()
 }

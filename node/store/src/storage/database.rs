@@ -11,6 +11,7 @@ use super::dead_ranges::DeadRanges;
 use super::decode::read_error;
 use super::dedup_memtable::DedupMemtable;
 use super::deferred::{Deferred, Value};
+use super::deletions::DeletionTally;
 use super::disk_space::{Disk, DiskUsage};
 use super::drain::Draining;
 use super::durability::{Durability, Syncing};
@@ -47,6 +48,8 @@ pub struct Database {
     pub(super) has_dropped_logs: AtomicBool,
     /// True if data was deleted since the reclaimer last drained.
     pub(super) has_new_deletions: AtomicBool,
+    /// The changes since the reclaimer last took the tally.
+    pub(super) deletions: Mutex<DeletionTally>,
     pub(super) written_bytes: AtomicU64,
     /// Served while a [`super::Writer`] exists.
     pub compactions: CompactionRequests,
@@ -83,10 +86,12 @@ impl Database {
         let dedup_flush = self.dedup_memtable.plan_flush(batches.clone(), may_defer);
         put_dedup_flush(&dedup_flush, &mut out);
         let (mut has_drop, mut has_deletion) = (false, false);
+        let mut deletions = DeletionTally::default();
         for batch in batches.clone() {
             let with_dedup = dedup_flush.writes_entries(batch.shard);
             for change in &batch.changes {
                 put_change(batch.shard, change, with_dedup, &mut out);
+                deletions.count(change);
                 match change {
                     StoreChange::DropGeneration { .. } | StoreChange::DropCopy => has_drop = true,
                     StoreChange::PutObject { object: None, .. }
@@ -106,6 +111,8 @@ impl Database {
         if has_drop || has_deletion {
             self.has_new_deletions.store(true, Relaxed);
         }
+        // After the flag, so that the reclaimer drains every deletion that it has counted.
+        self.deletions.lock().add(deletions);
         if has_drop {
             self.dropped.store(true, Relaxed);
             self.has_dropped_logs.store(true, Relaxed);

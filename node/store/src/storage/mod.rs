@@ -13,7 +13,8 @@
 //! 2. `database` owns the parts of an open store, and commits a round.
 //! 3. The operations, which borrow only the parts that they need:
 //!    - `commit` turns batches into changes, which `durability` syncs. `drain` writes them to RocksDB in bulk, and
-//!      `flush` moves them into SST files. `blobs` looks after the files that hold most of the log.
+//!      `flush` moves them into SST files. `blobs` looks after the files that hold most of the log. `deletions`
+//!      measures what a round deletes.
 //!    - `view` is a consistent view of a replica, and `decode` validates stored values. `saved` reads a view for
 //!      backups. `subscribed` and `large_files` read one for subscribers.
 //! 4. The parts:
@@ -45,6 +46,7 @@ mod dead_ranges;
 mod decode;
 mod dedup_memtable;
 mod deferred;
+mod deletions;
 mod drain;
 mod drainer;
 mod durability;

@@ -243,6 +243,7 @@ fn open_files(dir: &Path, options: &Options, lock: &File) -> Result<Database, Op
         dropped: AtomicBool::new(false),
         has_dropped_logs: AtomicBool::new(true),
         has_new_deletions: AtomicBool::new(false),
+        deletions: Mutex::default(),
         written_bytes: AtomicU64::new(0),
         compactions: CompactionRequests::default(),
         queue_bytes: options.queue_bytes,

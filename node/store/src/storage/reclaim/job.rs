@@ -26,8 +26,9 @@ pub(super) struct Job(VecDeque<Step>);
 
 #[derive(Debug)]
 enum Step {
-    /// Compacts the keys from the first bound to the second. `None` is unbounded.
-    Compact(Family, Option<Vec<u8>>, Option<Vec<u8>>),
+    Compact(Part),
+    /// Like `Compact`, but only if a file in the range has a deletion.
+    CompactDeletions(Part),
     /// Collects the blob files up to this number. `None` stands for the newest one that has garbage.
     Collect(Option<u64>),
     /// Forgets the dead ranges that the steps before have compacted.
@@ -37,10 +38,35 @@ enum Step {
     EraseJournal,
 }
 
+/// The keys of a family from one bound to another, both included. `None` is unbounded.
+#[derive(Debug)]
+struct Part {
+    family: Family,
+    from: Option<Vec<u8>>,
+    to: Option<Vec<u8>>,
+}
+
+impl Part {
+    fn rewrite(&self, database: &Database) -> Result<(), WriteFailure> {
+        let (from, to) = (self.from.as_deref(), self.to.as_deref());
+        database.db.rewrite(self.family, from, to)
+    }
+
+    /// Looks only at SST files. RocksDB loads their statistics gradually, and reports no entries until then.
+    fn may_have_deletions(&self, database: &Database) -> Result<bool, WriteFailure> {
+        let files = database.db.table_files(self.family)?;
+        Ok(files.iter().any(|file| {
+            (file.num_deletions > 0 || file.num_entries == 0)
+                && file.end_key >= self.from
+                && (self.to.is_none() || file.start_key <= self.to)
+        }))
+    }
+}
+
 impl Job {
     /// Plans the removal of all dead data.
     pub fn everything(database: &Database) -> Result<Job, WriteFailure> {
-        let mut job = Job::of_families(database, &Family::ALL)?;
+        let mut job = Job::of_families(database, &Family::ALL, Step::Compact)?;
         job.0.push_back(Step::Collect(None));
         database.syncing().begin_journal_erase();
         job.0
@@ -48,7 +74,16 @@ impl Job {
         Ok(job)
     }
 
-    pub fn of_families(database: &Database, families: &[Family]) -> Result<Job, WriteFailure> {
+    /// Plans the removal of the deleted data in these families.
+    pub fn of_deletions(database: &Database, families: &[Family]) -> Result<Job, WriteFailure> {
+        Job::of_families(database, families, Step::CompactDeletions)
+    }
+
+    fn of_families(
+        database: &Database,
+        families: &[Family],
+        compact: fn(Part) -> Step,
+    ) -> Result<Job, WriteFailure> {
         let mut steps = VecDeque::new();
         for &family in families {
             let mut files = database.db.table_files(family)?;
@@ -57,11 +92,16 @@ impl Job {
             for file in files {
                 bytes += file.size as u64;
                 if bytes >= STEP_COMPACTIONS * database.compaction_bytes {
-                    steps.push_back(Step::Compact(family, from, file.end_key.clone()));
+                    let to = file.end_key.clone();
+                    steps.push_back(compact(Part { family, from, to }));
                     (from, bytes) = (file.end_key, 0);
                 }
             }
-            steps.push_back(Step::Compact(family, from, None));
+            steps.push_back(compact(Part {
+                family,
+                from,
+                to: None,
+            }));
             steps.push_back(Step::Forget(family, database.dead.cleared(family)));
         }
         Ok(Job(steps))
@@ -80,11 +120,15 @@ impl Job {
             return Ok(None);
         };
         match step {
-            Step::Compact(family, from, to) => {
-                prepare(database, family)?;
-                database
-                    .db
-                    .rewrite(family, from.as_deref(), to.as_deref())?;
+            Step::Compact(part) => {
+                prepare(database, part.family)?;
+                part.rewrite(database)?;
+            }
+            Step::CompactDeletions(part) => {
+                prepare(database, part.family)?;
+                if part.may_have_deletions(database)? {
+                    part.rewrite(database)?;
+                }
             }
             Step::Forget(family, ranges) => database.dead.forget(family, &ranges),
             Step::Collect(upto) => {

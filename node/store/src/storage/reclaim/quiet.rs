@@ -1,20 +1,21 @@
 //! Decides when a quiet store compacts a family. RocksDB compacts only when new data pushes old data down, so a store
 //! with few writes would keep its deleted data indefinitely.
 //!
-//! A compaction costs the size of the family, and its gain is unknown: a tombstone does not say how large the deleted
-//! value was. So a family with deletions is compacted when the sum of three credits covers that cost:
+//! A compaction costs at most the size of the family. It is due when the sum of two credits covers that cost:
 //!
-//! | credit | covers |
-//! |---|---|
-//! | the estimated dead bytes, times `REWRITE_FACTOR` | dropped replicas, trimmed logs, and values of average size |
-//! | the bytes written since the family's last compaction, times the same | large values among small ones, because a deletion logs the old value |
-//! | `IDLE_BYTES_PER_SECOND` | everything else, such as the credit that a restart has lost |
+//! - **The dead bytes, times `REWRITE_FACTOR`.** So the work is proportional to the gain. Deleted objects count with
+//!   their measured size (`deletions.rs`). Other tombstones, such as those from before a restart, count as values of
+//!   average size. Dropped replicas and trimmed logs count with the size of their key ranges.
+//! - **`IDLE_BYTES_PER_SECOND` for the time that the dead data has waited.** So small deletions leave the disk too.
+//!
+//! Both credits end with the dead data, whichever compaction removes it. A family without deletions saves up nothing.
 //!
 //! Tombstones stay in the files until a compaction succeeds, so a failed or interrupted one is repeated.
 
 use super::job::Job;
 use super::low_space::LOGS_BYTES_MIN;
 use crate::storage::database::Database;
+use crate::storage::deletions::Deleted;
 use crate::storage::keys::Family;
 use crate::storage::report::WriteFailure;
 use rocksdb::Range;
@@ -40,11 +41,18 @@ const JOURNAL_BYTES_PER_SECOND: u64 = 16 * 1024;
 pub(super) struct QuietPlanner {
     /// The store's count of written bytes at the last check.
     written: u64,
-    credits: [u64; Family::ALL.len()],
+    credits: [Credit; Family::ALL.len()],
     /// Whether the journal was shrunk since the last deletion.
     is_journal_shrunk: bool,
     /// Whether the store had few writes before the last check.
     pub is_quiet: bool,
+}
+
+/// What is known about a family's dead data beyond the statistics of its files.
+#[derive(Debug, Default)]
+struct Credit {
+    deleted: Deleted,
+    waited: Duration,
 }
 
 impl QuietPlanner {
@@ -56,9 +64,10 @@ impl QuietPlanner {
     ) -> Result<Option<Job>, WriteFailure> {
         let total = database.written_bytes.load(Relaxed);
         let written = total - std::mem::replace(&mut self.written, total);
-        for credit in &mut self.credits {
-            *credit += REWRITE_FACTOR * written + IDLE_BYTES_PER_SECOND * elapsed.as_secs();
-        }
+        let deleted = std::mem::take(&mut *database.deletions.lock()).deleted();
+        let of_objects = &mut self.credits[Family::Objects as usize].deleted;
+        of_objects.objects += deleted.objects;
+        of_objects.bytes += deleted.bytes;
         self.is_quiet = written <= QUIET_BYTES_PER_SECOND * elapsed.as_secs();
         if !self.is_quiet {
             return Ok(None);
@@ -70,11 +79,16 @@ impl QuietPlanner {
         }
         let mut due = Vec::new();
         for family in Family::ALL {
-            if self.charge(family, Estimate::of(database, family)?) {
-                due.push(family);
+            let credit = &mut self.credits[family as usize];
+            credit.waited += elapsed;
+            match Estimate::of(database, family, credit.deleted)? {
+                Some(estimate) if !estimate.is_due(credit.waited) => continue,
+                Some(_) => due.push(family),
+                None => {}
             }
+            *credit = Credit::default();
         }
-        let job = Job::of_families(database, &due)?;
+        let job = Job::of_deletions(database, &due)?;
         if !self.is_journal_shrunk
             && written <= JOURNAL_BYTES_PER_SECOND * elapsed.as_secs()
             && database.disk.logs_bytes()
@@ -85,23 +99,9 @@ impl QuietPlanner {
         }
         Ok((!due.is_empty()).then_some(job))
     }
-
-    /// Spends the family's credit if a compaction is due. Returns whether it is.
-    fn charge(&mut self, family: Family, estimate: Option<Estimate>) -> bool {
-        let Some(Estimate { bytes, dead_bytes }) = estimate else {
-            return false;
-        };
-        let (credit, cost) = (&mut self.credits[family as usize], bytes + FLUSH_COST_BYTES);
-        let is_due = *credit + REWRITE_FACTOR * dead_bytes >= cost;
-        if is_due {
-            // A bulk load must not pay for a long series of compactions.
-            *credit = credit.saturating_sub(cost).min(cost);
-        }
-        is_due
-    }
 }
 
-/// The size of a family without its blob files, and the part of it that is probably dead.
+/// The size of a family without its blob files, and the disk space that a compaction would probably free.
 struct Estimate {
     bytes: u64,
     dead_bytes: u64,
@@ -109,30 +109,46 @@ struct Estimate {
 
 impl Estimate {
     /// Returns `None` if the family is small or has no deletions.
-    fn of(database: &Database, family: Family) -> Result<Option<Estimate>, WriteFailure> {
+    fn of(
+        database: &Database,
+        family: Family,
+        measured: Deleted,
+    ) -> Result<Option<Estimate>, WriteFailure> {
         let db = &database.db;
         let property = |name| db.int_property(family, name);
         let mut bytes = property("rocksdb.cur-size-all-mem-tables");
-        let mut entries = property("rocksdb.num-entries-active-mem-table");
-        let mut tombstones = property("rocksdb.num-deletes-active-mem-table");
+        // A flush moves entries in the order of these reads, so it hides none.
+        let mut entries = property("rocksdb.num-entries-active-mem-table")
+            + property("rocksdb.num-entries-imm-mem-tables");
+        let mut tombstones = property("rocksdb.num-deletes-active-mem-table")
+            + property("rocksdb.num-deletes-imm-mem-tables");
         for file in db.table_files(family)? {
             bytes += file.size as u64;
             entries += file.num_entries;
             tombstones += file.num_deletions;
         }
         let cleared = database.dead.cleared(family);
-        let is_small = bytes + property("rocksdb.live-blob-file-size") < FAMILY_BYTES_MIN;
-        if is_small || tombstones == 0 && cleared.is_empty() {
+        let with_blobs = bytes + property("rocksdb.live-blob-file-size");
+        if with_blobs < FAMILY_BYTES_MIN || tombstones == 0 && cleared.is_empty() {
             return Ok(None);
         }
         let ranges = Vec::from_iter(cleared.iter().map(|it| Range::new(&it.from, &it.to)));
         let sizes = db.get_approximate_sizes_cf(db.family(family), &ranges);
+        // These sizes include only the references to blobs, so the ranges get their share of the blob files.
+        let of_ranges = sizes.iter().sum::<u64>() * (with_blobs / bytes.max(1));
         let value_bytes = bytes / entries.saturating_sub(tombstones).max(1);
+        let unmeasured = tombstones.saturating_sub(measured.objects);
+        let of_keys = measured.bytes + bytes.min(unmeasured.saturating_mul(value_bytes));
         let dead_bytes = match property("rocksdb.num-snapshots") {
-            0 => bytes.min(tombstones.saturating_mul(value_bytes)) + sizes.iter().sum::<u64>(),
+            0 => of_keys + of_ranges,
             // A snapshot, such as a backup's, keeps dead data through a compaction, which would then repeat at once.
             _ => 0,
         };
         Ok(Some(Estimate { bytes, dead_bytes }))
+    }
+
+    fn is_due(&self, waited: Duration) -> bool {
+        let credit = REWRITE_FACTOR * self.dead_bytes + IDLE_BYTES_PER_SECOND * waited.as_secs();
+        credit >= self.bytes + FLUSH_COST_BYTES
     }
 }

@@ -7,11 +7,13 @@ use crate::storage::keys::{self, Family};
 use crate::storage::options::{MIB, Options};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
 use understudy_proto::failure::Reason;
 use understudy_proto::{ShardId, Version};
 use understudy_protocol::features::FeatureLevel;
+use understudy_protocol::request::Op;
 use understudy_protocol::store::{Batch, StoreChange, Stored};
 use understudy_protocol::testing::History;
 
@@ -45,7 +47,7 @@ fn key(number: u32) -> Vec<u8> {
     keys::object(SHARD, 0, &number.to_be_bytes())
 }
 
-/// Opens a store with 12 MB of incompressible objects in its last level. They earn no credit for written bytes.
+/// Opens a store with 12 MB of incompressible objects in its last level.
 fn filled(dir: &Path) -> Database {
     let (database, mut changes) = (open(dir), Changes::default());
     let mut value = vec![0; 10_000];
@@ -128,6 +130,109 @@ fn a_few_deletions_cause_a_compaction_only_after_a_long_time() {
     assert!(object_bytes(&database) >= before);
     pass_seconds(&database, 200);
     assert!(object_bytes(&database) < before);
+}
+
+/// A store that is written with records, as by a primary, and its reclaimer's planner.
+struct Logged {
+    database: Database,
+    history: History,
+    planner: QuietPlanner,
+    rng: ChaCha8Rng,
+}
+
+impl Logged {
+    fn new(dir: &Path) -> Logged {
+        let (database, mut history) = (open(dir), History::new(SHARD));
+        write(&database, SHARD, history.start_epoch());
+        Logged {
+            database,
+            history,
+            planner: QuietPlanner::default(),
+            rng: ChaCha8Rng::seed_from_u64(1),
+        }
+    }
+
+    fn put(&mut self, numbers: Range<u32>, bytes: usize) {
+        let mut changes = Vec::new();
+        for number in numbers {
+            let mut value = vec![0; bytes];
+            self.rng.fill_bytes(&mut value);
+            changes.extend(self.history.put(format!("k{number}"), value));
+        }
+        write(&self.database, SHARD, changes);
+        assert!(self.database.flush_all().unwrap());
+    }
+
+    fn delete(&mut self, numbers: Range<u32>) {
+        let keys = numbers.map(|number| format!("k{number}").into());
+        let ops = keys.map(|key| Op::Delete { key }).collect();
+        write(&self.database, SHARD, self.history.run(ops, Vec::new()));
+    }
+
+    /// Lets the planner check this often. Returns whether its jobs compacted the objects.
+    fn compacts_within(&mut self, checks: usize) -> bool {
+        assert!(self.database.flush_all().unwrap());
+        let before = object_files(&self.database);
+        for _ in 0..checks {
+            let job = self.planner.check(&self.database, QUIET_INTERVAL).unwrap();
+            job.into_iter().for_each(|job| finish(job, &self.database));
+        }
+        !before.is_subset(&object_files(&self.database))
+    }
+}
+
+fn finish(mut job: Job, database: &Database) {
+    while job.advance(database).unwrap().is_some() {}
+}
+
+fn object_files(database: &Database) -> BTreeSet<String> {
+    let files = database.db.table_files(Family::Objects).unwrap();
+    files.into_iter().map(|file| file.name).collect()
+}
+
+#[test]
+fn neither_inserts_nor_earlier_idle_time_pay_for_a_compaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = Logged::new(dir.path());
+    store.put(0..100, 40_000);
+    assert!(!store.compacts_within(50));
+    store.put(100..200, 40_000);
+    store.delete(0..3);
+    assert!(!store.compacts_within(3));
+    assert!(store.compacts_within(10));
+    // No credit is left for a second compaction.
+    store.delete(3..4);
+    assert!(!store.compacts_within(3));
+}
+
+#[test]
+fn deletions_count_with_their_own_size() {
+    for deletes_large in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = Logged::new(dir.path());
+        store.put(0..10, 500_000);
+        store.put(10..500, 10);
+        assert!(!store.compacts_within(1));
+        store.delete(if deletes_large { 0..8 } else { 10..500 });
+        assert_eq!(store.compacts_within(2), deletes_large);
+    }
+}
+
+#[test]
+fn an_automatic_job_leaves_out_the_parts_without_deletions() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = filled(dir.path());
+    let small = [("target_file_size_base", "1048576")];
+    let family = database.family(Family::Objects);
+    database.db.set_options_cf(family, &small).unwrap();
+    database.db.rewrite(Family::Objects, None, None).unwrap();
+    let before = object_files(&database);
+    delete(&database, 0..100);
+    let job = Job::of_deletions(&database, &[Family::Objects]).unwrap();
+    finish(job, &database);
+    assert!(object_bytes(&database) < 11_200_000);
+    let kept = before.intersection(&object_files(&database)).count();
+    assert!(kept >= before.len() / 2, "{kept} of {}", before.len());
 }
 
 #[test]
