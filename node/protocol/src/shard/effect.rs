@@ -79,15 +79,10 @@ pub trait Pace {
     /// Charges a chunk of about `bytes` to the rate limit.
     fn on_chunk_sent(&self, bytes: u64, now: Instant);
 
-    /// Returns the number of expired objects that a sweep may delete now.
-    fn expiries_allowed(&self, now: Instant) -> usize {
-        let _ = now;
-        usize::MAX
-    }
-
-    /// Charges the deletion of expired objects to the rate limit.
-    fn on_expired(&self, objects: usize, now: Instant) {
-        let _ = (objects, now);
+    /// Books the deletion of this many expired objects with the rate limit. Returns the time from which it may run.
+    fn book_expiries(&self, objects: usize, now: Instant) -> Instant {
+        let _ = objects;
+        now
     }
 
     /// Whether the send queue to node `to` can take more data of this kind.

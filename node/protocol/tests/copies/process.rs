@@ -1,5 +1,6 @@
 //! Test fixture: a process with replicas and an in-memory disk, and builders for assignments and requests.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use understudy_proto::{
     ClientId, CopyId, Epoch, Incarnation, LogPosition, NamespaceId, NodeId, ProcessId, RequestId,
@@ -8,6 +9,7 @@ use understudy_proto::{
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::computed::BuiltIn;
 use understudy_protocol::copies::{Copies, Notice, StepOutput};
+use understudy_protocol::expiry_pace::ExpiryPace;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::record::sent::SentRecord;
 use understudy_protocol::request::{Op, Request};
@@ -42,8 +44,13 @@ impl Lease for AlwaysLease {
     }
 }
 
-/// A `Pace` in which only the link limits sending, and the memory if the flag is set.
-struct LinkPace<'a>(Option<&'a LimitedLink>, bool);
+/// A `Pace` in which only the link limits sending, and the memory if the process is short of it.
+struct LinkPace<'a> {
+    link: Option<&'a LimitedLink>,
+    is_short_of_memory: bool,
+    expiry: &'a RefCell<ExpiryPace>,
+    last_request: Instant,
+}
 
 impl Pace for LinkPace<'_> {
     fn may_send_chunk(&self, _: Instant) -> bool {
@@ -52,20 +59,26 @@ impl Pace for LinkPace<'_> {
 
     fn on_chunk_sent(&self, _: u64, _: Instant) {}
 
+    fn book_expiries(&self, objects: usize, now: Instant) -> Instant {
+        self.expiry
+            .borrow_mut()
+            .book(objects, now, self.last_request)
+    }
+
     fn has_capacity(&self, _: NodeId, bulk: Bulk) -> bool {
-        self.0.is_none_or(|link| link.queue.has_room(bulk))
+        self.link.is_none_or(|link| link.queue.has_room(bulk))
     }
 
     fn is_queue_full(&self, _: NodeId) -> bool {
-        self.1
+        self.is_short_of_memory
     }
 
     fn cached_log_bytes(&self) -> u64 {
-        if self.1 { 0 } else { u64::MAX }
+        if self.is_short_of_memory { 0 } else { u64::MAX }
     }
 
     fn in_transit(&self, _: NodeId, shard: ShardId) -> Option<InTransit> {
-        self.0?.queue.in_transit(shard)
+        self.link?.queue.in_transit(shard)
     }
 }
 
@@ -78,6 +91,13 @@ pub struct Process {
     /// Whether the send queues count as full, and no durable record is cached.
     pub is_short_of_memory: bool,
     pub sends_beacons: bool,
+    /// Whether batches are dropped instead of written.
+    pub is_disk_stalled: bool,
+    expiry_pace: RefCell<ExpiryPace>,
+    /// The time of the last request to which expiry yields.
+    pub last_request: Instant,
+    /// The number of objects in each record that deleted due objects.
+    pub expired: Vec<(ShardId, usize)>,
     /// The number of batches written to the store.
     pub batches: usize,
     pub clients: KnownClients,
@@ -154,6 +174,10 @@ impl Process {
             wall_ms: 0,
             is_short_of_memory: false,
             sends_beacons: false,
+            is_disk_stalled: false,
+            expiry_pace: RefCell::default(),
+            last_request: Instant::ZERO,
+            expired: Vec::new(),
             batches: 0,
             clients: KnownClients::default(),
             sent: Vec::new(),
@@ -192,7 +216,12 @@ impl Process {
                 time_ms: self.wall_ms,
             },
             clients: &self.clients,
-            pace: &LinkPace(self.link.as_ref(), self.is_short_of_memory),
+            pace: &LinkPace {
+                link: self.link.as_ref(),
+                is_short_of_memory: self.is_short_of_memory,
+                expiry: &self.expiry_pace,
+                last_request: self.last_request,
+            },
             functions: &BuiltIn,
         };
         let mut out = StepOutput::default();
@@ -212,7 +241,11 @@ impl Process {
                 }
             } else if let Effect::Reply { answer, .. } = effect {
                 self.reply = Some(answer);
-            } else if let Effect::Persist(batch) = effect {
+            } else if let Effect::Expired(objects) = effect {
+                self.expired.push((shard, objects));
+            } else if let Effect::Persist(batch) = effect
+                && !self.is_disk_stalled
+            {
                 let number = batch.number;
                 self.batches += 1;
                 self.store.write(batch).unwrap();

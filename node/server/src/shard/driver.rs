@@ -85,6 +85,8 @@ pub(super) struct Driver {
     sync_awaited: bool,
     /// The shards whose remote primary waits for this replica's ack, which therefore must be sent without delay.
     urgent_acks: FxHashSet<ShardId>,
+    /// Whether a read or a write has arrived since the last tick.
+    has_requests: bool,
     next_tick: Instant,
     /// The start of the current iteration or slice.
     slice_start: Instant,
@@ -138,6 +140,7 @@ impl Driver {
             batches: Vec::new(),
             sync_awaited: false,
             urgent_acks: FxHashSet::default(),
+            has_requests: false,
             next_tick: Instant::ZERO,
             slice_start: Instant::ZERO,
             now: Instant::ZERO,
@@ -189,6 +192,7 @@ impl Driver {
         let mut stop = false;
         for command in commands.drain(..) {
             stop |= matches!(command, Command::Stop);
+            self.has_requests |= matches!(command, Command::Write { .. } | Command::Read { .. });
             self.handle(command);
             if self.is_slice_over() {
                 self.next_slice().await;
@@ -243,6 +247,9 @@ impl Driver {
     /// Fires the replicas' due timers and does the periodic work.
     async fn tick(&mut self) {
         let now = self.now;
+        if std::mem::take(&mut self.has_requests) {
+            self.environment.pace.on_requests(now);
+        }
         // `control` is the node's state towards the managers: its lease, and the news for its next heartbeat.
         let heartbeat = self.environment.control.lock().interval();
         self.replicas.set_interval(heartbeat);

@@ -1,7 +1,9 @@
-//! The rate limits for full copies and for expiry, and the memory for replication, shared by all data threads of a node.
+//! The rate limit for full copies and the memory for replication, which all data threads of a node share, and each
+//! thread's rate limit for expiry.
 
 use crate::peers::Peers;
 use parking_lot::Mutex;
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use understudy_proto::limits::SHARDS_PER_NAMESPACE_DEFAULT;
@@ -16,10 +18,16 @@ use understudy_runtime::memory::{Budget, THROTTLE};
 /// The most that all primaries of a node cache of their logs, however much memory it has.
 const CACHED_LOGS_BYTES_MAX: usize = 256 * 1024 * 1024;
 
+thread_local! {
+    /// A limit for the whole node would let the shards of one data thread use the share of all threads.
+    static EXPIRY_PACE: RefCell<ExpiryPace> = RefCell::default();
+}
+
 /// The node's budgets, across all its shards.
 pub struct NodePace {
     copy_rate: Mutex<CopyPace>,
-    expiry_rate: Mutex<ExpiryPace>,
+    /// The approximate time of the last read or write, on any data thread.
+    last_request: AtomicU64,
     peers: Arc<Peers>,
     /// The memory for all send queues, and as much again for the cached records of all primaries.
     queue_bytes: usize,
@@ -35,12 +43,17 @@ impl NodePace {
         let copies = Mutex::new(CopyPace::new(bytes_per_second, clock::now()));
         NodePace {
             copy_rate: copies,
-            expiry_rate: Mutex::new(ExpiryPace::new(budget.data_threads)),
+            last_request: AtomicU64::new(0),
             peers,
             queue_bytes: budget.queue_bytes(),
             peer_bytes: AtomicUsize::new(usize::MAX),
             cached_log_bytes: AtomicU64::new(u64::MAX),
         }
+    }
+
+    /// Records that a data thread has served requests, to which expiry yields.
+    pub fn on_requests(&self, now: Instant) {
+        self.last_request.store(now.0, Relaxed);
     }
 
     /// Divides the memory for cached records among this many primaries.
@@ -71,12 +84,9 @@ impl Pace for NodePace {
         self.copy_rate.lock().spend(bytes, now);
     }
 
-    fn expiries_allowed(&self, now: Instant) -> usize {
-        self.expiry_rate.lock().allowed(now)
-    }
-
-    fn on_expired(&self, objects: usize, now: Instant) {
-        self.expiry_rate.lock().spend(objects, now);
+    fn book_expiries(&self, objects: usize, now: Instant) -> Instant {
+        let last_request = Instant(self.last_request.load(Relaxed));
+        EXPIRY_PACE.with_borrow_mut(|pace| pace.book(objects, now, last_request))
     }
 
     fn has_capacity(&self, to: NodeId, bulk: Bulk) -> bool {

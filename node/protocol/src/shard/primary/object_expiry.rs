@@ -12,6 +12,9 @@
 //!
 //! A due object stays while the primary cannot log its deletion: without the managers' time, on a full disk, while an open
 //! update depends on the object, or while the namespace's expiry is paused. It then behaves like any other object.
+//!
+//! The size and the timing of sweeps only decide how late an object goes. Sweeps may overlap, because the newest state includes
+//! the records that are not settled yet.
 
 use super::Primary;
 use super::log::Log;
@@ -27,7 +30,7 @@ use crate::store::StoreError;
 use crate::time::{ClusterTime, Duration, Instant};
 use crate::ttl::{index_key, parse_index_key};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::iter::Peekable;
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
@@ -35,14 +38,14 @@ use understudy_proto::limits::OPS_PER_REQUEST_MAX;
 
 /// The approximate size limit of a record that deletes several objects.
 const RECORD_BYTES: usize = 2 * 1024 * 1024;
-/// The objects that a shard's sweeps may delete per millisecond. The node has a limit too (`crate::expiry_pace`). Each new
-/// expiry time allows one more deletion beyond both limits, so sweeps keep up with a steady load. A sweep has at most
-/// `OPS_PER_REQUEST_MAX` objects and waits for the last one to settle, so a slow disk or link limits the rate too.
-const OBJECTS_PER_MS: u64 = 25;
-/// A shard that has had no share of the node's limit for this long may delete `STARVED_OBJECTS` anyway.
-const STARVED_AFTER: Duration = Duration::from_millis(1_000);
-const STARVED_OBJECTS: usize = 8;
-/// The shortest time between two sweeps. Small records keep the delay of other writes short.
+/// The objects that a sweep deletes in one turn (`crate::expiry_pace`). Requests wait for a sweep on every copy, so it is
+/// small. Each new expiry time allows one more deletion without a turn, so sweeps keep up with a steady load.
+const TURN_OBJECTS: usize = 32;
+/// This many bytes of a record cost as much as one more object.
+const BYTES_PER_OBJECT: usize = 4 * 1024;
+/// Sweeps pause while the records that are not settled cost this many objects, so a slow disk or link limits the rate too.
+const UNSETTLED_OBJECTS_MAX: usize = 1_000;
+/// The shortest time between two sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(1);
 /// The time until the next sweep if a sweep could delete nothing that is due.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -57,10 +60,23 @@ pub struct Sweeps {
     next_at: Instant,
     /// The earliest expiry time that was known when `next_at` was set.
     planned_for_ms: u64,
-    last_at: Instant,
     not_before: Instant,
-    /// The batch and position of the last sweep's record. The next sweep waits until that record is settled.
-    last_record: (u64, LogPosition),
+    /// The start of the booked turn, and its number of objects.
+    turn: Option<(Instant, usize)>,
+    /// The records of sweeps that may not be settled yet, oldest first.
+    unsettled: VecDeque<Logged>,
+    /// Whether the last sweep left due objects.
+    has_backlog: bool,
+}
+
+/// A record that deletes due objects.
+#[derive(Debug)]
+struct Logged {
+    batch: u64,
+    position: LogPosition,
+    objects: usize,
+    /// The record's size in units of `BYTES_PER_OBJECT`.
+    size_cost: usize,
 }
 
 impl Sweeps {
@@ -73,18 +89,25 @@ impl Sweeps {
         })
     }
 
-    /// Returns the number of objects that the limits of the shard and of the node allow for a sweep now.
-    fn take_allowance(&mut self, context: &Context<'_>) -> usize {
-        let elapsed = context.now.since(self.last_at);
-        let of_shard = (elapsed.as_millis().max(1) * OBJECTS_PER_MS) as usize;
-        let mut allowed = of_shard.min(context.pace.expiries_allowed(context.now));
-        if elapsed >= STARVED_AFTER {
-            allowed = allowed.max(STARVED_OBJECTS);
+    /// Whether the next sweep must wait for earlier ones to settle. Without a backlog it waits for all of them, so that a
+    /// steady load needs few records.
+    fn must_settle(&mut self, local: &LocalCopy) -> bool {
+        self.unsettled
+            .retain(|it| !local.is_settled(it.batch, it.position));
+        let costs = self.unsettled.iter().map(|it| it.objects + it.size_cost);
+        match self.has_backlog {
+            true => costs.sum::<usize>() >= UNSETTLED_OBJECTS_MAX,
+            false => !self.unsettled.is_empty(),
         }
-        if allowed > 0 {
-            self.last_at = context.now;
+    }
+
+    /// Books a turn for `wanted` objects, unless one is booked. Returns the objects of the turn once it has begun, or else 0.
+    fn take_turn(&mut self, context: &Context<'_>, wanted: usize) -> usize {
+        if self.turn.is_none() && wanted > 0 {
+            self.turn = Some((context.pace.book_expiries(wanted, context.now), wanted));
         }
-        allowed
+        let begun = self.turn.take_if(|(start, _)| *start <= context.now);
+        begun.map_or(0, |(_, objects)| objects)
     }
 
     pub fn on_reconciled(&mut self, now: Instant) {
@@ -135,15 +158,15 @@ pub fn delete_due<'a>(
     Ok(())
 }
 
-/// Logs the deletion of the next due objects among `keys`, as many as fit into one record. Returns the record's batch, if
-/// there is a record.
+/// Logs the deletion of the next due objects among `keys`, as many as fit into one record. Returns the record, if there
+/// is one.
 fn delete_next_due<'a>(
     local: &mut LocalCopy,
     context: &Context<'_>,
     log: &mut Log,
     keys: &mut Peekable<impl Iterator<Item = &'a Bytes>>,
     out: &mut Vec<Effect>,
-) -> Result<Option<u64>, StoreError> {
+) -> Result<Option<Logged>, StoreError> {
     let Some(earliest_ms) = log.upcoming().earliest_ms() else {
         return Ok(None);
     };
@@ -156,10 +179,11 @@ fn delete_next_due<'a>(
         if !due.contains_key(key)
             && let Some(object) = local.newest(context, key)?.filter(|it| is_due(it, time))
         {
-            bytes += record_bytes(key, &object);
-            if !due.is_empty() && (bytes > RECORD_BYTES || due.len() == OPS_PER_REQUEST_MAX) {
+            let with_next = bytes + record_bytes(key, &object);
+            if !due.is_empty() && (with_next > RECORD_BYTES || due.len() == OPS_PER_REQUEST_MAX) {
                 break;
             }
+            bytes = with_next;
             due.insert(key.clone(), object);
         }
         keys.next();
@@ -183,9 +207,15 @@ fn delete_next_due<'a>(
     if reject_if_no_space(context.stored.disk_space(), &body).is_some() {
         return Ok(None);
     }
-    out.push(Effect::Expired(body.ops.len()));
+    let objects = body.ops.len();
+    out.push(Effect::Expired(objects));
     let record = local.build_record(context, position.epoch, Body::Request(Box::new(body)));
-    Ok(Some(log.append(local, context, record, written, out)))
+    Ok(Some(Logged {
+        batch: log.append(local, context, record, written, out),
+        position,
+        objects,
+        size_cost: bytes / BYTES_PER_OBJECT,
+    }))
 }
 
 /// Returns an upper bound on an object's share of the record that deletes it. The key occurs in the operation, the change
@@ -220,11 +250,10 @@ impl Primary {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let (batch, position) = self.sweeps.last_record;
         let next_at = self.sweeps.next_at(&self.log);
         if next_at.is_none_or(|at| context.now < at)
             || !self.serving
-            || !local.is_settled(batch, position)
+            || self.sweeps.must_settle(local)
         {
             return Ok(());
         }
@@ -248,18 +277,27 @@ impl Primary {
         // Without a time, only the first page of the index is read. That shows whether any object expires at all.
         let now_ms = time.map_or(0, |time| time.earliest_ms);
         let added = self.log.upcoming_mut().take_added();
-        let allowed = self.sweeps.take_allowance(context) + added;
-        if allowed == 0 {
+        let awaits_turn = self.sweeps.turn.is_some_and(|(at, _)| context.now < at);
+        if awaits_turn && added == 0 {
             return Ok(SWEEP_INTERVAL);
         }
-        let entries = self.due_entries(local, context, now_ms, allowed.min(OPS_PER_REQUEST_MAX))?;
+        let limit = (added + TURN_OBJECTS).min(OPS_PER_REQUEST_MAX);
+        let mut entries = self.due_entries(local, context, now_ms, limit)?;
+        let wanted = entries.len().saturating_sub(added);
+        let granted = self.sweeps.take_turn(context, wanted);
+        if wanted > 0 && added + granted == 0 {
+            return Ok(SWEEP_INTERVAL);
+        }
+        entries.truncate(added + granted);
         let mut keys = entries.iter().map(|(_, key)| key).peekable();
-        if let Some(batch) = delete_next_due(local, context, &mut self.log, &mut keys, out)? {
-            let deleted = entries.len() - keys.len();
-            context
-                .pace
-                .on_expired(deleted.saturating_sub(added), context.now);
-            self.sweeps.last_record = (batch, local.position());
+        if let Some(logged) = delete_next_due(local, context, &mut self.log, &mut keys, out)? {
+            if wanted > 0 && granted > 0 {
+                // The size was unknown when the turn was booked, so it delays the next turns.
+                context.pace.book_expiries(logged.size_cost, context.now);
+            }
+            let earliest_ms = self.log.upcoming().earliest_ms();
+            self.sweeps.has_backlog = earliest_ms.is_some_and(|at_ms| at_ms <= now_ms);
+            self.sweeps.unsettled.push_back(logged);
             if local.is_in_sync() {
                 self.replicate(local, context, out)?;
             }

@@ -1,0 +1,80 @@
+//! Tests that a mass expiry proceeds in small steps, at a limited rate, and in all shards at once.
+
+use crate::process::{Process, SHARD, assignment, process};
+use understudy_proto::ShardId;
+use understudy_protocol::request::Op;
+use understudy_protocol::time::{Duration, Instant};
+
+const EXPIRES_AT_MS: u64 = 5_000;
+
+/// Returns the primary of these shards, in each of which this many objects have just become due.
+fn with_due_objects(shards: &[ShardId], objects: u64, value_bytes: usize) -> Process {
+    let me = process(1, 1);
+    let mut primary = Process::new(me);
+    for &shard in shards {
+        primary.assign_of(shard, assignment(1, 4, me, &[]));
+        for number in 1..=objects {
+            let key = bytes::Bytes::from(format!("k{number}"));
+            let put = Op::Put {
+                key: key.clone(),
+                value: vec![0; value_bytes].into(),
+            };
+            let expire = Op::Expire {
+                key,
+                after_ms: 0,
+                at_ms: EXPIRES_AT_MS,
+                only_if_unset: false,
+            };
+            primary.write(shard, number, vec![put, expire]);
+        }
+    }
+    primary.pass_a_second();
+    primary.pass_a_second();
+    primary.wall_ms = EXPIRES_AT_MS;
+    // The requests continue until the test says otherwise.
+    primary.last_request = primary.now + Duration::from_millis(3_600_000);
+    let has_begun = (0..200).any(|_| primary.pass_10_ms() > 0 && !primary.expired.is_empty());
+    assert!(has_begun);
+    primary
+}
+
+fn deleted(primary: &Process) -> usize {
+    primary.expired.iter().map(|(_, objects)| objects).sum()
+}
+
+#[test]
+fn a_mass_expiry_yields_to_requests_and_serves_all_shards() {
+    let shards = [1, 2, 3, 4].map(ShardId);
+    let mut primary = with_due_objects(&shards, 1_200, 10);
+    for _ in 0..100 {
+        let before = deleted(&primary);
+        primary.pass_10_ms();
+        assert!(deleted(&primary) - before <= 32);
+    }
+    assert!((1_200..=1_600).contains(&deleted(&primary)));
+    for shard in shards {
+        let sweeps = primary.expired.iter().filter(|(of, _)| *of == shard);
+        assert!(sweeps.count() >= 8);
+    }
+    primary.last_request = Instant::ZERO;
+    primary.pass_a_second();
+    assert_eq!(deleted(&primary), 4_800);
+    assert!(primary.expired.iter().all(|(_, objects)| *objects <= 32));
+}
+
+#[test]
+fn large_objects_count_by_their_size() {
+    let mut primary = with_due_objects(&[SHARD], 300, 40_000);
+    primary.pass_a_second();
+    assert!((100..=200).contains(&deleted(&primary)));
+}
+
+#[test]
+fn sweeps_overlap_up_to_a_limit_while_their_records_are_not_durable() {
+    let mut primary = with_due_objects(&[SHARD], 1_500, 10);
+    primary.expired.clear();
+    primary.is_disk_stalled = true;
+    primary.pass_a_second();
+    primary.pass_a_second();
+    assert!((800..=1_032).contains(&deleted(&primary)));
+}
