@@ -5,7 +5,9 @@ import json
 import random
 import socket
 import time
+from collections.abc import Iterable
 from contextlib import ExitStack, closing
+from dataclasses import dataclass
 from pathlib import Path
 
 from errors import CountError
@@ -17,6 +19,13 @@ _HOST = "127.0.0.1"
 _PORTS_PER_PROCESS = 3
 # Below the ephemeral ports, so that no outgoing connection takes a port before its server has started.
 _PORTS = range(20_000, 32_000, 10)
+
+
+@dataclass(frozen=True)
+class Node:
+    id: int
+    address: tuple[str, int]
+    """The host and the public port."""
 
 
 class Cluster:
@@ -43,7 +52,7 @@ class Cluster:
             start("node", f"node-{number}", port, f"--managers={internal}")
             for number, port in enumerate(node_ports, 1)
         ]
-        self._admin_ports = {node: port + 2 for node, port in zip(self.nodes, node_ports, strict=True)}
+        self._ports = {node.name: port for node, port in zip(self.nodes, node_ports, strict=True)}
         self.wait_until_healthy()
 
     def command(self, *arguments: str) -> str:
@@ -69,9 +78,22 @@ class Cluster:
             if status[key] != value:
                 raise CountError(f"{key} is {status[key]}")
 
+    def list_nodes(self) -> list[Node]:
+        """Returns the nodes in the order of `nodes`. Their ids depend on the order of their registration."""
+        listed = json.loads(self.command("cluster", "nodes", "--output=json"))["nodes"]
+        ids = {node["name"]: node["id"] for node in listed}
+        return [Node(ids[name], (_HOST, port)) for name, port in self._ports.items()]
+
+    def primaries(self, namespace: str, keys: Iterable[str]) -> dict[str, int]:
+        """Returns the node id of each key's primary. The keys must have no tag in braces."""
+        listed = json.loads(self.command("cluster", "shards", f"--namespace={namespace}", "--output=json"))
+        by_index = {shard["shard"]: shard["primary"] for shard in listed["shards"]}
+        return {key: by_index[crc32c(key.encode()) % len(by_index)] for key in keys}
+
     def metric(self, node: Process, name: str) -> float:
+        admin_port = self._ports[node.name] + 2
         try:
-            connection = http.client.HTTPConnection(_HOST, self._admin_ports[node], timeout=TIMEOUT_SECONDS)
+            connection = http.client.HTTPConnection(_HOST, admin_port, timeout=TIMEOUT_SECONDS)
             with closing(connection):
                 connection.request("GET", "/metrics")
                 lines = connection.getresponse().read().decode().splitlines()
@@ -81,6 +103,16 @@ class Cluster:
         if not values:
             raise CountError(f"{node.name} has no metric {name}")
         return sum(values)
+
+
+def crc32c(data: bytes) -> int:
+    """The checksum that assigns a key to its shard."""
+    crc = 0xFFFF_FFFF
+    for byte in data:
+        crc ^= byte
+        for _ in range(8):
+            crc = crc >> 1 ^ (0x82F6_3B78 if crc & 1 else 0)
+    return crc ^ 0xFFFF_FFFF
 
 
 def reserve_ports(cleanup: ExitStack) -> int:

@@ -7,9 +7,10 @@ from dataclasses import dataclass
 import stages
 from callgrind import Profile
 
-_REQUEST_THREADS = re.compile(r"data-\d+|store-read")
+_DATA_THREADS = re.compile(r"data-\d+|store-read")
 _WRITER_THREAD = "writer"
 _MAINTENANCE_THREADS = re.compile(r"drainer|reclaimer|rocksdb.*")
+_COLUMNS_PER_TABLE = 5
 
 
 @dataclass(frozen=True)
@@ -23,7 +24,7 @@ class Counts:
     maintenance: int
     """The instructions of drain, flush and compaction. They are not part of the total."""
     other_threads: int
-    """The instructions of the main runtime and all remaining threads. They are not part of the total."""
+    """The part of the total that ran neither on a data thread, nor in a store read or the writer."""
     functions: dict[str, int]
     """The own instructions of the functions in the total, in descending order."""
 
@@ -32,12 +33,13 @@ def summarize(threads: Iterable[tuple[str, Profile]], operations: float, *, clie
     """Sums the profiles of named threads. A client has no stages, and all its threads are in the total."""
     requests, writer, maintenance, other = Profile(), Profile(), Profile(), Profile()
     for name, profile in threads:
-        if client or _REQUEST_THREADS.fullmatch(name):
+        if client or _DATA_THREADS.fullmatch(name):
             requests.add(profile)
         elif name == _WRITER_THREAD:
             writer.add(profile)
         else:
             (maintenance if _MAINTENANCE_THREADS.fullmatch(name) else other).add(profile)
+    requests.add(other)
     by_stage = stages.attribute(requests)[0]
     by_stage[stages.STORE] += _instructions(writer)
     requests.add(writer)
@@ -58,7 +60,13 @@ def _instructions(profile: Profile) -> float:
 
 
 def table(results: Mapping[str, Counts]) -> str:
-    """Formats a Markdown table with one column per workload."""
+    """Formats Markdown tables with one column per workload."""
+    items = list(results.items())
+    starts = range(0, len(items), _COLUMNS_PER_TABLE)
+    return "\n\n".join(_one_table(dict(items[start : start + _COLUMNS_PER_TABLE])) for start in starts)
+
+
+def _one_table(results: Mapping[str, Counts]) -> str:
     columns = results.values()
 
     def server_only(counts: Counts, instructions: int) -> str:
@@ -68,9 +76,9 @@ def table(results: Mapping[str, Counts]) -> str:
         ["instructions per operation", *results],
         *([stage, *(server_only(c, c.stages.get(stage, 0)) for c in columns)] for stage in stages.STAGES),
         ["total", *(f"{c.total:,}" for c in columns)],
+        ["of the total: not on data or store threads", *(server_only(c, c.other_threads) for c in columns)],
         ["allocations", *(f"{c.allocations:.1f}" for c in columns)],
         ["not in the total: drain, flush, compaction", *(server_only(c, c.maintenance) for c in columns)],
-        ["not in the total: other threads", *(server_only(c, c.other_threads) for c in columns)],
         ["operations counted", *(f"{c.operations:,}" for c in columns)],
     ]
     first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))

@@ -21,7 +21,8 @@ TIMEOUT_SECONDS = 120
 """The limit of any single wait. It is generous, because a busy machine must not fail a measurement."""
 
 _PR_SET_PDEATHSIG = 1
-_IDLE_POLL_SECONDS = 0.002
+_POLL_SECONDS_MIN = 0.002
+_POLL_SECONDS_MAX = 0.05
 _THREAD_STATE = re.compile(r"^(?:State|\w*voluntary_ctxt_switches):\s+(\w+)", re.MULTILINE)
 
 
@@ -53,13 +54,14 @@ class Process:
         A thread can wake another while the states are being read, so two readings must agree, including
         the numbers of context switches. A thread that waits for the disk is in state D, not S.
         """
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while time.monotonic() < deadline:
+        start = time.monotonic()
+        while (waited := time.monotonic() - start) < TIMEOUT_SECONDS:
             self.check_running()
             threads = self._thread_states()
             if threads and all(each[:1] == [state] for each in threads) and threads == self._thread_states():
                 return
-            time.sleep(_IDLE_POLL_SECONDS)
+            # Each reading takes processor time, so a long wait polls less often.
+            time.sleep(min(max(waited / 8, _POLL_SECONDS_MIN), _POLL_SECONDS_MAX))
         raise CountError(f"{self.name} is still busy after {TIMEOUT_SECONDS} s")
 
     def _thread_states(self) -> list[list[str]]:

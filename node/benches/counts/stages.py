@@ -28,7 +28,7 @@ _ENTRY_POINTS = {
     PEERS: r"understudy_server::(peers|shard::delivery|data_node::services::replica)::"
     r"|hyper::proto::h2::client::",
     CLIENTS: r"understudy_runtime::listening::serve_on|tonic::transport::server::serve_connection"
-    r"|hyper::proto::h2::server::H2Stream|understudy_server::data_node::(services::objects|etcd)::",
+    r"|hyper::proto::h2::server::H2Stream|understudy_server::data_node::(services::objects|etcd|http)::",
     PRIMARY: r"understudy_protocol::shard::primary::(write::|.*::on_write\b)",
     SECONDARIES: r"understudy_protocol::shard::(secondary::.*::append|local::apply::append)",
     DRIVER: r"understudy_server::shard::driver::",
@@ -76,22 +76,26 @@ def _entry_stage(function: str) -> str | None:
 
 def _shares(profile: Profile) -> dict[str, Shares]:
     callers: dict[str, Counter[str]] = defaultdict(Counter)
+    callees: dict[str, list[str]] = defaultdict(list)
     for (caller, callee), cost in profile.inclusive.items():
         if cost and caller != callee:
             callers[callee][caller] = cost
+            callees[caller].append(callee)
     functions = {*profile.own, *(function for call in profile.inclusive for function in call)}
     entries = {function: _entry_stage(function) for function in functions}
     shares = {function: {stage or RUNTIME: 1.0} for function, stage in entries.items()}
     inheriting = [function for function in callers if not entries[function]]
     # A caller usually costs more than its callees, so this order needs few passes.
     inheriting.sort(key=lambda function: -callers[function].total())
+    outdated = set(inheriting)
     for _ in range(_PASSES_MAX):
-        change = 0.0
-        for function in inheriting:
+        for function in filter(outdated.__contains__, inheriting):
+            outdated.remove(function)
             old, new = shares[function], _average(callers[function], shares)
-            change = max(change, *(abs(share - old.get(stage, 0.0)) for stage, share in new.items()))
             shares[function] = new
-        if change < _SHARE_PRECISION:
+            if any(abs(share - old.get(stage, 0.0)) > _SHARE_PRECISION for stage, share in new.items()):
+                outdated.update(callees[function])
+        if outdated.isdisjoint(inheriting):
             break
     return shares
 

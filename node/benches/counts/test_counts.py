@@ -1,6 +1,11 @@
-"""Tests the parser, the attribution to stages, the comparison and ports. No test needs valgrind."""
+"""Tests the parser, the attribution to stages, the comparison, ports and the HTTP load.
 
+No test needs valgrind.
+"""
+
+import json
 import random
+import socket
 import tempfile
 import unittest
 from collections import Counter
@@ -11,9 +16,10 @@ from pathlib import Path
 import expected
 import stages
 from callgrind import Profile, parse
-from cluster import reserve_ports
+from cluster import Node, crc32c, reserve_ports
 from counts import summarize, table
 from errors import CountError
+from http_load import HttpCalls, HttpLoad, parse_response
 
 DRIVER = "understudy_server::shard::driver::Driver::run::{{closure}}"
 PRIMARY = "understudy_protocol::shard::primary::requests::<impl Primary>::on_write"
@@ -113,14 +119,14 @@ class Attribution(unittest.TestCase):
             calls = Counter({(rng.choice(names), rng.choice(names)): rng.randrange(100) for _ in range(12)})
             self.assertAlmostEqual(sum(stages.attribute(Profile(own, calls))[0].values()), own.total())
 
-    def test_only_data_and_writer_threads_are_in_the_total(self) -> None:
-        threads = [(name, sample()) for name in ("data-0", "writer", "drainer", "rocksdb:low", "log")]
+    def test_all_threads_but_those_of_maintenance_are_in_the_total(self) -> None:
+        threads = [(name, sample()) for name in ("data-0", "writer", "drainer", "rocksdb:low", "tokio")]
         counts = summarize(threads, 2, client=False)
-        self.assertEqual((counts.total, counts.stages[stages.STORE], counts.allocations), (220, 110, 4))
+        self.assertEqual((counts.total, counts.stages[stages.STORE], counts.allocations), (330, 110, 6))
         self.assertEqual((counts.maintenance, counts.other_threads), (220, 110))
         self.assertEqual(next(iter(counts.functions)), "memcpy")
         client = summarize(threads, 2, client=True)
-        self.assertRegex(table({"lazy": counts, "client": client}), r"\| total +\| +220 \| +550 \|")
+        self.assertRegex(table({"lazy": counts, "client": client}), r"\| total +\| +330 \| +550 \|")
 
 
 class Comparison(unittest.TestCase):
@@ -158,3 +164,51 @@ class Ports(unittest.TestCase):
     def test_a_reserved_block_is_not_chosen_again(self) -> None:
         with ExitStack() as cleanup:
             self.assertEqual(len({reserve_ports(cleanup) for _ in range(200)}), 200)
+
+
+def http_response(body: object, status: int = 200) -> bytes:
+    text = json.dumps(body)
+    return f"HTTP/1.1 {status} X\r\nContent-Length: {len(text)}\r\n\r\n{text}".encode()
+
+
+class Http(unittest.TestCase):
+    def connect(self, *, forwarded: bool) -> tuple[HttpLoad, socket.socket]:
+        """Connects one paying client to node 1, which is the primary of `near` but not of `far`."""
+        cleanup = self.enterContext(ExitStack())
+        listener = cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
+        calls, nodes = HttpCalls(pays=True, forwarded=forwarded), [Node(1, listener.getsockname())]
+        load = HttpLoad(calls, "shop", {"near": 1, "far": 2}, nodes, 1, cleanup)
+        server = cleanup.enter_context(listener.accept()[0])
+        server.settimeout(60)
+        return load, server
+
+    def test_requests_take_one_route_and_have_new_keys(self) -> None:
+        for forwarded, account, primary in ((False, b'"near"', 1), (True, b'"far"', 2)):
+            load, server = self.connect(forwarded=forwarded)
+            requests = set()
+            for _ in range(20):
+                load.take_turn()
+                load.take_turn()
+                requests.add(server.recv(65_536))
+                server.sendall(http_response({"outcome": "applied", "duplicate": False, "primary": primary}))
+            self.assertEqual([request.count(account) for request in requests], [2] * 20)
+
+    def test_a_payment_that_did_not_run_at_its_primary_is_an_error(self) -> None:
+        for wrong in ({"outcome": "condition_failed"}, {"duplicate": True}, {"primary": 2}):
+            load, server = self.connect(forwarded=False)
+            load.take_turn()
+            server.sendall(http_response({"outcome": "applied", "duplicate": False, "primary": 1} | wrong))
+            with self.assertRaisesRegex(CountError, "expected a response"):
+                load.take_turn()
+
+    def test_a_response_is_parsed_only_when_complete(self) -> None:
+        response = http_response({"key": "a"})
+        self.assertEqual({parse_response(response[:end]) for end in range(len(response))}, {None})
+        self.assertEqual(parse_response(response), {"key": "a"})
+
+    def test_a_failure_is_reported_with_its_body(self) -> None:
+        with self.assertRaisesRegex(CountError, "OVERLOADED"):
+            parse_response(http_response({"reason": "OVERLOADED"}, 503))
+
+    def test_the_checksum_of_keys_has_the_check_value_of_crc32c(self) -> None:
+        self.assertEqual(crc32c(b"123456789"), 0xE306_9283)

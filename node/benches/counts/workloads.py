@@ -1,5 +1,6 @@
 """Defines the workloads, and measures one of them in a new cluster."""
 
+import json
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -9,16 +10,25 @@ from callgrind import Profile
 from cluster import NODES, Cluster
 from counts import Counts, summarize
 from errors import CountError
-from processes import Process, sandbox
+from http_load import BALANCE, HttpCalls, HttpLoad
+from processes import TIMEOUT_SECONDS, Process, Sandbox, sandbox
 
 CLIENTS = 64
+KEYS = 2_000
 WARM_UP_STEPS = 64
 """Enough to connect all clients, and to write most keys once."""
+HTTP_WARM_UP_STEPS = 16
+"""The accounts exist already, so this only has to start all clients and to connect the nodes."""
 STEPS = 16
 """Two seconds of the stepped clock, a multiple of the intervals of all frequent timers."""
 
-_LOAD = (f"--clients={CLIENTS}", "--value-size=256", "--keys=2000", "--duration=3600")
-_CREATE = ("namespace", "create", "bench")
+_LOAD = (f"--clients={CLIENTS}", "--value-size=256", f"--keys={KEYS}", "--duration=3600")
+_BENCH = ("bench", "--in-flight=1", "--warm-up=0")
+_NAMESPACE = "bench"
+_CREATE = ("namespace", "create", _NAMESPACE)
+_CREATE_IN_SYNC = (*_CREATE, "--mode=in_sync")
+_ENABLE_ETCD = ("etcd", "enable")
+_LONG_TIMEOUTS = tuple(f"--{name}-ms={TIMEOUT_SECONDS * 1000}" for name in ("deadline", "attempt-timeout"))
 _READ_STAGES = (stages.CLIENTS, stages.DRIVER)
 
 
@@ -26,7 +36,8 @@ _READ_STAGES = (stages.CLIENTS, stages.DRIVER)
 class Workload:
     name: str
     setup: tuple[str, ...] = _CREATE
-    load: tuple[str, ...] = ("bench", "--in-flight=1", "--warm-up=0")
+    load: tuple[str, ...] | HttpCalls = _BENCH
+    """The arguments of `understudy`, or the calls of HTTP clients."""
     metric: str = "understudy_store_records_total"
     """The counter of the nodes that shows the number of operations."""
     increments: int = NODES
@@ -36,27 +47,26 @@ class Workload:
     profiles_client: bool = False
 
 
+def _reads(name: str, load: tuple[str, ...] | HttpCalls, setup: tuple[str, ...] = _CREATE) -> Workload:
+    return Workload(name, setup, load, "understudy_reads_primary_total", increments=1, stages=_READ_STAGES)
+
+
 WORKLOADS = {
     workload.name: workload
     for workload in (
+        Workload("payment", _CREATE_IN_SYNC, HttpCalls(pays=True, forwarded=False)),
+        Workload("payment_forwarded", _CREATE_IN_SYNC, HttpCalls(pays=True, forwarded=True)),
+        _reads("http_get", HttpCalls(pays=False, forwarded=False), _CREATE_IN_SYNC),
+        _reads("http_get_forwarded", HttpCalls(pays=False, forwarded=True), _CREATE_IN_SYNC),
+        Workload("in_sync", _CREATE_IN_SYNC),
         Workload("lazy"),
-        Workload("in_sync", setup=(*_CREATE, "--mode=in_sync")),
-        Workload(
-            "read",
-            load=(*Workload.load, "--puts=0"),
-            metric="understudy_reads_primary_total",
-            increments=1,
-            stages=_READ_STAGES,
-        ),
-        Workload("etcd", setup=("etcd", "enable"), load=("bench", "etcd")),
-        Workload(
-            "etcd_get",
-            setup=("etcd", "enable"),
-            load=("bench", "etcd", "--gets"),
-            metric="understudy_reads_primary_total",
-            increments=1,
-            stages=_READ_STAGES,
-        ),
+        Workload("unary", load=(*_BENCH, "--transport=unary")),
+        Workload("ttl", load=(*_BENCH, "--ttl-ms=3600000")),
+        Workload("five_puts", load=(*_BENCH, "--transaction-puts=5")),
+        Workload("256_shards", (*_CREATE, "--shards=256")),
+        _reads("read", (*_BENCH, "--puts=0")),
+        Workload("etcd", _ENABLE_ETCD, ("bench", "etcd")),
+        _reads("etcd_get", ("bench", "etcd", "--gets"), _ENABLE_ETCD),
         Workload("client", stages=(), profiles_client=True),
     )
 }
@@ -68,28 +78,44 @@ def measure(workload: Workload, binary: Path, load_binary: Path, steps: int) -> 
         cluster = Cluster(box, binary, profiled=not workload.profiles_client)
         cluster.command(*workload.setup)
         cluster.wait_until_healthy()
+        http = _connect_http(workload.load, box, cluster) if isinstance(workload.load, HttpCalls) else None
         for server in (cluster.manager, *cluster.nodes):
             server.pause()
         clock.advance()
-        # With more threads, the client's count would depend on how they share the work.
-        box.environment |= {"UNDERSTUDY_MACHINE": "processors=1", "TOKIO_WORKER_THREADS": "1"}
-        command = [str(load_binary), *workload.load, *_LOAD, f"--endpoints={','.join(cluster.node_urls)}"]
-        load = box.start("load", command, profiled=workload.profiles_client)
-        processes = [load, *cluster.nodes, cluster.manager]
-        window = _Window(workload, cluster, [load] if workload.profiles_client else cluster.nodes)
-        for _ in range(WARM_UP_STEPS):
-            lockstep.step(clock, processes)
-        lockstep.step(clock, processes, window.open)
-        for _ in range(steps - 1):
-            lockstep.step(clock, processes)
-        lockstep.step(clock, processes, window.close)
-    # An operation takes at most two steps: one to reach the secondaries, and one for their acks.
+        bench = [] if http else [_start_bench(workload, box, cluster, load_binary)]
+        window = _Window(workload, cluster, bench if workload.profiles_client else cluster.nodes)
+        warm_up = [None] * (HTTP_WARM_UP_STEPS if http else WARM_UP_STEPS)
+        for on_idle in (*warm_up, window.open, *[None] * (steps - 1), window.close):
+            if http:
+                http.take_turn()
+            lockstep.step(clock, [*bench, *cluster.nodes, cluster.manager], on_idle)
+    # An operation takes at most three steps: a forwarded write also has to reach its primary.
     if not CLIENTS * steps / 4 <= window.operations <= CLIENTS * steps * 1.05:
         raise CountError(
             f"{workload.name}: {workload.metric} shows {window.operations:.0f} operations, "
             f"which {CLIENTS} healthy clients do not make in {steps} steps"
         )
     return summarize(window.threads, window.operations, client=workload.profiles_client)
+
+
+def _start_bench(workload: Workload, box: Sandbox, cluster: Cluster, binary: Path) -> Process:
+    assert isinstance(workload.load, tuple)
+    # With more threads, the client's count would depend on how they share the work.
+    box.environment |= {"UNDERSTUDY_MACHINE": "processors=1", "TOKIO_WORKER_THREADS": "1"}
+    command = [str(binary), *workload.load, *_LOAD, f"--endpoints={','.join(cluster.node_urls)}"]
+    return box.start("load", command, profiled=workload.profiles_client)
+
+
+def _connect_http(calls: HttpCalls, box: Sandbox, cluster: Cluster) -> HttpLoad:
+    """Creates the accounts, and connects the clients."""
+    accounts = [f"balance/{number}" for number in range(KEYS)]
+    file = box.directory / "accounts.jsonl"
+    file.write_text(
+        "".join(json.dumps({"key": key, "value": {"counter": BALANCE}}) + "\n" for key in accounts)
+    )
+    cluster.command("import", str(file), f"--namespace={_NAMESPACE}", *_LONG_TIMEOUTS)
+    primaries = cluster.primaries(_NAMESPACE, accounts)
+    return HttpLoad(calls, _NAMESPACE, primaries, cluster.list_nodes(), CLIENTS, box.cleanup)
 
 
 class _Window:

@@ -93,6 +93,9 @@ pub struct LoadArgs {
     /// Spread the clients over this many namespaces (bench-1 and so on), like applications that share the servers
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     namespaces: u32,
+    /// Make each write a transaction of this many puts to one shard
+    #[arg(long, default_value_t = 1, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    transaction_puts: u32,
     #[command(flatten)]
     pub cluster: ClusterArgs,
     #[command(flatten)]
@@ -179,6 +182,9 @@ pub struct Workload {
     /// The number of namespaces over which the clients are spread. With more than one, the names get the suffixes `-1`, `-2` and so on.
     #[arg(skip = 1_u32)]
     pub namespaces: u32,
+    /// The number of puts in each write.
+    #[arg(skip = 1_u32)]
+    pub transaction_puts: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -469,6 +475,7 @@ impl LoadArgs {
     pub fn workload(&self) -> Workload {
         Workload {
             namespaces: self.namespaces,
+            transaction_puts: self.transaction_puts,
             ..self.workload.clone()
         }
     }

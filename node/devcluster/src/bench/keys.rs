@@ -42,6 +42,11 @@ pub fn key(rank: u64) -> Bytes {
     format!("key-{:016x}", scatter(rank)).into()
 }
 
+/// Returns a further key in the shard of `key`, which becomes its tag.
+pub fn key_in_same_shard(key: &[u8], number: u32) -> Bytes {
+    format!("{{{}}}{number}", String::from_utf8_lossy(key)).into()
+}
+
 /// The finaliser of splitmix64.
 fn scatter(mut number: u64) -> u64 {
     number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);

@@ -3,7 +3,7 @@
 //! Errors are counted and do not stop the load. An open loop keeps its timetable only if it has more workers than the rate needs.
 
 use super::args::Workload;
-use super::keys::{Keys, key, load_objects};
+use super::keys::{Keys, key, key_in_same_shard, load_objects};
 use super::measured::{Latency, Measured};
 use crate::measure::load::{Latencies, VALUES, Window, drive, micros_each, random_value};
 use crate::measure::procfs;
@@ -161,7 +161,11 @@ impl Worker {
             self.workload.puts >= 1.0 || self.rng.random_bool(self.workload.puts.clamp(0.0, 1.0));
         let result = if put {
             let value = self.values[self.rng.random_range(0..VALUES)].clone();
-            let mut write = self.namespace.put(key, value).copies(self.workload.copies);
+            let mut write = self.namespace.put(key.clone(), value.clone());
+            for number in 1..self.workload.transaction_puts {
+                write = write.put(key_in_same_shard(&key, number), value.clone());
+            }
+            write = write.copies(self.workload.copies);
             if let Some(ttl_ms) = self.workload.ttl_ms {
                 write = write.ttl(Duration::from_millis(ttl_ms));
             }
