@@ -1,4 +1,4 @@
-//! Compares Understudy with Redis and etcd on this machine, in one run. `make bench-peers` installs them and starts this program.
+//! Compares Understudy with Redis, etcd and PostgreSQL on this machine, in one run. `make bench-peers` installs them and starts this program.
 //!
 //! ```text
 //! peers                    all rows of figures, with ratios; takes about 45 minutes
@@ -11,6 +11,7 @@
 //! `subjects` lists the measurements, each a system with a load, and `rows` says which of them are compared. `rounds` repeats them.
 //! `runner` starts the systems and runs the workload of `load`. `understudy`, `redis` (with `resp`), `etcd` and `minimal` adapt one system
 //! each. The etcd client (`etcd_clients`) also runs against Understudy, with the loads of `etcd_loads`, `etcd_ranges` and `etcd_watches`.
+//! `payments` defines the payment, which `http_payer`, `redis` and `postgres` (with `postgres_wire`) send.
 //!
 //! For Understudy, the bytes sent come from the metric `understudy_sent_record_bytes_total`, and the bytes stored from
 //! `understudy_store_bytes_total`.
@@ -22,9 +23,13 @@ mod etcd_loads;
 mod etcd_ranges;
 mod etcd_watches;
 mod growth;
+mod http_payer;
 mod load;
 mod loaded;
 mod minimal;
+mod payments;
+mod postgres;
+mod postgres_wire;
 mod redis;
 mod resp;
 mod rounds;
@@ -49,7 +54,7 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
-use subjects::{ORDER, Subject};
+use subjects::{Ledger, ORDER, Subject};
 use tokio::signal::unix::{SignalKind, signal};
 use understudy_jepsen::{note, say};
 
@@ -57,7 +62,7 @@ const WARM_UP: Duration = Duration::from_secs(1);
 /// The time allowed for a pending disk write when the run is stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Measure Understudy beside Redis and etcd, all on this machine
+/// Measure Understudy beside Redis, etcd and PostgreSQL, all on this machine
 #[derive(Parser)]
 #[command(name = "peers", args_conflicts_with_subcommands = true)]
 #[command(mut_arg("rounds", |rounds| rounds.default_value("5")))]
@@ -78,8 +83,8 @@ enum Kind {
 
 #[derive(Args)]
 struct Compare {
-    /// Only these rows, 1 to 18
-    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=18))]
+    /// Only these rows, 1 to 21
+    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=21))]
     rows: Vec<u8>,
     /// Leases in row 14 and watches in row 15, in whole hundreds; rows 16 and 18 have ten times as many keys
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(100..=50_000))]
@@ -128,6 +133,9 @@ struct Common {
     redis: PathBuf,
     #[arg(long, default_value = "etcd", value_name = "PROGRAM")]
     etcd: PathBuf,
+    /// PostgreSQL's server, with initdb and pg_basebackup beside it
+    #[arg(long, default_value = "postgres", value_name = "PROGRAM")]
+    postgres: PathBuf,
     /// Directories for data are made in this one, on the disk that is to be measured, and removed [default: for temporary files]
     #[arg(long, value_name = "FOLDER")]
     data_dir: Option<PathBuf>,
@@ -223,6 +231,10 @@ impl Compare {
             let mut lines = rows.iter().flat_map(|row| row.lines);
             lines.any(|(_, one)| one == *subject)
         };
+        let subjects: Vec<Subject> = ORDER.iter().filter(needed).copied().collect();
+        if subjects.contains(&Subject::Payments(Ledger::Postgres)) {
+            programs.push(version_of(&paths.postgres)?);
+        }
         let runner = |paths| Runner::new(paths, self.common.timing(), many);
         let mut baseline = None;
         if let Some(program) = &self.baseline {
@@ -233,7 +245,7 @@ impl Compare {
             }));
         }
         let comparison = Comparison {
-            subjects: ORDER.iter().filter(needed).copied().collect(),
+            subjects,
             runner: runner(paths),
             baseline,
         };
@@ -310,7 +322,7 @@ impl Common {
         }
     }
 
-    /// Returns the paths, and the versions of the three programs.
+    /// Returns the paths, and the versions of Understudy, Redis and etcd.
     fn paths_and_versions(&self) -> anyhow::Result<(Paths, Vec<String>)> {
         let paths = self.paths()?;
         let programs = [&paths.understudy, &paths.redis, &paths.etcd];
@@ -329,6 +341,7 @@ impl Common {
             },
             redis: self.redis.clone(),
             etcd: self.etcd.clone(),
+            postgres: self.postgres.clone(),
             data: self.data_dir.clone().unwrap_or_else(std::env::temp_dir),
         };
         std::fs::create_dir_all(&paths.data)

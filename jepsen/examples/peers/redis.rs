@@ -2,6 +2,7 @@
 //! it replies.
 
 use crate::load::{Caller, Dataset, Latencies, Window, Worker, worker_rng};
+use crate::payments::{ACCOUNT_PREFIX, BALANCE, PRICE, Payer, account_keys};
 use crate::resp::{self, Reply};
 use crate::servers::{START_TIMEOUT, Servers};
 use crate::usage::Usage;
@@ -19,13 +20,13 @@ use understudy_devcluster::local_cluster::free_ports;
 const REPLICAS: u16 = 2;
 /// The free buffer space reserved for one read.
 const READ_BYTES: usize = 16 * 1024;
-/// The timeout of `WAIT`, in milliseconds.
+/// The timeout of `WAIT` and `WAITAOF`, in milliseconds.
 const WAIT_MS: &[u8] = b"10000";
 
 pub struct Redis {
     pub servers: Servers,
     port: u16,
-    /// The connection for `INFO` commands.
+    /// The connection for `INFO` and for preparing a load.
     admin: Mutex<Connection>,
 }
 
@@ -73,6 +74,26 @@ impl Redis {
             callers.push(RedisCaller { connection, op });
         }
         Ok(callers)
+    }
+
+    /// Creates the accounts, and connects `count` clients.
+    pub async fn payers(&self, count: usize) -> anyhow::Result<Vec<RedisPayer>> {
+        let mut admin = self.admin.lock().await;
+        let balance = BALANCE.to_string();
+        let keys: Vec<String> = account_keys().collect();
+        let pairs = keys.iter().flat_map(|key| [key.as_str(), &balance]);
+        let command = ["MSET"].into_iter().chain(pairs);
+        admin.push(&command.map(str::as_bytes).collect::<Vec<_>>());
+        admin.flush().await?;
+        admin.next(expect_ok).await?;
+        let script = payment_script();
+        let digest = admin.text(&[b"SCRIPT", b"LOAD", script.as_bytes()]).await?;
+        let mut payers = Vec::new();
+        for _ in 0..count {
+            let (connection, digest) = (Connection::open(self.port).await?, digest.clone());
+            payers.push(RedisPayer { connection, digest });
+        }
+        Ok(payers)
     }
 
     /// Returns a worker that keeps `depth` writes in flight on one connection.
@@ -167,6 +188,55 @@ impl Caller for RedisCaller {
                 connection.next(expect_replicated).await
             }
         }
+    }
+}
+
+/// Returns the Lua script of a payment. Its outcome, the remaining balance or -1, is kept for a day, as in Understudy.
+fn payment_script() -> String {
+    format!(
+        "local account, idempotency_key = KEYS[1], KEYS[2]
+         local outcome = tonumber(redis.call('GET', idempotency_key))
+         if not outcome then
+             local has_enough = tonumber(redis.call('GET', account)) >= {PRICE}
+             outcome = has_enough and redis.call('DECRBY', account, {PRICE}) or -1
+             redis.call('SET', idempotency_key, outcome, 'EX', 24 * 3600)
+         end
+         return outcome"
+    )
+}
+
+pub struct RedisPayer {
+    connection: Connection,
+    /// The SHA-1 of the script.
+    digest: String,
+}
+
+impl Payer for RedisPayer {
+    async fn pay(&mut self, account: &str, idempotency_key: &str) -> anyhow::Result<i64> {
+        let account = format!("{ACCOUNT_PREFIX}{account}");
+        let command = ["EVALSHA", &self.digest, "2", &account, idempotency_key];
+        let connection = &mut self.connection;
+        connection.push(&command.map(str::as_bytes));
+        connection.push(&[b"WAITAOF", b"1", b"2", WAIT_MS]);
+        connection.flush().await?;
+        let balance = connection.next(expect_balance).await?;
+        // The reply has the numbers of primaries and of replicas that have synced their logs.
+        let replicas = Reply::Number(REPLICAS.into());
+        for expected in [Reply::Array(2), Reply::Number(1), replicas] {
+            let check = |reply: Reply<'_>| {
+                ensure!(reply == expected, "unexpected reply to WAITAOF: {reply:?}");
+                Ok(())
+            };
+            connection.next(check).await?;
+        }
+        Ok(balance)
+    }
+}
+
+fn expect_balance(reply: Reply<'_>) -> anyhow::Result<i64> {
+    match reply {
+        Reply::Number(balance @ 0..) => Ok(balance),
+        _ => bail!("unexpected reply to a payment: {reply:?}"),
     }
 }
 
@@ -281,11 +351,16 @@ impl Connection {
     }
 
     async fn info(&mut self, section: &str) -> anyhow::Result<String> {
-        self.push(&[b"INFO", section.as_bytes()]);
+        self.text(&[b"INFO", section.as_bytes()]).await
+    }
+
+    /// Runs a command whose reply is a text.
+    async fn text(&mut self, args: &[&[u8]]) -> anyhow::Result<String> {
+        self.push(args);
         self.flush().await?;
         let text = |reply: Reply<'_>| match reply {
             Reply::Value(Some(text)) => Ok(String::from_utf8_lossy(text).into_owned()),
-            _ => bail!("unexpected reply to INFO: {reply:?}"),
+            _ => bail!("expected a text from Redis, but got {reply:?}"),
         };
         self.next(text).await
     }

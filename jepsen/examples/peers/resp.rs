@@ -1,4 +1,4 @@
-//! The subset of RESP, the Redis protocol, that the loads need: commands, and replies other than arrays.
+//! The subset of RESP, the Redis protocol, that the loads need: commands and replies.
 
 use anyhow::{bail, ensure};
 
@@ -27,6 +27,8 @@ pub enum Reply<'a> {
     Number(i64),
     /// A bulk string, or `None` for nil.
     Value(Option<&'a [u8]>),
+    /// The start of an array. Its elements follow as this many replies.
+    Array(i64),
 }
 
 /// Parses the first reply, and returns it with its length in bytes, or `None` if it is incomplete. An error reply is returned as `Err`.
@@ -46,6 +48,7 @@ pub fn reply(bytes: &[u8]) -> anyhow::Result<Option<(Reply<'_>, usize)>> {
         b'+' => Reply::Line(line),
         b'-' => bail!("{}", String::from_utf8_lossy(line)),
         b':' => Reply::Number(number(line)?),
+        b'*' => Reply::Array(number(line)?),
         b'$' => match number(line)? {
             -1 => Reply::Value(None),
             length => return value(bytes, next, usize::try_from(length)?),
@@ -85,9 +88,10 @@ mod tests {
 
     #[test]
     fn replies_are_read_one_after_the_other_and_only_when_complete() {
-        let all = b"+OK\r\n:-2\r\n$4\r\na\r\nb\r\n$-1\r\n$0\r\n\r\n";
+        let all = b"+OK\r\n*1\r\n:-2\r\n$4\r\na\r\nb\r\n$-1\r\n$0\r\n\r\n";
         let expected = [
             Reply::Line(b"OK"),
+            Reply::Array(1),
             Reply::Number(-2),
             Reply::Value(Some(b"a\r\nb")),
             Reply::Value(None),

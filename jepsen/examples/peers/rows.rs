@@ -281,6 +281,37 @@ pub const ROWS: &[Row] = &[
         lines: &side_by_side(Load::DeletePrefix),
         figures: &[Figure::Elapsed, Figure::ServerCpu],
     },
+    Row {
+        number: 19,
+        title: "payments with an idempotency key on three disks, 64 clients",
+        lines: &[
+            (
+                "understudy, HTTP to any node",
+                Subject::Payments(Ledger::Understudy),
+            ),
+            (
+                "postgresql, two standbys",
+                Subject::Payments(Ledger::Postgres),
+            ),
+            (
+                "redis, fsync always, WAITAOF",
+                Subject::Payments(Ledger::Redis),
+            ),
+        ],
+        figures: SPEED,
+    },
+    Row {
+        number: 20,
+        title: "lazy puts of 256 B as unary gRPC calls, 64 clients",
+        lines: &[("one call for each put", UNARY), ("on the stream", LAZY)],
+        figures: SPEED,
+    },
+    Row {
+        number: 21,
+        title: "lazy puts of 256 B with a time to live, 64 clients",
+        lines: &[("with a time to live", EXPIRING), ("without", LAZY)],
+        figures: SPEED,
+    },
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -4,13 +4,14 @@ use crate::etcd::Etcd;
 use crate::etcd_clients::Op;
 use crate::etcd_loads::{Load, Target};
 use crate::load::{Caller, Dataset, Measured, Timing, Window, fill, measure, workers};
-use crate::loaded;
 use crate::minimal::Minimal;
+use crate::postgres::Postgres;
 use crate::redis::{self, Redis};
-use crate::subjects::{CLIENTS, Server, Subject};
+use crate::subjects::{CLIENTS, Ledger, Server, Subject};
 use crate::understudy::{self, Mode, Understudy};
 use crate::usage::Usage;
 use crate::writer;
+use crate::{http_payer, loaded, payments};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -19,12 +20,13 @@ const KIB: usize = 1024;
 /// The number of replicas in every system.
 const COPIES: usize = 3;
 
-/// The paths of the three programs and of the data.
+/// The paths of the programs and of the data.
 #[derive(Clone, Debug)]
 pub struct Paths {
     pub understudy: PathBuf,
     pub redis: PathBuf,
     pub etcd: PathBuf,
+    pub postgres: PathBuf,
     /// The parent of the temporary data directories.
     pub data: PathBuf,
 }
@@ -75,6 +77,7 @@ impl Runner {
             Subject::RedisPipeline { in_flight } => self.redis_pipeline(in_flight).await,
             Subject::Etcd { clients, op } => self.etcd(clients, op).await,
             Subject::EtcdApi(server, load) => self.etcd_api(server, load).await,
+            Subject::Payments(ledger) => self.payments(ledger).await,
             Subject::Native => self.native().await,
             Subject::Minimal => self.minimal().await,
             Subject::Writer { value_kib } => self.writer(value_kib * KIB).await,
@@ -188,6 +191,29 @@ impl Runner {
             self.stop();
         }
         measured
+    }
+
+    /// Measures payments on a new cluster, so that all systems begin without stored idempotency keys.
+    async fn payments(&mut self, ledger: Ledger) -> anyhow::Result<Measured> {
+        self.stop();
+        let (paths, timing) = (&self.paths, self.timing);
+        match ledger {
+            Ledger::Understudy => {
+                let understudy = Understudy::start(&paths.understudy, &paths.data).await?;
+                let payers = http_payer::payers(&understudy, CLIENTS).await?;
+                payments::measure(payers, timing, || understudy.usage()).await
+            }
+            Ledger::Postgres => {
+                let postgres = Postgres::start(&paths.postgres, &paths.data).await?;
+                let payers = postgres.payers(CLIENTS).await?;
+                payments::measure(payers, timing, || postgres.usage()).await
+            }
+            Ledger::Redis => {
+                let redis = Redis::start(&paths.redis, &paths.data).await?;
+                let payers = redis.payers(CLIENTS).await?;
+                payments::measure(payers, timing, || redis.usage()).await
+            }
+        }
     }
 
     async fn native(&mut self) -> anyhow::Result<Measured> {

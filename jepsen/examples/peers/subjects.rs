@@ -34,6 +34,8 @@ pub enum Subject {
     },
     /// A load over the etcd API, with the same clients for both systems.
     EtcdApi(Server, Load),
+    /// Payments by `CLIENTS` clients in a new cluster.
+    Payments(Ledger),
     /// Puts by Understudy's own client into the namespace that backs the etcd API.
     Native,
     /// Lazy puts by `CLIENTS` clients to the minimal server, which shows the lowest cost of a replicated put.
@@ -52,6 +54,7 @@ impl Subject {
                 | Subject::UnderstudyLarge { .. }
                 | Subject::UnderstudyLoaded { .. }
                 | Subject::EtcdApi(Server::Understudy, _)
+                | Subject::Payments(Ledger::Understudy)
                 | Subject::Native
         )
     }
@@ -62,6 +65,14 @@ impl Subject {
 pub enum Server {
     Understudy,
     Etcd,
+}
+
+/// The system that keeps the accounts of payments.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Ledger {
+    Understudy,
+    Postgres,
+    Redis,
 }
 
 /// The default number of clients. Each has one request in flight.
@@ -101,6 +112,8 @@ pub const LAZY_OF_FEW: Subject = understudy(4, CLIENTS / 4, understudy::Op::Put)
 pub const LAZY_ALONE: Subject = understudy(1, 1, understudy::Op::Put);
 pub const IN_SYNC: Subject = understudy(CLIENTS, 1, understudy::Op::PutEverywhere);
 pub const IN_SYNC_ALONE: Subject = understudy(1, 1, understudy::Op::PutEverywhere);
+pub const UNARY: Subject = understudy(CLIENTS, 1, understudy::Op::UnaryPut);
+pub const EXPIRING: Subject = understudy(CLIENTS, 1, understudy::Op::ExpiringPut);
 pub const TRANSACTION: Subject = understudy(CLIENTS, 1, understudy::Op::Transaction);
 pub const READ: Subject = understudy(CLIENTS, 1, understudy::Op::Get);
 pub const LAZY_16: Subject = Subject::UnderstudyLarge { value_kib: 16 };
@@ -119,10 +132,12 @@ pub const WRITER_256: Subject = Subject::Writer { value_kib: 256 };
 
 /// The order of measurement. Compared subjects are close together, with as few system starts as that allows. `LAZY` comes directly after a
 /// start, so that its byte counts exclude compaction.
-pub const ORDER: [Subject; 56] = [
+pub const ORDER: [Subject; 61] = [
     ETCD_PUT,
     REDIS_SET,
     LAZY,
+    UNARY,
+    EXPIRING,
     TRANSACTION,
     Subject::Minimal,
     LAZY_OF_FEW,
@@ -136,6 +151,9 @@ pub const ORDER: [Subject; 56] = [
     READ,
     ETCD_GET,
     ETCD_ALONE,
+    Subject::Payments(Ledger::Postgres),
+    Subject::Payments(Ledger::Understudy),
+    Subject::Payments(Ledger::Redis),
     LAZY_MILLION,
     WRITER_16,
     LAZY_16,

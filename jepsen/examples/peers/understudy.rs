@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 use tempfile::TempDir;
 use understudy_client::v1::{NamespacePolicy, namespace_policy};
-use understudy_client::{Client, Cluster, Level, Namespace, Settings};
+use understudy_client::{Client, Cluster, Level, Namespace, Settings, Transport};
 use understudy_devcluster::local_cluster::{LocalCluster, Member, Shape};
 use understudy_devcluster::measure::{metrics::scrape, procfs, temp_dir};
 
@@ -25,6 +25,8 @@ const ADMIN_DEADLINE: Duration = Duration::from_secs(5);
 /// The deadline of a request in a load.
 const DEADLINE: Duration = Duration::from_secs(20);
 const OPS_PER_TRANSACTION: usize = 5;
+/// The time to live of `Op::ExpiringPut`. No object expires during a measurement.
+const TTL: Duration = Duration::from_secs(3_600);
 
 /// A running cluster. Dropping this value kills the processes and then removes their directory.
 pub struct Understudy {
@@ -113,6 +115,11 @@ impl Understudy {
         [self.pids_of("node"), self.pids_of("manager")].concat()
     }
 
+    /// Returns the nodes' public ports.
+    pub fn public_ports(&self) -> Vec<u16> {
+        self.members("node", |node| Some(node.ports.public))
+    }
+
     /// Returns the nodes' admin ports.
     pub fn admin_ports(&self) -> Vec<u16> {
         self.members("node", |node| Some(node.ports.admin))
@@ -188,7 +195,7 @@ impl Understudy {
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "etcd enable: {}", stderr.trim());
         self.wait_until(TIMEOUT, || self.check_healthy()).await?;
-        let ports = self.members("node", |node| Some(node.ports.public));
+        let ports = self.public_ports();
         self.wait_until(START_TIMEOUT, || Members::discover(&ports))
             .await
     }
@@ -224,9 +231,13 @@ impl Understudy {
         namespace: &str,
         op: Op,
     ) -> anyhow::Result<Vec<UnderstudyCaller>> {
+        let mut settings = Settings::default();
+        if op == Op::UnaryPut {
+            settings.transport = Transport::Unary;
+        }
         let mut callers = Vec::new();
         for _ in 0..clients {
-            let client = self.client(Settings::default()).await?;
+            let client = self.client(settings.clone()).await?;
             callers.extend((0..in_flight).map(|_| UnderstudyCaller {
                 namespace: client.namespace(namespace),
                 op,
@@ -269,6 +280,10 @@ pub fn node_name(number: usize) -> String {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Op {
     Put,
+    /// A put that is its own gRPC call, instead of an item of the client's stream.
+    UnaryPut,
+    /// A put with a time to live.
+    ExpiringPut,
     /// A put that is acknowledged only when all replicas have it on disk.
     PutEverywhere,
     /// Several puts to one shard in one transaction.
@@ -297,6 +312,7 @@ impl Caller for UnderstudyCaller {
         }
         let write = match self.op {
             Op::Transaction => transaction(namespace, key, value),
+            Op::ExpiringPut => namespace.put(key.clone(), value.clone()).ttl(TTL),
             _ => namespace.put(key.clone(), value.clone()),
         };
         let written = write.deadline(DEADLINE).send().await?;

@@ -1,0 +1,110 @@
+//! Sends payments to Understudy over HTTP/1.1. Each client stays with one node, so two thirds of the payments are forwarded.
+
+use crate::payments::{ACCOUNT_PREFIX, BALANCE, PRICE, Payer, account_keys};
+use crate::subjects::CLIENTS;
+use crate::understudy::{Mode, NODES, Understudy};
+use anyhow::{Context, ensure};
+use futures::stream::{StreamExt, TryStreamExt, iter};
+use serde::Deserialize;
+use std::net::Ipv4Addr;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use understudy_client::Settings;
+
+const NAMESPACE: &str = "shop";
+const BODY_BYTES_MAX: usize = 64 * 1024;
+
+pub struct HttpPayer {
+    stream: BufReader<TcpStream>,
+}
+
+/// Creates the accounts, and connects `count` clients, which are spread evenly over the nodes.
+pub async fn payers(understudy: &Understudy, count: usize) -> anyhow::Result<Vec<HttpPayer>> {
+    understudy
+        .create_namespace(NAMESPACE, Mode::InSync, 0)
+        .await?;
+    let client = understudy.client(Settings::default()).await?;
+    let namespace = client.namespace(NAMESPACE);
+    let created = iter(account_keys()).map(|key| namespace.add(key, "", BALANCE).send());
+    let created = created.buffer_unordered(CLIENTS);
+    created.try_for_each(async |_| Ok(())).await?;
+    let mut payers = Vec::new();
+    for port in understudy.public_ports().into_iter().cycle().take(count) {
+        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
+        stream.set_nodelay(true)?;
+        let stream = BufReader::new(stream);
+        payers.push(HttpPayer { stream });
+    }
+    Ok(payers)
+}
+
+#[derive(Deserialize)]
+struct Paid {
+    results: [Counter; 1],
+    duplicate: bool,
+    copies_durable: usize,
+}
+
+#[derive(Deserialize)]
+struct Counter {
+    counter: i64,
+}
+
+impl Payer for HttpPayer {
+    async fn pay(&mut self, account: &str, idempotency_key: &str) -> anyhow::Result<i64> {
+        let key = format!(r#""key":"{ACCOUNT_PREFIX}{account}""#);
+        let body = format!(
+            r#"{{"conditions":[{{"if":"at_least",{key},"bound":{PRICE}}}],"ops":[{{"op":"add",{key},"delta":-{PRICE}}}]}}"#
+        );
+        let request = format!(
+            "POST /v1/{NAMESPACE}/transactions HTTP/1.1\r\nHost: localhost\r\nIdempotency-Key: {idempotency_key}\r\n\
+             Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        self.stream.write_all(request.as_bytes()).await?;
+        let paid: Paid = serde_json::from_slice(&read_body(&mut self.stream).await?)?;
+        ensure!(
+            paid.duplicate || paid.copies_durable == NODES - 1,
+            "a payment was acknowledged with only {} secondaries",
+            paid.copies_durable
+        );
+        Ok(paid.results[0].counter)
+    }
+}
+
+/// Reads one response, and returns its body. A status other than 200 is an error.
+async fn read_body(stream: &mut (impl AsyncBufRead + Unpin)) -> anyhow::Result<Vec<u8>> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        let read = stream.read_line(&mut head).await?;
+        ensure!(read > 0, "the node closed the connection");
+    }
+    let mut headers = head.lines().filter_map(|line| line.split_once(':'));
+    let length = headers.find(|(name, _)| name.eq_ignore_ascii_case("content-length"));
+    let length = length.and_then(|(_, value)| value.trim().parse().ok());
+    let length = length.filter(|length| *length <= BODY_BYTES_MAX);
+    let mut body = vec![0; length.with_context(|| format!("unexpected response: {head}"))?];
+    stream.read_exact(&mut body).await?;
+    ensure!(
+        head.starts_with("HTTP/1.1 200 "),
+        "a payment failed: {}",
+        String::from_utf8_lossy(&body)
+    );
+    Ok(body)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn responses_are_read_in_turn_and_a_failure_has_its_body() {
+        let mut stream: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}\
+            HTTP/1.1 412 Precondition Failed\r\nContent-Length: 8\r\n\r\ndeclined";
+        assert_eq!(read_body(&mut stream).await.unwrap(), b"{}");
+        for expected in ["failed: declined", "closed the connection"] {
+            let error = read_body(&mut stream).await.unwrap_err().to_string();
+            assert!(error.ends_with(expected), "{error}");
+        }
+    }
+}
