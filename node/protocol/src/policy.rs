@@ -31,11 +31,28 @@ pub enum ConflictPolicy {
     Merge,
 }
 
+/// The default of the node's setting for the log size of one shard.
+pub const LOG_BYTES_DEFAULT: u64 = 64 * 1024 * 1024;
+/// The total log size of a namespace's shards, unless a log size is configured.
+pub const LOG_BUDGET_BYTES: u64 = 1024 * 1024 * 1024;
+
 /// The amount of log to retain beyond what the replicas need. A `None` field defers to the node's settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LogRetention {
     pub bytes: Option<u64>,
     pub age: Option<Duration>,
+    /// The number of shards in the namespace, or zero if the namespace is unknown.
+    pub shards: u32,
+}
+
+impl LogRetention {
+    /// Returns one shard's share of `LOG_BUDGET_BYTES`. Returns `None` if the namespace or the node (`node_bytes`)
+    /// configures a log size, or if the share is no smaller than the default size.
+    pub fn budget_share(&self, node_bytes: u64) -> Option<u64> {
+        let share = LOG_BUDGET_BYTES.checked_div(self.shards.into())?;
+        let is_default = self.bytes.is_none() && node_bytes == LOG_BYTES_DEFAULT;
+        (is_default && share < LOG_BYTES_DEFAULT).then_some(share)
+    }
 }
 
 /// The retention of a client's outcomes, independent of which responses the client has marked as received.

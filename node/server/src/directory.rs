@@ -122,9 +122,7 @@ impl Clients for KnownClients {
     fn log_retention(&self, shard: ShardId) -> LogRetention {
         let directory = self.directory.read();
         let namespace = directory.namespace_of(shard);
-        namespace.map_or(LogRetention::default(), |namespace| {
-            namespace.settings.log_retention()
-        })
+        namespace.map_or(LogRetention::default(), |it| it.log_retention())
     }
 
     fn compaction_rule(&self, shard: ShardId) -> Option<CompactionRule> {

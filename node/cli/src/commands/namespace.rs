@@ -109,7 +109,7 @@ struct PolicyFlags {
     /// How long they are remembered [default: 24 h]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     dedup_age_ms: Option<u64>,
-    /// Bytes of log that a primary keeps of each shard beyond what its copies need: 262144 or more [default: as the nodes are set, 64 MiB]
+    /// Bytes of log that a primary keeps of each shard beyond what its copies need: 262144 or more [default: as the nodes are set, 64 MiB but at most 1 GiB for all shards]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     log_bytes: Option<u64>,
     /// The same as an age: 1000 or more [default: as the nodes are set, 24 h]

@@ -119,14 +119,6 @@ impl NamespaceSettings {
         level_for(Some(self.conflicts), self.expiry_paused)
     }
 
-    /// Returns how much log the shards retain.
-    pub fn log_retention(&self) -> LogRetention {
-        LogRetention {
-            bytes: self.log_bytes,
-            age: self.log_age_ms.map(Duration::from_millis),
-        }
-    }
-
     /// Returns how many dedup entries are retained per client, and for how long.
     pub fn dedup_retention(&self) -> DedupRetention {
         DedupRetention {
@@ -238,6 +230,15 @@ impl Namespace {
     /// dedup entry.
     pub fn fingerprint_id(&self) -> NamespaceId {
         self.origin.unwrap_or(self.id)
+    }
+
+    /// Returns how much log the shards retain.
+    pub fn log_retention(&self) -> LogRetention {
+        LogRetention {
+            bytes: self.settings.log_bytes,
+            age: self.settings.log_age_ms.map(Duration::from_millis),
+            shards: self.shards,
+        }
     }
 
     pub fn shard_range(&self) -> RangeInclusive<ShardId> {

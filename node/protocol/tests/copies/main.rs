@@ -5,6 +5,7 @@ mod catching_up;
 mod compaction;
 mod cut_off;
 mod mass_expiry;
+mod log_budget;
 mod memory;
 mod process;
 mod rows;

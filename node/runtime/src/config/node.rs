@@ -10,6 +10,7 @@ use crate::memory::LIMIT_BYTES_MIN;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use understudy_protocol::policy::LOG_BYTES_DEFAULT;
 
 section! {
     /// The addresses at which others reach a node. Empty: its listen addresses.
@@ -53,7 +54,9 @@ section! {
     /// How much of its log a primary keeps beyond what its copies need, where the namespace does not say.
     pub struct Retention {
         /// How much of each shard's log is kept after all copies have received it. A namespace can override this value.
-        log_bytes: u64 = 64 * 1024 * 1024,
+        /// With the default value, the shards of a namespace keep at most 1 GiB together. Any other value applies to
+        /// each shard.
+        log_bytes: u64 = LOG_BYTES_DEFAULT,
         /// Log records that all copies have received are deleted at this age. A namespace can override this value.
         log_age_ms: u64 = 24 * 3_600 * 1_000,
     }

@@ -23,7 +23,7 @@
 use super::log::Log;
 use super::replication::Streams;
 use super::tracker::Tracker;
-use super::trim::retained_bytes;
+use super::trim::full_log_bytes;
 use crate::shard::branch;
 use crate::shard::effect::{Bulk, Context, Effect};
 use crate::shard::local::LocalCopy;
@@ -31,7 +31,7 @@ use crate::shard::message::{CopyChunk, Message};
 use crate::store::{CopyProgress, StoreError};
 use understudy_proto::LogPosition;
 
-/// For a slow candidate, a full copy includes at most this multiple of the normally retained log size.
+/// For a slow candidate, a full copy includes at most this multiple of the shard's full log size.
 const LOG_FACTOR_MAX: u64 = 2;
 
 /// Sends the requested chunks, as far as the node's rate limit and the send queues allow.
@@ -158,7 +158,7 @@ fn earlier_log_start(
     if local.is_damaged() {
         return Ok(None);
     }
-    let bytes_max = retained_bytes(local, context).saturating_mul(LOG_FACTOR_MAX);
+    let bytes_max = full_log_bytes(local, context).saturating_mul(LOG_FACTOR_MAX);
     // Every candidate has the trimmed records, even one that has not reported its position yet. In an `in_sync` shard, every
     // candidate has the committed ones.
     let slowest = tracker.slowest(local).map(|from| from.max(local.base()));

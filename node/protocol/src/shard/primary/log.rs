@@ -130,6 +130,11 @@ impl Log {
         &self.write_times
     }
 
+    /// Sets the number of bytes between future trim points.
+    pub fn set_trim_step(&mut self, bytes: u64) {
+        self.trim_points.set_step(bytes);
+    }
+
     /// Samples one more record to estimate the age and size of the log inherited from earlier primaries.
     pub fn measure_inherited(
         &mut self,

@@ -4,6 +4,17 @@
 //!
 //! The primary decides. Followers trim to the primary's base, which they learn from its heartbeats (pulses). So the log is
 //! also kept short while a follower's disk is nearly full. That only raises the target of a trim, as a smaller retention would.
+//!
+//! # The namespace's budget
+//!
+//! Unless a log size is configured, a shard of a namespace with many shards retains only its share of the namespace's
+//! budget. The share also only raises the target of a trim. The invariants do not depend on the target: `trim_target`
+//! lowers every target to the oldest open cut, to the records that a follower requires, and to the last visible record.
+//! A reader whose position was trimmed gets the same error as under any other retention.
+//!
+//! The allowances for lagging followers are multiples of the shard's full log size, and not of its share. So the budget
+//! demotes no secondary and restarts no full copy that would otherwise have continued (I13). Followers need not know the
+//! budget, so it needs no feature level.
 
 use super::compaction::Compactions;
 use super::dedup_expiry::DedupExpiry;
@@ -21,6 +32,10 @@ const TRIM_EVERY: Duration = Duration::from_millis(1_000);
 
 /// While disk space is low, the log retained for a lagging follower is divided by this factor.
 const LOW_SPACE_DIVISOR: u64 = 8;
+
+/// The minimum number of trim points in a shard's share of the budget. A trimmed log exceeds its share by at most the
+/// distance between two points.
+const POINTS_PER_SHARE: u64 = 8;
 
 /// The schedule for trimming the log, and the demotions that trimming has requested.
 #[derive(Debug, Default)]
@@ -59,6 +74,7 @@ impl Trimming {
             return Ok(());
         }
         self.next_trim = context.now.next_beat(TRIM_EVERY);
+        log.set_trim_step(trim_step(local, context));
         log.measure_inherited(local, context)?;
         let mut lagging = BTreeSet::new();
         let compacted = self.compactions.released();
@@ -71,10 +87,22 @@ impl Trimming {
     }
 }
 
-/// Returns the size of the log that is retained even if no follower needs it.
-pub fn retained_bytes(local: &LocalCopy, context: &Context<'_>) -> u64 {
+/// Returns the shard's log size without regard to the namespace's budget. The allowances for lagging followers are
+/// multiples of this size.
+pub fn full_log_bytes(local: &LocalCopy, context: &Context<'_>) -> u64 {
     let retention = context.clients.log_retention(local.shard()).bytes;
     retention.unwrap_or(local.settings().log_bytes)
+}
+
+fn budget_share(local: &LocalCopy, context: &Context<'_>) -> Option<u64> {
+    let retention = context.clients.log_retention(local.shard());
+    retention.budget_share(local.settings().log_bytes)
+}
+
+/// Returns the number of bytes between two trim points.
+fn trim_step(local: &LocalCopy, context: &Context<'_>) -> u64 {
+    let step = local.settings().steps.trim_bytes;
+    budget_share(local, context).map_or(step, |share| step.min(share / POINTS_PER_SHARE))
 }
 
 /// Returns the last record that can be trimmed. Adds to `lagging` the secondaries for which the log can no longer be
@@ -88,7 +116,8 @@ fn trim_target(
     lagging: &mut BTreeSet<CopyId>,
 ) -> Option<LogPosition> {
     let retention = context.clients.log_retention(local.shard());
-    let log_bytes = retained_bytes(local, context);
+    let log_bytes = full_log_bytes(local, context);
+    let retained_bytes = budget_share(local, context).unwrap_or(log_bytes);
     let log_age_ms = retention
         .age
         .unwrap_or(local.settings().log_age)
@@ -97,7 +126,7 @@ fn trim_target(
     let is_own_low = context.stored.disk_space() != DiskSpace::Enough;
     let is_low = is_own_low || tracker.has_low_space(local, context.now);
     let target = match is_low {
-        false => trim_points.last_expired(log_bytes, log_age_ms, context.wall_ms),
+        false => trim_points.last_expired(retained_bytes, log_age_ms, context.wall_ms),
         true => trim_points.last_before(local.visible()),
     };
     let log_bytes = if is_own_low {

@@ -59,6 +59,10 @@ impl TrimPoints {
         }
     }
 
+    pub fn set_step(&mut self, step_bytes: u64) {
+        self.step_bytes = step_bytes;
+    }
+
     /// Measures a further part of the inherited log.
     pub fn measure_inherited(
         &mut self,
