@@ -41,7 +41,8 @@ pub struct ControlSettings {
     pub degraded_after: Duration,
     /// A lazy primary that reaches no replica for this long, and for three leases at least, is replaced.
     pub isolation_max: Duration,
-    /// The maximum number of replicas that join one node concurrently. First placements are exempt.
+    /// The maximum number of replicas that join one node concurrently. First placements are exempt. Also the
+    /// maximum number of replicas that rebalancing moves concurrently in the cluster.
     pub joins_max: usize,
     /// The time that a first placement waits for more nodes if there are too few.
     pub placement_timeout: Duration,
@@ -62,7 +63,7 @@ pub struct ControlSettings {
     pub exits_reset_after: Duration,
     /// Rebalancing starts after all nodes have been up and all shards complete for this long. Zero disables it.
     pub balance_after: Duration,
-    /// The minimum time between two rebalancing moves.
+    /// The minimum time between two rounds of rebalancing.
     pub balance_pause: Duration,
     /// For primaries that follow their writers: the minimum percentage of all updates that must come from the target
     /// site.
@@ -97,7 +98,7 @@ impl Default for ControlSettings {
             restarts_max: 5,
             exits_reset_after: ms(60_000),
             balance_after: ms(60_000),
-            balance_pause: ms(1_000),
+            balance_pause: ms(250),
             near_writers_share: 50,
             near_writers_margin: 20,
             near_writers_after: ms(60_000),

@@ -343,7 +343,7 @@ impl Leader {
         {
             return Some(RowOp::Remove { copy });
         }
-        if let Some(copy) = joins().find(|copy| !self.is_move_target(ctx, shard, *copy)) {
+        if let Some(copy) = joins().find(|copy| !self.balance.is_move_target(shard, *copy)) {
             return Some(RowOp::MarkLeaving { copy });
         }
         if let Some(copy) = secondaries.find(|c| copy_state(*c) == CopyState::Unwanted) {
@@ -354,13 +354,15 @@ impl Leader {
         }
         let present = row.secondaries.iter().copied();
         let present = present.filter(|c| copy_state(*c) == CopyState::Available);
-        // Remove from the site with the most replicas, then from the least preferred site, then from the fullest node.
+        // Remove from the site with the most replicas, then from the least preferred site, then from the source of a
+        // rebalancing move, then from the fullest node.
         let site = |c: &CopyId| ctx.tables.node(c.node).map(|node| node.site.as_str());
         let in_site = |c: &CopyId| row.complete_copies().filter(|o| site(o) == site(c)).count();
         let settings = &ctx.tables.namespace(row.namespace)?.settings;
         let rank = |c: &CopyId| site(c).map(|site| settings.site_rank(site));
         let fullness = |c: &CopyId| ctx.tables.node(c.node).map(|node| self.fullness(node));
-        let copy = present.max_by_key(|c| (in_site(c), rank(c), fullness(c)))?;
+        let is_source = |c: &CopyId| self.balance.is_move_source(shard, *c);
+        let copy = present.max_by_key(|c| (in_site(c), rank(c), is_source(c), fullness(c)))?;
         Some(RowOp::MarkLeaving { copy })
     }
 

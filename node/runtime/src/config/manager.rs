@@ -95,7 +95,7 @@ section! {
         /// Time limit for a graceful shutdown.
         shutdown_timeout_ms: u64 = 5_000,
         /// Rebalancing starts when all nodes have been up, and all shards have had all their copies, for this long. It
-        /// moves copies and primaries, one at a time, to the nodes that have fewer. 0: never rebalance.
+        /// moves copies and primaries to the nodes that have fewer. 0: never rebalance.
         balance_after_ms: u64 = 60_000,
         /// Where to listen.
         listen: Listen = Listen::default(),

@@ -5,6 +5,7 @@ mod forced;
 mod former;
 mod node;
 mod operators;
+mod rebalancing;
 mod recovery;
 mod rules;
 mod walk;

@@ -83,7 +83,11 @@ fn walk(seed: u64) {
     meet_former_managers(&mut world, last_tables);
     heal(&mut world);
     world.run(60_000);
-    assert_eq!(world.unfinished(), Vec::<String>::new(), "seed {seed}");
+    assert_eq!(
+        world.unfinished_after_rebalancing(),
+        Vec::<String>::new(),
+        "seed {seed}"
+    );
 }
 
 /// The lost managers return, and some nodes contact only them.

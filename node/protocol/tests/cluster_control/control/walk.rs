@@ -43,11 +43,15 @@ fn walk_with_operators(seed: u64) -> usize {
     heal(&mut world);
     settle(&mut world);
     world.run(60_000);
-    assert_eq!(world.unfinished(), Vec::<String>::new(), "seed {seed}");
+    assert_eq!(
+        world.unfinished_after_rebalancing(),
+        Vec::<String>::new(),
+        "seed {seed}"
+    );
     take_all_back(&mut world);
     world.run(10_000);
     assert_eq!(
-        world.unfinished(),
+        world.unfinished_after_rebalancing(),
         Vec::<String>::new(),
         "seed {seed}, with all stores taken back"
     );

@@ -100,6 +100,8 @@ pub struct World {
     wires: Vec<(Instant, u64, Message)>,
     pub loss: u64,
     pub delay_ms: u64,
+    /// While true, no joining replica becomes complete, as if its shard were large.
+    pub holds_joins: bool,
     sequence: u64,
     primaries: BTreeMap<(ShardId, Epoch), ProcessId>,
     pub promotions: usize,
@@ -129,6 +131,7 @@ impl World {
             wires: Vec::new(),
             loss: 0,
             delay_ms: 0,
+            holds_joins: false,
             sequence: 0,
             primaries: BTreeMap::new(),
             promotions: 0,
@@ -608,7 +611,8 @@ impl World {
                 orphans: copy.orphans,
             };
             node.control.report(report(shard, copy));
-            if entry.joining.contains(&copy_id) && !entry.leaving.contains(&copy_id) {
+            let joins = entry.joining.contains(&copy_id) && !entry.leaving.contains(&copy_id);
+            if joins && !self.holds_joins {
                 complete.push(copy_id);
             }
         }
@@ -800,6 +804,17 @@ impl World {
             n.up && epoch.is_some_and(|e| n.control.holds(shard, *e, now))
         };
         self.nodes.values().find(holds).map(|n| n.process.node)
+    }
+
+    /// Like `unfinished`, but allows a few seconds for rebalancing, which begins a minute after the last fault.
+    pub fn unfinished_after_rebalancing(&mut self) -> Vec<String> {
+        for _ in 0..5_000 / STEP_MS {
+            if self.unfinished().is_empty() {
+                break;
+            }
+            self.step();
+        }
+        self.unfinished()
     }
 
     /// Lists everything that should have been repaired long after the faults stopped (I13).

@@ -1,5 +1,5 @@
-//! Tests rebalancing of replicas and primaries: only after a long quiet period, one move at a time, and never reducing
-//! redundancy.
+//! Tests rebalancing of replicas and primaries: only after a long quiet period, slow moves one at a time, and never
+//! reducing redundancy.
 
 use super::*;
 use crate::builders::complete_request;
@@ -46,8 +46,9 @@ impl LeaderHarness {
     }
 }
 
+/// The nodes never respond to hand-overs here, so this also shows that failed hand-overs do not stop replica moves.
 #[test]
-fn a_new_node_gets_its_share_one_copy_at_a_time_after_long_calm() {
+fn a_new_node_gets_its_share_after_long_calm() {
     let mut harness = LeaderHarness::with_a_new_node();
     harness.run(CALM - 1_000, &ALL);
     assert_eq!(harness.copies(4), 0, "not at once");
@@ -63,7 +64,6 @@ fn a_new_node_gets_its_share_one_copy_at_a_time_after_long_calm() {
             harness.finish(shard);
         }
         harness.run(600, &ALL);
-        assert!(harness.moving().len() <= 1);
         let rows = harness.tables.shards().values();
         assert!(rows.clone().all(|row| row.complete_copies().count() >= 3));
     }
@@ -71,6 +71,17 @@ fn a_new_node_gets_its_share_one_copy_at_a_time_after_long_calm() {
     assert_eq!(counts.iter().sum::<usize>(), 30, "{counts:?}");
     let (most, fewest) = (counts.iter().max(), counts.iter().min());
     assert!(most.unwrap() - fewest.unwrap() <= 2, "{counts:?}");
+}
+
+#[test]
+fn a_move_that_does_not_finish_is_cancelled_by_a_new_leader() {
+    let mut harness = LeaderHarness::with_a_new_node();
+    harness.run(CALM + 100, &ALL);
+    let shard = harness.moving()[0];
+    harness.elect();
+    harness.run(100, &ALL);
+    let row = harness.row(shard);
+    assert_eq!((row.complete_copies().count(), row.leaving.len()), (3, 1));
 }
 
 #[test]
@@ -99,7 +110,7 @@ fn primaries_go_where_there_are_fewer() {
         harness.seal(emptied, shard, LogPosition::new(1, 4));
         assert_ne!(harness.primary(shard), emptied);
     }
-    // Replicas are balanced before primaries. Without the new node there are none to move.
+    // Without the new node there are no replicas to move.
     harness.apply(Command::DrainNode {
         node: NodeId(4),
         drain: true,
