@@ -7,8 +7,9 @@
 //!
 //! The leader does not know the sizes of shards, so it limits the data in transfer by the time that moves take. It begins
 //! with one move at a time. Each quick move allows one more concurrent move, up to `joins_max`, and a slow move resets the
-//! limit to one. So small shards move in parallel, and large shards one at a time. A hand-over delays the requests of its
-//! shard, so a round hands over only a small fraction of the shards.
+//! limit to one. If several transfers turn out to be long, only the oldest continues. So small shards move in parallel, and
+//! large shards one at a time. A hand-over delays the requests of its shard, so a round hands over only a small fraction of
+//! the shards.
 //!
 //! # Why the invariants hold
 //!
@@ -32,6 +33,8 @@ use understudy_proto::ids::{CopyId, NodeId, ShardId};
 const JOIN_TIMEOUT: Duration = Duration::from_millis(30 * 60_000);
 /// A replica move that takes this long is slow.
 const SLOW_MOVE: Duration = Duration::from_millis(2_000);
+/// Only one replica may join for longer than this. Several would share one link, and occupy the slots that repairs need.
+const LONG_JOIN: Duration = Duration::from_millis(10_000);
 /// A round starts one hand-over for this many shards in the cluster, rounded up.
 const SHARDS_PER_HAND_OVER: usize = 64;
 /// The maximum number of hand-overs that one round starts.
@@ -160,6 +163,7 @@ impl Leader {
 
     /// Forgets the moves that have finished or failed, and adjusts the limit on concurrent moves.
     fn end_moves(&mut self, ctx: &StepContext) {
+        self.cancel_long_joins(ctx);
         for (shard, it) in self.balance.moves.clone() {
             let age = ctx.now.since(it.since);
             let row = ctx.tables.shard(shard);
@@ -184,6 +188,23 @@ impl Leader {
                 self.dirty.insert(shard);
                 self.balance.stable_since = None;
             }
+        }
+    }
+
+    /// Cancels all but the oldest of the moves whose replicas have been joining for `LONG_JOIN`.
+    fn cancel_long_joins(&mut self, ctx: &StepContext) {
+        let moves = self.balance.moves.iter();
+        let long = moves.filter(|(shard, it)| {
+            let is_joining = |row: &ShardRow| row.joining.contains(&it.target);
+            ctx.now.since(it.since) >= LONG_JOIN
+                && ctx.tables.shard(**shard).is_some_and(is_joining)
+        });
+        let long = BTreeSet::from_iter(long.map(|(shard, it)| (it.since, *shard)));
+        for (_, shard) in long.into_iter().skip(1) {
+            self.balance.moves.remove(&shard);
+            self.balance.exhausted = false;
+            // Planning removes the extra replica.
+            self.dirty.insert(shard);
         }
     }
 

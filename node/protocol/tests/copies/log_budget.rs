@@ -64,6 +64,8 @@ impl Shard {
     fn run(&mut self, seconds: u32) {
         let [first, second] = &mut self.replicas;
         for _ in 0..100 * seconds {
+            first.wall_ms += 10;
+            second.wall_ms += 10;
             first.pass_10_ms();
             second.pass_10_ms();
             first.deliver(NodeId(1), second);
@@ -93,7 +95,7 @@ fn logs_stay_within_a_quarter_above_the_budget() {
         // The log ends at different distances from a trim point.
         for _ in 0..8 {
             shard.write(50_000);
-            shard.run(3);
+            shard.run(12);
             shard.assert_within_budget(shards);
         }
     }
@@ -116,7 +118,7 @@ fn a_configured_size_applies_to_each_shard() {
         let mut shard = Shard::new(retention(4_096, log_bytes), node_bytes);
         shard.write(MIB);
         let [written, _] = shard.log_bytes();
-        shard.run(3);
+        shard.run(12);
         assert_eq!(shard.log_bytes(), [written; 2]);
     }
 }
@@ -125,12 +127,12 @@ fn a_configured_size_applies_to_each_shard() {
 fn a_new_primary_trims_an_inherited_log_to_its_share() {
     let mut shard = Shard::new(retention(16, None), LOG_BYTES_DEFAULT);
     shard.write(MIB);
-    shard.run(3);
+    shard.run(12);
     for replica in &mut shard.replicas {
         replica.clients.log_retention = retention(4_096, None);
         replica.assign(assignment(2, 5, process(2, 1), &[process(1, 1).copy()]));
     }
-    shard.run(10);
+    shard.run(20);
     shard.assert_within_budget(4_096);
 }
 
@@ -156,8 +158,33 @@ fn a_secondary_may_lag_by_many_times_the_share() {
         assert_eq!(primary.notices.iter().any(is_demotion), is_demoted);
         assert!(primary.log_bytes(SHARD) + 1_000 > written);
         if !is_demoted {
-            shard.run(10);
+            shard.run(20);
             shard.assert_within_budget(4_096);
         }
     }
+}
+
+#[test]
+fn the_budget_spares_young_records() {
+    let mut shard = Shard::new(retention(4_096, None), LOG_BYTES_DEFAULT);
+    shard.write(MIB);
+    let [written, _] = shard.log_bytes();
+    shard.run(8);
+    assert_eq!(shard.log_bytes(), [written; 2]);
+    shard.run(5);
+    shard.assert_within_budget(4_096);
+}
+
+#[test]
+fn the_budget_waits_for_the_position_of_a_joining_replica() {
+    let mut shard = Shard::new(retention(4_096, None), LOG_BYTES_DEFAULT);
+    shard.write(MIB);
+    let [written, _] = shard.log_bytes();
+    for replica in &mut shard.replicas {
+        let mut with_joining = assignment(1, 5, process(1, 1), &[process(2, 1).copy()]);
+        with_joining.joining.push(process(3, 1).copy());
+        replica.assign(with_joining);
+    }
+    shard.run(12);
+    assert_eq!(shard.log_bytes(), [written; 2]);
 }

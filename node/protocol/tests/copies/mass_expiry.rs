@@ -66,7 +66,8 @@ fn a_mass_expiry_yields_to_requests_and_serves_all_shards() {
 fn large_objects_count_by_their_size() {
     let mut primary = with_due_objects(&[SHARD], 300, 40_000);
     primary.pass_a_second();
-    assert!((100..=200).contains(&deleted(&primary)));
+    assert!((50..=200).contains(&deleted(&primary)));
+    assert!(primary.expired.iter().all(|(_, objects)| *objects <= 3));
 }
 
 #[test]
@@ -77,4 +78,17 @@ fn sweeps_overlap_up_to_a_limit_while_their_records_are_not_durable() {
     primary.pass_a_second();
     primary.pass_a_second();
     assert!((800..=1_032).contains(&deleted(&primary)));
+}
+
+#[test]
+fn a_shard_that_waits_for_its_turn_deletes_an_object_every_second() {
+    // The turns of these shards take more than four seconds.
+    let shards = Vec::from_iter((1..=200).map(ShardId));
+    let mut primary = with_due_objects(&shards, 32, 10);
+    primary.pass_a_second();
+    primary.pass_a_second();
+    for shard in shards {
+        assert!(primary.expired.iter().any(|(of, _)| *of == shard));
+    }
+    assert!(deleted(&primary) < 4_000);
 }

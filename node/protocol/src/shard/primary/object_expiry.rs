@@ -43,6 +43,8 @@ const RECORD_BYTES: usize = 2 * 1024 * 1024;
 const TURN_OBJECTS: usize = 32;
 /// This many bytes of a record cost as much as one more object.
 const BYTES_PER_OBJECT: usize = 4 * 1024;
+/// A shard that waits this long for its turn deletes one object, so the backlogs of other shards do not starve it.
+const STARVED_AFTER: Duration = Duration::from_millis(1_000);
 /// Sweeps pause while the records that are not settled cost this many objects, so a slow disk or link limits the rate too.
 const UNSETTLED_OBJECTS_MAX: usize = 1_000;
 /// The shortest time between two sweeps.
@@ -63,6 +65,8 @@ pub struct Sweeps {
     not_before: Instant,
     /// The start of the booked turn, and its number of objects.
     turn: Option<(Instant, usize)>,
+    /// The time at which one object may be deleted although the booked turn has not begun.
+    starved_at: Instant,
     /// The records of sweeps that may not be settled yet, oldest first.
     unsettled: VecDeque<Logged>,
     /// Whether the last sweep left due objects.
@@ -101,13 +105,23 @@ impl Sweeps {
         }
     }
 
-    /// Books a turn for `wanted` objects, unless one is booked. Returns the objects of the turn once it has begun, or else 0.
+    /// Books a turn for `wanted` objects, unless one is booked. Returns the number of objects that may be deleted now.
     fn take_turn(&mut self, context: &Context<'_>, wanted: usize) -> usize {
         if self.turn.is_none() && wanted > 0 {
             self.turn = Some((context.pace.book_expiries(wanted, context.now), wanted));
+            self.starved_at = context.now + STARVED_AFTER;
         }
+        if self.must_wait(context.now) {
+            return 0;
+        }
+        self.starved_at = context.now + STARVED_AFTER;
         let begun = self.turn.take_if(|(start, _)| *start <= context.now);
-        begun.map_or(0, |(_, objects)| objects)
+        begun.map_or(wanted.min(1), |(_, objects)| objects)
+    }
+
+    fn must_wait(&self, now: Instant) -> bool {
+        self.turn
+            .is_some_and(|(start, _)| now < start.min(self.starved_at))
     }
 
     pub fn on_reconciled(&mut self, now: Instant) {
@@ -153,18 +167,20 @@ pub fn delete_due<'a>(
     out: &mut Vec<Effect>,
 ) -> Result<(), StoreError> {
     let mut keys = keys.peekable();
-    while delete_next_due(local, context, log, &mut keys, out)?.is_some() && keys.peek().is_some() {
-    }
+    while delete_next_due(local, context, log, &mut keys, RECORD_BYTES, out)?.is_some()
+        && keys.peek().is_some()
+    {}
     Ok(())
 }
 
-/// Logs the deletion of the next due objects among `keys`, as many as fit into one record. Returns the record, if there
-/// is one.
+/// Logs the deletion of the next due objects among `keys`, as many as fit into one record of `bytes_max`, but at least
+/// one. Returns the record, if there is one.
 fn delete_next_due<'a>(
     local: &mut LocalCopy,
     context: &Context<'_>,
     log: &mut Log,
     keys: &mut Peekable<impl Iterator<Item = &'a Bytes>>,
+    bytes_max: usize,
     out: &mut Vec<Effect>,
 ) -> Result<Option<Logged>, StoreError> {
     let Some(earliest_ms) = log.upcoming().earliest_ms() else {
@@ -180,7 +196,7 @@ fn delete_next_due<'a>(
             && let Some(object) = local.newest(context, key)?.filter(|it| is_due(it, time))
         {
             let with_next = bytes + record_bytes(key, &object);
-            if !due.is_empty() && (with_next > RECORD_BYTES || due.len() == OPS_PER_REQUEST_MAX) {
+            if !due.is_empty() && (with_next > bytes_max || due.len() == OPS_PER_REQUEST_MAX) {
                 break;
             }
             bytes = with_next;
@@ -277,8 +293,7 @@ impl Primary {
         // Without a time, only the first page of the index is read. That shows whether any object expires at all.
         let now_ms = time.map_or(0, |time| time.earliest_ms);
         let added = self.log.upcoming_mut().take_added();
-        let awaits_turn = self.sweeps.turn.is_some_and(|(at, _)| context.now < at);
-        if awaits_turn && added == 0 {
+        if added == 0 && self.sweeps.must_wait(context.now) {
             return Ok(SWEEP_INTERVAL);
         }
         let limit = (added + TURN_OBJECTS).min(OPS_PER_REQUEST_MAX);
@@ -290,8 +305,13 @@ impl Primary {
         }
         entries.truncate(added + granted);
         let mut keys = entries.iter().map(|(_, key)| key).peekable();
-        if let Some(logged) = delete_next_due(local, context, &mut self.log, &mut keys, out)? {
-            if wanted > 0 && granted > 0 {
+        let bytes = match added {
+            0 => TURN_OBJECTS * BYTES_PER_OBJECT,
+            _ => RECORD_BYTES,
+        };
+        if let Some(logged) = delete_next_due(local, context, &mut self.log, &mut keys, bytes, out)?
+        {
+            if wanted > 0 && self.sweeps.turn.is_none() {
                 // The size was unknown when the turn was booked, so it delays the next turns.
                 context.pace.book_expiries(logged.size_cost, context.now);
             }

@@ -12,6 +12,8 @@
 //! lowers every target to the oldest open cut, to the records that a follower requires, and to the last visible record.
 //! A reader whose position was trimmed gets the same error as under any other retention.
 //!
+//! The share spares young records, because it may be smaller than one record, and a reader that keeps up must not lose any.
+//!
 //! The allowances for lagging followers are multiples of the shard's full log size, and not of its share. So the budget
 //! demotes no secondary and restarts no full copy that would otherwise have continued (I13). Followers need not know the
 //! budget, so it needs no feature level.
@@ -36,6 +38,9 @@ const LOW_SPACE_DIVISOR: u64 = 8;
 /// The minimum number of trim points in a shard's share of the budget. A trimmed log exceeds its share by at most the
 /// distance between two points.
 const POINTS_PER_SHARE: u64 = 8;
+
+/// The budget does not apply to records that are younger than this.
+const BUDGET_AGE_MS_MIN: u64 = 10_000;
 
 /// The schedule for trimming the log, and the demotions that trimming has requested.
 #[derive(Debug, Default)]
@@ -117,7 +122,10 @@ fn trim_target(
 ) -> Option<LogPosition> {
     let retention = context.clients.log_retention(local.shard());
     let log_bytes = full_log_bytes(local, context);
-    let retained_bytes = budget_share(local, context).unwrap_or(log_bytes);
+    let assignment = local.assignment();
+    // The position of a joining replica is unknown until it subscribes, for example to a new primary.
+    let is_unknown = |copy: &CopyId| matches!(tracker.needs_log(local, *copy), LogNeeded::No);
+    let share = budget_share(local, context).filter(|_| !assignment.joining.iter().any(is_unknown));
     let log_age_ms = retention
         .age
         .unwrap_or(local.settings().log_age)
@@ -126,7 +134,12 @@ fn trim_target(
     let is_own_low = context.stored.disk_space() != DiskSpace::Enough;
     let is_low = is_own_low || tracker.has_low_space(local, context.now);
     let target = match is_low {
-        false => trim_points.last_expired(retained_bytes, log_age_ms, context.wall_ms),
+        false => trim_points.last_expired(context.wall_ms, |bytes_after, age_ms| {
+            let exceeds_share = share.is_some_and(|share| bytes_after > share);
+            bytes_after > log_bytes
+                || age_ms > log_age_ms
+                || (exceeds_share && age_ms >= BUDGET_AGE_MS_MIN)
+        }),
         true => trim_points.last_before(local.visible()),
     };
     let log_bytes = if is_own_low {
@@ -136,7 +149,6 @@ fn trim_target(
     };
     // A slow transfer would otherwise restart for ever.
     let may_finish = |copy| !is_low && tracker.is_receiving(local, copy, context.now);
-    let assignment = local.assignment();
     let target = target.max(compacted)?.min(local.visible());
     let mut upto = assignment
         .oldest_open_cut

@@ -98,16 +98,15 @@ impl TrimPoints {
         inherited.chain(written)
     }
 
-    /// Returns the last point that exceeds the size limit or the age limit.
+    /// Returns the last point that exceeds a limit. `exceeds` gets the bytes after a point, and the point's age in milliseconds.
     pub fn last_expired(
         &self,
-        log_bytes: u64,
-        log_age_ms: u64,
         wall_ms: u64,
+        exceeds: impl Fn(u64, u64) -> bool,
     ) -> Option<LogPosition> {
-        let is_old = |at: u64| wall_ms.saturating_sub(at) > log_age_ms;
-        let is_expired =
-            |point: &TrimPoint| point.bytes_after > log_bytes || is_old(point.written_ms);
+        let is_expired = |point: &TrimPoint| {
+            exceeds(point.bytes_after, wall_ms.saturating_sub(point.written_ms))
+        };
         let last = self.all_points().take_while(is_expired).last();
         last.map(|point| point.position)
     }
