@@ -219,7 +219,10 @@ impl Schedule<'_> {
             return Ok(None);
         };
         let pause = job.advance(self.database)?;
-        self.automatic.take_if(|_| pause.is_none());
+        if pause.is_none() {
+            self.automatic = None;
+            self.planner.on_job_finished(self.database);
+        }
         Ok(pause)
     }
 }

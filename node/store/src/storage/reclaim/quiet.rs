@@ -42,6 +42,8 @@ pub(super) struct QuietPlanner {
     /// The store's count of written bytes at the last check.
     written: u64,
     credits: [Credit; Family::ALL.len()],
+    /// The deleted objects that the last job was meant to free. They count again unless the job freed them.
+    planned: Deleted,
     /// Whether the journal was shrunk since the last deletion.
     is_journal_shrunk: bool,
     /// Whether the store had few writes before the last check.
@@ -66,8 +68,10 @@ impl QuietPlanner {
         let written = total - std::mem::replace(&mut self.written, total);
         let deleted = std::mem::take(&mut *database.deletions.lock()).deleted();
         let of_objects = &mut self.credits[Family::Objects as usize].deleted;
-        of_objects.objects += deleted.objects;
-        of_objects.bytes += deleted.bytes;
+        for deleted in [deleted, std::mem::take(&mut self.planned)] {
+            of_objects.objects += deleted.objects;
+            of_objects.bytes += deleted.bytes;
+        }
         self.is_quiet = written <= QUIET_BYTES_PER_SECOND * elapsed.as_secs();
         if !self.is_quiet {
             return Ok(None);
@@ -83,7 +87,11 @@ impl QuietPlanner {
             credit.waited += elapsed;
             match Estimate::of(database, family, credit.deleted)? {
                 Some(estimate) if !estimate.is_due(credit.waited) => continue,
-                Some(_) => due.push(family),
+                Some(_) => {
+                    self.planned.objects += credit.deleted.objects;
+                    self.planned.bytes += credit.deleted.bytes;
+                    due.push(family);
+                }
                 None => {}
             }
             *credit = Credit::default();
@@ -98,6 +106,14 @@ impl QuietPlanner {
             return Ok(Some(job.with_journal()));
         }
         Ok((!due.is_empty()).then_some(job))
+    }
+
+    /// Reports that the last job has finished. A snapshot, such as a backup's, may have kept the dead data alive.
+    pub fn on_job_finished(&mut self, database: &Database) {
+        let db = &database.db;
+        if db.int_property(Family::Objects, "rocksdb.num-snapshots") == 0 {
+            self.planned = Deleted::default();
+        }
     }
 }
 

@@ -175,7 +175,10 @@ impl Logged {
         let before = object_files(&self.database);
         for _ in 0..checks {
             let job = self.planner.check(&self.database, QUIET_INTERVAL).unwrap();
-            job.into_iter().for_each(|job| finish(job, &self.database));
+            if let Some(job) = job {
+                finish(job, &self.database);
+                self.planner.on_job_finished(&self.database);
+            }
         }
         !before.is_subset(&object_files(&self.database))
     }
@@ -216,6 +219,20 @@ fn deletions_count_with_their_own_size() {
         store.delete(if deletes_large { 0..8 } else { 10..500 });
         assert_eq!(store.compacts_within(2), deletes_large);
     }
+}
+
+#[test]
+fn deletions_keep_their_size_if_a_job_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = Logged::new(dir.path());
+    store.put(0..10, 500_000);
+    store.put(10..500, 10);
+    assert!(!store.compacts_within(1));
+    store.delete(0..8);
+    assert!(store.database.flush_all().unwrap());
+    let abandoned = store.planner.check(&store.database, QUIET_INTERVAL);
+    assert!(abandoned.unwrap().is_some());
+    assert!(store.compacts_within(1));
 }
 
 #[test]
