@@ -20,6 +20,7 @@ use futures::stream::FuturesUnordered;
 use page::{Page, Part, Share};
 use std::collections::HashMap;
 use std::time::Duration;
+use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::limits::{SCAN_PAGE_BYTES_MAX, SCAN_PAGE_OBJECTS_MAX, SESSION_TOKENS_MAX};
@@ -155,7 +156,7 @@ impl Scan<'_> {
     /// Reads in rounds. A later round queries the groups whose parts were too short, and the primaries of the shards that
     /// the local replicas could not serve.
     async fn assemble(
-        &self,
+        mut self,
         shards: Vec<Shard>,
         mut page: Page,
     ) -> Result<v1::ScanResponse, Failure> {
@@ -176,12 +177,17 @@ impl Scan<'_> {
             if pending.is_empty() {
                 return Ok(page.finish(self.request.keys_only));
             }
-            let mut refused = Vec::new();
+            let (mut refused, began) = (Vec::new(), Instant::now());
             for (source, shards) in self.gather(&groups, pending, &mut page).await? {
                 groups[source]
                     .shards
                     .retain(|shard| !shards.contains(shard));
                 refused.extend(shards);
+            }
+            if !refused.is_empty() {
+                // The primaries get the time that the local replicas have left. 0 would mean the default deadline.
+                let left = self.timeout().saturating_sub(began.elapsed());
+                self.request.deadline_ms = left.as_millis().max(1) as _;
             }
             new = shard_list::by_primary(self.node, &refused);
         }

@@ -5,6 +5,7 @@ use super::records::{IDLE_POLL, RecordReader};
 use crate::data_node::node::Node;
 use crate::data_node::scouts::{RecordKeys, Scout, Waiter};
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::timeout;
 use understudy_proto::failure::{Failure, Reason};
@@ -80,7 +81,10 @@ async fn scan_log(
 fn keys_of(encoded: &EncodedRecord) -> Result<RecordKeys, Failure> {
     let record = log_record(encoded)
         .map_err(|error| Failure::no(Reason::StorageCorrupt, error.to_string()))?;
-    Ok((encoded.position, touched_keys(&record).cloned().collect()))
+    // A decoded key is a slice of its record, and would keep the record's values in memory.
+    let keys = BTreeSet::from_iter(touched_keys(&record)).into_iter();
+    let keys = keys.map(|key| Bytes::copy_from_slice(key));
+    Ok((encoded.position, keys.collect()))
 }
 
 /// Returns the keys that the request named, tested or changed. A key may occur more than once.
@@ -89,4 +93,21 @@ pub(super) fn touched_keys(record: &v1::LogRecord) -> impl Iterator<Item = &Byte
     let tested = record.preconditions.iter().map(|tested| &tested.key);
     let changed = record.changes.iter().map(|change| &change.key);
     named.chain(tested).chain(changed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use understudy_protocol::testing::History;
+
+    #[test]
+    fn the_keys_of_a_record_do_not_keep_it_in_memory() {
+        let mut history = History::new(ShardId(1));
+        history.start_epoch();
+        history.put("key", vec![0; 10_000]);
+        let record = history.records.last().unwrap();
+        let (_, keys) = keys_of(record).unwrap();
+        assert_eq!(keys[..], ["key"]);
+        assert!(!record.bytes.as_ptr_range().contains(&keys[0].as_ptr()));
+    }
 }

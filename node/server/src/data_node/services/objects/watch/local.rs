@@ -12,6 +12,7 @@ use crate::data_node::services::request_log::{
     LogCursor, add_waiter, size_of_records, with_acked_end,
 };
 use prost::Message;
+use rand::seq::SliceRandom;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
@@ -43,9 +44,8 @@ pub(super) async fn follow(watch: &Watch, shards: &[Shard]) -> Failure {
         behind: VecDeque::new(),
         idle: HashMap::new(),
     };
-    // Large changes can end a relayed stream again and again, so no shard may always be the first.
-    let first = rand::random::<u32>() as usize % shards.len();
-    local.unopened.rotate_left(first);
+    // Large changes can end a relayed stream again and again, so no shard may always come after another one.
+    local.unopened.shuffle(&mut rand::rng());
     let (mut open_at, mut skip_at) = (Instant::now(), Instant::now() + PROGRESS_EVERY);
     loop {
         if !local.unopened.is_empty() && Instant::now() >= open_at {
