@@ -83,7 +83,9 @@ def _call_directly(
     if write is not None and response.may_have_run:
         write.may_have_run = True
     # A probe has shown that this server is a node, so UNIMPLEMENTED is not the refusal of a manager.
-    if response.ends_call or response.reason == "UNIMPLEMENTED":
+    is_final = response.ends_call or response.reason == "UNIMPLEMENTED"
+    # An endpoint may be a proxy that sends other credentials.
+    if is_final and response.reason not in ("UNAUTHENTICATED", "PERMISSION_DENIED"):
         raise error_for(response, write)
     node.on_request_failure()
     route.is_stale = True
