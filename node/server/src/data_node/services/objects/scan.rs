@@ -185,9 +185,9 @@ impl Scan<'_> {
                 refused.extend(shards);
             }
             if !refused.is_empty() {
-                // The primaries get the time that the local replicas have left. 0 would mean the default deadline.
-                let left = self.timeout().saturating_sub(began.elapsed());
-                self.request.deadline_ms = left.as_millis().max(1) as _;
+                // The wait for the local replicas counts against the deadline. 0 would mean the default deadline.
+                let waited = began.elapsed().min(self.timeout() / LOCAL_WAIT_DIVISOR);
+                self.request.deadline_ms = (self.timeout() - waited).as_millis().max(1) as _;
             }
             new = shard_list::by_primary(self.node, &refused);
         }
