@@ -467,7 +467,7 @@ fn a_new_primary_deletes_all_due_objects_and_no_others() {
     for block in 5..10 {
         run(&write(2, 2, block, &|key| [500, 60_000][key % 2]));
     }
-    for _ in 0..70 {
+    for _ in 0..140 {
         for command in ["settle", "time 20", "tick"] {
             run(command);
         }

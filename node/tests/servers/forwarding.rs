@@ -74,7 +74,6 @@ async fn concurrent_requests_get_their_own_responses_while_others_wait_or_fail()
     let configure = |config: &mut understudy_runtime::config::NodeConfig| config.shard_threads = 3;
     let test = async |addresses: &[String; 4], _: &[_; 4]| {
         let client = client(&addresses[..1]).await;
-        wait_healthy(&client, 3, START_TIMEOUT).await.unwrap();
         let shop = create(&client, "shop", policy(6, 2), false).await;
         shop.put("ready", "").await.unwrap();
         wait_healthy(&client, 3, START_TIMEOUT).await.unwrap();

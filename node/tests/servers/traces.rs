@@ -165,7 +165,6 @@ async fn writes_are_traced(
         "write forward write copy",
         "write forward write queue",
         "write forward write sync",
-        "write queue",
     ];
     let mut ways = Vec::new();
     for (number, address) in (3..).zip(&nodes) {

@@ -8,6 +8,7 @@ use understudy_protocol::copies::Notice;
 use understudy_protocol::policy::{LOG_BUDGET_BYTES, LOG_BYTES_DEFAULT, LogRetention};
 use understudy_protocol::shard::Settings;
 use understudy_protocol::tables::{Namespace, NamespaceSettings};
+use understudy_protocol::time::Duration;
 
 const MIB: u64 = 1024 * 1024;
 
@@ -38,6 +39,7 @@ impl Shard {
         let replicas = [1, 2].map(|node| {
             let settings = Settings {
                 log_bytes: node_bytes,
+                log_age: Duration::from_millis(3_600_000),
                 ..settings()
             };
             let mut replica = Process::with(process(node, 1), settings);

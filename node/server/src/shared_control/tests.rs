@@ -1,3 +1,5 @@
+//! Tests that threads see the current lease and tables.
+
 use super::*;
 use std::sync::mpsc;
 use understudy_proto::{Incarnation, NodeId, ProcessId, Revision, StoreId};

@@ -1,3 +1,5 @@
+//! Tests the batching, the failures and the limits of a link.
+
 use super::*;
 use futures::FutureExt;
 use understudy_proto::failure::{Applied, Failure, Reason};
