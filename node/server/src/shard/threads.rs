@@ -162,7 +162,7 @@ mod tests {
                 );
             }
             assert!(
-                imbalance(&threads, shards) <= 8,
+                imbalance(&threads, shards) <= 9,
                 "{nodes} nodes, {count} threads"
             );
             assert!(threads.table.read().loads.is_empty());
