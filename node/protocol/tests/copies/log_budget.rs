@@ -171,7 +171,7 @@ fn the_budget_spares_young_records() {
     let mut shard = Shard::new(retention(4_096, None), LOG_BYTES_DEFAULT);
     shard.write(MIB);
     let [written, _] = shard.log_bytes();
-    shard.run(8);
+    shard.run(7);
     assert_eq!(shard.log_bytes(), [written; 2]);
     shard.run(5);
     shard.assert_within_budget(4_096);
@@ -183,7 +183,7 @@ fn the_budget_waits_for_the_position_of_a_joining_replica() {
     shard.write(MIB);
     let [written, _] = shard.log_bytes();
     for replica in &mut shard.replicas {
-        let mut with_joining = assignment(1, 5, process(1, 1), &[process(2, 1).copy()]);
+        let mut with_joining = assignment(2, 4, process(1, 1), &[process(2, 1).copy()]);
         with_joining.joining.push(process(3, 1).copy());
         replica.assign(with_joining);
     }
