@@ -268,16 +268,18 @@ async fn a_replaced_primary_lists_its_writes_before_it_hears_from_the_new_one() 
     let (primary, other) = kill_secondary(&mut cluster, &client).await;
     let id = orders.put("x", "cut off").await.unwrap().request_id;
     cluster.kill(&primary).await.unwrap();
+    // A connection in either direction would let the nodes reconcile the write.
+    let _silent = [&primary, &other].map(|node| {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let flag = format!("--advertise-internal={}", silent.local_addr().unwrap());
+        cluster.add_flag(node, flag).unwrap();
+        silent
+    });
     serving::restart(&mut cluster, &other, TIMEOUT).await;
     orders.put("y", "here").await.unwrap();
 
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let flag = format!("--advertise-internal={}", silent.local_addr().unwrap());
-    cluster.add_flag(&primary, flag).unwrap();
-    serving::restart(&mut cluster, &primary, TIMEOUT).await;
-    let mut log = RequestLogClient::connect(cluster.member(&primary).unwrap().endpoint())
-        .await
-        .unwrap();
+    cluster.restart(&primary).unwrap();
+    let endpoint = cluster.member(&primary).unwrap().endpoint();
     let request = ListOrphansRequest {
         namespace: "orders".into(),
         local_only: true,
@@ -285,14 +287,11 @@ async fn a_replaced_primary_lists_its_writes_before_it_hears_from_the_new_one() 
     };
     let polling = Polling::every_ms(100, TIMEOUT);
     let orphan = loop {
-        match log
-            .list_orphans(request.clone())
-            .await
-            .unwrap()
-            .into_inner()
-            .orphans
-            .pop()
-        {
+        let listed = match RequestLogClient::connect(endpoint.clone()).await {
+            Ok(mut log) => log.list_orphans(request.clone()).await.ok(),
+            Err(_) => None,
+        };
+        match listed.and_then(|listed| listed.into_inner().orphans.pop()) {
             Some(orphan) => break orphan.record.unwrap(),
             None => pause!(polling, "no orphan is listed"),
         }
