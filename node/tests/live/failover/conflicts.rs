@@ -268,16 +268,14 @@ async fn a_replaced_primary_lists_its_writes_before_it_hears_from_the_new_one() 
     let (primary, other) = kill_secondary(&mut cluster, &client).await;
     let id = orders.put("x", "cut off").await.unwrap().request_id;
     cluster.kill(&primary).await.unwrap();
-    // A connection in either direction would let the nodes reconcile the write.
-    let _silent = [&primary, &other].map(|node| {
-        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let flag = format!("--advertise-internal={}", silent.local_addr().unwrap());
-        cluster.add_flag(node, flag).unwrap();
-        silent
-    });
     serving::restart(&mut cluster, &other, TIMEOUT).await;
     orders.put("y", "here").await.unwrap();
 
+    // The old primary can neither reconcile the write with the new one, nor be promoted again.
+    cluster.kill(&other).await.unwrap();
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let flag = format!("--advertise-internal={}", silent.local_addr().unwrap());
+    cluster.add_flag(&primary, flag).unwrap();
     cluster.restart(&primary).unwrap();
     let endpoint = cluster.member(&primary).unwrap().endpoint();
     let request = ListOrphansRequest {
