@@ -138,13 +138,6 @@ def test_a_failed_direct_attempt_counts_and_is_retried_at_the_endpoint(node, pri
     reach(shop, primary)
 
 
-def test_credentials_that_only_the_endpoint_accepts_work(node, primary, shop):
-    reach(shop, primary)
-    primary.script.append(DENIED)
-    assert shop.add("k", 1) == 1
-    assert node.requests[-1].request_id == primary.requests[-1].request_id
-
-
 def test_a_frozen_primary_leaves_time_for_the_endpoint(node, primary, connect):
     client = connect(node.address)
     reach(client.namespace("shop"), primary)

@@ -46,9 +46,7 @@ export async function retryAtPrimary<T extends ExecuteResponse | ReadResponse>(
     } catch (failure) {
       if (!(failure instanceof Failure)) throw failure;
       mayHaveRun = failure.mayHaveRun;
-      // An endpoint may be a proxy that sends other credentials.
-      const refusesCredentials = failure.reason === "UNAUTHENTICATED" || failure.reason === "PERMISSION_DENIED";
-      if (!failure.isRetryable && !refusesCredentials) return { failure, mayHaveRun };
+      if (!failure.isRetryable) return { failure, mayHaveRun };
       node.onRequestFailure();
       route.isStale = true;
     }

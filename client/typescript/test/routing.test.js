@@ -128,13 +128,6 @@ describe("direct routing", { concurrency: true }, () => {
     });
   }
 
-  test("credentials that only the endpoint accepts work", async (t) => {
-    const { primary, endpoint, shop } = await startDirect(t);
-    primary.script.push(refusal("PERMISSION_DENIED"));
-    assert.equal(await shop.add("k", 1), 1n);
-    assert.deepEqual(lastId(endpoint), lastId(primary));
-  });
-
   test("a frozen primary leaves time for the endpoint", async (t) => {
     const { primary, endpoint, shop } = await startDirect(t);
     primary.script.push(new Promise(() => undefined));

@@ -83,9 +83,7 @@ def _call_directly(
     if write is not None and response.may_have_run:
         write.may_have_run = True
     # A probe has shown that this server is a node, so UNIMPLEMENTED is not the refusal of a manager.
-    is_final = response.ends_call or response.reason == "UNIMPLEMENTED"
-    # An endpoint may be a proxy that sends other credentials.
-    if is_final and response.reason not in ("UNAUTHENTICATED", "PERMISSION_DENIED"):
+    if response.ends_call or response.reason == "UNIMPLEMENTED":
         raise error_for(response, write)
     node.on_request_failure()
     route.is_stale = True
