@@ -35,8 +35,8 @@ def binary():
     return BINARY
 
 
-@pytest.fixture(scope="session")
-def cluster(binary):
+@contextlib.contextmanager
+def running_cluster(binary):
     command = ["timeout", "--foreground", "-k", "5", "600", binary, "dev", "--port-base", "0", "-o", "json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -45,11 +45,23 @@ def cluster(binary):
                 text += line
                 if line.startswith("}"):
                     break
-            cluster = Cluster(json.loads(text))
-            cluster.command("namespace", "create", "shop", "--mode", "in_sync", "--shards", "4")
-            yield cluster
+            yield Cluster(json.loads(text))
         finally:
             process.terminate()
+
+
+@pytest.fixture(scope="session")
+def cluster(binary):
+    with running_cluster(binary) as cluster:
+        cluster.command("namespace", "create", "shop", "--mode", "in_sync", "--shards", "4")
+        yield cluster
+
+
+@pytest.fixture
+def new_cluster(binary):
+    """A cluster with evenly spread primaries. In the shared one, a restarted node gets all new primaries."""
+    with running_cluster(binary) as cluster:
+        yield cluster
 
 
 @pytest.fixture

@@ -34,7 +34,8 @@ def read_at(address, key):
             return None
 
 
-def test_requests_go_to_the_primaries_after_a_new_shard_count_and_a_failover(cluster, wait, monkeypatch):
+def test_requests_go_to_the_primaries_after_a_new_shard_count_and_a_failover(new_cluster, wait, monkeypatch):
+    cluster = new_cluster
     monkeypatch.setattr(_routes, "PAUSE_FIRST", 0.05)
     cluster.command("cluster", "wait", "--nodes", "3")
     names = {
@@ -74,7 +75,7 @@ def test_requests_go_to_the_primaries_after_a_new_shard_count_and_a_failover(clu
             cluster.command("namespace", "create", "routed", "--mode", "in_sync", "--shards", shards)
             eventually(lambda: all(map(is_empty_at, cluster.nodes)))
             eventually(is_direct)
-        # The first node is the only endpoint, and another test may have changed its pid.
+        # The first node is the only endpoint.
         primaries = [members[read.node] for key in KEYS if (read := read_at(cluster.nodes[0], key))]
         victim = next(member for member in primaries if member is not cluster.members[0])
         os.kill(victim["pid"], signal.SIGKILL)
