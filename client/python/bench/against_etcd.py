@@ -10,12 +10,12 @@ import importlib
 import statistics
 import sys
 import tempfile
-import time
-from concurrent.futures import ThreadPoolExecutor
 
 import aetcd
 import aetcd.rpc
 import clusters
+import load
+from load import CALLERS, VALUE
 
 from understudy_client import AsyncClient, Client
 
@@ -25,49 +25,16 @@ sys.modules["etcd3.etcdrpc"] = aetcd.rpc
 etcd3 = importlib.import_module("etcd3")
 etcd3.etcdrpc = aetcd.rpc
 
-WRITERS = 16
 ROUNDS = 6
-WARM_UP_SECONDS = 0.3
-VALUE = bytes(256)
-
-
-def key(writer, count):
-    return b"%d/%d" % (writer, count % 1000)
+KEYS = 1000
 
 
 def in_threads(put, seconds):
-    """Returns the puts per second."""
-
-    def write(writer, end):
-        count = 0
-        while time.monotonic() < end:
-            put(key(writer, count), VALUE)
-            count += 1
-        return count
-
-    with ThreadPoolExecutor(WRITERS) as threads:
-        for length in (WARM_UP_SECONDS, seconds):
-            start = time.monotonic()
-            rate = sum(threads.map(write, range(WRITERS), [start + length] * WRITERS)) / (
-                time.monotonic() - start
-            )
-    return rate
+    return load.in_threads(lambda key: put(key, VALUE), seconds, KEYS)
 
 
 async def in_tasks(put, seconds):
-    """Returns the puts per second."""
-
-    async def write(writer, end):
-        count = 0
-        while time.monotonic() < end:
-            await put(key(writer, count), VALUE)
-            count += 1
-        return count
-
-    for length in (WARM_UP_SECONDS, seconds):
-        start = time.monotonic()
-        counts = await asyncio.gather(*(write(writer, start + length) for writer in range(WRITERS)))
-    return sum(counts) / (time.monotonic() - start)
+    return await load.in_tasks(lambda key: put(key, VALUE), seconds, KEYS)
 
 
 def understudy_threads(address, seconds):
@@ -118,7 +85,7 @@ def main():
                 rate = subject(subjects[subject][number % 3], arguments.seconds)
                 rates[subject].append(asyncio.run(rate) if asyncio.iscoroutine(rate) else rate)
     means = {subject: statistics.mean(rounds) for subject, rounds in rates.items()}
-    print(f"Puts of {len(VALUE)} bytes per second, with {WRITERS} writers: the mean, and each round")
+    print(f"Puts of {len(VALUE)} bytes per second, with {CALLERS} writers: the mean, and each round")
     for subject, rounds in rates.items():
         print(f"{subject.__name__:20}{means[subject]:7.0f}   ", *(f"{rate:6.0f}" for rate in rounds))
     print(f"Understudy / etcd with threads: {means[understudy_threads] / means[etcd3_threads]:.2f}")

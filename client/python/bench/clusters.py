@@ -1,4 +1,4 @@
-"""Starts three-node clusters of Understudy and etcd on loopback, and stops them afterwards."""
+"""Starts three-node clusters of Understudy, etcd and Redis on loopback, and stops them afterwards."""
 
 import contextlib
 import http.client
@@ -7,6 +7,9 @@ import os
 import socket
 import subprocess
 import time
+from collections.abc import Iterator
+
+from redis import Redis, RedisError
 
 START_SECONDS_MAX = 60
 # Both programs would take variables with their prefix for settings.
@@ -16,8 +19,8 @@ ENVIRONMENT = {
 
 
 @contextlib.contextmanager
-def understudy(binary, directory):
-    """Yields the nodes' addresses. The namespace `bench` is `in_sync`, with one shard like etcd."""
+def understudy(binary, directory, mode="in_sync", shards=1):
+    """Yields the nodes' addresses. The namespace `bench` has this mode and number of shards."""
     command = [binary, "dev", "--port-base", "0", "--data-dir", f"{directory}/understudy", "-o", "json"]
     with _running(command, stdout=subprocess.PIPE, text=True) as process:
         text = ""
@@ -34,9 +37,9 @@ def understudy(binary, directory):
             "create",
             "bench",
             "--mode",
-            "in_sync",
+            mode,
             "--shards",
-            "1",
+            str(shards),
             "--endpoints",
             manager,
         ]
@@ -69,6 +72,35 @@ def etcd(directory):
                 raise SystemExit(f"etcd was not healthy after {START_SECONDS_MAX} s")
             time.sleep(0.1)
         yield clients
+
+
+@contextlib.contextmanager
+def redis(directory: str) -> Iterator[int]:
+    """Yields the port of a primary with two replicas. All three sync each write to their disks."""
+    ports = [address.partition(":")[2] for address in _free_addresses(3)]
+    with contextlib.ExitStack() as stack:
+        for port in ports:
+            os.mkdir(data := f"{directory}/redis{port}")
+            command = ["redis-server", "--bind", "127.0.0.1", "--port", port, "--dir", data, "--save", ""]
+            command += ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0"]
+            if port != ports[0]:
+                command += ["--replicaof", "127.0.0.1", ports[0]]
+            stack.enter_context(_running(command, stdout=subprocess.DEVNULL))
+        deadline = time.monotonic() + START_SECONDS_MAX
+        while not _has_two_replicas(int(ports[0])):
+            if time.monotonic() > deadline:
+                raise SystemExit(f"Redis had no two replicas after {START_SECONDS_MAX} s")
+            time.sleep(0.1)
+        yield int(ports[0])
+
+
+def _has_two_replicas(port: int) -> bool:
+    try:
+        with Redis("127.0.0.1", port, socket_timeout=2) as client:
+            info = client.info("replication")
+    except RedisError:
+        return False
+    return all(info.get(f"slave{index}", {}).get("state") == "online" for index in range(2))
 
 
 @contextlib.contextmanager
