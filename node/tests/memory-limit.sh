@@ -146,8 +146,7 @@ wait "${pids[1]}" 2>/dev/null || true
 start_node 1
 wait_until is_complete
 expected=$(for writer in $(seq "$writers"); do objects "$writer"; done | checksum)
-# Rebalancing may move a primary during the backup, which counts as a possible gap. The exports below would show a real one.
-understudy backup create "$dir/backup" --allow-gaps >"$dir/backup.log" 2>&1 &
+understudy backup create "$dir/backup" >"$dir/backup.log" 2>&1 &
 wait_for_job $! "the backup failed"
 understudy restore "$dir/backup" --only default --as restored --bytes-per-second 0 >"$dir/restore.log" 2>&1 &
 wait_for_job $! "the restore failed"

@@ -77,6 +77,46 @@ async fn a_shard_whose_primary_dies_is_read_again() {
     assert_eq!(verified.status, 0, "{}", verified.stderr);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_hand_over_during_a_backup_is_no_gap() {
+    let (cluster, dir) = real::cluster(1, 3, &[]).await;
+    let endpoints = cluster.endpoints();
+    let client = control_client(endpoints.clone()).await.unwrap();
+    serving::create(&client, 3, "n", serving::policy(1, 3)).await;
+    serving::create(&client, 3, "o", serving::policy(1, 3)).await;
+    for number in 0..6 {
+        client
+            .namespace("n")
+            .put(format!("k{number}"), vec![1; 900_000])
+            .await
+            .unwrap();
+    }
+    client.namespace("o").put("k", "v").await.unwrap();
+    let backup = dir.path().join("b");
+    let path = backup.to_str().unwrap();
+    let slowly = [
+        "backup",
+        "create",
+        path,
+        "--bytes-per-second",
+        "1048576",
+        "-o",
+        "json",
+    ];
+    let (made, ()) = tokio::join!(run(&endpoints, &slowly), async {
+        being_read(&backup).await;
+        client.cluster().transfer("o", 0, None).await.unwrap();
+    });
+    assert_eq!(made.status, 0, "{}", made.stderr);
+    assert_eq!(
+        serde_json::from_str::<Value>(&made.stdout).unwrap()["objects"],
+        7
+    );
+    let verified = run(&[], &["backup", "verify", path]).await;
+    assert_eq!(verified.status, 0, "{}", verified.stderr);
+}
+
 /// Whether or not their node responds, such writes may still be in its log, where no backup reads them.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]

@@ -38,6 +38,10 @@ pub(super) struct BackupJob<'a> {
     manifest: Manifest,
     /// The shards' positions in the previous backup, by shard id.
     previous: HashMap<u64, SavedPosition>,
+    /// The latest epoch in which each shard was listed without an open cut, if it was listed again during the backup. From
+    /// then on, the primary of that epoch has all writes of earlier epochs that the cluster still has.
+    settled: HashMap<u64, u64>,
+    has_orphans: bool,
 }
 
 /// The reason why a read failed.
@@ -74,6 +78,8 @@ impl<'a> BackupJob<'a> {
             progress: Progress::new(),
             manifest,
             previous: HashMap::new(),
+            settled: HashMap::new(),
+            has_orphans: false,
         }
     }
 
@@ -153,12 +159,25 @@ impl<'a> BackupJob<'a> {
     fn note_failover(&mut self, listed: &v1::ShardInfo) {
         let saved = self.manifest.shards.last();
         let saved = saved.filter(|saved| saved.shard_id == listed.shard);
-        if saved.is_some_and(|saved| listed.epoch > 0 && saved.epoch > listed.epoch) {
+        if saved.is_some_and(|saved| self.has_failed_over(listed, saved.epoch)) {
             self.manifest.lacks.push(format!(
                 "shard {} of {} got another primary while the backup was made; what a failover cut off then is in the next backup",
                 listed.index, listed.namespace
             ));
         }
+    }
+
+    /// Whether a primary of this epoch may lack writes because of a failover since the shard was last listed.
+    fn has_failed_over(&self, listed: &v1::ShardInfo, epoch: u64) -> bool {
+        listed.epoch > 0 && epoch > listed.epoch && self.settled.get(&listed.shard) != Some(&epoch)
+    }
+
+    /// Lists the namespace's shards again. If that fails, their failovers are reported as gaps.
+    async fn find_settled(&mut self, namespace: &str) {
+        let listed = self.client.cluster().shards(Some(namespace)).await;
+        let shards = listed.into_iter().flat_map(|it| it.shards);
+        let settled = shards.filter(|it| it.open_cuts.is_empty());
+        self.settled.extend(settled.map(|it| (it.shard, it.epoch)));
     }
 
     /// Fails if shards are missing. A lagging server may not have known a namespace.
@@ -210,6 +229,7 @@ impl<'a> BackupJob<'a> {
         let mut orphans = 0;
         self.write(None, parts, &mut file, |part| orphans += part.orphans.len())
             .await?;
+        self.has_orphans |= orphans > 0;
         match orphans {
             0 => self.dir.drop_file(name)?,
             _ => self.dir.add_file(file.finish()?),
@@ -271,7 +291,16 @@ impl<'a> BackupJob<'a> {
         let namespace = self.client.namespace(&info.namespace);
         let previous = self.previous.get(&info.shard).copied();
         let mut parts = namespace.read_shard(info.index, previous).await?;
-        let first = parts.next().await?.ok_or(ReadError::Truncated)?;
+        let mut first = parts.next().await?.ok_or(ReadError::Truncated)?;
+        let position = first.head.as_ref().and_then(|head| head.position);
+        // A hand-over leaves no gap. Only a listing from before the read can show that, so the read starts again. A backup
+        // with orphans keeps its warnings, because those orphans may have been resubmitted since.
+        if !self.has_orphans && self.has_failed_over(info, position.unwrap_or_default().epoch) {
+            drop(parts);
+            self.find_settled(&info.namespace).await;
+            parts = namespace.read_shard(info.index, previous).await?;
+            first = parts.next().await?.ok_or(ReadError::Truncated)?;
+        }
         if first.shard != info.shard {
             // The namespace was deleted and recreated with the same name.
             return Ok(());
