@@ -36,6 +36,9 @@ const FLUSH_COST_BYTES: u64 = 4 * 1024 * 1024;
 /// constant. Syncs are slower while the journal grows again.
 const JOURNAL_DIVISOR: u64 = 4;
 const JOURNAL_BYTES_PER_SECOND: u64 = 16 * 1024;
+/// Shrinking costs a flush, and the next burst of writes grows the journal again. So the write rate must have been that low
+/// for this time, unless a compaction has flushed anyway.
+const JOURNAL_IDLE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct QuietPlanner {
@@ -46,6 +49,10 @@ pub(super) struct QuietPlanner {
     planned: Deleted,
     /// Whether the journal was shrunk since the last deletion.
     is_journal_shrunk: bool,
+    /// The time since the write rate was last above `JOURNAL_BYTES_PER_SECOND`.
+    idle: Duration,
+    /// Whether a compaction was planned since then.
+    has_compacted: bool,
     /// Whether the store had few writes before the last check.
     pub is_quiet: bool,
 }
@@ -72,6 +79,13 @@ impl QuietPlanner {
             of_objects.objects += deleted.objects;
             of_objects.bytes += deleted.bytes;
         }
+        let is_idle = written <= JOURNAL_BYTES_PER_SECOND * elapsed.as_secs();
+        self.idle = if is_idle {
+            self.idle + elapsed
+        } else {
+            Duration::ZERO
+        };
+        self.has_compacted &= is_idle;
         self.is_quiet = written <= QUIET_BYTES_PER_SECOND * elapsed.as_secs();
         if !self.is_quiet {
             return Ok(None);
@@ -97,8 +111,10 @@ impl QuietPlanner {
             *credit = Credit::default();
         }
         let job = Job::of_deletions(database, &due)?;
+        self.has_compacted |= !due.is_empty();
         if !self.is_journal_shrunk
-            && written <= JOURNAL_BYTES_PER_SECOND * elapsed.as_secs()
+            && is_idle
+            && (self.has_compacted || self.idle >= JOURNAL_IDLE)
             && database.disk.logs_bytes()
                 > LOGS_BYTES_MIN.max(database.bytes_on_disk() / JOURNAL_DIVISOR)
         {

@@ -108,6 +108,16 @@ fn a_quiet_store_frees_deleted_objects_and_its_journal() {
 }
 
 #[test]
+fn the_journal_keeps_its_space_during_a_short_pause() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = filled(dir.path());
+    pass_seconds(&database, 40);
+    assert!(database.disk.logs_bytes() > low_space::LOGS_BYTES_MIN);
+    pass_seconds(&database, 100);
+    assert!(database.disk.logs_bytes() < low_space::LOGS_BYTES_MIN);
+}
+
+#[test]
 fn a_quiet_store_frees_a_dropped_replica() {
     let dir = tempfile::tempdir().unwrap();
     let database = filled(dir.path());
