@@ -54,7 +54,7 @@ section! {
     /// How much of its log a primary keeps beyond what its copies need, where the namespace does not say.
     pub struct Retention {
         /// How much of each shard's log is kept after all copies have received it. A namespace can override this value.
-        /// With the default value, the shards of a namespace keep at most 1 GiB together. Any other value applies to
+        /// With the default value, the shards of a namespace keep about 1 GiB together at most. Any other value applies to
         /// each shard.
         log_bytes: u64 = LOG_BYTES_DEFAULT,
         /// Log records that all copies have received are deleted at this age. A namespace can override this value.

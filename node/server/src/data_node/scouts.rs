@@ -17,8 +17,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use understudy_proto::{LogPosition, ShardId};
 
-/// The number of recent records whose keys are kept, for waiters that arrive slightly behind the scout.
-const RECENT_RECORDS_MAX: usize = 256;
+/// The memory for the keys of recent records, which are kept for waiters that arrive slightly behind the scout.
+const RECENT_BYTES_MAX: usize = 16 * 1024;
 /// The number of waiters for each step by which the timeout of a wait is multiplied, up to `TIMEOUT_FACTOR_MAX`.
 /// Without longer timeouts, reporting the scout's progress to many waiters would cost more than the writes.
 const WAITERS_PER_STEP: usize = 100;
@@ -41,6 +41,7 @@ struct ScoutState {
     through: LogPosition,
     /// The recent records, oldest first.
     recent: VecDeque<RecordKeys>,
+    recent_bytes: usize,
     waits: Vec<Wait>,
     /// The last time at which there was a waiter.
     used_at: Instant,
@@ -168,10 +169,8 @@ impl Scout {
             state.advance(position, |wait| {
                 position.epoch != wait.at.epoch || matches_prefix(&keys, &wait.waiter.prefix)
             });
-            state.recent.push_back((position, keys));
+            state.remember(position, keys);
         }
-        let excess = state.recent.len().saturating_sub(RECENT_RECORDS_MAX);
-        state.recent.drain(..excess);
     }
 
     /// Wakes all waiters before the end of the log. For a scout that does not compare keys.
@@ -195,9 +194,23 @@ impl ScoutState {
             shard,
             through: at,
             recent: VecDeque::new(),
+            recent_bytes: 0,
             waits: Vec::new(),
             used_at: Instant::now(),
             ended: false,
+        }
+    }
+
+    fn remember(&mut self, position: LogPosition, keys: Vec<Bytes>) {
+        let memory = |keys: &[Bytes]| {
+            size_of::<RecordKeys>() + size_of_val(keys) + keys.iter().map(Bytes::len).sum::<usize>()
+        };
+        self.recent_bytes += memory(&keys);
+        self.recent.push_back((position, keys));
+        while self.recent_bytes > RECENT_BYTES_MAX
+            && let Some((_, oldest)) = self.recent.pop_front()
+        {
+            self.recent_bytes -= memory(&oldest);
         }
     }
 
@@ -326,6 +339,19 @@ mod tests {
         assert_eq!(woken_at(&wait(&scout, (1, 7), "b")), None);
         // Records from before the scout's start are unknown.
         assert_eq!(woken_at(&wait(&scout, (1, 4), "c")), Some((1, 4)));
+    }
+
+    #[test]
+    fn a_record_with_many_long_keys_is_not_kept_and_not_skipped() {
+        let scout = scout();
+        let large = (
+            LogPosition::new(1, 7),
+            vec![Bytes::from(vec![b'k'; 1_000]); 1_000],
+        );
+        scout.on_records(vec![record(1, 6, "a"), large, record(1, 8, "a")]);
+        assert_eq!(scout.0.lock().recent, [record(1, 8, "a")]);
+        assert_eq!(woken_at(&wait(&scout, (1, 5), "k")), Some((1, 5)));
+        assert_eq!(woken_at(&wait(&scout, (1, 7), "k")), None);
     }
 
     #[test]
