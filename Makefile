@@ -73,10 +73,11 @@ check-counts: counts
 bench-peers: setup
 	@bash jepsen/examples/peers/run.sh $(FLAGS)
 
-# Compares the memory of a watch and the CPU time of a scan with 16 and with 256 shards.
+# Compares the memory of a watch and the CPU time of a scan with 16 and with 256 shards, and measures rebalancing.
 .PHONY: bench-shards
 bench-shards: build
-	@python3 -B node/benches/fan_out.py $(or $(CARGO_TARGET_DIR),target)/release/understudy
+	@python3 -B node/benches/shards/fan_out.py $(or $(CARGO_TARGET_DIR),target)/release/understudy
+	@python3 -B node/benches/shards/rebalancing.py $(or $(CARGO_TARGET_DIR),target)/release/understudy
 
 # Stores ten times as much data as the nodes' cgroups have memory. Needs root. Example: make memory-limit FLAGS='mode=in_sync writers=16'
 .PHONY: memory-limit

@@ -1,71 +1,20 @@
 """Measures how the memory of a watch and the CPU time of a scan grow with the number of shards.
 
-    python3 node/benches/fan_out.py target/release/understudy
+    python3 node/benches/shards/fan_out.py target/release/understudy
 
 Each number of shards gets a new cluster of three nodes on loopback. The figures are sums over the nodes.
 """
 
-import http.client
 import json
-import os
-import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass
-from pathlib import Path
+from contextlib import ExitStack, closing
+
+from cluster import Cluster, cluster_with
 
 SHARDS = (16, 256)
-KEYS = 2_000
 WATCHES = 40
 SCAN_SECONDS = 3
-TIMEOUT_SECONDS = 120
-
-
-@dataclass
-class Cluster:
-    address: str
-    pids: list[int]
-
-    def connect(self) -> http.client.HTTPConnection:
-        return http.client.HTTPConnection(self.address, timeout=TIMEOUT_SECONDS)
-
-    def memory_kib(self) -> int:
-        statuses = (Path(f"/proc/{pid}/status").read_text() for pid in self.pids)
-        return sum(int(status.split("RssAnon:")[1].split()[0]) for status in statuses)
-
-    def cpu_ms(self) -> float:
-        stats = (Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split() for pid in self.pids)
-        return sum(int(stat[11]) + int(stat[12]) for stat in stats) * 1_000 / os.sysconf("SC_CLK_TCK")
-
-
-@contextmanager
-def cluster_with(binary: str, shards: int) -> Iterator[Cluster]:
-    """Runs a cluster whose namespace `bench` has this many shards, and `KEYS` objects."""
-    with tempfile.TemporaryDirectory() as directory:
-        command = [binary, "dev", "--port-base", "0", "--data-dir", f"{directory}/cluster"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as dev:
-            try:
-                nodes = []
-                for line in dev.stdout or []:
-                    if line.startswith("ready"):
-                        break
-                    if line.startswith("node-"):
-                        nodes.append(line.split())
-                address = nodes[0][2].removeprefix("http://")
-
-                def run(arguments: str, rows: str = "") -> None:
-                    command = [binary, *arguments.split(), "--endpoints", address]
-                    subprocess.check_output(command, input=rows, text=True, timeout=TIMEOUT_SECONDS)
-
-                run(f"namespace create bench --shards {shards}")
-                run("cluster wait --timeout 90")
-                run("import --namespace bench", "key,value\n" + "".join(f"k{n},v\n" for n in range(KEYS)))
-                yield Cluster(address, [int(node[-1]) for node in nodes])
-            finally:
-                dev.terminate()
 
 
 def kib_per_watch(cluster: Cluster) -> float:
