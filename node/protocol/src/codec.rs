@@ -4,6 +4,8 @@
 //! A [`Reader`] never panics and never reads past the end of its input. Corrupt or hostile bytes produce a
 //! [`Malformed`] error. Decoded byte strings share the input buffer.
 //!
+//! The readers' primitives are always inlined, because a call costs more than most of them.
+//!
 //! # Encodings
 //!
 //! | type | bytes |
@@ -85,7 +87,7 @@ impl Put for Vec<u8> {
 }
 
 /// Decodes the varint at the start of `bytes`, and returns it with its length.
-#[inline]
+#[inline(always)]
 fn read_varint(bytes: &[u8]) -> Result<(u64, usize), Malformed> {
     match *bytes {
         [byte @ ..0x80, ..] => Ok((byte.into(), 1)),
@@ -94,7 +96,24 @@ fn read_varint(bytes: &[u8]) -> Result<(u64, usize), Malformed> {
     }
 }
 
+/// Decodes up to eight bytes at once, which covers every version and timestamp in practice.
+#[inline(never)]
 fn read_long_varint(bytes: &[u8]) -> Result<(u64, usize), Malformed> {
+    if let Some(word) = bytes.first_chunk().map(|word| u64::from_le_bytes(*word)) {
+        let last_bytes = !word & 0x8080_8080_8080_8080;
+        let length = last_bytes.trailing_zeros() as usize / 8 + 1;
+        if last_bytes != 0 && bytes[length - 1] != 0 {
+            // Keep the varint's own bytes, and close the gaps between their groups of seven bits.
+            let bits = word & (last_bytes ^ (last_bytes - 1));
+            let bits = bits & 0x007f_007f_007f_007f | (bits & 0x7f00_7f00_7f00_7f00) >> 1;
+            let bits = bits & 0x0000_3fff_0000_3fff | (bits & 0x3fff_0000_3fff_0000) >> 2;
+            return Ok((bits & 0x0fff_ffff | (bits >> 32) << 28, length));
+        }
+    }
+    read_varint_bytewise(bytes)
+}
+
+fn read_varint_bytewise(bytes: &[u8]) -> Result<(u64, usize), Malformed> {
     let mut value = 0u64;
     for (at, &byte) in bytes.iter().enumerate() {
         if at == 9 && byte > 1 {
@@ -126,12 +145,12 @@ impl<'a> SliceReader<'a> {
         self.0.is_empty()
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn take(&mut self, length: usize) -> Option<&'a [u8]> {
         self.0.split_off(..length)
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (array, rest) = self.0.split_first_chunk()?;
         self.0 = rest;
@@ -149,24 +168,24 @@ impl<'a> SliceReader<'a> {
         self.array().map(u64::from_be_bytes)
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn varint(&mut self) -> Option<u64> {
         let (value, length) = read_varint(self.0).ok()?;
         self.take(length).map(|_| value)
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn bytes_field(&mut self) -> Option<&'a [u8]> {
         let length = usize::try_from(self.varint()?).ok()?;
         self.take(length)
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn log_position(&mut self) -> Option<LogPosition> {
         Some(LogPosition::new(self.varint()?, self.varint()?))
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn request_id(&mut self) -> Option<RequestId> {
         Some(RequestId {
             client: ClientId(u128::from_be_bytes(self.array()?)),
@@ -209,15 +228,20 @@ impl Reader {
         }
     }
 
+    #[inline(always)]
     pub fn take(&mut self, length: usize) -> Result<Bytes, Malformed> {
         if length > self.remaining() {
             return Err(Malformed("truncated"));
+        }
+        if length == 0 {
+            return Ok(Bytes::new());
         }
         let from = self.at;
         self.at += length;
         Ok(self.bytes.slice(from..self.at))
     }
 
+    #[inline(always)]
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
         let array = self.bytes[self.at..].first_chunk::<N>();
         let array = *array.ok_or(Malformed("truncated"))?;
@@ -239,13 +263,14 @@ impl Reader {
         Ok(u64::from_be_bytes(self.array()?))
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn varint(&mut self) -> Result<u64, Malformed> {
         let (value, length) = read_varint(&self.bytes[self.at..])?;
         self.at += length;
         Ok(value)
     }
 
+    #[inline(always)]
     pub fn signed(&mut self) -> Result<i64, Malformed> {
         let raw = self.varint()?;
         Ok((raw >> 1) as i64 ^ -((raw & 1) as i64))
@@ -253,7 +278,7 @@ impl Reader {
 
     /// Reads an element count. Each element takes at least one byte, so a count above the remaining bytes is rejected
     /// before it can cause a large allocation.
-    #[inline]
+    #[inline(always)]
     pub fn count(&mut self) -> Result<usize, Malformed> {
         let count = self.varint()?;
         if count > self.remaining() as u64 {
@@ -265,9 +290,18 @@ impl Reader {
     /// Reads a count, and then that many elements.
     pub fn list<T>(
         &mut self,
-        mut read: impl FnMut(&mut Reader) -> Result<T, Malformed>,
+        read: impl FnMut(&mut Reader) -> Result<T, Malformed>,
     ) -> Result<Vec<T>, Malformed> {
         let count = self.count()?;
+        self.elements(count, read)
+    }
+
+    /// Reads the elements of a list whose count has been read.
+    pub fn elements<T>(
+        &mut self,
+        count: usize,
+        mut read: impl FnMut(&mut Reader) -> Result<T, Malformed>,
+    ) -> Result<Vec<T>, Malformed> {
         // A decoded element can be far larger than its encoding, so limit the preallocation.
         let mut list = Vec::with_capacity(count.min(LIST_PREALLOC_MAX));
         for _ in 0..count {
@@ -276,6 +310,7 @@ impl Reader {
         Ok(list)
     }
 
+    #[inline(always)]
     pub fn bytes_field(&mut self) -> Result<Bytes, Malformed> {
         let length = self.count()?;
         self.take(length)
@@ -292,6 +327,7 @@ impl Reader {
         u32::try_from(self.varint()?).map_err(|_| Malformed("number over 32 bits"))
     }
 
+    #[inline(always)]
     pub fn log_position(&mut self) -> Result<LogPosition, Malformed> {
         Ok(LogPosition {
             epoch: Epoch(self.varint()?),
@@ -299,6 +335,7 @@ impl Reader {
         })
     }
 
+    #[inline(always)]
     pub fn request_id(&mut self) -> Result<RequestId, Malformed> {
         Ok(RequestId {
             client: ClientId(u128::from_be_bytes(self.array()?)),
@@ -331,6 +368,13 @@ mod tests {
             prop_assert_eq!(reader.varint(), Ok(value));
             prop_assert_eq!(reader.signed(), Ok(signed));
             prop_assert!(reader.finish().is_ok());
+        }
+
+        #[test]
+        fn both_varint_decoders_agree(bytes in prop::collection::vec(prop_oneof![Just(0), any::<u8>(), 0x80u8.., 0x80u8.., 0x80u8..], 0..200)) {
+            for from in 0..bytes.len() {
+                prop_assert_eq!(read_varint(&bytes[from..]), read_varint_bytewise(&bytes[from..]));
+            }
         }
 
         #[test]

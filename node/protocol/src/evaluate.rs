@@ -192,7 +192,7 @@ pub fn evaluate<E>(
         let mut working = WorkingObject {
             before,
             current: None,
-            touched: Vec::new(),
+            touched: Vec::with_capacity(2),
             blanked: None,
         };
         if read_bytes > RECORD_BYTES_HALF && !is_resolution {
@@ -459,7 +459,7 @@ impl WorkingObject {
             touch(&mut touched, &component.name, |_| ChangeKind::Set);
         }
         self.touched = touched;
-        self.current = Some(Vec::new());
+        self.current = Some(Vec::with_capacity(2));
     }
 
     fn set(
@@ -566,8 +566,13 @@ fn to_evaluated(
     state: RequestedObjects,
 ) -> Evaluated {
     let applied = matches!(outcome, Outcome::Applied(_));
-    let mut changes = Vec::with_capacity(state.0.len());
-    let mut written = Written::default();
+    // The spare elements are for the index entries of an expiring object.
+    let capacity = state.0.len() + 2;
+    let mut changes = Vec::with_capacity(capacity);
+    let mut written = Written {
+        after: Vec::with_capacity(capacity),
+        before: Vec::with_capacity(capacity),
+    };
     for (key, working) in state.0 {
         let last = working.before.as_ref().map(|object| object.last);
         let components = if applied {
@@ -575,7 +580,12 @@ fn to_evaluated(
         } else {
             Vec::new()
         };
-        if !components.is_empty() {
+        let change = ObjectChange {
+            key,
+            before: last,
+            components,
+        };
+        if change.is_write() {
             let current = working.current.unwrap_or_default();
             let object = (!current.is_empty()).then(|| Object {
                 last: LastWrite {
@@ -584,13 +594,13 @@ fn to_evaluated(
                 },
                 components: current,
             });
-            written.push(key.clone(), working.before, object);
+            written.push(
+                change.key.clone(),
+                change.share_appended(working.before, &object),
+                object,
+            );
         }
-        changes.push(ObjectChange {
-            key,
-            before: last,
-            components,
-        });
+        changes.push(change);
     }
     Evaluated {
         outcome,

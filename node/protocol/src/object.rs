@@ -5,7 +5,7 @@
 
 use crate::codec::{Malformed, Put, Reader};
 use crate::ttl;
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use understudy_proto::{LogPosition, RequestId};
 
 /// The value of one component.
@@ -27,16 +27,17 @@ impl Value {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Value::Data(data) => {
-                out.put_u8(0);
+                out.push(0);
                 out.put_bytes_field(data);
             }
             Value::Counter(counter) => {
-                out.put_u8(1);
+                out.push(1);
                 out.put_signed(*counter);
             }
         }
     }
 
+    #[inline(always)]
     pub(crate) fn decode(reader: &mut Reader) -> Result<Value, Malformed> {
         match reader.u8()? {
             0 => Ok(Value::Data(reader.bytes_field()?)),

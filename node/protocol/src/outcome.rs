@@ -21,7 +21,7 @@
 use crate::codec::{Malformed, Put, Reader};
 use crate::declined::Declined;
 use crate::object::{Object, Value};
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -106,27 +106,27 @@ impl Outcome {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Outcome::Applied(results) => {
-                out.put_u8(TAG_APPLIED);
+                out.push(TAG_APPLIED);
                 out.put_varint(results.len() as u64);
                 for result in results {
                     encode_result(result, out);
                 }
             }
             Outcome::ConditionFailed(index) => {
-                out.put_u8(2);
+                out.push(2);
                 out.put_varint(u64::from(*index));
             }
             Outcome::Failed(index, why) => {
-                out.put_u8(3);
+                out.push(3);
                 out.put_varint(u64::from(*index));
-                out.put_u8(match why {
+                out.push(match why {
                     FailedOp::WrongKind => 1,
                     FailedOp::Overflow => 2,
                     FailedOp::TooLarge => 3,
                 });
             }
             Outcome::Declined(declined) => {
-                out.put_u8(TAG_DECLINED);
+                out.push(TAG_DECLINED);
                 declined.encode(out);
             }
         }
@@ -134,10 +134,10 @@ impl Outcome {
 
     pub(crate) fn decode(reader: &mut Reader) -> Result<Outcome, Malformed> {
         Ok(match reader.u8()? {
-            TAG_APPLIED => {
-                let results = (0..reader.count()?).map(|_| decode_result(reader));
-                Outcome::Applied(results.collect::<Result<_, _>>()?)
-            }
+            TAG_APPLIED => Outcome::Applied(Results(match reader.count()? {
+                1 => OneOrMany::One(decode_result(reader)?),
+                count => OneOrMany::Many(reader.elements(count, decode_result)?),
+            })),
             2 => Outcome::ConditionFailed(index(reader)?),
             3 => {
                 let index = index(reader)?;
@@ -161,18 +161,18 @@ fn index(reader: &mut Reader) -> Result<u32, Malformed> {
 
 fn encode_result(result: &OpResult, out: &mut Vec<u8>) {
     match result {
-        OpResult::Existed(existed) => out.put_u8(if *existed { 2 } else { 1 }),
+        OpResult::Existed(existed) => out.push(if *existed { 2 } else { 1 }),
         OpResult::Counter(counter) => {
-            out.put_u8(3);
+            out.push(3);
             out.put_signed(*counter);
         }
         OpResult::Length(length) => {
-            out.put_u8(4);
+            out.push(4);
             out.put_varint(*length);
         }
-        OpResult::Object(None) => out.put_u8(5),
+        OpResult::Object(None) => out.push(5),
         OpResult::Object(Some(object)) => {
-            out.put_u8(TAG_OBJECT);
+            out.push(TAG_OBJECT);
             out.put_bytes_field(&object.to_vec());
         }
     }
@@ -233,14 +233,11 @@ enum OneOrMany {
 
 impl Results {
     pub fn push(&mut self, result: OpResult) {
-        self.0 = match std::mem::take(self).0 {
-            OneOrMany::Many(results) if results.is_empty() => OneOrMany::One(result),
-            OneOrMany::Many(mut results) => {
-                results.push(result);
-                OneOrMany::Many(results)
-            }
-            OneOrMany::One(first) => OneOrMany::Many(vec![first, result]),
-        };
+        match &mut self.0 {
+            OneOrMany::Many(results) if results.is_empty() => self.0 = OneOrMany::One(result),
+            OneOrMany::Many(results) => results.push(result),
+            OneOrMany::One(first) => self.0 = OneOrMany::Many(vec![first.clone(), result]),
+        }
     }
 }
 

@@ -322,11 +322,11 @@ impl Restoring {
             let Some(request) = record.request_id() else {
                 continue;
             };
-            let changes = record.changes().iter();
+            let (changes, old_objects) = (record.changes().iter(), record.old_objects());
             for change in changes.filter(|change| change.is_write() && includes(&change.key)) {
                 let before = match written.remove(&change.key) {
                     Some(before) => before,
-                    None => match record.old_object(change) {
+                    None => match old_objects.get(change) {
                         Some(old) => old,
                         None => lookup(&change.key)?,
                     },

@@ -124,6 +124,13 @@ impl Meta {
 
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(64);
+        self.encode_to(&mut out);
+        out.into()
+    }
+
+    /// Appends the stored form.
+    pub fn encode_to(&self, out: &mut Vec<u8>) {
+        let start = out.len();
         let staged = self.staging.as_ref().map(|staging| &staging.contents);
         let has_commit_point = [Some(&self.live), staged]
             .into_iter()
@@ -140,23 +147,22 @@ impl Meta {
         };
         out.put_u8(format);
         out.put_u64(self.promise.0);
-        encode_contents(&self.live, format, &mut out);
+        encode_contents(&self.live, format, out);
         match &self.staging {
             None => out.put_u8(0),
             Some(staging) => {
                 out.put_u8(1);
-                encode_contents(&staging.contents, format, &mut out);
+                encode_contents(&staging.contents, format, out);
                 out.put_log_position(staging.consistent_at);
-                staging.progress.encode(&mut out);
+                staging.progress.encode(out);
                 if let Some(since) = delta_since {
                     out.put_log_position(since);
                     out.put_u64(staging.bytes);
                 }
             }
         }
-        let crc = crc32c::crc32c(&out);
+        let crc = crc32c::crc32c(&out[start..]);
         out.put_u32(crc);
-        out.into()
     }
 
     pub fn decode(bytes: &Bytes) -> Result<Meta, Malformed> {

@@ -61,6 +61,7 @@ pub fn time_of(value: &Value) -> Option<u64> {
     }
 }
 
+#[inline]
 pub(crate) fn put_component_name(out: &mut Vec<u8>, name: &[u8]) {
     match is_expiry_name(name) {
         true => out.put_varint(EXPIRY_NAME_BYTES as u64),
@@ -68,6 +69,7 @@ pub(crate) fn put_component_name(out: &mut Vec<u8>, name: &[u8]) {
     }
 }
 
+#[inline(always)]
 pub(crate) fn read_component_name(reader: &mut Reader) -> Result<Bytes, Malformed> {
     match reader.varint()? {
         length if length == EXPIRY_NAME_BYTES as u64 => Ok(EXPIRY_NAME.clone()),

@@ -12,6 +12,7 @@ use understudy_protocol::object::{Component, LastWrite, Object, Value};
 use understudy_protocol::outcome::{FailedOp, Outcome};
 use understudy_protocol::record::{Body, Format, Record, RequestBody};
 use understudy_protocol::request::{Op, Precondition, Request};
+use understudy_protocol::ttl::is_index_key;
 
 type State = BTreeMap<Bytes, Object>;
 
@@ -47,6 +48,12 @@ fn op() -> impl Strategy<Value = Op> {
         (key(), name(), delta()).prop_map(|(key, name, delta)| Op::Add { key, name, delta }),
         (key(), name(), data()).prop_map(|(key, name, data)| Op::Append { key, name, data }),
         key().prop_map(|key| Op::Get { key }),
+        (key(), 0..3u64, any::<bool>()).prop_map(|(key, at_ms, only_if_unset)| Op::Expire {
+            key,
+            after_ms: 0,
+            at_ms,
+            only_if_unset
+        }),
     ]
 }
 
@@ -69,7 +76,7 @@ fn precondition() -> impl Strategy<Value = Precondition> {
 
 fn requests() -> impl Strategy<Value = Vec<(Vec<Op>, Vec<Precondition>)>> {
     let one = (
-        proptest::collection::vec(op(), 0..6),
+        proptest::collection::vec(op(), 0..12),
         proptest::collection::vec(precondition(), 0..2),
     );
     proptest::collection::vec(one, 1..12)
@@ -125,25 +132,48 @@ fn record(request: Request, pair: LogPosition, evaluated: Evaluated) -> Record {
     decoded
 }
 
+#[test]
+fn the_states_before_and_after_an_append_share_their_memory() {
+    let (key, name, data) = (Bytes::from("a"), Bytes::new(), Bytes::from("data"));
+    let append = request(
+        1,
+        vec![Op::Append {
+            key: key.clone(),
+            name,
+            data,
+        }],
+        vec![],
+    );
+    let mut state = State::new();
+    let mut first = run(&append, LogPosition::new(1, 1), &state).written;
+    set(&mut state, &key, first.after.remove(0).1);
+    let second = run(&append, LogPosition::new(1, 2), &state).written;
+    let address = |object: &Option<Object>| match &object.as_ref().unwrap().components[0].value {
+        Value::Data(data) => data.as_ptr(),
+        Value::Counter(_) => unreachable!(),
+    };
+    assert_eq!(address(&second.before[0]), address(&second.after[0].1));
+}
+
 proptest! {
     #[test]
-    fn a_put_with_a_component_records_the_entire_old_object(
-        requests in requests(), key in key(), name in name(), value in data()
-    ) {
+    fn a_record_has_the_entire_old_state_of_each_object_that_it_clears(requests in requests()) {
         let mut state = State::new();
         for (number, (ops, preconditions)) in (1..).zip(requests) {
-            let evaluated = run(&request(number, ops, preconditions), LogPosition::new(1, number), &state);
+            let (request, position) = (request(number, ops.clone(), preconditions), LogPosition::new(1, number));
+            let evaluated = run(&request, position, &state);
+            let record = record(request, position, evaluated.clone());
+            for change in record.changes() {
+                let clears = |op: &Op| matches!(op, Op::Put { key, .. } | Op::Delete { key } if *key == change.key);
+                match record.old_objects().get(change) {
+                    Some(old) => prop_assert_eq!(old.as_ref(), state.get(&change.key)),
+                    None => prop_assert!(!(change.is_write() && (ops.iter().any(clears) || is_index_key(&change.key)))),
+                }
+            }
             for (key, object) in evaluated.written.after {
                 set(&mut state, &key, object);
             }
         }
-        let old = state.get(&key).cloned();
-        let put = Op::Put { key: key.clone(), value: value.clone() };
-        let request = request(99, vec![put, Op::SetComponent { key, name, value }], vec![]);
-        let position = LogPosition::new(1, 99);
-        let evaluated = run(&request, position, &state);
-        let record = record(request, position, evaluated);
-        prop_assert_eq!(record.old_object(&record.changes()[0]), Some(old));
     }
 
     #[test]
@@ -155,6 +185,9 @@ proptest! {
             let request = request(at as u64 + 1, ops, preconditions);
             let id = request.id;
             let evaluated = run(&request, pair, &state);
+            for ((key, _), before) in evaluated.written.after.iter().zip(&evaluated.written.before) {
+                prop_assert_eq!(before.as_ref(), state.get(key));
+            }
             let mut expected = state.clone();
             for (key, object) in &evaluated.written.after {
                 set(&mut expected, key, object.clone());

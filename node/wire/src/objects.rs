@@ -193,8 +193,8 @@ pub fn common_shard<'a>(
     requested: Option<u32>,
     shards: u32,
 ) -> Result<u32, Failure> {
-    let mut shard = None;
-    for key in keys {
+    let (mut shard, mut previous) = (None, None);
+    for key in keys.filter(|key| previous.replace(*key) != Some(*key)) {
         let index = shard_index(key, shards);
         if shard.is_some_and(|other| other != index) {
             let message =

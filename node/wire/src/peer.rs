@@ -80,7 +80,7 @@ pub fn encode(shard: ShardId, message: Message) -> v1::PeerMessage {
             }),
             row_revision: m.revision.map_or(0, |revision| revision.0),
         }),
-        Message::CopyChunk(m) => Kind::Chunk(encode_chunk(m)),
+        Message::CopyChunk(m) => Kind::Chunk(encode_chunk(*m)),
         Message::Pulse(m) => Kind::Pulse(v1::Pulse {
             epoch: m.epoch.0,
             position: Some(log_position(m.position)),
@@ -114,7 +114,7 @@ pub fn encode(shard: ShardId, message: Message) -> v1::PeerMessage {
             everywhere: Some(log_position(m.durable_on_all)),
             stream: m.stream,
         }),
-        Message::Delta(m) => Kind::Delta(encode_delta(m)),
+        Message::Delta(m) => Kind::Delta(encode_delta(*m)),
         Message::Scrub(m) => Kind::Scrub(v1::Scrub {
             epoch: m.epoch.0,
             stream: m.stream,
@@ -203,7 +203,7 @@ fn encode_delta(m: DeltaChunk) -> v1::DeltaChunk {
 pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Message), Malformed> {
     let kind = message.kind.ok_or(Malformed("a message without a kind"))?;
     let decoded = match kind {
-        Kind::Subscribe(m) => Message::Subscribe(Subscribe {
+        Kind::Subscribe(m) => Message::Subscribe(Box::new(Subscribe {
             epoch: Epoch(m.epoch),
             stream: m.stream,
             copy: from,
@@ -219,7 +219,7 @@ pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Messag
             delta_since: m.delta_since.map(|since| to_log_position(Some(since))),
             whole: m.whole_records,
             knows_flow_control: m.waits_for_held_back,
-        }),
+        })),
         Kind::Branch(m) => Message::Branch(Branch {
             epoch: Epoch(m.epoch),
             stream: m.stream,
@@ -248,7 +248,7 @@ pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Messag
             }),
             revision: (m.row_revision > 0).then_some(Revision(m.row_revision)),
         }),
-        Kind::Chunk(m) => Message::CopyChunk(decode_chunk(m)?),
+        Kind::Chunk(m) => Message::CopyChunk(Box::new(decode_chunk(m)?)),
         Kind::Pulse(m) => Message::Pulse(Pulse {
             epoch: Epoch(m.epoch),
             position: to_log_position(m.position),
@@ -288,7 +288,7 @@ pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Messag
                 .collect::<Result<_, _>>()?,
             durable_on_all: to_log_position(m.everywhere),
         }),
-        Kind::Delta(m) => Message::Delta(decode_delta(m)?),
+        Kind::Delta(m) => Message::Delta(Box::new(decode_delta(m)?)),
         Kind::Scrub(m) => Message::Scrub(Scrub {
             epoch: Epoch(m.epoch),
             stream: m.stream,

@@ -183,7 +183,7 @@ impl Running {
             }
             if let Some(assignment) = self.copies.reopen(shard, saved, platform.now()) {
                 self.check_opened(shard, platform);
-                self.step(shard, Input::Assignment(assignment), platform);
+                self.step(shard, Input::Assignment(Box::new(assignment)), platform);
             }
         }
     }
@@ -345,7 +345,7 @@ impl Running {
                 self.open(shard, platform);
             }
             self.rows.insert(shard, row);
-            self.step(shard, Input::Assignment(assignment), platform);
+            self.step(shard, Input::Assignment(Box::new(assignment)), platform);
         }
         self.control.on_tables_applied(revision, false);
     }

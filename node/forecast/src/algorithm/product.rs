@@ -337,7 +337,7 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
             let saved = saved.expect("an in-memory store is never corrupt");
             host.copies.open(id, saved, now(ctx));
         }
-        self.step(shard, Input::Assignment(assignment), ctx);
+        self.step(shard, Input::Assignment(Box::new(assignment)), ctx);
     }
 
     fn assignment(&self, shard: Shard, placement: &Placement) -> Assignment {

@@ -127,7 +127,10 @@ impl Trio {
             sequence: 0,
         };
         for member in 0..3 {
-            trio.drive(member, vec![Input::Assignment(assignment.clone())]);
+            trio.drive(
+                member,
+                vec![Input::Assignment(Box::new(assignment.clone()))],
+            );
         }
         // The secondaries subscribed before the primary served, and retry after a timeout.
         for _ in 0..100 {

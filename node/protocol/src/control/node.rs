@@ -16,6 +16,7 @@ use super::node_clock::NodeClock;
 use crate::features::FeatureLevel;
 use crate::time::{ClusterTime, Duration, Instant};
 use crate::writers::{PERIOD, WriterShares};
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use understudy_proto::ids::{ClientId, Epoch, NodeId, ProcessId, Revision, ShardId};
@@ -328,15 +329,21 @@ impl NodeControl {
 
     /// Queues a replica's report. A change of only the log position is sent with a delay.
     pub fn report(&mut self, report: CopyReport) {
-        let old = self.reports.get(&report.shard);
-        let position_only = old.is_some_and(|o| {
-            o.report.differs_only_in_progress(&report) && (o.acknowledged || o.position_only)
-        });
+        let entry = self.reports.entry(report.shard);
+        let old = match &entry {
+            Entry::Occupied(old) => Some(old.get()),
+            Entry::Vacant(_) => None,
+        };
         if old.is_some_and(|o| o.report == report) {
             return;
         }
+        let position_only = old.is_some_and(|o| {
+            o.report.differs_only_in_progress(&report) && (o.acknowledged || o.position_only)
+        });
         self.urgent |= !position_only;
-        self.unacknowledged.insert(report.shard);
+        if old.is_none_or(|o| o.acknowledged) {
+            self.unacknowledged.insert(report.shard);
+        }
         self.last_edition += 1;
         let reported = ReportState {
             report,
@@ -344,7 +351,10 @@ impl NodeControl {
             acknowledged: false,
             position_only,
         };
-        self.reports.insert(report.shard, reported);
+        match entry {
+            Entry::Occupied(old) => *old.into_mut() = reported,
+            Entry::Vacant(slot) => _ = slot.insert(reported),
+        }
     }
 
     /// Adds an assignment request to all heartbeats, until [`NodeControl::withdraw`] is called or the claim is

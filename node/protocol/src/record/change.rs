@@ -21,7 +21,7 @@ use super::operation_values::OperationValues;
 use crate::codec::{Malformed, Put, Reader};
 use crate::object::{Component, LastWrite, Object, Value};
 use crate::ttl;
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use understudy_proto::{LogPosition, RequestId};
 
 /// A record's access to one object: a read, a test or a write.
@@ -111,10 +111,9 @@ impl ObjectChange {
             }),
             _ => None,
         };
-        Object {
-            last,
-            components: self.components.iter().filter_map(old).collect(),
-        }
+        let mut components = Vec::with_capacity(self.components.len());
+        components.extend(self.components.iter().filter_map(old));
+        Object { last, components }
     }
 
     /// Applies the change. The object must be as the record found it.
@@ -131,7 +130,10 @@ impl ObjectChange {
             // Reading an object does not make the record its last writer.
             return Ok(object);
         }
-        let mut components = object.map(|o| o.components).unwrap_or_default();
+        let mut components = object.map_or_else(
+            || Vec::with_capacity(self.components.len()),
+            |o| o.components,
+        );
         for change in &self.components {
             let at = find(&components, &change.name);
             let old = at.ok().map(|at| &components[at]);
@@ -174,12 +176,24 @@ impl ObjectChange {
         Ok(object_of(components, self.before))
     }
 
+    /// Returns the state `before` this change. Values that the change appended to become slices of the new ones, so that
+    /// keeping both states does not double the memory.
+    pub fn share_appended(&self, before: Option<Object>, after: &Option<Object>) -> Option<Object> {
+        let appends = |it: &ComponentChange| matches!(it.change, Change::Append { .. });
+        match after {
+            Some(object) if self.components.iter().any(appends) => {
+                self.undo(after.clone(), object.last.pair).unwrap_or(before)
+            }
+            _ => before,
+        }
+    }
+
     pub(crate) fn encode(&self, op_values: &OperationValues<'_>, out: &mut Vec<u8>) {
         out.put_bytes_field(&self.key);
         match self.before {
-            None => out.put_u8(0),
+            None => out.push(0),
             Some(last) => {
-                out.put_u8(1);
+                out.push(1);
                 out.put_log_position(last.pair);
                 out.put_request_id(last.request);
             }
@@ -235,14 +249,16 @@ fn replace(
     name: &Bytes,
     value: Option<(Value, LogPosition)>,
 ) {
-    let component = value.map(|(value, position)| Component {
-        name: name.clone(),
-        value,
-        pair: position,
-    });
-    match (at, component) {
-        (Ok(at), Some(component)) => components[at] = component,
-        (Err(at), Some(component)) => components.insert(at, component),
+    match (at, value) {
+        (Ok(at), Some(new)) => (components[at].value, components[at].pair) = new,
+        (Err(at), Some((value, pair))) => components.insert(
+            at,
+            Component {
+                name: name.clone(),
+                value,
+                pair,
+            },
+        ),
         (Ok(at), None) => drop(components.remove(at)),
         (Err(_), None) => {}
     }
@@ -295,8 +311,8 @@ impl Change {
                 None if *old_length == 0 => Ok(Some(Value::Data(data.clone()))),
                 Some(Value::Data(bytes)) if bytes.len() as u64 == *old_length => {
                     let mut joined = Vec::with_capacity(bytes.len() + data.len());
-                    joined.put_slice(bytes);
-                    joined.put_slice(data);
+                    joined.extend_from_slice(bytes);
+                    joined.extend_from_slice(data);
                     Ok(Some(Value::Data(joined.into())))
                 }
                 _ => Err(Mismatch),
@@ -342,7 +358,7 @@ impl Change {
     fn encode(&self, op_index: Option<usize>, out: &mut Vec<u8>) {
         match self {
             Change::Set { old, new } => {
-                out.put_u8(match op_index {
+                out.push(match op_index {
                     None => 1 + u8::from(old.is_some()) + 2 * u8::from(new.is_some()),
                     Some(_) => 7 + u8::from(old.is_some()),
                 });
@@ -360,7 +376,7 @@ impl Change {
                 old_position,
                 delta,
             } => {
-                out.put_u8(5);
+                out.push(5);
                 out.put_log_position(old_position.unwrap_or(LogPosition::ZERO));
                 out.put_signed(*delta);
             }
@@ -369,7 +385,7 @@ impl Change {
                 old_length,
                 data,
             } => {
-                out.put_u8(6);
+                out.push(6);
                 out.put_log_position(old_position.unwrap_or(LogPosition::ZERO));
                 out.put_varint(*old_length);
                 out.put_bytes_field(data);

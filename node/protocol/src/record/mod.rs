@@ -26,19 +26,20 @@ pub mod change;
 pub mod conflict;
 mod entry;
 pub mod expiry;
+mod old_objects;
 pub(crate) mod operation_values;
 mod plain_put;
 mod request_record;
 pub mod sent;
 
 pub use entry::{EncodedRecord, Format, LogEntry};
+pub use old_objects::OldObjects;
 pub use plain_put::{PlainPut, PutView};
 pub use request_record::{RequestBody, RequestRecord};
 
 use crate::codec::{Malformed, Reader};
 use crate::dedup::{DedupEntry, Fate};
-use crate::object::Object;
-use crate::request::{INTERNAL, Op};
+use crate::request::INTERNAL;
 use change::ObjectChange;
 use conflict::{ConflictBody, id_of_unreadable, is_reserved};
 use entry::{KIND_CONFLICT, KIND_DISCARDED, KIND_EPOCH_START, KIND_EXPIRY, StoredBody};
@@ -102,28 +103,9 @@ impl Record {
         }
     }
 
-    /// Reconstructs an object's previous state from the record alone, which saves a lookup. That is possible if the
-    /// object was absent, or if the record only replaced or deleted objects. Otherwise returns `None`.
-    ///
-    /// A put removes all components first, so its change lists each old one with its value and position. Setting a
-    /// component or an expiry time afterwards only alters the new values.
-    pub fn old_object(&self, change: &ObjectChange) -> Option<Option<Object>> {
-        let Some(last) = change.before else {
-            return Some(None);
-        };
-        match &self.body {
-            // A reapplied record may not list all components of the old object.
-            Body::Request(body) if body.earlier.is_empty() => match &body.ops[..] {
-                [Op::Put { .. } | Op::Delete { .. }] => Some(Some(change.replaced(last))),
-                [
-                    Op::Put { key, .. },
-                    Op::Expire { key: next, .. } | Op::SetComponent { key: next, .. },
-                ] if key == next => Some(Some(change.replaced(last))),
-                _ if self.is_expiry_of_objects() => Some(Some(change.replaced(last))),
-                _ => None,
-            },
-            _ => None,
-        }
+    /// Returns the previous states of objects that follow from the record alone.
+    pub fn old_objects(&self) -> OldObjects<'_> {
+        OldObjects::of(self)
     }
 
     pub fn changes(&self) -> &[ObjectChange] {

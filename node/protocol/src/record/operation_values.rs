@@ -3,10 +3,11 @@
 
 use crate::request::Op;
 use bytes::Bytes;
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 /// With more operations than this, an index replaces the linear search.
-const LINEAR_SEARCH_MAX: usize = 8;
+pub(super) const LINEAR_SEARCH_MAX: usize = 8;
 
 /// An object key and a component name.
 type ComponentKey<'a> = (&'a [u8], &'a [u8]);
@@ -14,20 +15,16 @@ type ComponentKey<'a> = (&'a [u8], &'a [u8]);
 /// The operations of a request that set a value.
 pub(crate) struct OperationValues<'a> {
     ops: &'a [Op],
-    last: BTreeMap<ComponentKey<'a>, usize>,
+    /// The last operation that sets each component, if there are many operations. Decoding does not need it.
+    last: OnceCell<BTreeMap<ComponentKey<'a>, usize>>,
 }
 
 impl<'a> OperationValues<'a> {
-    /// Indexes `ops`. With an empty slice, no value is ever found.
+    /// With an empty slice, no value is ever found.
     pub fn new(ops: &'a [Op]) -> OperationValues<'a> {
-        let indexed = ops
-            .iter()
-            .enumerate()
-            .filter(|_| ops.len() > LINEAR_SEARCH_MAX);
-        let last = indexed.filter_map(|(at, op)| Some((value_set_by(op)?.0, at)));
         OperationValues {
-            last: last.collect(),
             ops,
+            last: OnceCell::new(),
         }
     }
 
@@ -35,12 +32,17 @@ impl<'a> OperationValues<'a> {
     pub fn find(&self, key: &[u8], name: &[u8], value: &[u8]) -> Option<usize> {
         let target = (key, name);
         let sets_target = |op: &Op| value_set_by(op).is_some_and(|(other, _)| other == target);
-        let at = match self.last.is_empty() {
+        let index = || {
+            let ops = self.ops.iter().enumerate();
+            ops.filter_map(|(at, op)| Some((value_set_by(op)?.0, at)))
+                .collect()
+        };
+        let at = match self.ops.len() <= LINEAR_SEARCH_MAX {
             true => self.ops.iter().rposition(sets_target)?,
-            false => *self.last.get(&target)?,
+            false => *self.last.get_or_init(index).get(&target)?,
         };
         self.value(at)
-            .is_some_and(|op_value| op_value == value)
+            .is_some_and(|op_value| std::ptr::eq(&op_value[..], value) || op_value == value)
             .then_some(at)
     }
 

@@ -115,7 +115,13 @@ impl StoredBody for RequestBody {
     }
 
     fn capacity(&self) -> usize {
-        self.size()
+        // `size` allows for the key and the last writer of one change.
+        let further = self
+            .changes
+            .iter()
+            .skip(1)
+            .map(|change| change.key.len() + 64);
+        self.size() + further.sum::<usize>()
     }
 
     fn encode(&self, format: Format, out: &mut Vec<u8>) {

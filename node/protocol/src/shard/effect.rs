@@ -205,7 +205,7 @@ pub struct Caller(pub u64);
 #[derive(Clone, Debug)]
 pub enum Input {
     /// The newest assignment that the process has seen. Older revisions are ignored.
-    Assignment(Assignment),
+    Assignment(Box<Assignment>),
     Write(Write),
     Message {
         from: NodeId,
@@ -351,6 +351,9 @@ pub enum Effect {
         answer: Result<SubscriberReply, Failure>,
     },
 }
+
+// Inputs and effects are moved several times in each step, so their rare, large variants are boxed.
+const _: () = assert!(size_of::<Input>() <= 192 && size_of::<Effect>() <= 192);
 
 /// How a follower's result differs from the primary's.
 #[derive(Clone, PartialEq, Eq, Debug)]

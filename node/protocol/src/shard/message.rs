@@ -17,16 +17,16 @@ use understudy_proto::{CopyId, Epoch, LogPosition, RequestId, Revision};
 /// A message about one shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Message {
-    Subscribe(Subscribe),
+    Subscribe(Box<Subscribe>),
     Branch(Branch),
     Records(Records),
     Ack(Ack),
-    CopyChunk(CopyChunk),
+    CopyChunk(Box<CopyChunk>),
     Pulse(Pulse),
     Reject(Reject),
     Submit(Submit),
     Submitted(Submitted),
-    Delta(DeltaChunk),
+    Delta(Box<DeltaChunk>),
     Scrub(Scrub),
     Scrubbed(Scrubbed),
 }

@@ -136,7 +136,7 @@ impl Replica {
             self.fail(context, error, out);
         }
         let result = match input {
-            Input::Assignment(assignment) => self.on_assignment(context, assignment, out),
+            Input::Assignment(assignment) => self.on_assignment(context, *assignment, out),
             Input::Write(write) => self.on_write(context, write, out),
             Input::Message { from, message } => self.on_message(context, from, message, out),
             Input::Persisted { number } => self.on_persisted(context, number, out),

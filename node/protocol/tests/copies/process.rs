@@ -199,7 +199,7 @@ impl Process {
             let saved = self.store.open_shard(shard).unwrap();
             self.copies.open(shard, saved, self.now);
         }
-        self.step_of(shard, Input::Assignment(assignment))
+        self.step_of(shard, Input::Assignment(Box::new(assignment)))
     }
 
     pub fn step(&mut self, input: Input) -> Vec<Notice> {
@@ -337,7 +337,7 @@ impl Process {
         let start = LogPosition::new(4, 1);
         let generation = self.copies.get(shard).unwrap().log_view().generation;
         let record = self.store.record(shard, generation, start.version);
-        let message = Message::Subscribe(Subscribe {
+        let message = Message::Subscribe(Box::new(Subscribe {
             epoch: Epoch(4),
             stream,
             copy,
@@ -350,7 +350,7 @@ impl Process {
             delta_since: delta.then_some(start),
             whole: false,
             knows_flow_control: true,
-        });
+        }));
         let from = copy.node;
         self.step_of(shard, Input::Message { from, message });
     }

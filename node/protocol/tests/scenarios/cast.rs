@@ -111,7 +111,7 @@ impl World {
         }
         let sound = self.invariants.on_opened(copy, SHARD, at);
         self.check(sound);
-        self.step(node, Input::Assignment(assignment))
+        self.step(node, Input::Assignment(Box::new(assignment)))
     }
 
     /// Sets the free space that the disks of these machines report.

@@ -120,7 +120,7 @@ impl World {
             "n{node} hears of the row of epoch {}",
             assignment.epoch
         ));
-        self.step(node, Input::Assignment(assignment))
+        self.step(node, Input::Assignment(Box::new(assignment)))
     }
 
     pub(super) fn lease(&mut self, args: &mut Args) -> Parsed<()> {

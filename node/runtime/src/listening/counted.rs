@@ -10,7 +10,7 @@ use crate::share::{Call, MEMBER, PeerKind};
 use crate::tls::{Caller, Role};
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, USER_AGENT};
-use axum::http::{HeaderMap, Request, Response, StatusCode, Uri, Version};
+use axum::http::{HeaderMap, HeaderName, Request, Response, StatusCode, Uri, Version};
 use axum::response::IntoResponse;
 use axum::{BoxError, Json};
 use bytes::Bytes;
@@ -150,7 +150,8 @@ fn refuse(uri: &Uri, is_grpc: bool, failure: Failure) -> Guarded {
 
 /// Whether the response is a success. A gRPC refusal has its status in the headers.
 fn is_success(answer: &Response<Body>) -> bool {
-    let grpc_status = answer.headers().get("grpc-status");
+    const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+    let grpc_status = answer.headers().get(GRPC_STATUS);
     answer.status().is_success() && grpc_status.is_none_or(|status| status == "0")
 }
 

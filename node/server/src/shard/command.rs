@@ -79,7 +79,7 @@ pub struct ClientWrite {
 pub(super) enum Command {
     Assign {
         shard: ShardId,
-        assignment: Assignment,
+        assignment: Box<Assignment>,
     },
     Write {
         shard: ShardId,
@@ -94,10 +94,10 @@ pub(super) enum Command {
         mode: ReadMode,
         responder: ReadResponder,
     },
-    Message {
-        shard: ShardId,
+    /// The thread's share of one batch from a peer, such as the acknowledgements of one group commit.
+    Messages {
         from: NodeId,
-        message: Message,
+        messages: Vec<(ShardId, Message)>,
     },
     /// Passes a subscriber's message to the primary of a distribution.
     Subscriber {

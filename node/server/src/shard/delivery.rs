@@ -1,59 +1,47 @@
 //! Sorts the messages of one batch from a peer by data thread, and merges a shard's messages where possible.
 
-use super::command::Command;
 use super::threads::ShardThreads;
 use std::sync::Arc;
-use understudy_proto::{NodeId, ShardId};
+use understudy_proto::ShardId;
 use understudy_protocol::flow;
 use understudy_protocol::shard::message::Message;
 
-/// The maximum number of a thread's commands that are searched for the previous message of a shard.
+/// The maximum number of a thread's messages that are searched for the previous message of a shard.
 const LOOKBACK: usize = 16;
-/// The maximum capacity that a thread's list keeps between batches.
-const KEPT_COMMANDS_MAX: usize = 32;
+/// The most messages for which a thread's list allocates in advance.
+const EXPECTED_MAX: usize = 64;
 
 /// The messages of one batch, on their way to the mailboxes. A stream reuses it for all its batches.
 pub struct Delivery {
     threads: Arc<ShardThreads>,
-    by_thread: Vec<Vec<Command>>,
+    by_thread: Vec<Vec<(ShardId, Message)>>,
 }
 
 impl Delivery {
     pub(super) fn new(threads: Arc<ShardThreads>) -> Delivery {
-        let by_thread = (0..threads.count()).map(|_| Vec::new()).collect();
+        let by_thread = vec![Vec::new(); threads.count()];
         Delivery { threads, by_thread }
     }
 
     /// Adds a message. All messages of a batch are from the same node.
     #[inline]
-    pub fn push(&mut self, from: NodeId, shard: ShardId, mut message: Message) {
-        let thread = self.threads.of(shard);
-        let commands = &mut self.by_thread[thread];
-        let mut recent = commands.iter_mut().rev().take(LOOKBACK);
-        let previous = recent.find_map(|command| match command {
-            Command::Message {
-                shard: other,
-                message,
-                ..
-            } if *other == shard => Some(message),
-            _ => None,
-        });
-        if !previous.is_some_and(|previous| flow::merge(previous, &mut message)) {
-            commands.push(Command::Message {
-                shard,
-                from,
-                message,
-            });
+    pub fn push(&mut self, shard: ShardId, mut message: Message) {
+        let messages = &mut self.by_thread[self.threads.of(shard)];
+        let first = messages.len().saturating_sub(LOOKBACK);
+        let previous = messages[first..]
+            .iter_mut()
+            .rfind(|(other, _)| *other == shard);
+        if !previous.is_some_and(|(_, previous)| flow::merge(previous, &mut message)) {
+            messages.push((shard, message));
         }
     }
 
-    /// Passes the index and the commands of each thread that has any to `take`, and empties the lists.
-    pub(super) fn drain(&mut self, mut take: impl FnMut(usize, &mut Vec<Command>)) {
-        for (thread, commands) in self.by_thread.iter_mut().enumerate() {
-            if !commands.is_empty() {
-                take(thread, commands);
-                commands.clear();
-                commands.shrink_to(KEPT_COMMANDS_MAX);
+    /// Passes the index and the messages of each thread that has any to `take`.
+    pub(super) fn drain(&mut self, mut take: impl FnMut(usize, Vec<(ShardId, Message)>)) {
+        for (thread, messages) in self.by_thread.iter_mut().enumerate() {
+            if !messages.is_empty() {
+                let next = Vec::with_capacity(EXPECTED_MAX.min(messages.len() + 4));
+                take(thread, std::mem::replace(messages, next));
             }
         }
     }
@@ -62,7 +50,7 @@ impl Delivery {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use understudy_proto::{CopyId, Epoch, LogPosition, StoreId};
+    use understudy_proto::{CopyId, Epoch, LogPosition, NodeId, StoreId};
     use understudy_protocol::shard::message::{Ack, Reject};
     use understudy_protocol::time::Instant;
 
@@ -86,15 +74,15 @@ mod tests {
         let mut delivery = Delivery::new(Arc::new(ShardThreads::new(2)));
         let sent = [ack(1), ack(2), ack(3), ack(4), reject(), ack(5)];
         for (shard, message) in [2, 4, 1, 2, 2, 2].into_iter().zip(sent) {
-            delivery.push(node, ShardId(shard), message);
+            delivery.push(ShardId(shard), message);
         }
         let mut delivered = Vec::new();
-        delivery.drain(|thread, commands| {
-            for command in commands {
-                if let Command::Message { shard, message, .. } = command {
-                    delivered.push((thread, shard.0, message.clone()));
-                }
-            }
+        delivery.drain(|thread, messages| {
+            delivered.extend(
+                messages
+                    .into_iter()
+                    .map(|(shard, message)| (thread, shard.0, message)),
+            );
         });
         let expected = [
             (0, 2, ack(4)),

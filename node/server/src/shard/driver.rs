@@ -30,10 +30,11 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Sleep, sleep};
-use understudy_proto::ShardId;
 use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::copies::{Copies, StepOutput};
 use understudy_protocol::shard::effect::{Caller, Context, Input, SealedCopy};
+use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::subscriber_call::SubscriberReply;
 use understudy_protocol::shard::{Replica, ScrubbedPage};
 use understudy_protocol::store::{Batch, StoreError};
@@ -191,6 +192,13 @@ impl Driver {
     async fn handle_all(&mut self, commands: &mut Vec<Command>) -> bool {
         let mut stop = false;
         for command in commands.drain(..) {
+            if let Command::Messages { from, messages } = command {
+                let mut messages = messages.into_iter();
+                while self.handle_messages(from, &mut messages) {
+                    self.next_slice().await;
+                }
+                continue;
+            }
             stop |= matches!(command, Command::Stop);
             self.has_requests |= matches!(command, Command::Write { .. } | Command::Read { .. });
             self.handle(command);
@@ -199,6 +207,18 @@ impl Driver {
             }
         }
         stop
+    }
+
+    /// Handles messages until they end or the slice is over. Returns true if the slice is over.
+    fn handle_messages(
+        &mut self,
+        from: NodeId,
+        messages: &mut impl Iterator<Item = (ShardId, Message)>,
+    ) -> bool {
+        messages.any(|(shard, message)| {
+            self.on_message(shard, from, message);
+            self.is_slice_over()
+        })
     }
 
     /// Waits for commands and takes all of them. Takes none if a tick becomes due first.
@@ -284,7 +304,7 @@ impl Driver {
             if let Some(assignment) = self.replicas.reopen(shard, saved, now) {
                 tracing::info!(%shard, "reopened a failed copy; it will be rebuilt with a full copy");
                 self.now = clock::now();
-                self.step(shard, Input::Assignment(assignment));
+                self.step(shard, Input::Assignment(Box::new(assignment)));
             }
         }
     }

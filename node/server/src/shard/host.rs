@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::SHARD_MAILBOX_MAX;
-use understudy_proto::{RequestId, Revision, ShardId};
+use understudy_proto::{NodeId, RequestId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::control::message::{Claim, HandOver};
 use understudy_protocol::shard::effect::{Report, SealedCopy};
@@ -343,7 +343,10 @@ impl ShardHost {
     /// Passes a new assignment to the shard's thread. `group` is `None` if the assignment needs no replica on this node.
     pub fn assign(&self, shard: ShardId, assignment: Assignment, group: Option<Group>) {
         let thread = &self.threads[self.thread_of.assign(shard, group)];
-        thread.mailbox.push(Command::Assign { shard, assignment });
+        thread.mailbox.push(Command::Assign {
+            shard,
+            assignment: Box::new(assignment),
+        });
     }
 
     pub fn delete(&self, shard: ShardId, revision: Revision) {
@@ -356,11 +359,16 @@ impl ShardHost {
     }
 
     /// Queues a batch of messages from a peer, so that each thread handles its share in one iteration.
-    pub fn deliver(&self, delivery: &mut Delivery) {
-        delivery.drain(|thread, commands| {
+    pub fn deliver(&self, from: NodeId, delivery: &mut Delivery) {
+        delivery.drain(|thread, messages| {
             // A full mailbox drops messages, as a network may. A replica that waits for one retries.
             let mailbox = &self.threads[thread].mailbox;
-            mailbox.extend_bounded(commands, SHARD_MAILBOX_MAX);
+            let count = messages.len();
+            let _ = mailbox.push_counted(
+                Command::Messages { from, messages },
+                count,
+                SHARD_MAILBOX_MAX,
+            );
         });
     }
 

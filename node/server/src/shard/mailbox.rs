@@ -12,15 +12,26 @@ pub(super) struct Mailbox<T>(Mutex<Queue<T>>);
 
 struct Queue<T> {
     items: Vec<T>,
+    /// The number of items that `items` stand for.
+    count: usize,
     /// The reader's waker, while it waits for an item.
     reader: Option<Waker>,
     closed: bool,
+}
+
+impl<T> Queue<T> {
+    /// Swapping keeps both allocations for reuse.
+    fn take(&mut self, into: &mut Vec<T>) {
+        std::mem::swap(&mut self.items, into);
+        self.count = 0;
+    }
 }
 
 impl<T> Mailbox<T> {
     pub fn new() -> Mailbox<T> {
         Mailbox(Mutex::new(Queue {
             items: Vec::new(),
+            count: 0,
             reader: None,
             closed: false,
         }))
@@ -33,33 +44,27 @@ impl<T> Mailbox<T> {
 
     /// Queues the item, or returns it if `limit` items are already queued.
     pub fn push_bounded(&self, item: T, limit: usize) -> Result<(), T> {
+        self.push_counted(item, 1, limit)
+    }
+
+    /// Like `push_bounded`, for an item that stands for `count` items. The last item that is accepted may exceed the limit.
+    #[inline]
+    pub fn push_counted(&self, item: T, count: usize, limit: usize) -> Result<(), T> {
         let mut queue = self.0.lock();
         if queue.closed {
             drop(queue);
             drop(item);
             return Ok(());
         }
-        if queue.items.len() >= limit {
+        if queue.count >= limit {
             return Err(item);
         }
+        queue.count += count;
         queue.items.push(item);
         let reader = queue.reader.take();
         drop(queue);
         wake(reader);
         Ok(())
-    }
-
-    /// Moves the items to the queue in order up to `limit`, and leaves the rest. Wakes the reader only once.
-    pub fn extend_bounded(&self, items: &mut Vec<T>, limit: usize) {
-        let mut queue = self.0.lock();
-        if queue.closed || items.is_empty() {
-            return;
-        }
-        let free = limit.saturating_sub(queue.items.len());
-        queue.items.extend(items.drain(..free.min(items.len())));
-        let reader = queue.reader.take();
-        drop(queue);
-        wake(reader);
     }
 
     /// Moves all queued items into `into`, which must be empty. Returns `Pending` if there are none.
@@ -69,14 +74,13 @@ impl<T> Mailbox<T> {
             queue.reader = Some(context.waker().clone());
             return Poll::Pending;
         }
-        // Swapping keeps both allocations for reuse.
-        std::mem::swap(&mut queue.items, into);
+        queue.take(into);
         Poll::Ready(())
     }
 
     /// Like `poll_take`, but does not wait for an item.
     pub fn take(&self, into: &mut Vec<T>) {
-        std::mem::swap(&mut self.0.lock().items, into);
+        self.0.lock().take(into);
     }
 
     /// Marks the reader as gone, and drops the queued items.
@@ -110,10 +114,11 @@ mod tests {
     #[test]
     fn items_beyond_the_limit_are_dropped_and_order_is_kept() {
         let mailbox = Mailbox::new();
-        mailbox.extend_bounded(&mut vec![1, 2], 4);
-        mailbox.extend_bounded(&mut vec![3, 4, 5], 4);
+        mailbox.push(1);
+        assert_eq!(mailbox.push_counted(2, 3, 4), Ok(()));
         assert_eq!(mailbox.push_bounded(6, 4), Err(6));
-        assert_eq!(taken(&mailbox), [1, 2, 3, 4]);
+        assert_eq!(taken(&mailbox), [1, 2]);
+        assert_eq!(mailbox.push_bounded(6, 4), Ok(()));
     }
 
     #[test]
@@ -122,7 +127,6 @@ mod tests {
         mailbox.push(item.clone());
         mailbox.close();
         mailbox.push(item.clone());
-        mailbox.extend_bounded(&mut vec![item.clone()], 4);
         assert_eq!(Arc::strong_count(&item), 1);
         assert!(taken(&mailbox).is_empty());
     }

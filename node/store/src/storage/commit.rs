@@ -127,7 +127,9 @@ pub(super) fn put_change(
                 out.set(Family::Dedup, &key, entry.as_ref().map(DedupEntry::encode));
             }
         }
-        StoreChange::PutMeta(meta) => out.put(Family::Meta, &keys::meta(shard), meta.encode()),
+        StoreChange::PutMeta(meta) => {
+            out.put_with(Family::Meta, &keys::meta(shard), |out| meta.encode_to(out))
+        }
         StoreChange::MoveToOrphans {
             generation,
             record,

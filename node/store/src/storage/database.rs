@@ -25,10 +25,12 @@ use super::view::ReadView;
 use crate::journal;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rocksdb::ReadOptions;
 use rocksdb::{Cache, WriteBufferManager};
 use std::fmt;
 use std::fs::File;
 use std::io;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use understudy_proto::ShardId;
 use understudy_protocol::features::{Feature, FeatureLevel};
@@ -257,8 +259,12 @@ impl Database {
         family: Family,
         key: &[u8],
     ) -> Result<Option<Value>, rocksdb::Error> {
+        // Creating the options would cost a tenth of the lookup.
+        static OPTIONS: LazyLock<ReadOptions> = LazyLock::new(ReadOptions::default);
         self.deferred.get_or(family, key, || {
-            let value = self.db.get_pinned_cf(self.family(family), key)?;
+            let value = self
+                .db
+                .get_pinned_cf_opt(self.family(family), key, &OPTIONS)?;
             Ok(value.map(|value| Value::Stored(Bytes::copy_from_slice(&value))))
         })
     }

@@ -134,17 +134,24 @@ impl Submitter {
     /// Queues batches. Each is reported by its number when it is durable. While the disk is quick, they are normally
     /// reported before the call returns. An error means that the writer has failed, and accepts neither these
     /// nor later batches.
-    pub fn submit(&self, batches: Vec<Batch>) -> Result<(), WriteFailure> {
+    pub fn submit(&self, batches: impl IntoIterator<Item = Batch>) -> Result<(), WriteFailure> {
         self.enqueue(batches, Urgency::Awaited)
     }
 
     /// Like `submit`, for batches that no client waits for. They are written with the next awaited batch, or alone
     /// after a few milliseconds.
-    pub fn submit_in_background(&self, batches: Vec<Batch>) -> Result<(), WriteFailure> {
+    pub fn submit_in_background(
+        &self,
+        batches: impl IntoIterator<Item = Batch>,
+    ) -> Result<(), WriteFailure> {
         self.enqueue(batches, Urgency::Background)
     }
 
-    fn enqueue(&self, batches: Vec<Batch>, urgency: Urgency) -> Result<(), WriteFailure> {
+    fn enqueue(
+        &self,
+        batches: impl IntoIterator<Item = Batch>,
+        urgency: Urgency,
+    ) -> Result<(), WriteFailure> {
         let waiting = |batch| QueuedBatch {
             origin: self.origin.clone(),
             bytes: commit::weight(&batch),

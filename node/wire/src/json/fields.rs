@@ -118,7 +118,7 @@ pub(super) fn unknown_error(field: &str, given: &str, known: &[&str]) -> String 
 
 impl<'de> Deserialize<'de> for Fields {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Fields, D::Error> {
-        deserializer.deserialize_map(Fields(Vec::new()))
+        deserializer.deserialize_map(Fields(Vec::with_capacity(4)))
     }
 }
 

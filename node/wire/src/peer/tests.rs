@@ -61,7 +61,7 @@ fn chunk() -> DeltaChunk {
 
 #[test]
 fn a_delta_chunk_round_trips() {
-    let sent = Message::Delta(chunk());
+    let sent = Message::Delta(Box::new(chunk()));
     let message = encode(SHARD, sent.clone());
     let Some(Kind::Delta(delta)) = &message.kind else {
         panic!("{message:?}");
@@ -128,8 +128,11 @@ fn every_dedup_entry_of_a_full_copy_arrives() {
         node: NodeId(2),
         store: StoreId(9),
     };
-    let sent = encode(shard, Message::CopyChunk(chunk.clone()));
-    assert_eq!(decode(from, sent), Ok((shard, Message::CopyChunk(chunk))));
+    let sent = encode(shard, Message::CopyChunk(Box::new(chunk.clone())));
+    assert_eq!(
+        decode(from, sent),
+        Ok((shard, Message::CopyChunk(Box::new(chunk))))
+    );
 }
 
 /// Without these fields, replicas would still catch up, but records would be sent many times.
@@ -149,7 +152,7 @@ fn flow_control_fields_round_trip() {
         })
     };
     let subscribe = |waits_for_held_back| {
-        Message::Subscribe(Subscribe {
+        Message::Subscribe(Box::new(Subscribe {
             epoch: Epoch(1),
             stream: 1,
             copy,
@@ -162,7 +165,7 @@ fn flow_control_fields_round_trip() {
             delta_since: None,
             whole: false,
             knows_flow_control: waits_for_held_back,
-        })
+        }))
     };
     // An empty replica is held back after position zero, which differs from not being held back.
     let pulses = [None, Some(LogPosition::ZERO), Some(LogPosition::new(1, 4))].map(pulse);

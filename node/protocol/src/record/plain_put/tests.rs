@@ -78,7 +78,7 @@ fn assert_matches_decoded(view: &PutView<'_>, put: &PlainPut, record: &Record) {
         panic!("a plain put changes one object");
     };
     assert_eq!(change.key, put.key());
-    assert_eq!(record.old_object(change), Some(put.old_object()));
+    assert_eq!(record.old_objects().get(change), Some(put.old_object()));
     let after = change.apply(put.old_object(), record.position, put.id());
     assert_eq!(after, Ok(Some(put.object())));
     let mut stored = Vec::new();

@@ -2,9 +2,12 @@
 //!
 //! A record is accepted only if it directly continues the log. While a full copy or a delta is being received, records
 //! go to the *staged* generation, which later replaces the *live* one.
+//!
+//! A batch has the changes of dedup entries in log order, because a record may expire an id that a later one uses again.
 
 use super::copy::LocalCopy;
 use super::generation::{GenerationState, object_mismatch};
+use super::in_flight::Slot;
 use super::received::ReceivedRecord;
 use crate::object::Object;
 use crate::record::PlainPut;
@@ -13,6 +16,9 @@ use crate::shard::effect::{Context, Difference, Effect};
 use crate::store::{CopyProgress, Generation, StoreChange, StoreError, Stored};
 use bytes::Bytes;
 use understudy_proto::{LogPosition, ShardId};
+
+/// The most objects for which a batch allocates in advance.
+const OBJECTS_EXPECTED_MAX: usize = 256;
 
 /// The result of appending the records of one message.
 #[derive(Clone, Copy, Debug)]
@@ -95,7 +101,7 @@ impl LocalCopy {
                 SentRecord::Record(encoded) => {
                     match PlainPut::following((state.position, state.checksum), encoded) {
                         Ok(put) => {
-                            record_batch.apply_put(state, put);
+                            state.append_put(batch, put, &mut record_batch.changes);
                             continue;
                         }
                         Err(encoded) => Some(ReceivedRecord::decode(encoded)?),
@@ -231,11 +237,11 @@ struct RecordBatch {
     shard: ShardId,
     generation: Generation,
     batch: u64,
+    /// The number of records in the message.
+    records: usize,
     changes: Vec<StoreChange>,
-    /// The keys of the objects that records other than plain puts wrote. Their final states end the batch.
-    written: Vec<Bytes>,
-    /// The changes of dedup entries since the last plain put.
-    dedup: Vec<StoreChange>,
+    /// The objects that records other than plain puts wrote. Their final states end the batch.
+    written: Vec<Slot>,
     epoch_starts: Vec<LogPosition>,
     /// Objects that differed from the primary's and were replaced: the record's position and the key.
     repaired: Vec<(LogPosition, Bytes)>,
@@ -253,18 +259,12 @@ impl RecordBatch {
             shard,
             generation: state.generation,
             batch,
+            records,
             changes: Vec::with_capacity(capacity),
             written: Vec::new(),
-            dedup: Vec::new(),
             epoch_starts: Vec::new(),
             repaired: Vec::new(),
         }
-    }
-
-    fn apply_put(&mut self, state: &mut GenerationState, put: PlainPut) {
-        // An earlier record may have expired an entry of the same id.
-        self.changes.append(&mut self.dedup);
-        state.append_put(self.batch, put, &mut self.changes);
     }
 
     /// Applies one decoded record.
@@ -289,12 +289,19 @@ impl RecordBatch {
         // In an `in_sync` shard, the objects change only when the record is committed.
         let in_sync = state.applied.is_some();
         let writes = record.changes().iter().filter(|change| change.is_write());
+        if !in_sync && self.changes.is_empty() {
+            // The other records of the message probably resemble this one.
+            let objects = (self.records * record.changes().len()).min(OBJECTS_EXPECTED_MAX);
+            self.written.reserve(objects);
+            self.changes.reserve(2 * self.records + objects);
+        }
+        let old_objects = record.old_objects();
         for change in writes.filter(|_| !in_sync) {
             let primary_object = objects.remove(&change.key);
             // The old value in the record can replace a store read, except if the object is compared with the
             // primary's, or may be newer because of a rebuild.
             let trusts_record = !rebuilding && primary_object.is_none();
-            let from_record = || record.old_object(change).filter(|_| trusts_record);
+            let from_record = || old_objects.get(change).filter(|_| trusts_record);
             let before = match found.remove(&change.key).or_else(from_record) {
                 Some(before) => before,
                 None => state.newest(self.shard, stored, &change.key)?,
@@ -320,27 +327,26 @@ impl RecordBatch {
                 }
             };
             let key = change.key.clone();
-            state
-                .overlay
-                .put_object(self.batch, key.clone(), before, after);
-            self.written.push(key);
+            self.written
+                .push(state.overlay.put_object(self.batch, key, before, after));
         }
-        for (id, entry) in record.dedup_after() {
-            state.overlay.put_dedup(self.batch, id, entry.clone());
-            self.dedup.push(state.put_dedup(id, entry));
-        }
-        if record.is_epoch_start() {
-            self.epoch_starts.push(record.position);
-        }
-        state.position = encoded.position;
-        state.checksum = encoded.checksum;
-        if in_sync {
-            state.push_uncommitted(self.shard, stored, record)?;
-        }
+        (state.position, state.checksum) = (encoded.position, encoded.checksum);
         self.changes.push(StoreChange::AppendRecord {
             generation: self.generation,
             record: encoded,
         });
+        let entries = record.dedup_after();
+        self.changes.reserve(entries.size_hint().0);
+        for (id, entry) in entries {
+            state.overlay.put_dedup(self.batch, id, entry.clone());
+            self.changes.push(state.put_dedup(id, entry));
+        }
+        if record.is_epoch_start() {
+            self.epoch_starts.push(record.position);
+        }
+        if in_sync {
+            state.push_uncommitted(self.shard, stored, record)?;
+        }
         Ok(())
     }
 
@@ -350,7 +356,6 @@ impl RecordBatch {
         if !self.written.is_empty() {
             changes.extend(state.put_newest(self.written));
         }
-        changes.extend(self.dedup);
         (changes, self.epoch_starts)
     }
 }

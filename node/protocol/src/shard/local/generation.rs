@@ -2,7 +2,8 @@
 //! log, and its changes that are not durable or not committed yet. The *overlay* holds the writes that are still in
 //! flight to the disk.
 
-use super::overlay::{Overlay, PutEffects};
+use super::in_flight::Slot;
+use super::overlay::{Overlay, PutEffects, States};
 use super::uncommitted::{Pending, Uncommitted};
 use crate::dedup::DedupEntry;
 use crate::object::Object;
@@ -101,7 +102,7 @@ impl GenerationState {
         key: &[u8],
     ) -> Result<Option<Object>, StoreError> {
         match self.uncommitted.newest(key) {
-            Some(state) => Ok(state.clone()),
+            Some(state) => Ok(state),
             None => self.committed(shard, stored, key),
         }
     }
@@ -267,17 +268,22 @@ impl GenerationState {
         let Some(request) = record.request_id() else {
             return Ok(true);
         };
+        let old_objects = record.old_objects();
         for change in record.changes().iter().filter(|change| change.is_write()) {
             // As in `commit`, an object that the record replaces entirely need not be readable.
-            let before = match record.old_object(change) {
+            let before = match old_objects.get(change) {
                 Some(before) => before,
                 None => self.newest(shard, stored, &change.key)?,
             };
-            let Ok(after) = change.apply(before, record.position, request) else {
+            let Ok(after) = change.apply(before.clone(), record.position, request) else {
                 return Ok(false);
             };
-            self.uncommitted
-                .put_state(change.key.clone(), record.position, after);
+            let before = change.share_appended(before, &after);
+            self.uncommitted.put_states(
+                change.key.clone(),
+                record.position,
+                States { before, after },
+            );
         }
         Ok(true)
     }
@@ -300,8 +306,23 @@ impl GenerationState {
             self.applied,
             self.position
         );
+        debug_assert!(
+            !(rebuilding && self.uncommitted.has_states()),
+            "a staged generation runs no requests"
+        );
+        // Most records write one object, and the caller adds the metadata.
+        let records = self
+            .uncommitted
+            .len()
+            .saturating_sub(self.position.version.0.saturating_sub(upto.version.0) as usize);
+        changes.reserve(records + 1);
         let mut written = Vec::new();
-        while let Some(pending) = self.uncommitted.pop_committed(upto) {
+        while let Some(pending) = self.uncommitted.pop_committed(upto, |key, states| {
+            written.push(
+                self.overlay
+                    .put_object(batch, key, states.before, states.after),
+            );
+        }) {
             let record = match pending {
                 Pending::Put(put) if !rebuilding => {
                     changes.push(self.put_object(put.shared_key(), Some(put.object())));
@@ -309,13 +330,15 @@ impl GenerationState {
                     continue;
                 }
                 Pending::Put(put) => put.decode(),
+                Pending::Other(_) if self.uncommitted.has_states() => continue,
                 Pending::Other(record) => record,
             };
             let Some(id) = record.request_id() else {
                 continue;
             };
+            let old_objects = record.old_objects();
             for change in record.changes().iter().filter(|change| change.is_write()) {
-                let before = match record.old_object(change) {
+                let before = match old_objects.get(change) {
                     Some(before) if !rebuilding => before,
                     _ => self.committed(shard, stored, &change.key)?,
                 };
@@ -329,9 +352,10 @@ impl GenerationState {
                         }
                     }
                 };
-                self.overlay
-                    .put_object(batch, change.key.clone(), before, after);
-                written.push(change.key.clone());
+                written.push(
+                    self.overlay
+                        .put_object(batch, change.key.clone(), before, after),
+                );
             }
         }
         self.applied = Some(upto);
@@ -341,13 +365,12 @@ impl GenerationState {
         Ok(())
     }
 
-    /// Returns the changes that write the final state of each key in `written`, in key order.
-    pub fn put_newest(&self, mut written: Vec<Bytes>) -> impl Iterator<Item = StoreChange> {
+    /// Returns the changes that write the final state of each object in `written`.
+    pub fn put_newest(&self, mut written: Vec<Slot>) -> impl Iterator<Item = StoreChange> {
         written.sort_unstable();
         written.dedup();
-        written.into_iter().map(move |key| {
-            let newest = self.overlay.newest(&key);
-            let object = newest.expect("the overlay has the key");
+        written.into_iter().map(move |slot| {
+            let (key, object) = self.overlay.newest_at(slot);
             self.put_object(key, object)
         })
     }

@@ -2,6 +2,7 @@
 //! oldest records.
 
 use super::copy::LocalCopy;
+use super::overlay::States;
 use crate::evaluate::Written;
 use crate::features::Feature;
 use crate::record::{EncodedRecord, Format, LogEntry, PlainPut, Record};
@@ -144,9 +145,14 @@ impl LocalCopy {
         for ((key, object), before) in written.after.into_iter().zip(written.before) {
             if in_sync {
                 // The change reaches the stored objects only when the record is committed.
-                self.live
-                    .uncommitted
-                    .put_state(key, record.position, object);
+                self.live.uncommitted.put_states(
+                    key,
+                    record.position,
+                    States {
+                        before,
+                        after: object,
+                    },
+                );
                 continue;
             }
             let overlay = &mut self.live.overlay;

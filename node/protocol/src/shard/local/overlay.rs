@@ -7,7 +7,7 @@
 //! linearly. Most puts become durable there, without ever being decoded or indexed. Any other write first moves these
 //! puts into the indexes, so every indexed write is older than every put in `recent`.
 
-use super::in_flight::InFlight;
+use super::in_flight::{InFlight, Slot, merge_newer};
 use crate::dedup::DedupEntry;
 use crate::object::Object;
 use crate::record::PlainPut;
@@ -31,11 +31,11 @@ pub struct Overlay {
     deleted_by: Option<u64>,
 }
 
-/// An object's state before and after a batch.
+/// An object's state before and after a batch or a record.
 #[derive(Debug)]
-struct States {
-    before: Option<Object>,
-    after: Option<Object>,
+pub struct States {
+    pub before: Option<Object>,
+    pub after: Option<Object>,
 }
 
 /// The effects of a plain put that a batch writes. An `in_sync` shard writes the dedup entry with the record, and the
@@ -108,20 +108,14 @@ impl Overlay {
                 recent.insert(it.put.key(), &it.put);
             }
         }
-        let mut recent = recent.into_iter().peekable();
-        let mut indexed = self.objects.last_from(key).peekable();
-        std::iter::from_fn(move || {
-            let next_indexed = indexed.peek().map(|(key, _)| &key[..]);
-            match recent.next_if(|(key, _)| next_indexed.is_none_or(|other| *key <= other)) {
-                Some((key, put)) => {
-                    indexed.next_if(|(other, _)| other[..] == *key);
-                    Some((put.shared_key(), Some(put.object())))
-                }
-                None => indexed
-                    .next()
-                    .map(|(key, states)| (key.clone(), states.after.clone())),
-            }
-        })
+        let recent = recent
+            .into_values()
+            .map(|put| (put.shared_key(), Some(put.object())));
+        let indexed = self.objects.last_from(key);
+        merge_newer(
+            indexed.map(|(key, states)| (key.clone(), states.after.clone())),
+            recent,
+        )
     }
 
     /// Whether the stored contents are being deleted, so that writes must ignore them.
@@ -183,14 +177,25 @@ impl Overlay {
         key: Bytes,
         before: Option<Object>,
         after: Option<Object>,
-    ) {
+    ) -> Slot {
         self.index_oldest(self.recent.len());
-        self.index_object(batch, key, States { before, after });
+        self.index_object(batch, key, States { before, after })
+    }
+
+    /// Returns the newest state of an object that `put_object` has written in the newest batch. Later writes of that batch
+    /// were merged into the same slot, unless they are recent puts.
+    pub fn newest_at(&self, slot: Slot) -> (Bytes, Option<Object>) {
+        let (key, states) = self.objects.at(slot);
+        let put = self.recent_puts(key).next_back();
+        (
+            key.clone(),
+            put.map_or_else(|| states.after.clone(), |put| Some(put.object())),
+        )
     }
 
     pub fn put_dedup(&mut self, batch: u64, id: RequestId, entry: Option<DedupEntry>) {
         self.index_oldest(self.recent.len());
-        self.index_entry(batch, id, entry);
+        self.dedup.push(batch, id, entry);
     }
 
     /// Moves the oldest `count` recent puts into the indexes.
@@ -202,25 +207,21 @@ impl Overlay {
                 self.index_object(it.batch, it.put.shared_key(), States { before, after });
             }
             if it.writes_entry() {
-                self.index_entry(it.batch, it.put.id(), Some(it.put.entry()));
+                self.dedup.push(it.batch, it.put.id(), Some(it.put.entry()));
             }
         }
     }
 
-    fn index_object(&mut self, batch: u64, key: Bytes, states: States) {
+    fn index_object(&mut self, batch: u64, key: Bytes, states: States) -> Slot {
         // A batch is atomic, so its intermediate states need not be kept.
         let merge = |known: &mut States, new: States| known.after = new.after;
-        self.objects.put(batch, key, states, merge);
-    }
-
-    fn index_entry(&mut self, batch: u64, id: RequestId, entry: Option<DedupEntry>) {
-        self.dedup.put(batch, id, entry, |known, new| *known = new);
+        self.objects.put(batch, key, states, merge)
     }
 
     /// Drops the writes of all batches up to `number`, which the store now has.
     pub fn on_persisted(&mut self, number: u64) {
-        self.objects.on_persisted(number);
-        self.dedup.on_persisted(number);
+        self.objects.drop_upto(number);
+        self.dedup.drop_upto(number);
         while self.recent.front().is_some_and(|it| it.batch <= number) {
             self.recent.pop_front();
         }

@@ -3,13 +3,20 @@
 //!
 //! These records are in the log, but are not applied to the stored objects yet. The next write sees their changes, but
 //! reads do not.
+//!
+//! # Why a commit may use the tracked states (I5)
+//!
+//! A record's states were computed from the committed objects and the earlier uncommitted records. Records commit in log
+//! order, so these are exactly the committed objects at the time of the record's own commit. An undo and the end of a role
+//! clear the states. A full copy or a delta replaces this whole structure.
 
+use super::in_flight::InFlight;
+use super::overlay::States;
 use crate::object::Object;
 use crate::record::{PlainPut, Record};
 use bytes::Bytes;
 use std::borrow::Cow;
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound;
+use std::collections::VecDeque;
 use understudy_proto::{LogPosition, Version};
 
 /// An uncommitted record. A plain put stays encoded.
@@ -35,12 +42,28 @@ impl Pending {
     }
 }
 
+/// A record's write of one object.
+#[derive(Debug)]
+enum ObjectWrite {
+    Put(PlainPut),
+    Other(States),
+}
+
+impl ObjectWrite {
+    fn after(&self) -> Option<Object> {
+        match self {
+            ObjectWrite::Put(put) => Some(put.object()),
+            ObjectWrite::Other(states) => states.after.clone(),
+        }
+    }
+}
+
 /// The log after the commit point, oldest first.
 #[derive(Debug, Default)]
 pub struct Uncommitted {
     records: VecDeque<Pending>,
-    /// For each key that the records write, the object's state after each write, oldest first. A chain is never empty.
-    states: BTreeMap<Bytes, VecDeque<(LogPosition, Option<Object>)>>,
+    /// The writes of the records. Each record is one batch, whose number is the record's version.
+    states: InFlight<Bytes, ObjectWrite>,
     /// Whether `states` covers all of `records`.
     has_states: bool,
 }
@@ -71,7 +94,11 @@ impl Uncommitted {
     /// Adds a plain put, and its resulting state if the states are being tracked.
     pub fn push_put(&mut self, put: PlainPut) {
         if self.has_states {
-            self.put_state(put.shared_key(), put.position(), Some(put.object()));
+            self.states.push(
+                put.position().version.0,
+                put.shared_key(),
+                ObjectWrite::Put(put.clone()),
+            );
         }
         self.push_pending(Pending::Put(put));
     }
@@ -97,62 +124,44 @@ impl Uncommitted {
         self.has_states = true;
     }
 
-    /// Records an object's state after the record at `position`.
-    pub fn put_state(&mut self, key: Bytes, position: LogPosition, state: Option<Object>) {
+    /// Records an object's states before and after the record at `position`.
+    pub fn put_states(&mut self, key: Bytes, position: LogPosition, states: States) {
         self.states
-            .entry(key)
-            .or_default()
-            .push_back((position, state));
+            .push(position.version.0, key, ObjectWrite::Other(states));
     }
 
     /// Returns the object as the next write sees it, or `None` if no uncommitted record writes it.
-    pub fn newest(&self, key: &[u8]) -> Option<&Option<Object>> {
-        self.states
-            .get(key)
-            .map(|chain| &chain.back().expect("a chain is never empty").1)
+    pub fn newest(&self, key: &[u8]) -> Option<Option<Object>> {
+        self.states.last(key).map(|(_, write)| write.after())
     }
 
     /// Returns the newest uncommitted state of each key at or after `key`.
     pub fn newest_from(&self, key: &[u8]) -> impl Iterator<Item = (Bytes, Option<Object>)> {
-        let range = (Bound::Included(key), Bound::Unbounded);
-        let chains = self.states.range::<[u8], _>(range);
-        chains.map(|(key, chain)| {
-            (
-                key.clone(),
-                chain.back().expect("a chain is never empty").1.clone(),
-            )
-        })
+        let writes = self.states.last_from(key);
+        writes.map(|(key, write)| (key.clone(), write.after()))
     }
 
-    /// Removes and returns the oldest record, if it is at or before the commit point `upto`.
-    pub fn pop_committed(&mut self, upto: LogPosition) -> Option<Pending> {
+    /// Removes and returns the oldest record, if it is at or before the commit point `upto`. Passes the record's tracked
+    /// states to `on_states`, unless it is a plain put.
+    pub fn pop_committed(
+        &mut self,
+        upto: LogPosition,
+        mut on_states: impl FnMut(Bytes, States),
+    ) -> Option<Pending> {
         let position = self.records.front()?.position();
         if position > upto {
             return None;
         }
-        let pending = self.records.pop_front()?;
-        match &pending {
-            Pending::Put(put) => self.drop_states(put.key(), position),
-            Pending::Other(record) => {
-                for change in record.changes() {
-                    self.drop_states(&change.key, position);
-                }
-            }
+        let is_put = matches!(self.records[0], Pending::Put(_));
+        while !is_put
+            && self.has_states
+            && let Some((key, ObjectWrite::Other(states))) =
+                self.states.pop_upto(position.version.0)
+        {
+            on_states(key, states);
         }
-        Some(pending)
-    }
-
-    /// Drops an object's states up to and including the one after the record at `upto`.
-    fn drop_states(&mut self, key: &[u8], upto: LogPosition) {
-        let Some(chain) = self.states.get_mut(key) else {
-            return;
-        };
-        while chain.front().is_some_and(|(position, _)| *position <= upto) {
-            chain.pop_front();
-        }
-        if chain.is_empty() {
-            self.states.remove(key);
-        }
+        self.states.drop_upto(position.version.0);
+        self.records.pop_front()
     }
 
     /// Removes the newest record, which is being undone.

@@ -53,7 +53,8 @@ impl CachedRecord {
 /// encoding.
 #[derive(Debug, Default)]
 pub struct WireEncoder {
-    operations: BTreeMap<LogPosition, Option<EncodedOperation>>,
+    /// `None` in the other formats, because even an empty map takes time to drop.
+    operations: Option<BTreeMap<LogPosition, Option<EncodedOperation>>>,
 }
 
 impl WireEncoder {
@@ -62,7 +63,10 @@ impl WireEncoder {
         let (record, objects) = (cached.record.clone(), &cached.objects);
         match format {
             ReplicationFormat::Operation => {
-                let cached_op = self.operations.entry(record.position);
+                let cached_op = self
+                    .operations
+                    .get_or_insert_default()
+                    .entry(record.position);
                 let cached_op = cached_op.or_insert_with(|| EncodedOperation::of(&record));
                 match cached_op.clone() {
                     Some(operation) => SentRecord::Operation(operation),

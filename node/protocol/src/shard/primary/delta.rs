@@ -487,7 +487,7 @@ impl DeltaScan {
         });
         out.push(Effect::Send {
             to: copy.node,
-            message: Message::Delta(chunk),
+            message: Message::Delta(Box::new(chunk)),
         });
         Ok(())
     }

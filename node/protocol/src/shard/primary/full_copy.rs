@@ -61,7 +61,7 @@ pub fn send_chunks(
         streams.on_chunk_sent(copy, chunk.starts_at.clone(), context.now);
         out.push(Effect::Send {
             to: copy.node,
-            message: Message::CopyChunk(chunk),
+            message: Message::CopyChunk(Box::new(chunk)),
         });
     }
     Ok(())

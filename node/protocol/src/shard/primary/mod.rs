@@ -265,7 +265,7 @@ impl Primary {
     ) -> Result<(), StepDown> {
         match message {
             Message::Subscribe(subscribe) => {
-                self.on_subscribe(local, context, from, subscribe, out)
+                self.on_subscribe(local, context, from, *subscribe, out)
             }
             Message::Ack(ack) if ack.epoch == self.epoch() => {
                 self.on_ack(local, context, &ack, out)

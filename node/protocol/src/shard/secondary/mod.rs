@@ -226,14 +226,14 @@ impl Secondary {
             Message::Records(records) => self.on_records(local, context, records, out),
             Message::Pulse(pulse) => self.on_pulse(local, context, pulse, out),
             Message::CopyChunk(chunk) if self.subscription.phase() == Phase::Subscribing => {
-                if let Some(batch) = local.stage_copy_chunk(context, chunk, out) {
+                if let Some(batch) = local.stage_copy_chunk(context, *chunk, out) {
                     self.subscription.on_staged(batch, context.now);
                 }
                 Ok(())
             }
             Message::Delta(chunk) if self.subscription.phase() == Phase::Subscribing => {
                 let refuses = self.subscription.refuses_delta();
-                if let Some(batch) = local.stage_delta_chunk(context, chunk, refuses, out) {
+                if let Some(batch) = local.stage_delta_chunk(context, *chunk, refuses, out) {
                     self.subscription.on_staged(batch, context.now);
                 }
                 Ok(())

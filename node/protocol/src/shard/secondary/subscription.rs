@@ -162,7 +162,7 @@ impl Subscription {
         self.progress_at = context.now;
         self.phase = Phase::Subscribing;
         self.credit = disk_space::credit(context.stored.disk_space());
-        let message = Message::Subscribe(Subscribe {
+        let message = Message::Subscribe(Box::new(Subscribe {
             epoch: self.epoch,
             stream: self.stream,
             copy: local.id(),
@@ -175,7 +175,7 @@ impl Subscription {
             delta_since: local.delta_since(self.refuses_delta),
             whole: self.needs_logged_form,
             knows_flow_control: true,
-        });
+        }));
         out.push(Effect::Send {
             to: self.primary,
             message,

@@ -128,7 +128,9 @@ pub async fn json_body<T: DeserializeOwned + Send>(request: &mut Request) -> Res
         };
         if let Some(Ok(frame)) = &first
             && let Some(text) = frame.data_ref().filter(|_| body.is_end_stream())
-            && let Ok(value) = serde_json::from_slice(text)
+            // One check of the encoding is cheaper than one for each string.
+            && let Ok(text) = std::str::from_utf8(text)
+            && let Ok(value) = serde_json::from_str(text)
         {
             return Ok(value);
         }

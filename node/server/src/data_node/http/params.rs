@@ -324,6 +324,8 @@ impl TransactionParams {
             deadline_ms: self.deadline_ms,
             consent_ms: self.consent_ms,
             consent_willing: self.consent_willing,
+            ops: Vec::with_capacity(body.ops.len()),
+            preconditions: Vec::with_capacity(body.conditions.len()),
             ..v1::ExecuteRequest::default()
         };
         for (index, line) in body.ops.into_iter().enumerate() {

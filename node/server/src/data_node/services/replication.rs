@@ -124,13 +124,13 @@ impl Incoming {
         let result = self.decoder.decode(from, batch, |shard, message| {
             arrival = Arrival::Message;
             if admit_message(&message, is_writer_full) {
-                self.delivery.push(from.node, shard, message);
+                self.delivery.push(shard, message);
             }
         });
         self.meter.on_batch(&self.node, from.node, arrival);
         // Messages before a malformed one are still delivered, because the batch carries the replication heartbeats of
         // all shards.
-        self.node.host.deliver(&mut self.delivery);
+        self.node.host.deliver(from.node, &mut self.delivery);
         result.map_err(|why| malformed(why.0))
     }
 

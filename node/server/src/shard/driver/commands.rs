@@ -19,7 +19,7 @@ use understudy_store::storage::{Report as StoreReport, State};
 impl Driver {
     pub(super) fn handle(&mut self, command: Command) {
         match command {
-            Command::Assign { shard, assignment } => self.assign(shard, assignment),
+            Command::Assign { shard, assignment } => self.assign(shard, *assignment),
             Command::Write {
                 shard,
                 mut write,
@@ -38,11 +38,9 @@ impl Driver {
                 mode,
                 responder,
             } => self.on_read(shard, keys, mode, responder),
-            Command::Message {
-                shard,
-                from,
-                message,
-            } => self.on_message(shard, from, message),
+            Command::Messages { .. } => {
+                unreachable!("the event loop handles each message of a batch")
+            }
             Command::Seal {
                 claim,
                 grace,
@@ -150,7 +148,7 @@ impl Driver {
         }
     }
 
-    fn on_message(&mut self, shard: ShardId, from: NodeId, message: Message) {
+    pub(super) fn on_message(&mut self, shard: ShardId, from: NodeId, message: Message) {
         if let Message::Records(records) = &message {
             if records.may_wait {
                 self.urgent_acks.remove(&shard);
@@ -173,7 +171,7 @@ impl Driver {
             return;
         }
         self.now = clock::now();
-        self.step(shard, Input::Assignment(assignment));
+        self.step(shard, Input::Assignment(Box::new(assignment)));
     }
 
     fn seal(

@@ -9,8 +9,8 @@ use understudy_protocol::shard::effect::{Context, Effect, Input};
 use understudy_protocol::shard::message::Message;
 use understudy_store::storage::State;
 
-/// The most batches for which an iteration allocates in advance.
-const BATCHES_EXPECTED_MAX: usize = 256;
+/// The maximum capacity that the list of batches keeps between iterations.
+const BATCHES_KEPT_MAX: usize = 256;
 
 impl Driver {
     /// Steps one replica and carries out its effects. Returns false if the shard has no replica here.
@@ -150,12 +150,12 @@ impl Driver {
     pub(super) fn flush(&mut self) {
         self.publish_commits();
         if !self.batches.is_empty() {
-            let empty = Vec::with_capacity(self.batches.len().min(BATCHES_EXPECTED_MAX));
-            let batches = std::mem::replace(&mut self.batches, empty);
+            let batches = self.batches.drain(..);
             let submitted = match std::mem::take(&mut self.sync_awaited) {
                 true => self.submitter.submit(batches),
                 false => self.submitter.submit_in_background(batches),
             };
+            self.batches.shrink_to(BATCHES_KEPT_MAX);
             if let Err(failure) = submitted {
                 self.store_state = State::Failed(failure);
             }
