@@ -201,10 +201,6 @@ impl Head {
 
 /// One message of a run.
 #[derive(PartialEq, Eq, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a box would allocate per message"
-)]
 pub enum Unpacked {
     Message(ShardId, Message),
     /// An encoded `PeerMessage`.
