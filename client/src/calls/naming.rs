@@ -277,7 +277,7 @@ impl NamingWatch {
         let request = self.request.clone();
         let deadline = shared.deadline(None);
         let servers = managers::find(&shared, deadline).await;
-        let call = Call::new(servers, deadline, Idempotent::Read);
+        let call = Call::new(servers, deadline, Idempotent::Read).for_managers();
         let send = move |channel| {
             let request = request.clone();
             async move { NamingClient::new(channel).watch(request).await }

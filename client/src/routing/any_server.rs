@@ -143,6 +143,14 @@ impl Call {
         AttemptLimit::new(now, timeout, self.deadline)
     }
 
+    /// Whether the error may come from servers of another role, because the call was sent to no known manager.
+    fn may_have_missed_managers(&self, shared: &Shared, error: &Error) -> bool {
+        let is_wrong_role =
+            matches!(error, Error::Refused(failure) if failure.reason == Reason::Unimplemented);
+        let is_asked = |manager: &String| self.servers.contains(manager);
+        self.for_managers && is_wrong_role && !shared.managers().iter().any(is_asked)
+    }
+
     fn attempts(&self) -> Attempts {
         match self.kind {
             Idempotent::Read => Attempts::new(None, false),
@@ -170,8 +178,17 @@ where
     let mut attempts = call.attempts();
     let mut rounds = 0;
     loop {
-        if let Some(answer) = one_round(shared, &call, rounds, &mut attempts, &send).await? {
-            return Ok(answer);
+        match one_round(shared, &call, rounds, &mut attempts, &send).await {
+            Ok(Some(answer)) => return Ok(answer),
+            Ok(None) => {}
+            // The endpoints may be nodes that did not name the managers in time, or do not know them yet.
+            Err(error) if call.may_have_missed_managers(shared, &error) => {
+                if !managers::rediscover(shared, call.retry_until).await {
+                    return Err(error);
+                }
+                call.servers = shared.managers_then_seeds();
+            }
+            Err(error) => return Err(error),
         }
         let retry_at = Instant::now() + shared.settings.backoff.after(rounds, rand::random());
         rounds += 1;

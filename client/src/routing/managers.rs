@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Response, Status};
-use understudy_proto::failure::Reason;
+use understudy_proto::failure::{Advice, Reason};
 use understudy_proto::v1::{self, naming_client::NamingClient};
 
 /// How long to wait for further responses after the first one.
@@ -41,18 +41,28 @@ async fn query_seeds(shared: &Arc<Shared>, deadline: Instant) {
 }
 
 /// Queries all known addresses at once, for use when no known manager responds. The newest revision wins.
-pub(super) async fn rediscover(shared: &Arc<Shared>, deadline: Instant) {
+///
+/// Returns false if every server refuses the query for good, so that no retry can find the managers.
+pub(super) async fn rediscover(shared: &Arc<Shared>, deadline: Instant) -> bool {
     let mut until = deadline;
+    let mut may_find = false;
     let requests = shared.all_addresses().into_iter();
     let requests =
         requests.map(|address| async move { get_addresses(shared, &address, deadline).await });
     let mut answers: FuturesUnordered<_> = requests.collect();
     while let Ok(Some(answer)) = timeout_at(until, answers.next()).await {
+        may_find |= !matches!(&answer, Some(Err(status)) if is_final(status));
         if let Some(Ok(answer)) = answer {
             shared.learn_addresses(answer.get_ref());
             until = until.min(Instant::now() + RESPONSE_WINDOW);
         }
     }
+    may_find
+}
+
+fn is_final(status: &Status) -> bool {
+    let reason = attempt_error("", status).reason();
+    reason.is_some_and(|reason| reason.advice() == Advice::Stop)
 }
 
 /// Makes one attempt to get the addresses. Returns `None` if the server did not respond.

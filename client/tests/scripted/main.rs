@@ -5,6 +5,7 @@ mod expiry;
 mod failover;
 mod fake;
 mod idempotency;
+mod managers;
 mod other_names;
 mod resume;
 mod slow_link;
