@@ -9,6 +9,7 @@ use understudy_client::Client;
 use understudy_devcluster::local_cluster::Shape;
 use understudy_devcluster::local_cluster::ready::{START_TIMEOUT, control_client, wait_healthy};
 use understudy_proto::v1::NamespacePolicy;
+use understudy_proto::v1::namespace_policy::Mode;
 
 const OBJECTS: usize = 12;
 
@@ -115,6 +116,64 @@ async fn a_hand_over_during_a_backup_is_no_gap() {
     );
     let verified = run(&[], &["backup", "verify", path]).await;
     assert_eq!(verified.status, 0, "{}", verified.stderr);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_forced_promotion_of_an_in_sync_shard_during_a_backup_is_a_gap() {
+    let (mut cluster, dir) = real::cluster(1, 3, &[]).await;
+    let endpoints = cluster.endpoints();
+    let client = control_client(endpoints.clone()).await.unwrap();
+    serving::create(&client, 3, "n", serving::policy(1, 1)).await;
+    let policy = serving::with_mode(Mode::InSync, 1, serving::policy(1, 2));
+    serving::create(&client, 3, "o", policy).await;
+    for number in 0..OBJECTS {
+        let put = client
+            .namespace("n")
+            .put(format!("k{number}"), vec![1; 900_000]);
+        put.await.unwrap();
+    }
+    // Only the primary has the write, and only the other copy returns.
+    let row = serving::shards(&client, "o").await.remove(0);
+    let nodes = client.cluster().nodes().await.unwrap().nodes;
+    let node = |id: u64| nodes.iter().find(|node| node.node == id).unwrap();
+    let (primary, stale) = (node(row.primary), node(row.secondaries[0]));
+    cluster.kill(&stale.name).await.unwrap();
+    client.namespace("o").put("k", "v").await.unwrap();
+    cluster.kill(&primary.name).await.unwrap();
+    cluster.restart(&stale.name).unwrap();
+    let polling = Polling::every_ms(50, START_TIMEOUT);
+    loop {
+        let nodes = client.cluster().nodes().await.unwrap().nodes;
+        let is = |id, state| nodes.iter().any(|it| it.node == id && it.state == state);
+        if is(primary.node, "down") && is(stale.node, "up") {
+            break;
+        }
+        pause!(polling, "{nodes:?}");
+    }
+
+    let backup = dir.path().join("b");
+    let path = backup.to_str().unwrap();
+    let slowly = ["backup", "create", path, "--bytes-per-second=1048576"];
+    let (made, ()) = tokio::join!(run(&endpoints, &slowly), async {
+        being_read(&backup).await;
+        let promote = [
+            "cluster",
+            "promote",
+            "--all",
+            "--old-primaries-stopped",
+            "-o",
+            "json",
+        ];
+        let shown = run(&endpoints, &promote).await;
+        let shown: Value = serde_json::from_str(&shown.stdout).unwrap();
+        let confirm = ["--force", "--lose-from", shown["state"].as_str().unwrap()];
+        let forced = run(&endpoints, &[&promote[..], &confirm].concat()).await;
+        assert_eq!(forced.status, 0, "{}", forced.stderr);
+    });
+    assert_eq!(made.status, 1, "{}", made.stderr);
+    let output = made.stdout + &made.stderr;
+    assert!(output.contains("of o got another primary"), "{output}");
 }
 
 /// Whether or not their node responds, such writes may still be in its log, where no backup reads them.

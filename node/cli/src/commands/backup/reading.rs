@@ -12,7 +12,7 @@ use crate::commands::client::public_address;
 use crate::commands::exit::{CommandError, Exit};
 use crate::commands::output::Progress;
 use prost::Message;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -23,6 +23,8 @@ use understudy_client::{Class, Client, Error, Parts, v1};
 const ATTEMPTS: u32 = 10;
 /// Fewer attempts, because an unresponsive node may be gone. Each attempt takes up to `--deadline-ms`.
 const ORPHANS_ATTEMPTS: u32 = 3;
+/// The maximum number of listings that try to show that a shard's new primary has all writes.
+const LISTINGS: u32 = 3;
 /// The delay between attempts, which is longer than a failover takes.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -41,7 +43,8 @@ pub(super) struct BackupJob<'a> {
     /// The latest epoch in which each shard was listed without an open cut, if it was listed again during the backup. From
     /// then on, the primary of that epoch has all writes of earlier epochs that the cluster still has.
     settled: HashMap<u64, u64>,
-    has_orphans: bool,
+    /// The ids of the shards whose orphans are in the backup.
+    with_orphans: HashSet<u64>,
 }
 
 /// The reason why a read failed.
@@ -79,7 +82,7 @@ impl<'a> BackupJob<'a> {
             manifest,
             previous: HashMap::new(),
             settled: HashMap::new(),
-            has_orphans: false,
+            with_orphans: HashSet::new(),
         }
     }
 
@@ -118,14 +121,6 @@ impl<'a> BackupJob<'a> {
             .iter()
             .map(|it| it.name.as_str())
             .collect();
-        let in_sync = inventory.namespaces.iter().filter(|it| {
-            it.shards_changing_mode == 0
-                && it
-                    .policy
-                    .as_ref()
-                    .is_some_and(|it| it.mode() == v1::namespace_policy::Mode::InSync)
-        });
-        let in_sync: BTreeSet<&str> = in_sync.map(|it| it.name.as_str()).collect();
         let count = inventory.shards.len();
         for (number, shard) in inventory.shards.iter().enumerate() {
             // A namespace that was created after the listing is left to the next backup.
@@ -134,9 +129,7 @@ impl<'a> BackupJob<'a> {
                     .update(|| format!("shard {} of {count}", number + 1));
                 self.save_shard(shard).await?;
                 self.note_open_cut(shard);
-                if !in_sync.contains(shard.namespace.as_str()) {
-                    self.note_failover(shard);
-                }
+                self.note_failover(shard);
             }
         }
         self.save_tables().await?;
@@ -226,14 +219,15 @@ impl<'a> BackupJob<'a> {
     async fn try_orphans(&mut self, address: &str, name: &str) -> Result<(), ReadError> {
         let parts = self.client.cluster().read_orphans(address).await?;
         let mut file = self.dir.write(name)?;
-        let mut orphans = 0;
-        self.write(None, parts, &mut file, |part| orphans += part.orphans.len())
-            .await?;
-        self.has_orphans |= orphans > 0;
-        match orphans {
-            0 => self.dir.drop_file(name)?,
-            _ => self.dir.add_file(file.finish()?),
+        let mut shards = HashSet::new();
+        let on_part =
+            |part: &v1::ShardPart| shards.extend(part.orphans.first().map(|_| part.shard));
+        self.write(None, parts, &mut file, on_part).await?;
+        match shards.is_empty() {
+            true => self.dir.drop_file(name)?,
+            false => self.dir.add_file(file.finish()?),
         }
+        self.with_orphans.extend(shards);
         Ok(())
     }
 
@@ -292,10 +286,15 @@ impl<'a> BackupJob<'a> {
         let previous = self.previous.get(&info.shard).copied();
         let mut parts = namespace.read_shard(info.index, previous).await?;
         let mut first = parts.next().await?.ok_or(ReadError::Truncated)?;
-        let position = first.head.as_ref().and_then(|head| head.position);
-        // A hand-over leaves no gap. Only a listing from before the read can show that, so the read starts again. A backup
-        // with orphans keeps its warnings, because those orphans may have been resubmitted since.
-        if !self.has_orphans && self.has_failed_over(info, position.unwrap_or_default().epoch) {
+        // A hand-over leaves no gap, and neither does the failover of an `in_sync` shard unless it is forced. Only a listing
+        // from before the read can show that, so the read starts again. A shard with orphans keeps its warning, because
+        // those orphans may have been resubmitted since.
+        for _ in 0..LISTINGS {
+            let position = first.head.as_ref().and_then(|head| head.position);
+            let epoch = position.unwrap_or_default().epoch;
+            if self.with_orphans.contains(&info.shard) || !self.has_failed_over(info, epoch) {
+                break;
+            }
             drop(parts);
             self.find_settled(&info.namespace).await;
             parts = namespace.read_shard(info.index, previous).await?;
