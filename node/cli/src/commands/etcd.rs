@@ -3,7 +3,7 @@
 use super::client::{ClientFlags, Context};
 use super::etcd_copy;
 use super::exit::{CommandError, CommandResult, Exit};
-use super::output::Rows;
+use super::output::{Rows, note};
 use clap::Subcommand;
 use serde_json::json;
 use understudy_client::proto::failure::Reason;
@@ -11,6 +11,7 @@ use understudy_client::proto::limits;
 use understudy_client::v1::{NamespacePolicy, namespace_policy::Mode};
 use understudy_client::{Client, Error};
 use understudy_etcd::{COMPACTED, TOMBSTONES};
+use understudy_protocol::features::ERAS;
 
 /// The name is fixed, because etcd clients cannot choose a namespace.
 pub const NAMESPACE: &str = understudy_protocol::tables::ETCD_NAMESPACE;
@@ -18,6 +19,21 @@ pub const NAMESPACE: &str = understudy_protocol::tables::ETCD_NAMESPACE;
 /// Whether an object holds etcd's range deletions or compacted revision, which are valid only in their own log.
 pub fn is_tied_to_log(namespace: &str, key: &[u8]) -> bool {
     namespace == NAMESPACE && [TOMBSTONES, COMPACTED].contains(&key)
+}
+
+/// Warns before a forced promotion, if the cluster's feature level lets etcd's revisions repeat.
+pub async fn warn_of_repeated_revisions(client: &Client, namespace: &str) {
+    if namespace != NAMESPACE {
+        return;
+    }
+    let status = client.cluster().status().await.ok();
+    let level = status.and_then(|status| status.feature_level);
+    if level.is_some_and(|it| it.level < ERAS.level().0) {
+        note!(
+            "warning: at this feature level, etcd's lost revisions will be used again, and a disconnected client may not notice. Restart \
+             the clients after the promotion"
+        );
+    }
 }
 
 /// A large log, because watches from past revisions and paginated lists at one revision work only as far back as the

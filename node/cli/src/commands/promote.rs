@@ -63,6 +63,7 @@ pub async fn promote(args: &PromoteArgs) -> CommandResult {
     };
     let context = args.client.connect().await?;
     let to = to.node_id(&context).await?;
+    super::etcd::warn_of_repeated_revisions(&context.client, context.namespace_name()).await;
     match lose_from {
         None => show(&context, args, shard, to).await,
         Some(state) => force(&context, args, shard, to, state).await,

@@ -38,6 +38,9 @@ pub async fn run(flags: &ClientFlags, lose_from: Option<&str>, stopped: bool) ->
     let waiting = find_waiting(&cluster, flags.namespace.as_deref(), stopped).await;
     let waiting =
         waiting.map_err(|error| CommandError::of("the preview of the promotions", &error))?;
+    for it in &waiting {
+        super::etcd::warn_of_repeated_revisions(&context.client, &it.shard.namespace).await;
+    }
     let state = state_token(&waiting);
     let command = command_line(flags, stopped);
     match lose_from.filter(|_| !waiting.is_empty()) {

@@ -27,8 +27,12 @@ use understudy_proto::ids::{CopyId, Epoch, LogPosition, NodeId, ProcessId, Reque
 
 /// The namespace that etcd's clients use.
 pub const ETCD_NAMESPACE: &str = "etcd";
-/// The number of epochs in an era. The margins of restores and recoveries are far smaller, so they begin no era.
+/// The number of epochs in an era. The margin of a restore or a recovery may also cross into the next era, which is
+/// harmless.
 pub const ERA_EPOCHS: u64 = 1 << 50;
+/// The eras that a forced promotion advances after a recovery. The lost managers may have begun eras that no surviving
+/// store knows.
+const ERAS_AFTER_RECOVERY: u64 = 4;
 
 /// The operator's choice in a forced promotion. Kept until the replica is promoted or another one is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,7 +74,12 @@ impl ShardRow {
             epoch.0 / ERA_EPOCHS > self.epoch.0 / ERA_EPOCHS && !self.is_uncertain();
         if begins_era && !has_begun_era && epoch.0 < COUNTER_MAX {
             // The low bits stay. After a recovery they hold the time, which no epoch of a lost store has.
-            epoch = Epoch(epoch.0 + ERA_EPOCHS);
+            let eras = if self.is_uncertain() {
+                ERAS_AFTER_RECOVERY
+            } else {
+                1
+            };
+            epoch = Epoch(epoch.0 + eras * ERA_EPOCHS);
         }
         self.begun = Some(PendingFailover {
             epoch,

@@ -121,5 +121,5 @@ fn a_forced_promotion_of_etcd_begins_one_era_and_reuses_no_epoch_after_a_recover
     );
     harness.tables = tables;
     let returned = harness.register("n3", 3, "b").unwrap();
-    assert!(pending_epoch(&mut harness, etcd, returned) > lost + 1_000_000);
+    assert!(pending_epoch(&mut harness, etcd, returned) > lost + ERA_EPOCHS + 1_000_000);
 }
