@@ -283,6 +283,8 @@ pub const SHARD_MAILBOX_MAX: usize = 65_536;
 /// Writes of one shard that wait for the disk or for replication.
 /// If exceeded: Further writes get `OVERLOADED`.
 pub const PENDING_RECORDS_MAX: usize = 16_384;
+/// Memory of the writes that wait for other copies or a hand-over, with their objects and outcomes, for each data thread.
+pub const PENDING_WRITES_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Total size of the writes queued for a node's disk. The limit is lower while RocksDB's compactions lag.
 /// If exceeded: The node's shards pause until the queue shrinks.
 pub const WRITER_QUEUE_BYTES_MAX: usize = 2 * COMMIT_ROUND_BYTES_MAX;
@@ -377,7 +379,7 @@ pub const MANAGER_LOG_KEPT_BYTES_MAX: u64 = 16 * 1024 * 1024;
 pub const KNOWN_NODES_MAX: usize = 16;
 /// Size of the orphans in one message or step. A larger orphan is sent alone.
 pub const SUBMIT_BYTES_MAX: usize = 256 * 1024;
-/// Size of the reconciled orphans whose outcomes are not durable yet. Further orphans wait.
+/// Size of the reconciled orphans whose outcomes are not durable yet, with the objects that they write. Further orphans wait.
 pub const GIVEN_BACK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Reconciled orphans that are still in a copy's orphan log. Further orphans wait.
 pub const ORPHANS_JUDGED_MAX: usize = 100_000;

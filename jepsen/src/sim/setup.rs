@@ -147,6 +147,8 @@ impl Cluster {
             chunk_bytes,
             records_bytes: chunk_bytes.min(defaults.records_bytes),
             catch_up_bytes: defaults.catch_up_bytes.min(16 * chunk_bytes as u64),
+            object_bytes: 4 * chunk_bytes,
+            pending_bytes: 64 * chunk_bytes,
         };
     }
 

@@ -11,7 +11,7 @@ use crate::assignment::Assignment;
 use crate::control::NodeControl;
 use crate::control::message::{AssignmentRequest, CopyReport, HandOver};
 use crate::shard::effect::{self, Caller, Context, Effect, Input};
-use crate::shard::{Replica, Settings};
+use crate::shard::{Load, Replica, Settings};
 use crate::store::{Saved, StoreError};
 use crate::ticks::{Deadline, Ticks};
 use crate::time::{Duration, Instant};
@@ -41,7 +41,7 @@ struct Slot {
     /// Whether the shard is in `Copies::changed`.
     is_changed: bool,
     /// The replica's part of `Copies::load`.
-    delta_scans: usize,
+    load: Load,
     catch_up_nodes: Vec<NodeId>,
     tick: Deadline,
 }
@@ -61,7 +61,7 @@ impl Slot {
 /// The work of all replicas that counts against shared limits.
 #[derive(Default, Debug)]
 struct SharedLoad {
-    delta_scans: usize,
+    total: Load,
     /// For each node, the number of replication streams that are sending it records from the store
     /// (`shard/primary/window.rs`).
     catch_ups: BTreeMap<NodeId, usize>,
@@ -69,16 +69,26 @@ struct SharedLoad {
 
 impl SharedLoad {
     fn add(&mut self, slot: &mut Slot) {
-        slot.delta_scans = slot.replica.delta_scans();
-        self.delta_scans += slot.delta_scans;
+        slot.load = slot.replica.load();
+        self.total.delta_scans += slot.load.delta_scans;
+        self.total.pending_bytes += slot.load.pending_bytes;
         slot.replica.for_each_catch_up(|node| {
             slot.catch_up_nodes.push(node);
             *self.catch_ups.entry(node).or_default() += 1;
         });
     }
 
+    /// Returns the load of all other replicas.
+    fn without(&self, slot: &Slot) -> Load {
+        Load {
+            delta_scans: self.total.delta_scans - slot.load.delta_scans,
+            pending_bytes: self.total.pending_bytes - slot.load.pending_bytes,
+        }
+    }
+
     fn remove(&mut self, slot: &mut Slot) {
-        self.delta_scans -= std::mem::take(&mut slot.delta_scans);
+        self.total = self.without(slot);
+        slot.load = Load::default();
         while let Some(node) = slot.catch_up_nodes.pop() {
             self.catch_ups
                 .entry(node)
@@ -149,7 +159,7 @@ impl Copies {
             claim: None,
             requests: BTreeSet::new(),
             is_changed: false,
-            delta_scans: 0,
+            load: Load::default(),
             catch_up_nodes: Vec::new(),
             tick: Deadline::default(),
         });
@@ -291,9 +301,8 @@ impl Copies {
             _ => false,
         };
         let old_report = (!slot.is_changed && is_routine()).then(|| report(shard, &slot.replica));
-        let other_scans = self.load.delta_scans - slot.delta_scans;
-        slot.replica
-            .set_shared_load(other_scans, &self.load.catch_ups);
+        let others = self.load.without(slot);
+        slot.replica.set_shared_load(others, &self.load.catch_ups);
 
         slot.replica.step(context, input, &mut out.effects);
 

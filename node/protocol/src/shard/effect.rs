@@ -98,6 +98,12 @@ pub trait Pace {
         false
     }
 
+    /// Whether the batches that wait for the disk have used up their share of the node's memory. Followers then neither
+    /// append nor undo requests. This state ends without any help from them (I13).
+    fn is_writer_full(&self) -> bool {
+        false
+    }
+
     /// Returns the bytes of durable records that one primary may cache. Any value is safe, because the store has them.
     fn cached_log_bytes(&self) -> u64 {
         u64::MAX

@@ -8,6 +8,7 @@
 
 use super::branch;
 use super::local::LocalCopy;
+use crate::object::Object;
 use crate::shard::effect::{Context, Effect, Freshness, Read};
 use crate::time::{Duration, Instant};
 use bytes::Bytes;
@@ -93,7 +94,8 @@ impl WaitingReads {
         }
     }
 
-    /// Serves the waiting reads for which the replica has caught up, and rejects those whose deadline has passed.
+    /// Serves the waiting reads for which the replica has caught up, and rejects those whose deadline has passed. If the
+    /// responses are large, some reads are left for the next step.
     pub fn serve_ready(
         &mut self,
         local: &LocalCopy,
@@ -105,10 +107,29 @@ impl WaitingReads {
             return;
         }
         self.last_view = Some(*view);
+        let mut bytes = 0;
         for read in self.take() {
+            if bytes >= local.settings().steps.object_bytes {
+                self.last_view = None;
+                self.push(read);
+                continue;
+            }
             match decide(local, context.now, view, &read.freshness) {
                 ReadDecision::Wait if context.now < read.deadline => self.push(read),
-                decision => respond(local, context, view, read, decision, out),
+                decision => {
+                    respond(local, context, view, read, decision, out);
+                    if let Some(Effect::Read {
+                        answer: Ok(answer), ..
+                    }) = out.last()
+                    {
+                        bytes += answer
+                            .objects
+                            .iter()
+                            .flatten()
+                            .map(Object::size)
+                            .sum::<usize>();
+                    }
+                }
             }
         }
     }

@@ -11,7 +11,7 @@
 
 use super::local::{AssignedRole, LocalCopy, Settings};
 use super::message::{Message, Reject};
-use super::primary::{Primary, StepDown};
+use super::primary::{Load, Primary, StepDown, deletions_pending};
 use super::reads::{self, WaitingReads};
 use super::role::Role;
 use super::secondary::Secondary;
@@ -77,12 +77,11 @@ impl Replica {
         self.local.mark_broken(error, now);
     }
 
-    /// Tells a primary how busy the driver's other shards are, because all of them share two limits. `delta_scans` is
-    /// the number of log scans that the other shards are running to build deltas. `catch_ups` is, for each node, the
-    /// number of lagging replicas there to which the shards are sending old records from disk.
-    pub fn set_shared_load(&mut self, delta_scans: usize, catch_ups: &BTreeMap<NodeId, usize>) {
+    /// Tells a primary how busy the driver's other shards are, because all of them share some limits. `catch_ups` is,
+    /// for each node, the number of lagging replicas there to which the shards are sending old records from disk.
+    pub fn set_shared_load(&mut self, others: Load, catch_ups: &BTreeMap<NodeId, usize>) {
         if let Role::Primary(primary) = &mut self.role {
-            primary.set_shared_load(delta_scans, catch_ups);
+            primary.set_shared_load(others, catch_ups);
         }
     }
 
@@ -150,8 +149,11 @@ impl Replica {
             Input::Tick => self.on_tick(context, out),
             Input::Read(mut read) => {
                 let prepared = self.expire_before_read(context, &mut read, out);
-                self.on_read(context, read, out);
-                prepared.map_err(StepDown::Broken)
+                match prepared {
+                    Ok(false) => reads::refuse(read, deletions_pending(), out),
+                    _ => self.on_read(context, read, out),
+                }
+                prepared.map(drop).map_err(StepDown::Broken)
             }
             Input::Scrub(request) => self.on_scrub(context, request, out),
             Input::Subscriber(call) => self.on_subscriber(context, call, out),
@@ -541,25 +543,26 @@ impl Replica {
 
     // ---- reads, in any role
 
-    /// Lets a primary delete the due objects of an `Unexpired` read, and makes the read wait for that record.
+    /// Lets a primary delete the due objects of an `Unexpired` read, and makes the read wait for that record. Returns
+    /// false if the read must be retried.
     fn expire_before_read(
         &mut self,
         context: &Context<'_>,
         read: &mut Read,
         out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    ) -> Result<bool, StoreError> {
         let (Role::Primary(primary), Freshness::Unexpired) = (&mut self.role, &read.freshness)
         else {
-            return Ok(());
+            return Ok(true);
         };
         let prepared = primary.prepare_read(&mut self.local, context, &read.keys, out);
         let position = prepared.or_else(|error| {
             self.local
                 .ignore_if_damaged(error)
-                .map(|()| LogPosition::ZERO)
-        });
-        read.freshness = Freshness::PrimaryAt(position?);
-        Ok(())
+                .map(|()| Some(LogPosition::ZERO))
+        })?;
+        read.freshness = Freshness::PrimaryAt(position.unwrap_or_default());
+        Ok(position.is_some())
     }
 
     fn on_read(&mut self, context: &Context<'_>, read: Read, out: &mut Vec<Effect>) {

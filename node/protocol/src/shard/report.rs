@@ -1,7 +1,7 @@
 //! The read-only queries that a driver can make on a replica between two steps.
 
 use super::local::LogView;
-use super::primary::{Lag, Primary, deletion_time, is_due};
+use super::primary::{Lag, Load, Primary, deletion_time, is_due};
 use super::replica::Replica;
 use super::role::Role;
 use super::subscriber_call::DistributionReport;
@@ -223,9 +223,10 @@ impl Replica {
         self.as_primary().map(|primary| primary.distribution(now))
     }
 
-    /// Returns the number of delta scans in progress.
-    pub fn delta_scans(&self) -> usize {
-        self.as_primary().map_or(0, |primary| primary.delta_scans())
+    /// Returns the replica's use of the limits that a driver's primaries share.
+    pub fn load(&self) -> Load {
+        let load = self.as_primary().map(|primary| primary.load());
+        load.unwrap_or_default()
     }
 
     /// Visits the nodes that have catch-up records, read from the store, in flight.

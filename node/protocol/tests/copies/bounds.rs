@@ -57,8 +57,9 @@ fn delta_scan_limit_is_shared_between_shards() {
             primary.write(shard, sequence, vec![put(500)]);
         }
     }
-    let delta_scans =
-        |primary: &Process| shards.map(|shard| primary.copies.get(shard).unwrap().delta_scans());
+    let delta_scans = |primary: &Process| {
+        shards.map(|shard| primary.copies.get(shard).unwrap().load().delta_scans)
+    };
     primary.subscribe(shards[0], joiner, 1, true);
     primary.subscribe(shards[1], joiner, 1, true);
     assert_eq!(

@@ -2,6 +2,7 @@
 
 use crate::process::{Process, SHARD, assignment, process};
 use understudy_proto::ShardId;
+use understudy_proto::failure::Reason;
 use understudy_protocol::request::Op;
 use understudy_protocol::time::{Duration, Instant};
 
@@ -68,6 +69,47 @@ fn large_objects_count_by_their_size() {
     primary.pass_a_second();
     assert!((50..=200).contains(&deleted(&primary)));
     assert!(primary.expired.iter().all(|(_, objects)| *objects <= 3));
+}
+
+#[test]
+fn a_request_that_names_many_large_due_objects_deletes_them_over_several_attempts() {
+    let mut primary = with_due_objects(&[SHARD], 40, 900_000);
+    let delete = |number| Op::Delete {
+        key: format!("k{number}").into(),
+    };
+    for attempt in 1.. {
+        let before = deleted(&primary);
+        primary.write(SHARD, 100, (1..=40).map(delete).collect());
+        assert!(deleted(&primary) - before <= 12 && attempt <= 5);
+        match primary.reply.take().unwrap() {
+            Ok(_) => break,
+            Err(failure) => assert_eq!(failure.reason, Reason::Overloaded),
+        }
+    }
+    assert_eq!(deleted(&primary), 40);
+}
+
+#[test]
+fn sweeps_keep_up_with_a_steady_load_of_large_objects() {
+    let mut primary = with_due_objects(&[SHARD], 1, 10);
+    for round in 0..10 {
+        let ops = (0..100).flat_map(|number| {
+            let key = bytes::Bytes::from(format!("{round}-{number}"));
+            let expire = Op::Expire {
+                key: key.clone(),
+                after_ms: 0,
+                at_ms: EXPIRES_AT_MS,
+                only_if_unset: false,
+            };
+            let value = vec![0; 40_000].into();
+            [Op::Put { key, value }, expire]
+        });
+        primary.write(SHARD, 2 + round, ops.collect());
+        for _ in 0..10 {
+            primary.pass_10_ms();
+        }
+    }
+    assert!(deleted(&primary) > 900, "{}", deleted(&primary));
 }
 
 #[test]

@@ -18,7 +18,7 @@ use understudy_protocol::shard::effect::{
     self, Bulk, Caller, Context, Effect, InTransit, Input, Lease, Pace,
 };
 use understudy_protocol::shard::message::{Message, Subscribe};
-use understudy_protocol::store::Stored;
+use understudy_protocol::store::{StoreChange, Stored};
 use understudy_protocol::testing::{KnownClients, LimitedLink, MemoryStore};
 use understudy_protocol::time::{ClusterTime, Duration, Instant};
 
@@ -48,6 +48,7 @@ impl Lease for AlwaysLease {
 struct LinkPace<'a> {
     link: Option<&'a LimitedLink>,
     is_short_of_memory: bool,
+    is_writer_full: bool,
     expiry: &'a RefCell<ExpiryPace>,
     last_request: Instant,
 }
@@ -73,6 +74,10 @@ impl Pace for LinkPace<'_> {
         self.is_short_of_memory
     }
 
+    fn is_writer_full(&self) -> bool {
+        self.is_writer_full
+    }
+
     fn cached_log_bytes(&self) -> u64 {
         if self.is_short_of_memory { 0 } else { u64::MAX }
     }
@@ -90,6 +95,9 @@ pub struct Process {
     pub wall_ms: u64,
     /// Whether the send queues count as full, and no durable record is cached.
     pub is_short_of_memory: bool,
+    pub is_writer_full: bool,
+    /// The largest size of the objects that one step wrote.
+    pub step_bytes_max: usize,
     pub sends_beacons: bool,
     /// Whether batches are dropped instead of written.
     pub is_disk_stalled: bool,
@@ -104,6 +112,8 @@ pub struct Process {
     /// Records that were sent, of any form.
     pub sent: Vec<SentRecord>,
     pub pulses: usize,
+    /// The number of reads that were served.
+    pub reads: usize,
     /// The stream number of the newest subscription.
     pub stream: u64,
     /// All sent messages with their destinations, until the test takes them.
@@ -173,6 +183,8 @@ impl Process {
             now: Instant(1_000_000),
             wall_ms: 0,
             is_short_of_memory: false,
+            is_writer_full: false,
+            step_bytes_max: 0,
             sends_beacons: false,
             is_disk_stalled: false,
             expiry_pace: RefCell::default(),
@@ -182,6 +194,7 @@ impl Process {
             clients: KnownClients::default(),
             sent: Vec::new(),
             pulses: 0,
+            reads: 0,
             stream: 0,
             outbox: VecDeque::new(),
             link: None,
@@ -219,6 +232,7 @@ impl Process {
             pace: &LinkPace {
                 link: self.link.as_ref(),
                 is_short_of_memory: self.is_short_of_memory,
+                is_writer_full: self.is_writer_full,
                 expiry: &self.expiry_pace,
                 last_request: self.last_request,
             },
@@ -226,6 +240,8 @@ impl Process {
         };
         let mut out = StepOutput::default();
         self.copies.step(&context, shard, input, &mut out);
+        let step_bytes = out.effects.iter().map(object_bytes).sum();
+        self.step_bytes_max = self.step_bytes_max.max(step_bytes);
         let mut notices = out.notices;
         for effect in out.effects {
             if let Effect::Send { to, message } = effect {
@@ -241,6 +257,8 @@ impl Process {
                 }
             } else if let Effect::Reply { answer, .. } = effect {
                 self.reply = Some(answer);
+            } else if let Effect::Read { answer: Ok(_), .. } = effect {
+                self.reads += 1;
             } else if let Effect::Expired(objects) = effect {
                 self.expired.push((shard, objects));
             } else if let Effect::Persist(batch) = effect
@@ -354,6 +372,17 @@ impl Process {
         let from = copy.node;
         self.step_of(shard, Input::Message { from, message });
     }
+}
+
+fn object_bytes(effect: &Effect) -> usize {
+    let Effect::Persist(batch) = effect else {
+        return 0;
+    };
+    let sizes = batch.changes.iter().map(|change| match change {
+        StoreChange::PutObject { object, .. } => object.as_ref().map_or(0, |it| it.size()),
+        _ => 0,
+    });
+    sizes.sum()
 }
 
 pub fn put(value: usize) -> Op {

@@ -334,6 +334,11 @@ impl Principal {
         Ok(remaining.into_iter().flatten().min())
     }
 
+    /// Whether the call came from a process whose certificate has the node role.
+    pub fn comes_from_node(&self) -> bool {
+        self.inner.is_forwarded.load(Relaxed)
+    }
+
     pub(super) fn mark_forwarded(&self) {
         self.inner.is_forwarded.store(true, Relaxed);
     }

@@ -5,7 +5,7 @@
 //! | the store's cache, with its write buffers | 1/4 |
 //! | writes that RocksDB does not have yet (`write_buffer_bytes` at most) | 1/8 |
 //! | the backlog of responses | 1/8 |
-//! | each of: the mailboxes, the writer's queue, the send queues, the cached ends of logs, dedup entries | 1/16 |
+//! | each of: the mailboxes, the writer's queue, the send queues, uncommitted writes, the cached ends of logs, dedup entries | 1/16 |
 //!
 //! The rest is for shards, connections, threads and compactions. Most parts also have a fixed maximum, so that a large
 //! limit mainly enlarges the cache.

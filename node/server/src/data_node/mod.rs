@@ -80,8 +80,8 @@ use tonic::service::{Routes, RoutesBuilder};
 use understudy_proto::Revision;
 use understudy_proto::limits::{
     BACKUP_STREAMS_MAX, DELTA_BYTES_MAX, DELTA_RECORDS_MIN, DELTA_SCANS_MAX,
-    INTERNAL_MESSAGE_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX, REQUEST_LOG_RESPONSE_BYTES_MAX,
-    SCAN_PAGE_BYTES_MAX,
+    INTERNAL_MESSAGE_BYTES_MAX, PENDING_WRITES_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX,
+    REQUEST_LOG_RESPONSE_BYTES_MAX, SCAN_PAGE_BYTES_MAX,
 };
 use understudy_proto::v1::backup_server::BackupServer as BackupService;
 use understudy_proto::v1::distribution_server::DistributionServer as DistributionService;
@@ -93,7 +93,7 @@ use understudy_proto::v1::replica_server::ReplicaServer as ReplicaService;
 use understudy_proto::v1::request_log_server::RequestLogServer as RequestLogService;
 use understudy_proto::v1::usage_server::UsageServer as UsageService;
 use understudy_protocol::control::NodeControl;
-use understudy_protocol::shard::Settings;
+use understudy_protocol::shard::{Settings, Steps};
 use understudy_protocol::tables::Registration;
 use understudy_protocol::time::Duration as CoreDuration;
 use understudy_runtime::admin::Readiness;
@@ -302,6 +302,7 @@ fn start(
         config.full_copy_bytes_per_second,
         &budget,
         peers.clone(),
+        database.clone(),
     ));
     let delta_scans = DELTA_SCANS_MAX.min(2 * budget.queue_bytes() / DELTA_BYTES_MAX);
     let etcd_leases = Arc::new(EtcdLeases::default());
@@ -319,7 +320,10 @@ fn start(
             delta_records_min: DELTA_RECORDS_MIN,
             delta_scans_max: (delta_scans / threads).max(1),
             buffers_records: true,
-            steps: Default::default(),
+            steps: Steps {
+                pending_bytes: PENDING_WRITES_BYTES_MAX.min(budget.queue_bytes() / threads),
+                ..Steps::default()
+            },
         },
         database: database.clone(),
         control: control.clone(),

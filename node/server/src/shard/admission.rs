@@ -75,14 +75,14 @@ impl Admission {
     pub(super) fn admit_write(&self, write: &ClientWrite) -> Result<usize, Failure> {
         let bytes = write.request.size();
         if bytes < LARGE_WRITE_BYTES {
-            THROTTLE.admit(Work::SmallWrite, bytes + WRITE_OVERHEAD_BYTES)?;
+            throttle_write(bytes)?;
             return Ok(0);
         }
         if self.mailbox_bytes.load(Relaxed) >= self.queue_bytes {
             let why = "too many bytes of writes are queued at this node; retry later";
             return Err(Failure::no(Reason::Overloaded, why));
         }
-        THROTTLE.admit(Work::LargeWrite, bytes)?;
+        throttle_write(bytes)?;
         self.mailbox_bytes.fetch_add(bytes, Relaxed);
         Ok(bytes)
     }
@@ -92,10 +92,20 @@ impl Admission {
             self.mailbox_bytes.fetch_sub(bytes, Relaxed);
         }
     }
+}
 
-    /// Whether the writer is so far behind that replicated data must be dropped.
-    pub fn is_writer_full(&self, writer: &Writer) -> bool {
-        writer.progress().queued_bytes.load(Relaxed) / 2 > self.queue_bytes as u64
+/// Admits a write for another node, which this node holds until the response arrives.
+pub fn admit_forwarded(write: &ClientWrite) -> Result<(), Failure> {
+    match THROTTLE.is_on() {
+        true => throttle_write(write.request.size()),
+        false => Ok(()),
+    }
+}
+
+fn throttle_write(bytes: usize) -> Result<(), Failure> {
+    match bytes < LARGE_WRITE_BYTES {
+        true => THROTTLE.admit(Work::SmallWrite, bytes + WRITE_OVERHEAD_BYTES),
+        false => THROTTLE.admit(Work::LargeWrite, bytes),
     }
 }
 

@@ -14,6 +14,7 @@ use understudy_protocol::shard::effect::{Bulk, InTransit, Pace};
 use understudy_protocol::time::Instant;
 use understudy_runtime::clock;
 use understudy_runtime::memory::{Budget, THROTTLE};
+use understudy_store::storage::Database;
 
 /// The most that all primaries of a node cache of their logs, however much memory it has.
 const CACHED_LOGS_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -29,7 +30,8 @@ pub struct NodePace {
     /// The approximate time of the last read or write, on any data thread.
     last_request: AtomicU64,
     peers: Arc<Peers>,
-    /// The memory for all send queues, and as much again for the cached records of all primaries.
+    database: Arc<Database>,
+    /// The memory for all send queues. The cached records of all primaries and the writer's queue each get as much.
     queue_bytes: usize,
     /// The share of each send queue while their total exceeds `queue_bytes`. Otherwise `usize::MAX`.
     peer_bytes: AtomicUsize,
@@ -39,12 +41,18 @@ pub struct NodePace {
 
 impl NodePace {
     /// A rate of zero means unlimited.
-    pub fn new(bytes_per_second: u64, budget: &Budget, peers: Arc<Peers>) -> NodePace {
+    pub fn new(
+        bytes_per_second: u64,
+        budget: &Budget,
+        peers: Arc<Peers>,
+        database: Arc<Database>,
+    ) -> NodePace {
         let copies = Mutex::new(CopyPace::new(bytes_per_second, clock::now()));
         NodePace {
             copy_rate: copies,
             last_request: AtomicU64::new(0),
             peers,
+            database,
             queue_bytes: budget.queue_bytes(),
             peer_bytes: AtomicUsize::new(usize::MAX),
             cached_log_bytes: AtomicU64::new(u64::MAX),
@@ -96,6 +104,12 @@ impl Pace for NodePace {
     fn is_queue_full(&self, to: NodeId) -> bool {
         let share = self.peer_bytes.load(Relaxed);
         share != usize::MAX && self.peers.unsent_bytes(to) > share
+    }
+
+    /// The threshold is twice the one at which writes are refused, so a node keeps up with its peers before it accepts
+    /// new writes.
+    fn is_writer_full(&self) -> bool {
+        self.database.queued_bytes() / 2 > self.queue_bytes as u64
     }
 
     fn cached_log_bytes(&self) -> u64 {

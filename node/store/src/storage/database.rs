@@ -206,6 +206,11 @@ impl Database {
         self.written_bytes.load(Relaxed)
     }
 
+    /// Returns the bytes of the batches that wait for the writer.
+    pub fn queued_bytes(&self) -> u64 {
+        self.disk.gauge.queued()
+    }
+
     /// Changes the capacity of the cache, which includes the memtables. Evicts blocks if necessary.
     pub fn set_cache_bytes(&self, bytes: usize) {
         self.cache.clone().set_capacity(bytes);

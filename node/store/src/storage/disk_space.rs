@@ -109,6 +109,10 @@ impl Gauge {
         self.queued.store(bytes, Relaxed);
     }
 
+    pub fn queued(&self) -> u64 {
+        self.queued.load(Relaxed)
+    }
+
     /// Classifies the free space that remains after the queued writes.
     pub fn space(&self) -> DiskSpace {
         let reserve = self.reserve.load(Relaxed);

@@ -142,13 +142,17 @@ impl Queue {
         origin
     }
 
-    /// Queues batches. Returns the queued bytes, and the number of their round if the caller should wait for it.
+    /// Queues batches. Returns the number of their round if the caller should wait for it.
+    ///
+    /// `publish` gets the queued bytes under the lock. Otherwise a descheduled thread could publish an outdated size, at
+    /// which followers would pause for good.
     pub fn push(
         &self,
         batches: Vec<QueuedBatch>,
         urgency: Urgency,
         may_wait: bool,
-    ) -> Result<(usize, Option<u64>), WriteFailure> {
+        publish: impl FnOnce(usize),
+    ) -> Result<Option<u64>, WriteFailure> {
         let mut inner = self.lock();
         if let State::Failed(failure) = &inner.state {
             return Err(failure.clone());
@@ -165,6 +169,7 @@ impl Queue {
         }
         inner.waiting.extend(batches);
         let bytes = inner.bytes;
+        publish(bytes);
         let is_free = may_wait && !inner.writing && !inner.hurried && inner.state == State::Writing;
         let is_quick = urgency == Urgency::Awaited
             && is_free
@@ -172,7 +177,7 @@ impl Queue {
             && inner.pace.is_quick(bytes);
         inner.hurried |= is_quick;
         self.wake(&inner);
-        Ok((bytes, is_quick.then_some(inner.rounds + 1)))
+        Ok(is_quick.then_some(inner.rounds + 1))
     }
 
     /// Waits until the round has ended, but at most for `ROUND_WAIT_MAX`.
@@ -317,11 +322,11 @@ impl Queue {
         }
     }
 
-    /// Called when a round is durable, just before it is reported. Returns the queued bytes.
-    pub fn on_written(&self) -> usize {
+    /// Called when a round is durable, just before it is reported. `publish` gets the queued bytes, as in `push`.
+    pub fn on_written(&self, publish: impl FnOnce(usize)) {
         let mut inner = self.lock();
         inner.expected += inner.arrived;
-        inner.bytes
+        publish(inner.bytes);
     }
 
     pub fn pace(&self) -> Pace {
@@ -438,7 +443,7 @@ mod tests {
             false => Urgency::Background,
         };
         queue
-            .push(vec![waiting], urgency, false)
+            .push(vec![waiting], urgency, false, drop)
             .expect("it is open");
     }
 
@@ -455,19 +460,19 @@ mod tests {
         for _ in 0..2 {
             push(&queue, &origin, true);
             assert_eq!(round(&queue), 1);
-            queue.on_written();
+            queue.on_written(drop);
         }
         push(&queue, &origin, true);
         assert_eq!(round(&queue), 1);
         // A second client arrives while that round is written.
         push(&queue, &origin, true);
-        queue.on_written();
+        queue.on_written(drop);
         std::thread::scope(|scope| {
             let next = scope.spawn(|| round(&queue));
             push(&queue, &origin, true);
             assert_eq!(next.join().expect("it takes a round"), 2);
         });
-        queue.on_written();
+        queue.on_written(drop);
         push(&queue, &origin, true);
         queue.request_probe();
         assert_eq!(round(&queue), 1, "a probe does not linger");

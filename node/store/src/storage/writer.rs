@@ -159,8 +159,11 @@ impl Submitter {
         };
         let batches: Vec<QueuedBatch> = batches.into_iter().map(waiting).collect();
         let may_wait = !self.shared.database.draining().must_drain();
-        let (queued, round) = self.shared.queue.push(batches, urgency, may_wait)?;
-        self.shared.set_queued(queued as u64);
+        let publish = |bytes| self.shared.set_queued(bytes);
+        let round = self
+            .shared
+            .queue
+            .push(batches, urgency, may_wait, publish)?;
         if let Some(round) = round {
             self.shared
                 .progress

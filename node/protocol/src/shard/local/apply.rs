@@ -21,7 +21,7 @@ use understudy_proto::{LogPosition, ShardId};
 const OBJECTS_EXPECTED_MAX: usize = 256;
 
 /// The result of appending the records of one message.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub struct AppendResult {
     /// Whether the message brought a new record or a new commit point.
     pub progressed: bool,
@@ -29,6 +29,8 @@ pub struct AppendResult {
     pub gap: bool,
     /// Whether the follower could not reproduce a record from the form in which it was sent.
     pub differs: bool,
+    /// The records that were left for a later step, because the earlier ones change too many bytes of objects.
+    pub rest: Vec<SentRecord>,
 }
 
 /// The point from which the primary must continue sending: the end of the staged generation if there is one, and
@@ -74,7 +76,7 @@ impl LocalCopy {
     }
 
     /// Appends the records that continue the log, and advances the commit point up to the end of the log. Emits at most
-    /// one batch.
+    /// one batch, and stops when its objects have reached the step size.
     pub fn append_records(
         &mut self,
         context: &Context<'_>,
@@ -91,7 +93,8 @@ impl LocalCopy {
         let state = self.staged.as_mut().unwrap_or(&mut self.live);
         let mut record_batch = RecordBatch::new(self.shard, state, batch, records.len());
         let (mut gap, mut differs) = (false, None);
-        for sent in records {
+        let (mut records, mut rest) = (records.into_iter(), Vec::new());
+        while let Some(sent) = records.next() {
             let position = sent.position();
             if position.version <= state.position.version {
                 continue;
@@ -141,7 +144,16 @@ impl LocalCopy {
                 gap = true;
                 break;
             }
+            if state.applied.is_some() && position <= commit {
+                // This batch also commits the record. For a later record, the primary has limited the objects' size.
+                record_batch.object_bytes +=
+                    state.changed_bytes(self.shard, context.stored, record);
+            }
             record_batch.apply(state, context.stored, received, staged)?;
+            if record_batch.object_bytes >= self.settings.steps.object_bytes {
+                rest = records.collect();
+                break;
+            }
         }
         for (pair, key) in record_batch.repaired.drain(..) {
             let difference = Difference::Repaired(key);
@@ -157,6 +169,7 @@ impl LocalCopy {
             progressed: self.write_batch(context, record_batch, commit, out)?,
             gap: gap || differs.is_some(),
             differs: differs.is_some(),
+            rest,
         })
     }
 
@@ -242,6 +255,10 @@ struct RecordBatch {
     changes: Vec<StoreChange>,
     /// The objects that records other than plain puts wrote. Their final states end the batch.
     written: Vec<Slot>,
+    /// The highest slot in `written`.
+    newest_slot: Option<Slot>,
+    /// The size of the objects that those records found.
+    object_bytes: usize,
     epoch_starts: Vec<LogPosition>,
     /// Objects that differed from the primary's and were replaced: the record's position and the key.
     repaired: Vec<(LogPosition, Bytes)>,
@@ -262,6 +279,8 @@ impl RecordBatch {
             records,
             changes: Vec::with_capacity(capacity),
             written: Vec::new(),
+            newest_slot: None,
+            object_bytes: 0,
             epoch_starts: Vec::new(),
             repaired: Vec::new(),
         }
@@ -306,6 +325,7 @@ impl RecordBatch {
                 Some(before) => before,
                 None => state.newest(self.shard, stored, &change.key)?,
             };
+            let bytes = before.as_ref().map_or(0, Object::size);
             let own_result = change.apply(
                 before.clone(),
                 record.position,
@@ -327,8 +347,13 @@ impl RecordBatch {
                 }
             };
             let key = change.key.clone();
-            self.written
-                .push(state.overlay.put_object(self.batch, key, before, after));
+            let slot = state.overlay.put_object(self.batch, key, before, after);
+            // A batch keeps only the first and the last state of an object.
+            if Some(slot) > self.newest_slot {
+                self.newest_slot = Some(slot);
+                self.object_bytes += bytes;
+            }
+            self.written.push(slot);
         }
         (state.position, state.checksum) = (encoded.position, encoded.checksum);
         self.changes.push(StoreChange::AppendRecord {

@@ -54,6 +54,12 @@ pub struct Steps {
     /// The maximum bytes of records read from the store that may be in flight to one node, across all shards of the
     /// same driver.
     pub catch_up_bytes: u64,
+    /// The approximate size of the objects that a follower changes in one step, when it appends or undoes records. A
+    /// small record can change a large object, which is then in memory until its batch is durable.
+    pub object_bytes: usize,
+    /// The memory for the writes that primaries hold for other copies or for a hand-over, across all shards of the
+    /// same driver.
+    pub pending_bytes: usize,
 }
 
 impl Default for Steps {
@@ -63,6 +69,8 @@ impl Default for Steps {
             chunk_bytes: limits::COPY_CHUNK_BYTES_MAX,
             records_bytes: limits::CATCH_UP_STEP_BYTES,
             catch_up_bytes: limits::CATCH_UP_BYTES,
+            object_bytes: 4 * 1024 * 1024,
+            pending_bytes: limits::PENDING_WRITES_BYTES_MAX,
         }
     }
 }

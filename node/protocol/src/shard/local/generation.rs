@@ -126,6 +126,14 @@ impl GenerationState {
         }
     }
 
+    /// Returns the size of the objects that a record would change. An unreadable object counts as empty, and the code
+    /// that applies the record reports the error.
+    pub fn changed_bytes(&self, shard: ShardId, stored: &dyn Stored, record: &Record) -> usize {
+        let writes = record.changes().iter().filter(|change| change.is_write());
+        let objects = writes.filter_map(|change| self.newest(shard, stored, &change.key).ok()?);
+        objects.map(|object| object.size()).sum()
+    }
+
     /// Whether the object under `key` came from the transfer, and so may be newer than the log's position. An object
     /// that a delta does not include stays as it is in the live generation.
     pub fn is_rebuilt(

@@ -13,6 +13,7 @@
 //! live in one batch, and acknowledgements cover only durable records.
 
 use super::copy::LocalCopy;
+use crate::object::Object;
 use crate::record::Record;
 use crate::shard::effect::{Context, Effect};
 use crate::store::{StoreChange, StoreError};
@@ -51,13 +52,14 @@ impl LocalCopy {
     }
 
     /// Undoes the last record, whose version is `version`, in one atomic batch. If that fails, the replica is reopened,
-    /// and [`LocalCopy::salvage`] saves the remaining records.
+    /// and [`LocalCopy::salvage`] saves the remaining records. Returns the size of the record and of the objects that
+    /// it changed.
     pub fn undo(
         &mut self,
         context: &Context<'_>,
         version: Version,
         out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    ) -> Result<usize, StoreError> {
         let undone = self.undo_one(context, version, out);
         if matches!(undone, Err(StoreError::Corrupt(_))) {
             self.damage.mark_cannot_undo();
@@ -70,7 +72,7 @@ impl LocalCopy {
         context: &Context<'_>,
         version: Version,
         out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    ) -> Result<usize, StoreError> {
         let generation = self.live.generation;
         let corrupt = |what: &str| {
             StoreError::Corrupt(format!("shard {}: record {version}{what}", self.shard))
@@ -82,7 +84,7 @@ impl LocalCopy {
         let (record, _) = Record::decode(&encoded.bytes)
             .map_err(|malformed| corrupt(&format!(": {malformed}")))?;
         let batch = self.batches.next();
-        let mut changes = Vec::new();
+        let (mut changes, mut bytes) = (Vec::new(), encoded.bytes.len());
         // Uncommitted records of an `in_sync` shard were never applied to the objects.
         let applied = self.live.applied;
         let committed = applied.is_none_or(|applied| version <= applied.version);
@@ -93,6 +95,7 @@ impl LocalCopy {
         let writes = record.changes().iter().filter(|change| change.is_write());
         for change in writes.filter(|_| committed) {
             let after = self.newest(context, &change.key)?;
+            bytes += after.as_ref().map_or(0, Object::size);
             let before = change.undo(after.clone(), record.position).map_err(|_| {
                 StoreError::Corrupt(format!(
                     "shard {}: an object is not as record {} left it",
@@ -157,7 +160,7 @@ impl LocalCopy {
             self.orphans += u64::from(!is_duplicate);
         }
         self.orphans_batch = self.persist(changes, out);
-        Ok(())
+        Ok(bytes)
     }
 
     /// Whether this replica may be the only one with acknowledged writes after the divergence point.

@@ -2,6 +2,7 @@
 //! was requested.
 
 use super::hand_over::HandOverStatus;
+use super::requests::overloaded;
 use super::write::refuse;
 use super::{Primary, StepDown};
 use crate::evaluate::Written;
@@ -61,6 +62,7 @@ impl Primary {
         if !local.advance_commit(context, upto, out)? {
             return Ok(());
         }
+        self.log.on_committed(upto);
         if !self.serving && upto >= start {
             self.start_serving(local, context)?;
         }
@@ -196,7 +198,15 @@ impl Primary {
             }
             HandOverStatus::TimedOut(held) => {
                 let mut held = held.into_iter();
-                let result = held.try_for_each(|write| self.on_write(local, context, write, out));
+                // These writes run in one step, in which the driver cannot refuse any for a full queue.
+                let limit = self.log.sizes().total() + local.settings().steps.pending_bytes as u64;
+                let result = held.try_for_each(|write| {
+                    if self.log.sizes().total() < limit {
+                        return self.on_write(local, context, write, out);
+                    }
+                    refuse(write.caller, overloaded(local), out);
+                    Ok(())
+                });
                 if let Err(error) = result {
                     // The remaining writes are no longer in any queue, so they must be rejected here.
                     held.for_each(|write| refuse(write.caller, local.not_primary(), out));

@@ -32,6 +32,8 @@ pub struct Answers {
     unsettled: VecDeque<PendingAnswer>,
     /// Responses whose records are settled, and that may still wait for the secondaries' acknowledgements.
     awaiting_acks: Vec<PendingAnswer>,
+    /// The size of the outcomes in both queues.
+    bytes: usize,
     next_sweep: Instant,
     /// No response in `unsettled` has an earlier deadline.
     earliest_deadline: Instant,
@@ -100,6 +102,8 @@ struct PendingAnswer {
     batch: u64,
     caller: Caller,
     answer: WriteAnswer,
+    /// The size of the outcome.
+    bytes: usize,
     acks: AckPolicy,
     /// Whether the shard is `in_sync`, so that every member of the in-sync set has the record before the response.
     in_sync: bool,
@@ -109,6 +113,10 @@ struct PendingAnswer {
 impl Answers {
     pub fn len(&self) -> usize {
         self.unsettled.len() + self.awaiting_acks.len()
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Returns the earliest time at which a tick may send a response. A response that only waits for the disk or the
@@ -145,10 +153,13 @@ impl Answers {
     ) -> bool {
         let in_sync = local.is_in_sync();
         let settled = local.is_settled(batch, answer.pair);
+        let bytes = answer.outcome.size();
+        self.bytes += bytes;
         let pending = PendingAnswer {
             batch,
             caller: reply_to.caller,
             answer,
+            bytes,
             acks: reply_to.acks,
             in_sync,
             deadline: reply_to.deadline,
@@ -189,13 +200,17 @@ impl Answers {
         while self.unsettled.front().is_some_and(is_settled) {
             let pending = self.unsettled.pop_front().expect("the queue is not empty");
             match pending.acks {
-                AckPolicy::PrimaryOnly => out.push(pending.into_reply(local, tracker, true)),
+                AckPolicy::PrimaryOnly => {
+                    self.bytes -= pending.bytes;
+                    out.push(pending.into_reply(local, tracker, true));
+                }
                 _ => self.awaiting_acks.push(pending),
             }
         }
         for pending in std::mem::take(&mut self.awaiting_acks) {
             let has_acks = pending.has_required_acks(local, tracker);
             if has_acks || now >= pending.deadline {
+                self.bytes -= pending.bytes;
                 out.push(pending.into_reply(local, tracker, has_acks));
             } else {
                 self.awaiting_acks.push(pending);
@@ -216,6 +231,8 @@ impl Answers {
         // With a lease, `send_ready` would have responded to these at their deadline. So the primary has no lease.
         self.awaiting_acks
             .retain(|pending| pending.keep_or_expire(now, reason, out));
+        let pending = self.unsettled.iter().chain(&self.awaiting_acks);
+        self.bytes = pending.map(|pending| pending.bytes).sum();
     }
 
     /// Fails all pending writes with the outcome *unknown*, because the primary is stepping down.

@@ -4,6 +4,7 @@
 //! stop. A node that has stopped writing for good waits for them without that limit: there may be no replica left to
 //! take over, and a sealed primary sends nothing.
 
+use super::pending_bytes::with_overhead;
 use super::tracker::Tracker;
 use super::write::refuse;
 use crate::shard::effect::{Caller, Context, Effect, HandOver, SealedCopy, Write};
@@ -29,6 +30,7 @@ struct ActiveHandOver {
     /// The time until which the primary waits for the other secondaries.
     others_deadline: Instant,
     held: Vec<Write>,
+    held_bytes: usize,
 }
 
 /// The status of a hand-over.
@@ -48,6 +50,11 @@ impl HandingOver {
     pub fn is_full(&self) -> bool {
         let active = self.active.as_ref();
         active.is_some_and(|it| it.held.len() >= SHARD_MAILBOX_MAX)
+    }
+
+    /// Returns the memory of the held writes.
+    pub fn held_bytes(&self) -> usize {
+        self.active.as_ref().map_or(0, |it| it.held_bytes)
     }
 
     pub fn begin(
@@ -78,6 +85,7 @@ impl HandingOver {
                     plan,
                     others_deadline: now + wait,
                     held: Vec::new(),
+                    held_bytes: 0,
                 });
             }
         }
@@ -87,6 +95,7 @@ impl HandingOver {
     pub fn hold(&mut self, write: Write) -> Option<Write> {
         match &mut self.active {
             Some(active) => {
+                active.held_bytes += with_overhead(write.request.size());
                 active.held.push(write);
                 None
             }

@@ -10,6 +10,7 @@
 use super::cached_record::CachedRecord;
 use super::lag::WriteTimes;
 use super::later_writes::LaterWrites;
+use super::pending_bytes::{LoggedBytes, object_bytes};
 use super::trim_points::TrimPoints;
 use super::upcoming::Upcoming;
 use crate::evaluate::Written;
@@ -36,6 +37,7 @@ pub struct Log {
     /// record.
     tail: VecDeque<CachedRecord>,
     tail_bytes: u64,
+    sizes: LoggedBytes,
     /// The namespace's replication format, as of the last lookup.
     format: ReplicationFormat,
     /// The positions to which the log could be trimmed.
@@ -65,6 +67,7 @@ impl Log {
             start,
             tail: VecDeque::new(),
             tail_bytes: 0,
+            sizes: LoggedBytes::default(),
             format: context.clients.replication_format(local.shard()),
             write_times: WriteTimes::default(),
             trim_points: TrimPoints::new(
@@ -170,6 +173,8 @@ impl Log {
         let (position, bytes) = (encoded.position, encoded.bytes.len());
         self.later_writes.on_logged(&record);
         self.upcoming.on_logged(&record);
+        self.sizes
+            .on_logged(local, position, bytes + object_bytes(&written));
         let batch = local.append(record, encoded, written, out);
         self.trim_points.on_logged(position, bytes, context.wall_ms);
         self.write_times
@@ -195,6 +200,8 @@ impl Log {
             self.later_writes.on_logged(&put.decode());
         }
         let record = put.record().clone();
+        self.sizes
+            .on_logged(local, record.position, record.bytes.len());
         self.trim_points
             .on_logged(record.position, record.bytes.len(), context.wall_ms);
         self.write_times
@@ -217,6 +224,14 @@ impl Log {
         let position = record.position;
         self.append(local, context, record, written, out);
         position
+    }
+
+    pub fn sizes(&self) -> &LoggedBytes {
+        &self.sizes
+    }
+
+    pub fn on_committed(&mut self, upto: LogPosition) {
+        self.sizes.on_committed(upto.version);
     }
 
     fn push(&mut self, cached: CachedRecord) {

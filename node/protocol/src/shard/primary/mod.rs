@@ -6,7 +6,7 @@
 //! (*pulses*), and `orphans` for the records that a failover left behind (*orphans*).
 //!
 //! - `write` deduplicates and runs a request, and `compute` runs a request that names a function. `log` assigns log
-//!   positions. `answers` queues responses until they may be sent.
+//!   positions. `answers` queues responses until they may be sent. `pending_bytes` limits the memory of pending writes.
 //! - `tracker` records each follower's progress, and is the only source for which followers count. `lag` reports
 //!   that progress for metrics.
 //! - `lease` maintains the lease from the witnesses, and `commit` the commit point and the in-sync set. Both track
@@ -48,6 +48,7 @@ mod log;
 pub mod mistakes;
 mod object_expiry;
 mod orphans;
+mod pending_bytes;
 mod pulses;
 mod reconcile;
 mod reconciled;
@@ -79,7 +80,7 @@ pub use lag::Lag;
 use lease::Witnesses;
 use log::Log;
 use object_expiry::Sweeps;
-pub(super) use object_expiry::{deletion_time, is_due};
+pub(super) use object_expiry::{deletion_time, deletions_pending, is_due};
 use pulses::Pulses;
 use reconcile::Reconciler;
 use replication::Streams;
@@ -88,6 +89,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tracker::Tracker;
 use trim::Trimming;
 use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::limits::PENDING_RECORDS_MAX;
 use understudy_proto::{CopyId, Epoch, NodeId};
 
 /// The state of a primary.
@@ -114,6 +116,17 @@ pub struct Primary {
     expiry: DedupExpiry,
     sweeps: Sweeps,
     trimming: Trimming,
+    /// The memory of the pending writes of the driver's other shards.
+    other_pending_bytes: usize,
+}
+
+/// The use of the limits that all primaries of a driver share.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Load {
+    /// The number of log scans that are building deltas.
+    pub delta_scans: usize,
+    /// The memory of the writes that wait for other copies or for a hand-over.
+    pub pending_bytes: usize,
 }
 
 /// The reason for which a primary must step down.
@@ -168,6 +181,7 @@ impl Primary {
             ),
             sweeps: Sweeps::default(),
             trimming: Trimming::default(),
+            other_pending_bytes: 0,
             log,
         }
     }
@@ -237,9 +251,22 @@ impl Primary {
         self.tracker.has_lagging_candidate(local, now)
     }
 
-    /// Returns the number of delta scans in progress.
-    pub fn delta_scans(&self) -> usize {
-        self.deltas.running()
+    pub fn load(&self) -> Load {
+        Load {
+            delta_scans: self.deltas.running(),
+            pending_bytes: self.pending_bytes(),
+        }
+    }
+
+    fn pending_bytes(&self) -> usize {
+        self.log.sizes().uncommitted() + self.hand_over.held_bytes() + self.answers.bytes()
+    }
+
+    /// Whether the limits on the number and the size of pending writes allow another one.
+    fn has_room(&self, local: &LocalCopy) -> bool {
+        let limit = local.settings().steps.pending_bytes;
+        local.uncommitted() < PENDING_RECORDS_MAX
+            && pending_bytes::has_room(self.pending_bytes(), self.other_pending_bytes, limit)
     }
 
     /// Returns the nodes that have catch-up records, read from the store, in flight.
@@ -248,8 +275,9 @@ impl Primary {
     }
 
     /// Passes in the load of the driver's shards, for the limits that they share.
-    pub fn set_shared_load(&mut self, delta_scans: usize, catch_ups: &BTreeMap<NodeId, usize>) {
-        self.deltas.set_other_scans(delta_scans);
+    pub fn set_shared_load(&mut self, others: Load, catch_ups: &BTreeMap<NodeId, usize>) {
+        self.deltas.set_other_scans(others.delta_scans);
+        self.other_pending_bytes = others.pending_bytes;
         self.streams.set_catch_ups(catch_ups);
     }
 

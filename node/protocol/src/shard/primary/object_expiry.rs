@@ -38,6 +38,8 @@ use understudy_proto::limits::OPS_PER_REQUEST_MAX;
 
 /// The approximate size limit of a record that deletes several objects.
 const RECORD_BYTES: usize = 2 * 1024 * 1024;
+/// The approximate size limit of the records that delete the due objects of one request.
+const STEP_BYTES: usize = 4 * RECORD_BYTES;
 /// The objects that a sweep deletes in one turn (`crate::expiry_pace`). Requests wait for a sweep on every copy, so it is
 /// small. Each new expiry time allows one more deletion without a turn, so sweeps keep up with a steady load.
 const TURN_OBJECTS: usize = 32;
@@ -159,18 +161,50 @@ pub fn is_due(object: &Object, time: ClusterTime) -> bool {
 }
 
 /// Logs the deletion of the due objects among `keys`. The caller must leave out the keys that an open update blocks.
+///
+/// Returns false if due objects are left, because they do not fit into one step. The request must then be retried.
 pub fn delete_due<'a>(
     local: &mut LocalCopy,
     context: &Context<'_>,
     log: &mut Log,
     keys: impl Iterator<Item = &'a Bytes>,
     out: &mut Vec<Effect>,
-) -> Result<(), StoreError> {
-    let mut keys = keys.peekable();
-    while delete_next_due(local, context, log, &mut keys, RECORD_BYTES, out)?.is_some()
+) -> Result<bool, StoreError> {
+    let (mut keys, mut bytes) = (keys.peekable(), 0);
+    while let Some(logged) = delete_next_due(local, context, log, &mut keys, RECORD_BYTES, out)?
         && keys.peek().is_some()
-    {}
-    Ok(())
+    {
+        bytes += logged.size_cost * BYTES_PER_OBJECT;
+        if bytes >= STEP_BYTES {
+            return Ok(!has_due(local, context, keys)?);
+        }
+    }
+    Ok(true)
+}
+
+fn has_due<'a>(
+    local: &LocalCopy,
+    context: &Context<'_>,
+    keys: impl Iterator<Item = &'a Bytes>,
+) -> Result<bool, StoreError> {
+    let Some(time) = deletion_time(local, context) else {
+        return Ok(false);
+    };
+    for key in keys {
+        if local
+            .newest(context, key)?
+            .is_some_and(|it| is_due(&it, time))
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the refusal of a request whose due objects are not all deleted yet.
+pub fn deletions_pending() -> Failure {
+    let why = "expired objects that this request names are still being deleted; retry";
+    Failure::no(Reason::Overloaded, why)
 }
 
 /// Logs the deletion of the next due objects among `keys`, as many as fit into one record of `bytes_max`, but at least
@@ -241,22 +275,26 @@ fn record_bytes(key: &[u8], object: &Object) -> usize {
 }
 
 impl Primary {
-    /// Deletes the due objects among the keys of a read. Returns the position that the read must wait for.
+    /// Deletes the due objects among the keys of a read. Returns the position that the read must wait for, or `None`
+    /// if the memory does not allow all deletions now.
     pub fn prepare_read(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
         keys: &[Bytes],
         out: &mut Vec<Effect>,
-    ) -> Result<LogPosition, StoreError> {
-        if !self.may_log(local, context) {
-            return Ok(LogPosition::ZERO);
+    ) -> Result<Option<LogPosition>, StoreError> {
+        if !self.is_writable(local, context) {
+            return Ok(Some(LogPosition::ZERO));
         }
         let keys = keys.iter().filter(|key| !self.distribution.blocks_key(key));
-        delete_due(local, context, &mut self.log, keys, out)?;
+        let is_complete = match self.has_room(local) && !context.pace.is_writer_full() {
+            true => delete_due(local, context, &mut self.log, keys, out)?,
+            false => !has_due(local, context, keys)?,
+        };
         self.replicate(local, context, out)?;
         // An earlier record may already have deleted or renewed the objects.
-        Ok(local.position())
+        Ok(is_complete.then(|| local.position()))
     }
 
     /// Deletes the next due objects, if a sweep is due.
@@ -317,6 +355,11 @@ impl Primary {
             }
             let earliest_ms = self.log.upcoming().earliest_ms();
             self.sweeps.has_backlog = earliest_ms.is_some_and(|at_ms| at_ms <= now_ms);
+            if self.sweeps.has_backlog {
+                // Large objects fill a record before all deletions that need no turn are made.
+                let unused = added.saturating_sub(logged.objects);
+                self.log.upcoming_mut().put_back_added(unused);
+            }
             self.sweeps.unsettled.push_back(logged);
             if local.is_in_sync() {
                 self.replicate(local, context, out)?;

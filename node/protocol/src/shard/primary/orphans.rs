@@ -11,7 +11,6 @@ use crate::shard::local::LocalCopy;
 use crate::shard::message::{Message, Submit, Submitted};
 use crate::store::StoreError;
 use understudy_proto::NodeId;
-use understudy_proto::limits::PENDING_RECORDS_MAX;
 
 impl Primary {
     /// Reconciles the orphans that a follower submitted, and responds with their outcomes.
@@ -78,12 +77,13 @@ impl Primary {
         Ok(())
     }
 
-    /// Whether the primary may log records on its own initiative. It needs a lease, and no hand-over may be in
-    /// progress. An `in_sync` shard must also be able to commit, and not have too many uncommitted records.
+    /// Whether the primary may log records on its own initiative.
     pub(super) fn may_log(&self, local: &LocalCopy, context: &Context<'_>) -> bool {
-        !self.hand_over.is_active()
-            && self.may_answer(local, context)
-            && !local.too_few_in_sync()
-            && local.uncommitted() < PENDING_RECORDS_MAX
+        self.is_writable(local, context) && self.has_room(local)
+    }
+
+    /// Whether the primary has a lease, no hand-over is in progress, and an `in_sync` shard is able to commit.
+    pub(super) fn is_writable(&self, local: &LocalCopy, context: &Context<'_>) -> bool {
+        !self.hand_over.is_active() && self.may_answer(local, context) && !local.too_few_in_sync()
     }
 }

@@ -91,7 +91,7 @@ use understudy_proto::limits::GIVEN_BACK_BYTES_MAX;
 #[derive(Debug, Default)]
 pub struct Reconciler {
     equivalents: EquivalentRecords,
-    /// The bytes of followers' orphans reconciled since the disk last caught up.
+    /// The size of the records and objects that were written for orphans since the disk last caught up.
     pending_bytes: usize,
     /// The last batch emitted for these orphans.
     pending_batch: u64,
@@ -102,8 +102,7 @@ pub struct Reconciler {
 }
 
 impl Reconciler {
-    /// Reconciles a follower's orphans, up to the first one that must wait. Reconciles none while too many earlier
-    /// outcomes wait for the disk, and the follower then retries.
+    /// Reconciles a follower's orphans, up to the first one that must wait. The follower then retries.
     pub fn reconcile(
         &mut self,
         local: &mut LocalCopy,
@@ -113,20 +112,12 @@ impl Reconciler {
         distribution: &Distribution,
         out: &mut Vec<Effect>,
     ) -> Result<Vec<Reconciliation>, StoreError> {
-        if self.pending_batch <= local.persisted() {
-            self.pending_bytes = 0;
-        }
-        if orphans.is_empty() || self.pending_bytes >= GIVEN_BACK_BYTES_MAX {
-            return Ok(Vec::new());
-        }
         let mut reconciled = Vec::with_capacity(orphans.len());
         for orphan in orphans {
             let result = self.reconcile_one(local, context, log, orphan, distribution, out)?;
             let Some(result) = result else { break };
             reconciled.push(result);
-            self.pending_bytes += orphan.record.bytes.len();
         }
-        self.pending_batch = local.emitted();
         Ok(reconciled)
     }
 
@@ -164,8 +155,9 @@ impl Reconciler {
         Ok(!reconciled.is_empty())
     }
 
-    /// Decides one orphan and logs the outcome. Returns `None` if the orphan must wait. If a damaged primary cannot
-    /// read the data that the orphan needs, the orphan waits for a healthy primary.
+    /// Decides one orphan and logs the outcome. Returns `None` if the orphan must wait, for example because too many
+    /// earlier outcomes wait for the disk. If a damaged primary cannot read the data that the orphan needs, the orphan
+    /// waits for a healthy primary.
     fn reconcile_one(
         &mut self,
         local: &mut LocalCopy,
@@ -175,8 +167,17 @@ impl Reconciler {
         distribution: &Distribution,
         out: &mut Vec<Effect>,
     ) -> Result<Option<Reconciliation>, StoreError> {
-        self.decide_and_log(local, context, log, orphan, distribution, out)
-            .or_else(|error| local.ignore_if_damaged(error).map(|()| None))
+        if self.pending_batch <= local.persisted() {
+            self.pending_bytes = 0;
+        }
+        if self.pending_bytes >= GIVEN_BACK_BYTES_MAX {
+            return Ok(None);
+        }
+        let logged = log.sizes().total();
+        let result = self.decide_and_log(local, context, log, orphan, distribution, out);
+        self.pending_bytes += (log.sizes().total() - logged) as usize;
+        self.pending_batch = local.emitted();
+        result.or_else(|error| local.ignore_if_damaged(error).map(|()| None))
     }
 
     /// Deletes the orphan's due objects, decides the orphan, and logs the outcome.
@@ -202,13 +203,10 @@ impl Reconciler {
         // may renew them.
         let absent = record.changes().iter().filter(|it| it.before.is_none());
         let keys = absent.map(|change| &change.key);
-        delete_due(
-            local,
-            context,
-            log,
-            keys.filter(|key| !distribution.blocks_key(key)),
-            out,
-        )?;
+        let keys = keys.filter(|key| !distribution.blocks_key(key));
+        if !delete_due(local, context, log, keys, out)? {
+            return Ok(None);
+        }
         let check = OrphanCheck {
             local,
             context,

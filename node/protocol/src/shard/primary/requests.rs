@@ -11,6 +11,15 @@ use crate::time::Instant;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::PENDING_RECORDS_MAX;
 
+/// Returns the refusal of a request for which a primary has no capacity.
+pub(super) fn overloaded(local: &LocalCopy) -> Failure {
+    if local.too_few_in_sync() {
+        return write::too_few_in_sync();
+    }
+    let why = "too many writes of this shard wait for the disk or for other copies; retry";
+    Failure::no(Reason::Overloaded, why)
+}
+
 impl Primary {
     /// Runs a write unless it is rejected or held for a hand-over, and queues its response.
     pub fn on_write(
@@ -21,7 +30,10 @@ impl Primary {
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let checked = self.check_serving(local, context);
-        if let Err(failure) = checked.and_then(|()| self.check_capacity(local)) {
+        if let Err(failure) = checked
+            .and_then(|()| self.check_capacity(local))
+            .and_then(|()| self.check_room(local))
+        {
             write::refuse(write.caller, failure, out);
             return Ok(());
         }
@@ -64,11 +76,16 @@ impl Primary {
             || local.uncommitted() >= PENDING_RECORDS_MAX
             || self.hand_over.is_full();
         match full {
-            true => Err(Failure::no(
-                Reason::Overloaded,
-                "too many writes of this shard wait for the disk; retry",
-            )),
+            true => Err(overloaded(local)),
             false => Ok(()),
+        }
+    }
+
+    /// Rejects a write if the pending ones take too much memory.
+    fn check_room(&self, local: &LocalCopy) -> Result<(), Failure> {
+        match self.has_room(local) {
+            true => Ok(()),
+            false => Err(overloaded(local)),
         }
     }
 

@@ -97,6 +97,11 @@ impl Upcoming {
     pub fn take_added(&mut self) -> usize {
         std::mem::take(&mut self.added)
     }
+
+    /// Returns a part of what `take_added` took, for the next call.
+    pub fn put_back_added(&mut self, count: usize) {
+        self.added += count;
+    }
 }
 
 /// Returns an entry's time, or 0 for the start of the index.

@@ -15,7 +15,7 @@ use super::compute::{CallResult, compute};
 use super::dedup_expiry::DedupExpiry;
 use super::distribution::{Distribution, Opening};
 use super::log::Log;
-use super::object_expiry::{delete_due, set_expiry_times};
+use super::object_expiry::{delete_due, deletions_pending, set_expiry_times};
 use super::reconcile::{fate_record, prepare_take};
 use super::tracker::Tracker;
 use crate::computed::outcome_of;
@@ -131,7 +131,9 @@ fn check_and_log(
     set_expiry_times(context, &mut write.request)?;
     let keys = write.request.keys();
     let keys = keys.filter(|key| !parts.distribution.blocks_key(key));
-    delete_due(local, context, parts.log, keys, out)?;
+    if !delete_due(local, context, parts.log, keys, out)? {
+        return Err(deletions_pending().into());
+    }
     prepare_take(local, context, &mut write.request)?
         .map_err(|failure| qualify_refusal(local, is_first, failure))?;
 
@@ -272,10 +274,14 @@ fn check_admission(local: &LocalCopy, context: &Context<'_>, write: &Write) -> R
         return Err(Failure::no(Reason::NotAllowed, why));
     }
     if local.too_few_in_sync() {
-        let why = "too few copies are in sync for this namespace's min_in_sync; retry later";
-        return Err(Failure::no(Reason::InSyncTooFew, why));
+        return Err(too_few_in_sync());
     }
     Ok(())
+}
+
+pub fn too_few_in_sync() -> Failure {
+    let why = "too few copies are in sync for this namespace's min_in_sync; retry later";
+    Failure::no(Reason::InSyncTooFew, why)
 }
 
 /// Whether every member of the cluster can read the request's record, and handle a retry of it.

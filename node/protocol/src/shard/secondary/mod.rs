@@ -19,7 +19,7 @@ mod submit;
 mod subscription;
 mod undo;
 
-use super::local::{LocalCopy, Salvage, StagedDelta, disk_space};
+use super::local::{LocalCopy, StagedDelta, disk_space};
 use super::message::{Branch, BranchMode, Message, Pulse, Records};
 use crate::shard::effect::{Context, Effect};
 use crate::store::StoreError;
@@ -29,6 +29,7 @@ use scrub::ScrubQueue;
 use submit::OrphanSubmission;
 use subscription::{Phase, Subscription};
 use understudy_proto::{Epoch, NodeId};
+use undo::Undo;
 
 /// The state of a follower.
 #[derive(Debug)]
@@ -36,8 +37,7 @@ pub struct Secondary {
     subscription: Subscription,
     buffer: RecordBuffer,
     orphans: OrphanSubmission,
-    /// The salvage in progress, for diverged records that an undo cannot save.
-    salvage: Option<Salvage>,
+    undo: Undo,
     scrubs: ScrubQueue,
     /// The time of the last request for a staleness bound.
     age_requested_at: Option<Instant>,
@@ -56,7 +56,7 @@ impl Secondary {
             subscription: Subscription::new(local, context, primary, epoch, out),
             buffer: RecordBuffer::default(),
             orphans: OrphanSubmission::default(),
-            salvage: None,
+            undo: Undo::default(),
             scrubs: ScrubQueue::default(),
             age_requested_at: None,
         }
@@ -121,11 +121,11 @@ impl Secondary {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let Some(message) = self.buffer.take() else {
+        if self.buffer.is_empty() {
             return Ok(());
-        };
+        }
         let has_delta = local.has_delta_staged();
-        let result = self.append(local, context, message, out);
+        let result = self.append(local, context, out);
         delta::or_begin_full_copy(
             &mut self.subscription,
             local,
@@ -262,6 +262,9 @@ impl Secondary {
                 self.subscription.acknowledge(local, context, None, out);
                 self.scrubs
                     .answer(local, context, &self.subscription, out)?;
+                if self.buffer.has_rest() {
+                    self.append(local, context, out)?;
+                }
             }
             Phase::Undoing { .. } => self.undo(local, context, out)?,
             Phase::Staging { batch } if batch <= local.persisted() => {
@@ -321,7 +324,7 @@ impl Secondary {
             return Ok(());
         }
         let rebuild = needs_rebuild || branch.mode == BranchMode::Rebuild;
-        self.salvage = undo::begin(&mut self.subscription, local, branch.cut, rebuild);
+        self.undo = undo::begin(&mut self.subscription, local, branch.cut, rebuild);
         // The undo may add orphans before the submission's cursor, so restart the submission.
         self.orphans = OrphanSubmission::default();
         self.undo(local, context, out)
@@ -333,8 +336,7 @@ impl Secondary {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let (subscription, salvage) = (&mut self.subscription, &mut self.salvage);
-        undo::advance(subscription, salvage, local, context, out)
+        undo::advance(&mut self.subscription, &mut self.undo, local, context, out)
     }
 
     fn on_records(
@@ -347,19 +349,26 @@ impl Secondary {
         let may_buffer = self.subscription.phase() == Phase::Streaming
             && !local.is_staging()
             && local.settings().buffers_records;
-        match self.buffer.push(message, may_buffer) {
-            Some(message) => self.append(local, context, message, out),
-            None => Ok(()),
+        match self.buffer.push(message) && may_buffer {
+            true => Ok(()),
+            false => self.append(local, context, out),
         }
     }
 
+    /// Appends as many of the buffered records as the memory allows.
     fn append(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
-        message: Records,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
+        // Commit points and the first record of an epoch pass, because a failover waits for them.
+        if context.pace.is_writer_full() && self.buffer.has_requests(local.received().epoch) {
+            return Ok(());
+        }
+        let Some(mut message) = self.buffer.take(self.subscription.stream()) else {
+            return Ok(());
+        };
         // Records may overtake the response to the subscription, and they imply that response.
         let is_ready = matches!(
             self.subscription.phase(),
@@ -375,6 +384,10 @@ impl Secondary {
             local.become_lazy(context, out)?;
         }
         let appended = local.append_records(context, message.records, message.commit, out)?;
+        if !appended.rest.is_empty() {
+            message.records = appended.rest;
+            self.buffer.put_back(message);
+        }
         if appended.differs {
             self.subscription.require_full_records();
         }
@@ -404,7 +417,7 @@ impl Secondary {
         let sent = held_back_after.unwrap_or(pulse.position);
         // The primary drops the stream of a replica that an assignment omitted, even if the replica never sees that
         // assignment.
-        let resubscribe = (sent > local.received() && local.is_flushed())
+        let resubscribe = (sent > local.received() && local.is_flushed() && self.buffer.is_empty())
             || pulse.stream != subscription.stream();
         let resubscribe = (resubscribe && subscription.is_stalled(local.interval(), context.now))
             || (held_back_after.is_some() && subscription.has_more_credit(context));

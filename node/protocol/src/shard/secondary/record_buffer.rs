@@ -1,53 +1,72 @@
-//! Briefly buffers the records for which no write is waiting, so that the follower appends them together.
+//! Holds the records that a follower has received, but not yet appended. That happens in two cases:
 //!
-//! One batch for many records is cheaper, and an object that several records change is written once. Buffered records
-//! are neither durable nor acknowledged, as if they were still in transit. They are appended before the replica does
-//! anything else.
+//! - No write is waiting for the records. One batch for many records is cheaper, and an object that several records
+//!   change is written once. These records are appended before the replica does anything else.
+//! - The objects that the records change do not fit into one step, or the disk is behind. These records are appended
+//!   in later steps.
+//!
+//! # Why the invariants hold
+//!
+//! Buffered records are neither durable nor acknowledged, as if they were still in transit. They later pass the same
+//! checks as a delayed message. The buffer ends with the follower's role, and so with its epoch, and drops the records
+//! of an earlier stream. The stream's credit limits the buffer's size.
 
 use crate::record::sent::SentRecord;
 use crate::shard::message::Records;
+use understudy_proto::Epoch;
 
-/// The maximum size of the buffer.
+/// The maximum size of the records that are buffered only to be written together.
 const BYTES_MAX: usize = 256 * 1024;
 
 #[derive(Debug, Default)]
 pub struct RecordBuffer {
     message: Option<Records>,
+    /// The size of the records that were pushed since the last `take`.
     bytes: usize,
+    has_rest: bool,
 }
 
 impl RecordBuffer {
-    /// Buffers the message and returns `None` if its records may wait. Otherwise returns them, preceded by the buffered
-    /// records.
-    pub fn push(&mut self, message: Records, may_buffer: bool) -> Option<Records> {
-        let bytes: usize = message.records.iter().map(SentRecord::size).sum();
-        let keep_buffered = message.may_wait && may_buffer && self.bytes + bytes <= BYTES_MAX;
-        let merged = match self.message.take() {
-            // The buffer never holds records of another stream, because it is appended before the follower
-            // resubscribes.
-            Some(mut earlier) => {
+    /// Adds a message of the current stream. Returns whether the buffered records may wait for further ones.
+    pub fn push(&mut self, message: Records) -> bool {
+        let may_wait = message.may_wait;
+        self.bytes += message.records.iter().map(SentRecord::size).sum::<usize>();
+        match &mut self.message {
+            Some(earlier) if earlier.stream == message.stream => {
                 earlier.records.extend(message.records);
                 earlier.commit = earlier.commit.max(message.commit);
-                earlier
             }
-            None => message,
-        };
-        if keep_buffered {
-            self.bytes += bytes;
-            self.message = Some(merged);
-            return None;
+            _ => self.message = Some(message),
         }
-        self.bytes = 0;
-        Some(merged)
+        may_wait && self.bytes <= BYTES_MAX
     }
 
     pub fn is_empty(&self) -> bool {
         self.message.is_none()
     }
 
-    /// Removes and returns the buffered records, which the caller must append now.
-    pub fn take(&mut self) -> Option<Records> {
-        self.bytes = 0;
-        self.message.take()
+    /// Whether the buffer begins with the rest of a partly appended message.
+    pub fn has_rest(&self) -> bool {
+        self.has_rest
+    }
+
+    /// Whether the buffer has any record other than the first one of an epoch after `epoch`.
+    pub fn has_requests(&self, epoch: Epoch) -> bool {
+        match self.message.as_ref().map(|it| &it.records[..]) {
+            None | Some([]) => false,
+            Some([record]) => record.position().epoch <= epoch,
+            Some(_) => true,
+        }
+    }
+
+    /// Empties the buffer, and returns its records if they belong to this stream.
+    pub fn take(&mut self, stream: u64) -> Option<Records> {
+        (self.bytes, self.has_rest) = (0, false);
+        self.message.take().filter(|it| it.stream == stream)
+    }
+
+    /// Keeps the rest of the message that `take` returned.
+    pub fn put_back(&mut self, rest: Records) {
+        (self.message, self.has_rest) = (Some(rest), true);
     }
 }

@@ -13,6 +13,8 @@ use crate::time::Instant;
 
 /// The number of heartbeat intervals to wait for a response before the page is resent.
 const TIMEOUT_INTERVALS: u64 = 10;
+/// After progress, a refused page is resent this many times sooner than usual, with doubling pauses.
+const QUICK_RETRIES: u32 = 5;
 
 #[derive(Debug, Default)]
 pub struct OrphanSubmission {
@@ -21,6 +23,10 @@ pub struct OrphanSubmission {
     sent_at: Option<Instant>,
     /// Whether that message still has no response.
     awaits_response: bool,
+    /// Whether that message had orphans.
+    has_page: bool,
+    /// The remaining quick retries. A primary that has just made progress usually waits only for its disk.
+    quick_retries: u32,
 }
 
 impl OrphanSubmission {
@@ -41,6 +47,7 @@ impl OrphanSubmission {
         }
         let orphans = self.progress.next_page(local.shard(), context)?;
         (self.sent_at, self.awaits_response) = (Some(context.now), true);
+        self.has_page = !orphans.is_empty();
         let submit = Submit {
             epoch: subscription.epoch(),
             stream: subscription.stream(),
@@ -64,6 +71,7 @@ impl OrphanSubmission {
     ) -> Result<(), StoreError> {
         let pause = match self.awaits_response {
             true => local.interval().scale(TIMEOUT_INTERVALS, 1),
+            false if self.has_page => local.interval().scale(1, 1 << self.quick_retries),
             false => local.interval(),
         };
         let early = |sent_at| context.now.since(sent_at) < pause;
@@ -86,6 +94,10 @@ impl OrphanSubmission {
         }
         self.awaits_response = false;
         let progressed = self.progress.on_reconciled(&submitted.reconciled);
+        self.quick_retries = match progressed {
+            true => QUICK_RETRIES + 1,
+            false => self.quick_retries.saturating_sub(1),
+        };
         let upto = local.durable().min(submitted.durable_on_all);
         local.drop_orphans(self.progress.take_settled(upto), out);
         if progressed {

@@ -7,17 +7,25 @@ use crate::shard::local::{LocalCopy, Salvage};
 use crate::store::StoreError;
 use understudy_proto::{LogPosition, Version};
 
-/// The number of records undone before waiting for the disk.
+/// The most records that are undone before waiting for the disk.
 const RECORDS_PER_ROUND: usize = 256;
 
-/// Starts an undo back to the divergence point. Returns a salvage if the undo cannot save all diverged records before
-/// the rebuild.
+/// The progress of an undo.
+#[derive(Debug, Default)]
+pub struct Undo {
+    /// The salvage of the diverged records that the undo cannot save before the rebuild.
+    salvage: Option<Salvage>,
+    /// The version from which on all records were found readable.
+    checked_from: Option<Version>,
+}
+
+/// Starts an undo back to the divergence point.
 pub fn begin(
     subscription: &mut Subscription,
     local: &LocalCopy,
     diverged_at: LogPosition,
     rebuild: bool,
-) -> Option<Salvage> {
+) -> Undo {
     let base = local.base();
     let to = diverged_at.max(base);
     let can_undo = !local.cannot_undo() || local.position() == to;
@@ -26,14 +34,17 @@ pub fn begin(
         false => to,
     };
     subscription.start_undo(to, rebuild || base > diverged_at || !can_undo);
-    (base > after || !can_undo).then(|| Salvage::new(after, base))
+    Undo {
+        salvage: (base > after || !can_undo).then(|| Salvage::new(after, base)),
+        checked_from: None,
+    }
 }
 
 /// Undoes the next records once all emitted batches are durable. When the undo is complete, resubscribes or starts a
 /// full copy.
 pub fn advance(
     subscription: &mut Subscription,
-    salvage: &mut Option<Salvage>,
+    undo: &mut Undo,
     local: &mut LocalCopy,
     context: &Context<'_>,
     out: &mut Vec<Effect>,
@@ -41,11 +52,12 @@ pub fn advance(
     let Phase::Undoing { to, then_rebuild } = subscription.phase() else {
         return Ok(());
     };
-    if !local.is_flushed() {
+    if !local.is_flushed() || context.pace.is_writer_full() {
         return Ok(());
     }
+    let salvage = &mut undo.salvage;
     if local.position().version > to.version && !local.cannot_undo() {
-        if undo_round(local, context, to, out)? {
+        if undo_round(local, context, to, &mut undo.checked_from, out)? {
             return Ok(());
         }
         salvage.get_or_insert_with(|| Salvage::new(to, local.base()));
@@ -73,22 +85,34 @@ pub fn advance(
     Ok(())
 }
 
-/// Undoes one round of records. Returns false if a record is unreadable.
+/// Undoes one round of records, which ends early if they or their objects are large. Returns false if a record is unreadable.
 fn undo_round(
     local: &mut LocalCopy,
     context: &Context<'_>,
     to: LogPosition,
+    checked_from: &mut Option<Version>,
     out: &mut Vec<Effect>,
 ) -> Result<bool, StoreError> {
     let last = local.position().version.0;
-    let first = last
-        .saturating_sub(RECORDS_PER_ROUND as u64 - 1)
-        .max(to.version.0 + 1);
-    if !local.check_undo_from(context, Version(first))? {
-        return Ok(false);
-    }
+    let first = match checked_from.filter(|first| first.0 <= last) {
+        Some(first) => first.0,
+        None => {
+            let first = last
+                .saturating_sub(RECORDS_PER_ROUND as u64 - 1)
+                .max(to.version.0 + 1);
+            if !local.check_undo_from(context, Version(first))? {
+                return Ok(false);
+            }
+            *checked_from = Some(Version(first));
+            first
+        }
+    };
+    let mut bytes = 0;
     for version in (first..=last).rev() {
-        local.undo(context, Version(version), out)?;
+        bytes += local.undo(context, Version(version), out)?;
+        if bytes >= local.settings().steps.object_bytes {
+            break;
+        }
     }
     Ok(true)
 }

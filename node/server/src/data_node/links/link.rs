@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::codegen::Service;
 use tonic::metadata::GRPC_CONTENT_TYPE;
+use understudy_proto::failure::Reason;
 use understudy_proto::limits::{
     INTERNAL_MESSAGE_BYTES_MAX, STREAM_BATCH_MAX, STREAM_IN_FLIGHT_MAX,
 };
@@ -43,6 +44,9 @@ const REQUEST_BYTES_MAX: usize = 16 * 1024;
 const MESSAGE_BYTES: usize = 32 * 1024;
 /// A link takes no requests while this much is unsent.
 const UNSENT_BYTES_MAX: usize = 256 * 1024;
+/// The values of a larger message are copied. A response that a slow client leaves queued would keep the whole message.
+const SHARED_BYTES_MAX: usize = 8 * 1024;
+const CLOCKS_DIFFER: &str = "the clocks of the two nodes have drifted apart since the stream began";
 /// The longest time between two checks for a new primary or address, while the link is in use.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// A link ends after this time without requests.
@@ -137,6 +141,7 @@ enum Stage {
 struct Slot {
     /// `None` once the request was abandoned.
     reply: Option<oneshot::Sender<Answer>>,
+    queued_at: Instant,
     deadline: Instant,
     while_primary_of: Option<ShardId>,
     /// The value of `sends` when the request was queued.
@@ -242,6 +247,7 @@ impl Link {
         let (reply, response) = oneshot::channel();
         state.slots[tag] = Some(Slot {
             reply: Some(reply),
+            queued_at: item.now,
             deadline: item.deadline,
             while_primary_of: item.while_primary_of,
             queued_before: state.sends,
@@ -297,10 +303,18 @@ impl Link {
             let mut response = v1::StreamResponse::default();
             loop {
                 match poll_fn(|context| responses.poll_message(context, || ())).await {
-                    Ok(Some(message)) => match response.merge(message) {
-                        Ok(()) => self.deliver(&mut response.answers),
-                        Err(error) => return error.to_string(),
-                    },
+                    Ok(Some(message)) => {
+                        let decoded = match message.len() > SHARED_BYTES_MAX {
+                            true => response.merge(&message[..]),
+                            false => response.merge(message),
+                        };
+                        if let Err(error) = decoded {
+                            return error.to_string();
+                        }
+                        if !self.deliver(&mut response.answers) {
+                            return CLOCKS_DIFFER.to_string();
+                        }
+                    }
                     Ok(None) => return "the primary ended the stream".to_string(),
                     Err(status) => return cause(&status),
                 }
@@ -329,8 +343,11 @@ impl Link {
         }
     }
 
-    fn deliver(&self, answers: &mut Vec<v1::StreamAnswer>) {
+    /// Returns false if the primary ended a request long before its deadline. This node's clock has then stalled or runs
+    /// slowly, so that all further messages would appear delayed. Only a new link resets that.
+    fn deliver(&self, answers: &mut Vec<v1::StreamAnswer>) -> bool {
         let state = &mut *self.state.lock();
+        let mut is_usable = true;
         for answer in answers.drain(..) {
             let tag = answer.tag as usize;
             let Some(slot) = state.slots.get_mut(tag).and_then(Option::take) else {
@@ -338,9 +355,17 @@ impl Link {
             };
             state.free_tags.push(tag);
             let Some(reply) = slot.reply else { continue };
+            let is_early = || {
+                let half = slot.deadline.since(slot.queued_at).scale(1, 2);
+                clock::now().since(slot.queued_at) < half
+            };
             // The caller may be gone.
             let _ = reply.send(match answer.kind {
                 Some(AnswerKind::Failure(failure)) => Err(match wire::to_failure(failure) {
+                    Ok(failure) if failure.reason == Reason::DeadlinePassed && is_early() => {
+                        is_usable = false;
+                        broke(CLOCKS_DIFFER)
+                    }
                     Ok(failure) => LinkError::Failed(ForwardError::Refused(failure)),
                     Err(why) => broke(&why),
                 }),
@@ -348,6 +373,7 @@ impl Link {
                 None => Err(broke("the response is empty")),
             });
         }
+        is_usable
     }
 
     /// Abandons the requests that are overdue or whose primary was replaced, and schedules the next check. Returns false

@@ -8,6 +8,7 @@
 //!   only while its bytes are in this node's buffer, which is discarded with the link. Every other request without a
 //!   response has an unknown outcome.
 //! - **Deadlines.** Each message has the time at which its first request was queued. The primary deducts the delay.
+//!   A link is replaced if the clocks have drifted so far apart that the primary sees a delay where there is none.
 //! - **No request holds up another.** Responses arrive in any order. A link has fewer requests in flight than the
 //!   primary accepts on a stream, and takes no large request. The primary refuses a large response to a read, which is
 //!   then sent again in its own call. A write that may return much data takes no link.

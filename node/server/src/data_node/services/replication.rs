@@ -34,6 +34,7 @@ use understudy_proto::{CopyId, NodeId, StoreId};
 use understudy_protocol::control::Arrival;
 use understudy_protocol::control::leaving::Stage;
 use understudy_protocol::features::FeatureLevel;
+use understudy_protocol::shard::effect::Pace;
 
 pub fn routes(node: Arc<Node>) -> Router {
     Router::new()
@@ -120,7 +121,7 @@ impl Incoming {
         let stage = Stage::from_wire(batch.stop_stage);
         self.node.stopping_peers.on_stage(from.node, stage);
         let mut arrival = Arrival::Bytes;
-        let is_writer_full = self.node.host.admission.is_writer_full(&self.node.writer);
+        let is_writer_full = self.node.pace.is_writer_full();
         let result = self.decoder.decode(from, batch, |shard, message| {
             arrival = Arrival::Message;
             if admit_message(&message, is_writer_full) {

@@ -259,7 +259,7 @@ impl Shared {
         let records = batches.iter().map(|queued| records(&queued.batch)).sum();
         self.progress
             .on_round(batches.len() as u64, records, round.bytes as u64);
-        self.set_queued(self.queue.on_written() as u64);
+        self.queue.on_written(|bytes| self.set_queued(bytes));
         for (origin, persisted) in by_origin(batches) {
             origin.sink.report(Report::Persisted(persisted));
         }
@@ -268,7 +268,8 @@ impl Shared {
         let _ = (self.hook)(Stage::Reported);
     }
 
-    pub(super) fn set_queued(&self, bytes: u64) {
+    pub(super) fn set_queued(&self, bytes: usize) {
+        let bytes = bytes as u64;
         self.progress.queued_bytes.store(bytes, Relaxed);
         self.database.disk.gauge.set_queued(bytes);
     }

@@ -45,9 +45,9 @@ fn take_messages(link: &Arc<Link>) -> Vec<v1::StreamRequest> {
     messages
 }
 
-fn respond(link: &Link, tag: u64, kind: AnswerKind) {
+fn respond(link: &Link, tag: u64, kind: AnswerKind) -> bool {
     let kind = Some(kind);
-    link.deliver(&mut vec![v1::StreamAnswer { tag, kind }]);
+    link.deliver(&mut vec![v1::StreamAnswer { tag, kind }])
 }
 
 fn executed(shard: u64) -> AnswerKind {
@@ -125,6 +125,29 @@ fn a_late_response_reaches_no_other_request() {
         (replaced.reason, replaced.applied),
         (Reason::PeerUnreachable, Applied::Unknown)
     );
+}
+
+#[test]
+fn a_link_ends_if_the_primary_finds_a_deadline_passed_far_too_early() {
+    let too_late = || {
+        AnswerKind::Failure(v1::StreamFailure {
+            code: Reason::DeadlinePassed.code() as u32,
+            reason: Reason::DeadlinePassed.to_string(),
+            message: "too late".to_string(),
+            metadata: [("applied".to_string(), "no".to_string())].into(),
+        })
+    };
+    let link = open_link();
+    let overdue = send(&link, &write(1), 0).unwrap();
+    assert!(respond(&link, 0, too_late()));
+    assert_eq!(failure(overdue).unwrap().applied, Applied::No);
+    let early = send(&link, &write(1), 600_000).unwrap();
+    assert!(!respond(&link, 0, too_late()));
+    let retried = early.now_or_never().unwrap();
+    assert!(matches!(
+        retried,
+        Err(LinkError::Failed(ForwardError::Broke(_)))
+    ));
 }
 
 #[test]

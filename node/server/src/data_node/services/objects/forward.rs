@@ -4,9 +4,7 @@
 use super::write::{ANSWER_MARGIN, Trace, time_left};
 use crate::data_node::etcd;
 use crate::data_node::links::{Item, LinkError, Response, Route};
-use crate::data_node::node::{
-    ForwardError, Node, forwarded, forwarded_with_retry, primary_replaced,
-};
+use crate::data_node::node::{ForwardError, Node, forwarded_with_retry, primary_replaced};
 use prost::Message;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -114,8 +112,8 @@ impl ForwardedWrite<'_> {
         }
     }
 
-    /// Makes a call of its own. A first attempt is retried once if its connection breaks. That is safe, because the
-    /// request id prevents a second execution.
+    /// Makes a call of its own, which is retried once if its connection breaks. That is safe, because the request id
+    /// prevents a second execution.
     async fn call(
         &self,
         request: &v1::ExecuteRequest,
@@ -135,7 +133,7 @@ impl ForwardedWrite<'_> {
             None => self.node.tracer.without_span(self.trace.parent),
         };
         let mut is_first = !is_retry;
-        let mut execute = || {
+        let execute = || {
             let mut request = v1::ExecuteRequest {
                 refuse_forwarding: true,
                 deadline_ms: primary_deadline_ms(timeout),
@@ -154,10 +152,7 @@ impl ForwardedWrite<'_> {
             }
             async move { client.execute(attempt).await }
         };
-        match is_retry {
-            true => forwarded(timeout, execute()).await,
-            false => forwarded_with_retry(timeout, execute).await,
-        }
+        forwarded_with_retry(timeout, execute).await
     }
 }
 

@@ -68,7 +68,9 @@ async fn open(State(node): State<Arc<Node>>, request: Request) -> Response {
     };
     // The rights are checked for each item.
     context.caller.mark_checked();
-    let is_link = request.metadata().contains_key(LINK_HEADER);
+    // A server without the node role may name a caller only while grants are off, which a standing call could outlast.
+    let may_stand = !context.caller.is_authenticated() || context.caller.comes_from_node();
+    let is_link = may_stand && request.metadata().contains_key(LINK_HEADER);
     let incoming = MessageReader::new(request.into_inner(), PUBLIC_MESSAGE_BYTES_MAX);
     let outgoing = start(node, context, incoming, is_link);
     let mut response = Response::new(Body::new(outgoing));

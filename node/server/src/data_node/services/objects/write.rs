@@ -12,6 +12,7 @@ use super::waiting::{self, Retries};
 use crate::data_node::etcd;
 use crate::data_node::node::Node;
 use crate::request_ids::{self, IdClaim};
+use crate::shard::admission::admit_forwarded;
 use crate::shard::{ClientWrite, Responder};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -391,7 +392,10 @@ fn start(
         write.primary,
     ) {
         (Some(Err(failure)), _) => Step::Failed(failure),
-        (Some(Ok(())), Some(primary)) if may_forward => Step::Forward(primary),
+        (Some(Ok(())), Some(primary)) if may_forward => match admit_forwarded(&write.write) {
+            Ok(()) => Step::Forward(primary),
+            Err(failure) => Step::Failed(failure),
+        },
         (Some(Ok(())), _) => submit(node, write, trace),
         // This is not left to the primary, which in an earlier release reports every failed registration as not applied.
         (None, _) => Step::Register(Box::new(write)),

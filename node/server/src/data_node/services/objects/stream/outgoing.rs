@@ -89,13 +89,15 @@ impl Outgoing {
         {
             if self.builder.add_directly(&self.node, reply) {
                 self.pending.pop_front();
-            } else if let Some(mut reply) = self.pending.pop_front() {
-                if self.is_link && matches!(reply.kind, StreamReplyKind::Read(_)) {
+            } else if let Some(reply) = self.pending.pop_front() {
+                let is_read = matches!(reply.kind, StreamReplyKind::Read(_));
+                let mut answer = to_stream_answer(&self.node, reply);
+                if self.is_link && is_read && answer.encoded_len() > DIRECT_BYTES_MAX {
                     let why =
                         "the response is too large for a shared stream; read in a call of its own";
-                    reply.kind = StreamReplyKind::Failed(Failure::no(Reason::TooLarge, why));
+                    answer.kind = Some(failed(Failure::no(Reason::TooLarge, why)));
                 }
-                self.builder.add(to_stream_answer(&self.node, reply));
+                self.builder.add(answer);
             }
         }
         if self.pending.is_empty() && self.pending.capacity() > REPLIES_KEPT {
