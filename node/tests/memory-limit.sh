@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs each node in a cgroup of 256 MiB, with default settings, and stores ten times as much data on it. Fails if a node takes more than
 # 1.25 times its own limit, or if any value is lost. Watchers stop reading during the load, and the last node is frozen for a part of it.
-# Then the first node is killed, and the data is backed up and restored.
+# Then the first node is killed, and the data is backed up and restored. Last, clients append to large values while a node is frozen.
 #
 #   bash node/tests/memory-limit.sh PROGRAM [NAME=VALUE...]    # the names are those of the defaults below
 #
@@ -103,6 +103,34 @@ objects() {
     }' "$dir/value"
 }
 
+# An append is a small request, but the primary keeps the old and the new value until the frozen node responds.
+append_while_frozen() {
+    ((nodes > 2)) || return 0
+    local node clients=() count=64
+    understudy namespace create appends --copies "$nodes" --shards "$shards" --mode in_sync >/dev/null
+    wait_until is_complete
+    awk -v count=$count '{ for (i = 1; i <= count; i++) printf "{\"key\":\"%d\",\"value\":\"%s\"}\n", i, $0 }' "$dir/value" |
+        understudy import -n appends >"$dir/appends.log" 2>&1 &
+    wait_for_job $! "the import for the appends failed"
+    for _ in {1..10}; do
+        for key in $(seq $count); do
+            printf 'next\nurl = "http://127.0.0.1:PORT/v1/appends/transactions"\nnoproxy = "*"\nmax-time = 20\n'
+            printf 'json = {"ops":[{"op":"append","key":"%d","value":"x"}]}\n' "$key"
+        done
+    done | tail -n +2 >"$dir/requests"
+    kill -STOP "${pids[nodes]}"
+    for node in 1 1 2 2; do
+        sed "s/PORT/$((port + 10 * node))/" "$dir/requests" |
+            curl --no-progress-meter --parallel --parallel-immediate --parallel-max 300 --config - >>"$dir/appended" 2>&1 &
+        clients+=($!)
+    done
+    for _ in {1..20}; do sample; done
+    kill -CONT "${pids[nodes]}"
+    while kill -0 "${clients[@]}" 2>/dev/null; do sample; done
+    wait_until is_complete
+    grep -q '"results"' "$dir/appended" || fail "no append succeeded: $(head -c 300 "$dir/appended")"
+}
+
 checksum() { LC_ALL=C grep -oP '"value":"[^"]*' | cksum; }
 
 "$program" manager --id 1 --data-dir "$dir/m" --port-base "$port" --initial-managers "1@127.0.0.1:$((port + 1))" \
@@ -159,4 +187,5 @@ done
 # A deletion is a small request, but logs the old values.
 understudy delete 001- --prefix --in-batches >"$dir/delete.log" 2>&1 &
 wait_for_job $! "the deletion failed"
+append_while_frozen
 echo "passed after $SECONDS s; peak anonymous memory of the nodes: ${peaks[*]} MiB"
