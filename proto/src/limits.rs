@@ -283,7 +283,9 @@ pub const SHARD_MAILBOX_MAX: usize = 65_536;
 /// Writes of one shard that wait for the disk or for replication.
 /// If exceeded: Further writes get `OVERLOADED`.
 pub const PENDING_RECORDS_MAX: usize = 16_384;
-/// Memory of the writes that wait for other copies or a hand-over, with their objects and outcomes, for each data thread.
+/// Memory of one data thread's writes that wait for other copies or a hand-over, with their objects and outcomes. One
+/// shard gets at most half.
+/// If exceeded: Further writes get `OVERLOADED`.
 pub const PENDING_WRITES_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Total size of the writes queued for a node's disk. The limit is lower while RocksDB's compactions lag.
 /// If exceeded: The node's shards pause until the queue shrinks.

@@ -99,6 +99,8 @@ fn a_quiet_store_frees_deleted_objects_and_its_journal() {
         }
         pass_seconds(&database, 40);
         assert!(object_bytes(&database) < 200_000);
+        // If RocksDB has compacted by itself, the journal is shrunk only after a long pause.
+        pass_seconds(&database, 100);
         assert!(database.disk.logs_bytes() < low_space::LOGS_BYTES_MIN);
         for number in 0..OBJECTS {
             let value = database.get(Family::Objects, &key(number)).unwrap();
