@@ -102,6 +102,7 @@ class GrpcProxy(grpc.GenericRpcHandler):
         items: asyncio.Queue[objects_pb2.StreamItem] = asyncio.Queue()
         answers: asyncio.Queue[objects_pb2.StreamAnswer] = asyncio.Queue()
         waiting: dict[int, asyncio.Future[objects_pb2.StreamAnswer]] = {}
+        relaying_headers = asyncio.create_task(_relay_headers(call, context))
 
         async def handle(item: objects_pb2.StreamItem) -> None:
             attempt = _attempt_of(item.execute) if item.HasField("execute") else None
@@ -134,7 +135,7 @@ class GrpcProxy(grpc.GenericRpcHandler):
             raise Dropped
 
         async def send_answers() -> None:
-            await _relay_headers(call, context)
+            await asyncio.shield(relaying_headers)
             while True:
                 await context.write(
                     objects_pb2.StreamResponse(answers=await _batch(answers)).SerializeToString()
@@ -148,6 +149,10 @@ class GrpcProxy(grpc.GenericRpcHandler):
                     for item in objects_pb2.StreamRequest.FromString(data).items:
                         tasks.create_task(handle(item))
         except ExceptionGroup as errors:
+            # An abort while the headers are being sent would send them again. gRPC refuses that, and the
+            # client's stream then never ends.
+            call.cancel()
+            await asyncio.wait([relaying_headers])
             await self._abort(context, errors.exceptions[0])
         finally:
             call.cancel()
