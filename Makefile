@@ -39,7 +39,7 @@ instructions count_core count_cluster released released_tests library_api rust_a
 	@bash .ci/run $@
 
 # The slow suites that take no flags.
-workflows dependencies advisories slow failure_states report-page shop stubs mutants black_box upgrade package: FORCE
+workflows dependencies advisories slow transactions failure_states report-page shop stubs mutants black_box upgrade package: FORCE
 	@bash .ci/run $@
 
 # Tests the image, the Compose file and the manifests, outside the gate. Example: make kubernetes BINARY=target/release/understudy

@@ -56,6 +56,7 @@ SLOW_SUITES = [
     Part("advisories", Lane.ALONE),
     Part("report-page", Lane.ALONE, "build_tests"),
     Part("slow", Lane.ALONE, "build_tests"),
+    Part("transactions", Lane.ALONE, "build_tools"),
     Part("failure_states", Lane.ALONE, "build_tests"),
     Part("shop", Lane.ALONE, "build_program"),
     Part("stubs", Lane.ALONE, "build_program"),

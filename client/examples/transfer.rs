@@ -1,10 +1,10 @@
-//! Moves money between two accounts of one shard with optimistic concurrency: reads both, writes on condition that
+//! Moves money between two accounts with optimistic concurrency: reads both, writes on condition that
 //! neither has changed, and otherwise retries. Needs a cluster with a namespace `bank`.
 
 use bytes::Bytes;
 use understudy_client::{Client, Error, Namespace, Object};
 
-/// Both keys have the tag 7, so they are in one shard.
+/// Both keys have the tag 7, so they are in one shard. A namespace with the setting `transactions` needs no tag.
 const FROM: &str = "{7}alice";
 const TO: &str = "{7}bob";
 

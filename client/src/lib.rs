@@ -17,8 +17,8 @@
 //! // Each read chooses its freshness.
 //! let apple = shop.get("apple").level(ReadLevel::Session).await?;
 //!
-//! // A transaction is atomic within a shard; a tag in braces keeps keys in one shard. A failed condition is an
-//! // outcome, not an error.
+//! // A transaction is atomic. A tag in braces keeps its keys in one shard, which is required unless the namespace has
+//! // the setting `transactions`. A failed condition is an outcome, not an error.
 //! let moved = shop
 //!     .transaction()
 //!     .if_present("{7}cart")
@@ -152,7 +152,7 @@ pub use {
     calls::subscribers::Subscribers,
     calls::update::Expected,
     calls::verify::{Verified, VerifiedCopy},
-    calls::watch::{Change, Event, Watch},
+    calls::watch::{Change, DetailedEvent, Event, Watch},
     calls::write::Write,
     client::Client,
     namespace::Namespace,

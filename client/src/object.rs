@@ -213,7 +213,8 @@ pub enum Level {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
     pub outcome: Outcome,
-    /// The position of the request's record in the shard's log.
+    /// The position of the request's record in the shard's log. For a transaction across shards, that is the shard of
+    /// the smallest key, and objects in the other shards have other positions.
     pub pair: LogPosition,
     pub shard: ShardId,
     /// Whether the request had already run. If so, this is its original outcome.
@@ -279,7 +280,8 @@ impl Written {
 pub struct Found {
     /// One entry per key, in the order of the keys. `None` if the object is absent.
     pub objects: Vec<Option<Object>>,
-    /// The log position that the serving copy had reached. Use it as the token for later reads.
+    /// The log position that the serving copy had reached. Use it as the token for later reads. After a read across
+    /// shards, it belongs to the shard of the smallest key.
     pub token: LogPosition,
     pub shard: ShardId,
     /// The node that served the read.

@@ -113,6 +113,9 @@ pub struct Route {
     pub nodes: BTreeMap<NodeId, Node>,
     /// Public addresses of the managers.
     pub managers: Vec<String>,
+    /// Whether the namespace is known to allow transactions across shards. The setting can be turned on at any time, so
+    /// `false` is no reason to refuse a request.
+    pub transactions: bool,
     /// The caller's site.
     site: String,
 }
@@ -169,6 +172,7 @@ impl Route {
             shards,
             nodes: BTreeMap::new(),
             managers: wire.managers.clone(),
+            transactions: wire.transactions,
             site: site.to_string(),
         };
         route.learn_nodes(&wire.nodes);
@@ -191,6 +195,7 @@ impl Route {
             self.apply_shard(ShardRoute::from_wire(shard), is_newer);
         }
         self.revision = self.revision.max(Revision(wire.revision));
+        self.transactions |= wire.transactions;
         self.sort_by_site();
         (&old.shards, &old.nodes, &old.managers) != (&self.shards, &self.nodes, &self.managers)
     }
@@ -262,6 +267,14 @@ impl Route {
             return Err(Failure::no(Reason::CrossShard, message));
         }
         Ok(&self.shards[index as usize])
+    }
+
+    /// Returns the shard that receives a request with these keys: that of the bytewise smallest key.
+    pub fn coordinator_of<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a Bytes>,
+    ) -> Result<&ShardRoute, Failure> {
+        self.shard_of(keys.min().into_iter())
     }
 
     /// Replaces the route of a namespace that was recreated under the same name. The higher namespace id wins.

@@ -31,6 +31,7 @@ fn wire(revision: u64, shards: Vec<v1::ShardRoute>) -> v1::RouteResponse {
         shards,
         nodes: (1..=4).map(node).collect(),
         managers: vec!["10.0.1.1:7420".to_string()],
+        transactions: false,
     }
 }
 
@@ -140,7 +141,7 @@ fn recreated_namespace_replaces_the_old_one_and_not_vice_versa() {
 }
 
 #[test]
-fn keys_of_more_than_one_shard_are_refused_here() {
+fn keys_of_more_than_one_shard_have_no_common_shard() {
     let route = route("");
     let keys = ["{a}1", "{a}2"].map(Bytes::from);
     assert!(route.shard_of(keys.iter()).is_ok());
@@ -148,4 +149,18 @@ fn keys_of_more_than_one_shard_are_refused_here() {
     let refused = route.shard_of(keys.iter()).expect_err("two shards");
     assert_eq!(refused.reason, Reason::CrossShard);
     assert!(route.shard_of([].iter()).is_err());
+}
+
+#[test]
+fn an_older_response_does_not_clear_transactions_but_a_new_namespace_does() {
+    let mut route = route("");
+    let mut altered = wire(11, Vec::new());
+    altered.transactions = true;
+    route.apply(&altered);
+    route.apply(&wire(10, Vec::new()));
+    assert!(route.transactions);
+    let mut recreated = wire(12, vec![shard(0, 1, 1, &[]), shard(1, 1, 1, &[])]);
+    recreated.namespace_id = 10;
+    route.apply(&recreated);
+    assert!(!route.transactions);
 }

@@ -107,10 +107,12 @@ reasons! {
     /// - What to do: Split the request or the value. If the limit counts things in the cluster, such as namespaces,
     ///   remove unused ones.
     TooLarge = "TOO_LARGE", InvalidArgument, Stop;
-    /// The keys of an atomic request are in more than one shard.
+    /// The keys of an atomic request are in more than one shard, and the namespace does not allow [transactions across
+    /// shards](transactions.md). The resolution of a conflict always has to stay in one shard.
     ///
     /// - Applied: no, or unknown in a restored namespace, whose keys may once have shared a shard
-    /// - What to do: Give keys that belong together the same [tag in braces](limits.md#data-model), or send several requests.
+    /// - What to do: Give keys that belong together the same [tag in braces](limits.md#data-model), or run `understudy
+    ///   namespace alter NAME --transactions`.
     CrossShard = "CROSS_SHARD", InvalidArgument, Stop;
     /// The request id or idempotency key was already used for a request with other content. The error also occurs if
     /// the id was *fenced*: an [outcome lookup](cli.md#request) found no such request, and blocked the id so that the
@@ -297,6 +299,8 @@ reasons! {
     /// the gRPC call if that is shorter. With `applied` = `no`, this attempt will not run later.
     ///
     /// - Applied: no or unknown
+    /// - Metadata: `blocking_shard`, if present, is the index of the shard for which a [transaction across
+    ///   shards](transactions.md) was waiting.
     /// - What to do: Retry with the same id, and consider a longer deadline. If a stream that sends timestamps
     ///   (`sent_us`) gets this error immediately, open a new stream. The client's clock was paused, for example while a
     ///   laptop slept.

@@ -53,6 +53,12 @@ pub const RESOLUTION_OPS_MAX: usize = 21_000;
 /// Total size of a conflict and of the objects named by the request that resolves it.
 /// If exceeded: The write has the outcome `failed`, and changes nothing.
 pub const RESOLUTION_READ_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Size of the operations and conditions of a [transaction across shards](transactions.md), and likewise of the objects that it reads.
+/// If exceeded: The request is refused with `TOO_LARGE`, or has the outcome `failed` if its results are too large.
+pub const TRANSACTION_BYTES_MAX: usize = 4_000_000;
+/// Shards in one transaction.
+/// If exceeded: The request is refused with `TOO_LARGE`.
+pub const TRANSACTION_SHARDS_MAX: usize = 1_000;
 
 // ---- Pages and messages
 
@@ -290,6 +296,9 @@ pub const PENDING_WRITES_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Total size of the writes queued for a node's disk. The limit is lower while RocksDB's compactions lag.
 /// If exceeded: The node's shards pause until the queue shrinks.
 pub const WRITER_QUEUE_BYTES_MAX: usize = 2 * COMMIT_ROUND_BYTES_MAX;
+/// Transactions across shards in progress at one primary, together with the requests that wait for their locks.
+/// If exceeded: Further requests that need a lock get `OVERLOADED`.
+pub const LOCK_REQUESTS_MAX: usize = 4_096;
 /// Reads that wait for one copy of a shard to catch up.
 /// If exceeded: Further reads that would have to wait get `OVERLOADED`.
 pub const READS_WAITING_MAX: usize = 4_096;

@@ -29,7 +29,8 @@ class Driver:
         self._last_event_id = "0=0.0"
 
     def serve(self) -> None:
-        serve({name: getattr(self, name) for name in ("write", "retry", "get", "scan", "follow")})
+        names = ("write", "retry", "get", "get_many", "scan", "watch", "follow")
+        serve({name: getattr(self, name) for name in names})
 
     def key_for_attempt(self, idempotency_key: str) -> str:
         return idempotency_key
@@ -47,7 +48,7 @@ class Driver:
             # An error describes one attempt. Only a refusal of the content also covers all others.
             covers_all = response["reason"] in CONTENT_REFUSED and "attempt" not in response["metadata"]
             if covers_all and response["applied"] == "no":
-                return {"result": "not_applied", "reason": response["reason"]}
+                return {"result": "not_applied", "reason": response["reason"], "message": response["message"]}
             self._unknown[command["id"]] = command
             return {"result": "unknown", "reason": response["reason"]}
         if response["conflict"]:
@@ -67,6 +68,11 @@ class Driver:
         found = self._request(f"/v1/{command['namespace']}/objects/{command['key']}?encoding=hex")
         return {"object": None if found.get("absent") else _object_json(found)}
 
+    def get_many(self, command: Json) -> Json:
+        body = json.dumps({"keys": list(map(_bytes_json, command["keys"]))})
+        objects = self._request(f"/v1/{command['namespace']}/read", body)["objects"]
+        return {"objects": [None if found.get("absent") else _object_json(found) for found in objects]}
+
     def scan(self, command: Json) -> Json:
         objects: list[Json] = []
         query = {"prefix": command["prefix"], "encoding": "hex"}
@@ -76,6 +82,16 @@ class Driver:
             if page["page_token"] is None:
                 return {"objects": objects}
             query["page_token"] = page["page_token"]
+
+    def watch(self, command: Json) -> Json:
+        marks = {}
+        for event in self._watch(command["namespace"]):
+            for change in event.get("changes", []):
+                if (key := _value_json(change["key"])) in command["keys"]:
+                    marks[key] = event.get("across_shards", False)
+            if len(marks) == len(command["keys"]):
+                return {"across_shards": marks}
+        raise TimeoutError("no node has served the watch")
 
     def follow(self, command: Json) -> Json:
         events: list[Json] = []
@@ -136,16 +152,16 @@ class Driver:
 
 def _ops(op: Json) -> list[Json]:
     """Converts an operation to those of the HTTP API."""
-    encoded: Json = {
-        field: {"base64": base64.b64encode(bytes.fromhex(op[field])).decode()}
-        for field in ("key", "name", "value")
-        if field in op
-    }
+    encoded: Json = {field: _bytes_json(op[field]) for field in ("key", "name", "value") if field in op}
     expire = {"op": "expire", "key": encoded["key"], "after_ms": op.get("ttl_ms") or 0}
     if op["op"] == "expire":
         return [expire]
     converted = {"op": op["op"], **encoded, **({"delta": int(op["delta"])} if "delta" in op else {})}
     return [converted, expire] if op.get("ttl_ms") else [converted]
+
+
+def _bytes_json(digits: str) -> Json:
+    return {"base64": base64.b64encode(bytes.fromhex(digits)).decode()}
 
 
 def _object_json(found: Json) -> Json:

@@ -64,9 +64,25 @@ class Driver:
         found = self._namespace(command).get(bytes.fromhex(command["key"]))
         return {"object": None if found is None else _object_json(found)}
 
+    def get_many(self, command: Json) -> Json:
+        objects = self._namespace(command).get_many(map(bytes.fromhex, command["keys"]))
+        return {"objects": [None if found is None else _object_json(found) for found in objects]}
+
     def scan(self, command: Json) -> Json:
         objects = self._namespace(command).scan(bytes.fromhex(command["prefix"]))
         return {"objects": list(map(_object_json, objects))}
+
+    def watch(self, command: Json) -> Json:
+        marks = {}
+        watch = self._namespace(command).watch()
+        for event in watch:
+            if isinstance(event, understudy.Change):
+                keys = (changed.key.hex() for changed in event.objects)
+                marks.update({key: event.across_shards for key in keys if key in command["keys"]})
+            if len(marks) == len(command["keys"]):
+                break
+        watch.close()
+        return {"across_shards": marks}
 
     def follow(self, command: Json) -> Json:
         events: list[Json] = []
@@ -109,7 +125,7 @@ class Driver:
         try:
             written = write()
         except understudy.NotApplied as error:
-            return {"result": "not_applied", "reason": error.reason}
+            return {"result": "not_applied", "reason": error.reason, "message": str(error)}
         except understudy.OutcomeUnknown as error:
             self._unknown[command["id"]] = error
             is_conflict = isinstance(error, understudy.InConflict)
@@ -166,5 +182,5 @@ def _value_json(value: bytes | int | None) -> str | Json | None:
 
 if __name__ == "__main__":
     driver = Driver(*arguments())
-    names = ("write", "retry", "cancel", "fork", "get", "scan", "follow")
+    names = ("write", "retry", "cancel", "fork", "get", "get_many", "scan", "watch", "follow")
     serve({name: getattr(driver, name) for name in names})

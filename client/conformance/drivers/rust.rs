@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use understudy_client::v1::log_record::Kind;
 use understudy_client::{
-    Class, Client, Error, Follow, LogEvent, LogPosition, Namespace, Object, Outcome, Settings,
-    Write, Written, object, v1,
+    Class, Client, Error, Event, Follow, LogEvent, LogPosition, Namespace, Object, Outcome,
+    Settings, Write, Written, object, v1,
 };
 
 type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -77,6 +77,8 @@ impl Driver {
                 Ok(json!({}))
             }
             "get" => get(&namespace, bytes(command, "key")?).await,
+            "get_many" => get_many(&namespace, keys(command)?).await,
+            "watch" => watch(&namespace, keys(command)?).await,
             "scan" => scan(&namespace, bytes(command, "prefix")?).await,
             "follow" => self.follow(&namespace, bytes(command, "until")?).await,
             other => Err(format!("unknown command {other}").into()),
@@ -185,6 +187,27 @@ async fn get(namespace: &Namespace, key: Bytes) -> Fallible<Json> {
     Ok(json!({ "object": object }))
 }
 
+async fn get_many(namespace: &Namespace, keys: Vec<Bytes>) -> Fallible<Json> {
+    let found = namespace.read_many(keys).await?;
+    let objects = found.iter().map(|it| it.as_ref().map(object_json));
+    Ok(json!({ "objects": Vec::from_iter(objects) }))
+}
+
+async fn watch(namespace: &Namespace, keys: Vec<Bytes>) -> Fallible<Json> {
+    let mut watch = namespace.watch("");
+    let mut marks = Map::new();
+    while marks.len() < keys.len() {
+        let next = watch.next_detailed().await?;
+        let Event::Change(change) = &next.event else {
+            continue;
+        };
+        for object in change.changes.iter().filter(|it| keys.contains(&it.key)) {
+            marks.insert(hex(&object.key), json!(next.across_shards));
+        }
+    }
+    Ok(json!({ "across_shards": marks }))
+}
+
 async fn scan(namespace: &Namespace, prefix: Bytes) -> Fallible<Json> {
     let mut scan = namespace.scan().prefix(prefix);
     let mut objects = Vec::new();
@@ -217,7 +240,7 @@ fn error_json(error: &Error) -> Json {
         _ => "not_applied",
     };
     let reason = error.failure().map(|failure| failure.reason.as_str());
-    json!({ "result": result, "reason": reason })
+    json!({ "result": result, "reason": reason, "message": error.to_string() })
 }
 
 fn object_json(object: &Object) -> Json {
@@ -262,9 +285,19 @@ fn number(object: &Json, field: &str) -> Fallible<u64> {
     number.ok_or_else(|| format!("{field} is not a number").into())
 }
 
+fn keys(command: &Json) -> Fallible<Vec<Bytes>> {
+    let keys = command["keys"].as_array().ok_or("keys is not a list")?;
+    let parse = |key: &Json| from_hex(key.as_str().ok_or("a key is not a string")?);
+    keys.iter().map(parse).collect()
+}
+
 fn bytes(object: &Json, field: &str) -> Fallible<Bytes> {
+    from_hex(text(object, field)?)
+}
+
+fn from_hex(text: &str) -> Fallible<Bytes> {
     let mut bytes = Vec::new();
-    for digits in text(object, field)?.as_bytes().chunks(2) {
+    for digits in text.as_bytes().chunks(2) {
         bytes.push(u8::from_str_radix(std::str::from_utf8(digits)?, 16)?);
     }
     Ok(bytes.into())

@@ -37,10 +37,26 @@ const commands = {
     return { object: found ? objectJson(found) : null };
   },
 
+  async get_many(namespace, command) {
+    const objects = await namespace.getMany(command.keys.map(bytes));
+    return { objects: objects.map((found) => (found ? objectJson(found) : null)) };
+  },
+
   async scan(namespace, command) {
     const objects = [];
     for await (const found of namespace.scan({ prefix: bytes(command.prefix) })) objects.push(objectJson(found));
     return { objects };
+  },
+
+  async watch(namespace, command) {
+    const marks = new Map();
+    for await (const event of namespace.watch()) {
+      for (const key of (event.changes ?? []).map((change) => change.key.toString("hex"))) {
+        if (command.keys.includes(key)) marks.set(key, event.acrossShards);
+      }
+      if (marks.size === command.keys.length) break;
+    }
+    return { across_shards: Object.fromEntries(marks) };
   },
 
   async follow(namespace, command) {
@@ -80,7 +96,7 @@ async function report(command, write) {
     const counter = typeof results[0] === "bigint" ? String(results[0]) : null;
     return { result: applied ? "applied" : "condition_failed", counter, duplicate, position: positionText(position) };
   } catch (error) {
-    if (error instanceof NotApplied) return { result: "not_applied", reason: error.reason };
+    if (error instanceof NotApplied) return { result: "not_applied", reason: error.reason, message: error.message };
     if (!(error instanceof OutcomeUnknown)) throw error;
     unknown.set(command.id, error);
     return { result: "unknown", reason: error.reason };

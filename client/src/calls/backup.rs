@@ -41,7 +41,8 @@ fn single_attempt_error(address: &str, status: &Status) -> Error {
 impl Namespace {
     /// Reads a shard, given by its index in the namespace, as its primary has it at one log position. `since` is the
     /// last record of an earlier read and the running checksum at that record. If the log still has the later records,
-    /// only those are sent.
+    /// only those are sent. Shards that are read one by one may contain parts of transactions across shards, unless the
+    /// caller ends them at one time with [`Cluster::raise_clocks`].
     pub async fn read_shard(
         &self,
         shard: u32,
@@ -55,6 +56,7 @@ impl Namespace {
             shard,
             since: since.map(|(record, _)| record),
             since_checksum: since.map_or(0, |(_, checksum)| checksum),
+            aligns_shards: true,
         };
         let call = call.over(ConnectionUse::OneStream);
         let parts = any_server::call(shared, call, move |channel| {
@@ -76,6 +78,24 @@ impl Cluster {
             stub(channel).read_orphans(v1::ReadOrphansRequest {}).await
         });
         parts.await.map(Parts)
+    }
+
+    /// Reads the record times and log positions of the shards whose primaries are at this public address, and raises the
+    /// times first if the request says so. Retries end early, because the primaries of a failed node move.
+    pub async fn raise_clocks(
+        &self,
+        address: &str,
+        request: v1::RaiseClocksRequest,
+    ) -> Result<v1::RaiseClocksResponse, Error> {
+        let shared = self.shared();
+        let servers = vec![address.to_string()];
+        let call = Call::new(servers, shared.deadline(None), Idempotent::Repeatable).direct_only();
+        let call = call.retry_until(Instant::now() + CLOCKS_RETRY_TIME);
+        let clocks = any_server::call(shared, call, move |channel| {
+            let request = request.clone();
+            async move { stub(channel).raise_clocks(request).await }
+        });
+        clocks.await
     }
 
     /// Reads the parts of the tables that a backup of these namespaces, given by id, needs.
@@ -231,6 +251,8 @@ impl Cluster {
 
 /// The timeout for calls that process many rows of the tables.
 const TABLES_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time for all attempts of [`Cluster::raise_clocks`].
+const CLOCKS_RETRY_TIME: Duration = Duration::from_secs(3);
 
 fn stub(channel: Channel) -> BackupClient<Channel> {
     BackupClient::new(channel)

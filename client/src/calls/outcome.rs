@@ -98,7 +98,8 @@ impl LookUp {
         LookUp { namespace, request }
     }
 
-    /// Searches only this shard, instead of all shards of the namespace.
+    /// Searches only this shard, instead of all shards of the namespace. A namespace with the setting `transactions` is
+    /// always searched completely.
     pub fn shard(mut self, index: u32) -> LookUp {
         self.request.shard = Some(index);
         self
@@ -120,7 +121,8 @@ impl LookUp {
         let shared = namespace.shared();
         let deadline = shared.deadline(None);
         let (call, route) = namespace.call(deadline).await?;
-        let shards = request.shard.map_or(route.shards.len(), |_| 1);
+        let only_shard = request.shard.filter(|_| !route.transactions);
+        let shards = only_shard.map_or(route.shards.len(), |_| 1);
         let timeout = ATTEMPT_TIMEOUT + TIMEOUT_PER_SHARD * shards as u32;
         let timeout = timeout.max(shared.settings.attempt_timeout);
         let answer = any_server::call(shared, call.min_timeout(timeout), move |channel| {

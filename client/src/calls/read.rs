@@ -1,8 +1,11 @@
-//! Reads objects of one shard at a chosen read level.
+//! Reads objects at one moment, at a chosen read level.
 //!
 //! A read changes nothing, so it never fails with *outcome unknown*. Without a response, it fails as unavailable.
 //!
 //! A lagging copy may wait for a quarter of `attempt_timeout` to catch up. Then the client tries the next copy.
+//!
+//! In a namespace with the setting `transactions`, only the primary serves the levels `Session` and `Bounded`, and keys of
+//! several shards. A client that does not know the setting yet is redirected.
 
 use crate::check;
 use crate::error::{AttemptError, Error};
@@ -57,7 +60,7 @@ impl ReadLevel {
     }
 }
 
-/// A builder for a read. All its keys must be in one shard.
+/// A builder for a read. Its keys must be in one shard, unless the namespace has the setting `transactions`.
 #[derive(Clone, Debug)]
 #[must_use = "a read does nothing until it is awaited"]
 pub struct Read {
@@ -74,7 +77,8 @@ impl Namespace {
         Get(self.read([key]))
     }
 
-    /// Reads objects of one shard together.
+    /// Reads objects at one moment. If the namespace has the setting `transactions`, the keys may be in any shards, and
+    /// are then read at the primaries at every level. Otherwise the servers refuse such keys with `CROSS_SHARD`.
     pub fn read<K: Into<Bytes>>(&self, keys: impl IntoIterator<Item = K>) -> Read {
         Read::new(self.clone(), keys.into_iter().map(Into::into).collect())
     }
@@ -131,14 +135,18 @@ impl Read {
         let deadline = shared.deadline(self.deadline);
         check::name("namespace", namespace.name()).map_err(Error::Invalid)?;
         let bytes = check::keys(&self.keys).map_err(Error::Invalid)?;
-        let index = {
-            let route = namespace.cache().get(deadline).await?;
-            let shard = route.shard_of(self.keys.iter()).map_err(Error::Invalid)?;
-            shard.index
+        let route = namespace.cache().get(deadline).await?;
+        let shard = route.coordinator_of(self.keys.iter());
+        let index = shard.map_err(Error::Invalid)?.index;
+        let at_primary = match self.level {
+            ReadLevel::Primary => true,
+            ReadLevel::Any => route.transactions && route.shard_of(self.keys.iter()).is_err(),
+            ReadLevel::Session | ReadLevel::Bounded(_) => route.transactions,
         };
-        let order = match self.level {
-            ReadLevel::Primary => CopyOrder::Primary,
-            _ => CopyOrder::Any(shared.spread()),
+        drop(route);
+        let order = match at_primary {
+            true => CopyOrder::Primary,
+            false => CopyOrder::Any(shared.spread()),
         };
         let attempts = Attempts::new(None, false);
         let mut policy = RetryPolicy::new(attempts, order, shared.settings.backoff, false);
@@ -157,6 +165,7 @@ impl Read {
             read: self,
             bytes,
             required,
+            at_primary,
         };
         let wire = destination.send(&mut request, &mut policy).await?;
         let (tokens, token) = (namespace.tokens(), pair(wire.token));
@@ -226,6 +235,8 @@ struct ReadRequest<'a> {
     bytes: usize,
     /// At level `Session`, the log positions that the copy must have reached, oldest first.
     required: Vec<LogPosition>,
+    /// Whether only the primary can serve the read, so that a short wait would not help to find another copy.
+    at_primary: bool,
 }
 
 /// A copy may wait for the attempt timeout divided by this number to catch up. Then another copy is tried.
@@ -242,7 +253,7 @@ impl ReadRequest<'_> {
 
     fn deadline_ms(&self, left: Duration) -> u32 {
         let left = match self.read.level {
-            ReadLevel::Session | ReadLevel::Bounded(_) => {
+            ReadLevel::Session | ReadLevel::Bounded(_) if !self.at_primary => {
                 left.min(self.attempt_timeout() / WAIT_DIVISOR)
             }
             _ => left,
@@ -352,6 +363,7 @@ mod tests {
                     required: (0..round % 3)
                         .map(|_| LogPosition::new(any_number(rng), any_number(rng)))
                         .collect(),
+                    at_primary: rng.random(),
                 };
                 let (index, forward) = (any_number(rng) as u32, rng.random());
                 let left = Duration::from_millis(any_number(rng) % 20_000);

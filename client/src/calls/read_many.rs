@@ -1,7 +1,11 @@
-//! Reads objects of any shards, without a snapshot.
+//! Reads objects of any shards.
 //!
-//! The client groups the keys by shard and sends one ordinary read for each group. So each read goes directly to a copy
-//! of its shard, uses the session's tokens, and also works with nodes that do not implement `ReadMany`.
+//! In a namespace with the setting `transactions`, one read with all keys gives a snapshot. Otherwise, and at level `Any`,
+//! the client groups the keys by shard and sends one read for each group. So each read goes directly to a copy of its
+//! shard, uses the session's tokens, and also works with nodes that do not implement `ReadMany`.
+//!
+//! The setting may have been turned on since the route was loaded. So the client checks it concurrently with the reads of
+//! the groups, and discards their results if it is on.
 
 use super::read::ReadLevel;
 use crate::check;
@@ -10,7 +14,7 @@ use crate::expiry::ObjectWithExpiry;
 use crate::namespace::Namespace;
 use crate::object::Object;
 use bytes::Bytes;
-use futures::future::try_join_all;
+use futures::future::{join, try_join_all};
 use std::collections::BTreeMap;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
@@ -28,8 +32,11 @@ pub struct ReadMany {
 }
 
 impl Namespace {
-    /// Reads up to 1,000 objects of any shards, by default at the primaries. Each shard is read separately, so the result
-    /// is not a snapshot. If the read of one shard fails, the whole call fails.
+    /// Reads up to 1,000 objects of any shards, by default at the primaries. If the read of one shard fails, the
+    /// whole call fails.
+    ///
+    /// In a namespace with the setting `transactions`, the result is a snapshot at every level but `Any`. Otherwise each
+    /// shard is read separately.
     pub fn read_many<K: Into<Bytes>>(&self, keys: impl IntoIterator<Item = K>) -> ReadMany {
         ReadMany {
             namespace: self.clone(),
@@ -41,7 +48,7 @@ impl Namespace {
 }
 
 impl ReadMany {
-    /// Sets the read level, which applies to each shard separately.
+    /// Sets the read level, which applies to each shard separately. A snapshot of several shards is read at the primaries.
     pub fn level(mut self, level: ReadLevel) -> ReadMany {
         self.level = level;
         self
@@ -73,16 +80,37 @@ impl ReadMany {
                 .or_default()
                 .push(offset);
         }
+        let groups = Vec::from_iter(offsets_by_shard.into_values());
+        if groups.len() < 2 || self.level == ReadLevel::Any {
+            return self.read_groups(groups, deadline).await;
+        }
+        if !route.transactions {
+            let check = self.namespace.cache().has_transactions(deadline);
+            let (separate, is_on) = join(self.read_groups(groups, deadline), check).await;
+            if !is_on {
+                return separate;
+            }
+        }
+        let all_keys = Vec::from_iter(0..self.keys.len());
+        self.read_groups(vec![all_keys], deadline).await
+    }
+
+    /// Sends one read for each group. A group lists offsets into `keys`.
+    async fn read_groups(
+        &self,
+        groups: Vec<Vec<usize>>,
+        deadline: Instant,
+    ) -> Result<Vec<Option<ObjectWithExpiry>>, Error> {
         let left = deadline.saturating_duration_since(Instant::now());
-        let mut reads = Vec::with_capacity(offsets_by_shard.len());
-        for offsets in offsets_by_shard.values() {
+        let mut reads = Vec::with_capacity(groups.len());
+        for offsets in &groups {
             let keys = offsets.iter().map(|offset| self.keys[*offset].clone());
             let read = self.namespace.read(keys).level(self.level);
             reads.push(read.deadline(left).with_expiry());
         }
         let responses = try_join_all(reads).await?;
         let mut entries = vec![None; self.keys.len()];
-        for (offsets, (found, expiries)) in offsets_by_shard.into_values().zip(responses) {
+        for (offsets, (found, expiries)) in groups.into_iter().zip(responses) {
             let objects = found.objects.into_iter().zip(expiries);
             for (offset, (object, expiry)) in offsets.into_iter().zip(objects) {
                 entries[offset] = object.map(|object| ObjectWithExpiry::new(object, expiry));

@@ -83,6 +83,27 @@ impl Event {
     }
 }
 
+/// An [`Event`], extended by details of its change; see [`Watch::next_detailed`].
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct DetailedEvent {
+    pub event: Event,
+    /// Whether the event is one shard's part of a transaction across shards. All parts have the same request id.
+    pub across_shards: bool,
+}
+
+impl DetailedEvent {
+    /// Converts a server's message. Returns `None` for a kind of message that this build does not know.
+    pub fn from_wire(message: v1::WatchResponse) -> Option<DetailedEvent> {
+        use v1::watch_response::Kind;
+        let across_shards = matches!(&message.kind, Some(Kind::Change(it)) if it.across_shards);
+        Some(DetailedEvent {
+            event: Event::from_wire(message)?,
+            across_shards,
+        })
+    }
+}
+
 /// A watch; see [`Watch::next`].
 #[derive(Debug)]
 #[must_use = "a watch does nothing until its next event is requested"]
@@ -94,7 +115,7 @@ pub struct Watch {
     stream: LongStream<v1::WatchResponse>,
     /// Whether a stream was open before, so that the next one resumes it.
     resuming: bool,
-    ready: VecDeque<Event>,
+    ready: VecDeque<DetailedEvent>,
 }
 
 impl Namespace {
@@ -130,6 +151,11 @@ impl Watch {
     /// Waits for the next event, and reconnects automatically if the stream breaks. Fails if the log has forked, the
     /// namespace does not exist, or no server responds within the deadline. The next call then retries.
     pub async fn next(&mut self) -> Result<Event, Error> {
+        Ok(self.next_detailed().await?.event)
+    }
+
+    /// Like [`Watch::next`], but also reports whether a change is part of a transaction across shards.
+    pub async fn next_detailed(&mut self) -> Result<DetailedEvent, Error> {
         loop {
             if let Some(event) = self.ready.pop_front() {
                 return Ok(event);
@@ -182,15 +208,18 @@ impl Watch {
     /// Reports a gap for each shard without a known position, because its changes during the disconnect were missed.
     fn push_gaps(&mut self, shards: u32) {
         let unknown = (0..shards).filter(|shard| !self.positions.contains_key(shard));
-        let gaps = unknown.map(|shard| Event::Gap { shard, first: None });
+        let gaps = unknown.map(|shard| DetailedEvent {
+            event: Event::Gap { shard, first: None },
+            across_shards: false,
+        });
         self.ready.extend(gaps);
     }
 
     fn on_message(&mut self, message: v1::WatchResponse) {
-        let Some(event) = Event::from_wire(message) else {
+        let Some(mut detailed) = DetailedEvent::from_wire(message) else {
             return;
         };
-        let event = match event {
+        detailed.event = match detailed.event {
             Event::Change(change) => {
                 // Skip changes that a server repeats after a reconnect.
                 if !self.advance(change.shard, change.pair) {
@@ -210,7 +239,7 @@ impl Watch {
                 Event::Progress(self.positions.clone())
             }
         };
-        self.ready.push_back(event);
+        self.ready.push_back(detailed);
     }
 
     /// Advances the shard's position. Returns false if `to` was already reached.

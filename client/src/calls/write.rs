@@ -1,4 +1,4 @@
-//! Builds and sends a write: operations and preconditions on objects of one shard, under one request id.
+//! Builds and sends a write: operations and preconditions on objects, under one request id.
 //!
 //! Await the builder, or call `send`. The write is retried safely until its deadline. The result is an outcome, an
 //! error that guarantees that nothing changed, or *outcome unknown* with the request id to retry under.
@@ -26,7 +26,7 @@ use understudy_proto::shard_of_key::shard_of_prefix;
 use understudy_proto::v1::{self, op, precondition};
 use understudy_proto::{LogPosition, RequestId};
 
-/// A builder for a write. All its keys must be in one shard.
+/// A builder for a write. Its keys must be in one shard, unless the namespace has the setting `transactions`.
 #[derive(Clone, Debug)]
 #[must_use = "a write does nothing until it is awaited"]
 pub struct Write {
@@ -105,7 +105,8 @@ impl Namespace {
         self.transaction().persist(key)
     }
 
-    /// Starts an atomic write of several operations and preconditions in one shard.
+    /// Starts an atomic write of several operations and preconditions. The keys may be in any shards if the namespace
+    /// has the setting `transactions`. Otherwise the servers refuse keys of several shards with `CROSS_SHARD`.
     pub fn transaction(&self) -> Write {
         Write::new(self.clone())
     }
@@ -509,6 +510,7 @@ impl Write {
         let answer = destination.send(&mut request, &mut policy).await;
         request.open.close(&answer);
         if let Ok(written) = &answer {
+            // The other shards of a transaction need no token, because their primaries serve the session reads.
             namespace.tokens().raise(index, written.pair);
         }
         answer
@@ -525,6 +527,7 @@ impl Write {
         }
     }
 
+    /// Returns the shard that receives the write. Only the servers decide whether its keys may be in several shards.
     fn shard_index(&self, route: &Route) -> Result<u32, Failure> {
         let keys = self.ops.iter().filter_map(check::op_key);
         let mut keys = keys
@@ -535,9 +538,8 @@ impl Write {
         let explicit = call_shard.or(conflict_shard);
         let computed = match explicit {
             Some(index) if keys.peek().is_none() => index,
-            // An earlier call may have run before a restore separated the keys. Only the server can rule that out.
-            None if self.request_id.is_some() => route.shard_of(keys.take(1))?.index,
-            _ => route.shard_of(keys)?.index,
+            Some(_) => route.shard_of(keys)?.index,
+            None => route.coordinator_of(keys)?.index,
         };
         let index = explicit.unwrap_or(computed);
         if index != computed || index >= route.shard_count() {

@@ -25,6 +25,10 @@ use understudy_proto::v1::{self, naming_client::NamingClient};
 const UNKNOWN_REPORTS: u32 = 3;
 /// How often to poll for the placement of a new namespace's copies.
 const PLACEMENT_POLL: Duration = Duration::from_millis(100);
+/// How long a route without the setting `transactions` is trusted.
+const SETTING_AGE_MAX: Duration = Duration::from_secs(1);
+/// How long a request waits for a lookup of that setting.
+const SETTING_WAIT_MAX: Duration = Duration::from_millis(250);
 /// Above this number of namespaces, the unused ones are evicted together with their watches.
 pub(crate) const UNUSED_MAX: usize = 256;
 
@@ -72,6 +76,8 @@ pub(crate) struct RouteCache {
     /// Held during a route lookup. Contains the sequence number and result of the last refresh.
     lookup: tokio::sync::Mutex<(u64, Result<(), AttemptError>)>,
     refresh_count: std::sync::atomic::AtomicU64,
+    /// The route's setting `transactions` is no older than this. Held during a lookup of the setting.
+    setting_checked_at: tokio::sync::Mutex<Instant>,
     watcher: Mutex<Option<Watcher>>,
     /// Whether the namespace was deleted. The watch has then ended, and the next use checks whether it was recreated.
     deleted: AtomicBool,
@@ -95,6 +101,7 @@ impl RouteCache {
             route: watch::Sender::new(None),
             lookup: tokio::sync::Mutex::new((0, Ok(()))),
             refresh_count: 0.into(),
+            setting_checked_at: tokio::sync::Mutex::new(Instant::now()),
             watcher: Mutex::default(),
             deleted: AtomicBool::new(false),
         }
@@ -211,6 +218,27 @@ impl RouteCache {
             slot.as_mut()
                 .is_some_and(|route| Arc::make_mut(route).redirect(index, redirect))
         })
+    }
+
+    /// Whether the namespace has the setting `transactions`. Looks up the route unless that was done within the last
+    /// second. Concurrent callers share the lookup. If it fails or is slow, the cached route decides.
+    pub async fn has_transactions(&self, deadline: Instant) -> bool {
+        let lookup = async {
+            let mut checked_at = self.setting_checked_at.lock().await;
+            if checked_at.elapsed() <= SETTING_AGE_MAX {
+                return;
+            }
+            let started = Instant::now();
+            let servers = self.shared.any_server(self.current().as_deref());
+            let call = Call::new(servers, deadline, Idempotent::Read);
+            // Boxed to keep each request's future small.
+            if Box::pin(self.fetch(call)).await.is_ok() {
+                *checked_at = started;
+            }
+        };
+        // The call itself keeps the full deadline, so that the short wait does not mark a server as unreachable.
+        let _ = timeout_at(deadline.min(Instant::now() + SETTING_WAIT_MAX), lookup).await;
+        self.current().is_some_and(|route| route.transactions)
     }
 
     /// Merges a response from the naming table. Returns true if the route changed.

@@ -10,3 +10,4 @@ mod other_names;
 mod resume;
 mod slow_link;
 mod stream;
+mod transactions;

@@ -45,6 +45,10 @@ export interface ChangeEvent extends Resumable {
   readonly expired: boolean;
   /** True if a cut-off write was merged into objects that had changed since. Only a follower sets it. */
   readonly merged: boolean;
+  /** True if the change is this shard's part of a transaction across shards. */
+  readonly acrossShards: boolean;
+  /** The request id that all parts of such a transaction have. Other changes have none. */
+  readonly transactionId?: string;
 }
 
 /** Changes of this shard are missing. The application has to scan the shard again. */
@@ -71,6 +75,13 @@ export function decodeChanges(changes: wire.ObjectChange[], prefix: Buffer): Obj
     .filter(({ key }) => prefix.equals(key.subarray(0, prefix.length)))
     .map(decodeObjectChange)
     .filter(({ components, oldExpiresAt, expiresAt }) => components.length > 0 || oldExpiresAt !== undefined || expiresAt !== undefined);
+}
+
+/** Returns the fields that mark a part of a transaction across shards. */
+export function decodeMark({ acrossShards, requestId }: Pick<wire.LogRecord, "acrossShards" | "requestId">): Pick<ChangeEvent, "acrossShards" | "transactionId"> {
+  if (!acrossShards || !requestId) return { acrossShards };
+  const client = asBuffer(requestId.clientId).toString("hex").replace(/^(.{8})(.{4})(.{4})(.{4})/, "$1-$2-$3-$4-");
+  return { acrossShards, transactionId: `${client}:${requestId.sequence.toString()}` };
 }
 
 function decodeObjectChange(change: wire.ObjectChange): ObjectChange {

@@ -2,7 +2,7 @@
 
 import { Cursor, extend, isAhead, rewind, type Trail } from "./cursor.js";
 import { NotApplied } from "./errors.js";
-import { type ChangeEvent, decodeChanges, type GapEvent, type ProgressEvent, type UndoEvent } from "./events.js";
+import { type ChangeEvent, decodeChanges, decodeMark, type GapEvent, type ProgressEvent, type UndoEvent } from "./events.js";
 import { FollowRequest_View, RequestLog } from "./generated/understudy/v1/request_log_pb.js";
 import { LogRecord_Kind } from "./generated/understudy/v1/types_pb.js";
 import { toKeyBound } from "./input.js";
@@ -76,7 +76,7 @@ async function* followShard(source: Source, layout: Layout, shard: number, keyPr
           if (changes.length === 0) continue;
           reported = trail;
           const [expired, merged] = [record.kind === LogRecord_Kind.EXPIRED, record.kind === LogRecord_Kind.MERGED];
-          yield { shard, trail, event: { kind: "change", shard, position, changes, expired, merged } };
+          yield { shard, trail, event: { kind: "change", shard, position, changes, expired, merged, ...decodeMark(record) } };
         }
         if (through && isAhead(through, trail)) trail = extend(trail, toPosition(through));
         if (trail !== reported) yield { shard, trail, event: { kind: "progress" } };

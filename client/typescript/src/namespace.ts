@@ -36,7 +36,7 @@ export class Namespace {
     return object;
   }
 
-  /** Returns the objects in the order of the keys. The result is not a snapshot. */
+  /** Returns the objects in the order of the keys. The result is a snapshot only in a namespace with the setting `--transactions`. */
   async getMany(keys: readonly Bytes[], options: CallOptions = {}): Promise<(StoredObject | undefined)[]> {
     const call = this.#call(options);
     if (!(keys instanceof Array)) throw invalid("keys", "must be an array");

@@ -1,11 +1,14 @@
 // Reads, scans and counts the objects of a namespace, at the primaries.
+//
+// In a namespace with transactions, a read of several keys has to be a snapshot, so it is never split there. That setting can be
+// turned on at any time, so a split needs a recent layout.
 
 import { Call, type CallOptions } from "./call.js";
 import { NotApplied } from "./errors.js";
 import { Failure } from "./failure.js";
 import { Naming } from "./generated/understudy/v1/naming_pb.js";
 import { Objects } from "./generated/understudy/v1/objects_pb.js";
-import { type Bytes, inRange, toKeyBound } from "./input.js";
+import { type Bytes, inRange, toKeyBound, tooLarge } from "./input.js";
 import { decodeObject, type StoredObject } from "./object.js";
 import { retryRead, type Sender, serverDeadlineMs } from "./retry.js";
 import { retryAtPrimary } from "./routing.js";
@@ -31,42 +34,45 @@ export interface ScanOptions extends RangeOptions {
   pageSize?: number | undefined;
 }
 
-/** The properties of a namespace that change only if it is deleted and created again. */
+/** The properties of a namespace. The id and the shard count change only if it is deleted and created again. */
 export interface Layout {
   readonly namespaceId: bigint;
   readonly shardCount: number;
+  readonly transactions: boolean;
 }
 
 const SHARDS_MAX = 4096;
 const KEYS_PER_READ_MAX = 1000;
 const PAGE_SIZE_MAX = 10_000;
 const CONCURRENT_READS_MAX = 16;
+const LAYOUT_AGE_MAX_MS = 1000;
+const LAYOUT_WAIT_MAX_MS = 250;
 const RANGE_OPTIONS = ["prefix", "start", "end", "shard"];
 
 export async function readLayout(sender: Sender, namespace: string, call: Call): Promise<Layout> {
-  const { namespaceId, shardCount } = await retryRead(sender, call, (attempt) => sender.transport.unary(Naming.method.route, { namespace }, attempt));
-  return { namespaceId, shardCount: inRange("the server's shard count", shardCount, 1, SHARDS_MAX) };
+  const { namespaceId, shardCount, transactions } = await retryRead(sender, call, (attempt) => sender.transport.unary(Naming.method.route, { namespace }, attempt));
+  return { namespaceId, shardCount: inRange("the server's shard count", shardCount, 1, SHARDS_MAX), transactions };
 }
 
 export class Reader {
-  #layout: Layout | undefined;
+  #cached: { layout: Layout; lookedUpAt: number } | undefined;
 
   constructor(
     private readonly sender: Sender,
     private readonly namespace: string,
   ) {}
 
-  /** Reads keys of one shard. */
+  /** Reads keys of one shard, or of any shards in a namespace with transactions. */
   async read(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[]> {
     const { sender, namespace } = this;
     try {
-      const ending = await retryAtPrimary(sender, call, namespace, keys[0], (attempt) =>
+      const ending = await retryAtPrimary(sender, call, namespace, keys, (attempt) =>
         sender.transport.unary(Objects.method.read, { namespace, keys, deadlineMs: serverDeadlineMs(attempt) }, attempt),
       );
       if (ending.failure) throw new NotApplied(ending.failure);
       return ending.response.objects.map(({ object }) => object && decodeObject(object));
     } catch (error) {
-      if (keys.length < 2 || !hasReason(error, "TOO_LARGE")) throw error;
+      if (keys.length < 2 || !hasReason(error, "TOO_LARGE") || (await this.#hasTransactions(call))) throw error;
       // The objects do not fit into one response.
       const half = keys.length >> 1;
       return [...(await this.read(keys.slice(0, half), call)), ...(await this.read(keys.slice(half), call))];
@@ -75,10 +81,13 @@ export class Reader {
 
   /** Reads keys of any shards. */
   async readMany(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[]> {
+    if (keys.length > KEYS_PER_READ_MAX && (await this.#hasTransactions(call))) {
+      throw tooLarge("keys", KEYS_PER_READ_MAX, "elements in a namespace with transactions");
+    }
     const found: (StoredObject | undefined)[] = [];
     while (found.length < keys.length) {
       const batch = await this.#readAcrossShards(keys.slice(found.length, found.length + KEYS_PER_READ_MAX), call);
-      if (!batch) return found.concat(await this.#readFromOldNodes(keys.slice(found.length), call));
+      if (!batch) return found.concat(await this.#readWithoutReadMany(keys.slice(found.length), call));
       found.push(...batch);
     }
     return found;
@@ -115,7 +124,7 @@ export class Reader {
       if (response.objects.length !== keys.length) throw new NotApplied({ reason: "INTERNAL", message: "the response does not have one object for each key" });
       return response.objects.map(({ object }) => object && decodeObject(object));
     } catch (error) {
-      if (keys.length < 2 || !hasReason(error, "TOO_LARGE")) throw error;
+      if (keys.length < 2 || !hasReason(error, "TOO_LARGE") || (await this.#hasTransactions(call))) throw error;
       // The objects do not fit into one response.
       const half = keys.length >> 1;
       const front = await this.#readAcrossShards(keys.slice(0, half), call);
@@ -124,17 +133,22 @@ export class Reader {
     }
   }
 
-  async #readFromOldNodes(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[]> {
-    if (this.#layout) {
-      try {
-        return await this.#readByShard(keys, this.#layout, call);
-      } catch (error) {
-        // The namespace may have been created again with another number of shards.
-        if (!hasReason(error, "CROSS_SHARD")) throw error;
-      }
+  async #hasTransactions(call: Call): Promise<boolean> {
+    return (await this.#recentLayout(call)).transactions;
+  }
+
+  /** Returns a layout that is at most a second old, or the previous one if the lookup fails or is slow. */
+  async #recentLayout(call: Call): Promise<Layout> {
+    const [now, cached] = [performance.now(), this.#cached];
+    if (cached && now - cached.lookedUpAt <= LAYOUT_AGE_MAX_MS) return cached.layout;
+    try {
+      const layout = await readLayout(this.sender, this.namespace, cached ? new Call(LAYOUT_WAIT_MAX_MS, { signal: call.signal }) : call);
+      this.#cached = { layout, lookedUpAt: now };
+      return layout;
+    } catch (error) {
+      if (!cached) throw error;
+      return cached.layout;
     }
-    this.#layout = await readLayout(this.sender, this.namespace, call);
-    return this.#readByShard(keys, this.#layout, call);
   }
 
   async *scan(options: ScanOptions): AsyncGenerator<StoredObject, void> {
@@ -168,7 +182,21 @@ export class Reader {
     };
   }
 
-  async #readByShard(keys: Buffer[], { shardCount }: Layout, call: Call): Promise<(StoredObject | undefined)[]> {
+  /** Reads without ReadMany, which old nodes and managers do not implement. */
+  async #readWithoutReadMany(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[]> {
+    try {
+      return await this.#readByShard(keys, call);
+    } catch (error) {
+      if (!hasReason(error, "CROSS_SHARD")) throw error;
+    }
+    // The namespace was created again, with another layout.
+    this.#cached = undefined;
+    return this.#readByShard(keys, call);
+  }
+
+  async #readByShard(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[]> {
+    const { shardCount, transactions } = await this.#recentLayout(call);
+    if (transactions) return this.read(keys, call);
     type Batch = { key: Buffer; index: number }[];
     const batches: Batch[] = [];
     const newest = new Map<number, Batch>();

@@ -12,6 +12,7 @@ import { type Call, RETRY_MS_MIN } from "./call.js";
 import { Failure } from "./failure.js";
 import { Naming } from "./generated/understudy/v1/naming_pb.js";
 import type { ExecuteResponse, ReadResponse } from "./generated/understudy/v1/objects_pb.js";
+import { asBuffer } from "./object.js";
 import { type Ending, retry, type Sender } from "./retry.js";
 import type { Node, Route } from "./routes.js";
 import type { Attempt, Transport } from "./transport.js";
@@ -20,20 +21,20 @@ const BACKGROUND_TIMEOUT_MS = 2000;
 /** A call with less time could not fall back to an endpoint, so it starts there. */
 const DIRECT_MS_MIN = 4 * RETRY_MS_MIN;
 
-/** Like `retry`, for a request in the shard of `key`. */
+/** Like `retry`, for a request with these keys. It belongs to the shard of the bytewise smallest key. */
 export async function retryAtPrimary<T extends ExecuteResponse | ReadResponse>(
   sender: Sender,
   call: Call,
   namespace: string,
-  key: Buffer | undefined,
+  keys: readonly Uint8Array[],
   send: (attempt: Attempt) => Promise<T>,
 ): Promise<Ending<T>> {
   const { transport, routes } = sender;
   const remainingMs = call.remainingMs();
-  if (!routes || !key || !transport.canProbe() || remainingMs < DIRECT_MS_MIN) return retry(sender, call, send);
+  if (!routes || keys.length === 0 || !transport.canProbe() || remainingMs < DIRECT_MS_MIN) return retry(sender, call, send);
   const route = routes.route(namespace);
   if (route.isStale) route.lookups.run(() => lookUp(transport, namespace, route));
-  const location = route.primaryOf(key);
+  const location = route.primaryOf(asBuffer(keys.reduce((smallest, key) => (Buffer.compare(key, smallest) < 0 ? key : smallest))));
   const node = location && routes.node(location);
   let ending: Ending<T> | undefined;
   let mayHaveRun = false;

@@ -28,7 +28,10 @@ type OpKind = NonNullable<MessageInitShape<typeof OpSchema>["kind"]>;
 const ITEMS_MAX = 1000;
 const REQUEST_BYTES_MAX = 4 * 1024 * 1024;
 
-/** All keys of a transaction must be in one shard. Keys with the same tag in braces are, such as `{7}cart` and `{7}order`. */
+/**
+ * All keys of a transaction must be in one shard, unless the namespace has the setting `--transactions`. Keys with the same tag in
+ * braces are in one shard, such as `{7}cart` and `{7}order`.
+ */
 export class Transaction {
   readonly #writer: Writer;
   readonly #namespace: string;

@@ -1,7 +1,7 @@
 // Watches the keys with a prefix in all shards, over one stream.
 
 import { Cursor, isAhead } from "./cursor.js";
-import { type ChangeEvent, decodeChanges, type GapEvent, type ProgressEvent } from "./events.js";
+import { type ChangeEvent, decodeChanges, decodeMark, type GapEvent, type ProgressEvent } from "./events.js";
 import { Objects } from "./generated/understudy/v1/objects_pb.js";
 import { toKeyBound } from "./input.js";
 import { type Position, toPosition } from "./position.js";
@@ -53,7 +53,7 @@ export async function* watch(source: Source, from: string | undefined): AsyncGen
       const position = toPosition(pair);
       if (!isAhead(position, cursor.trail(shard))) continue;
       if (moveTo(shard, position)) yield { kind: "gap", shard, cursor: report() };
-      else yield { kind: "change", shard, position, changes: decodeChanges(changes, prefix), expired, merged: false, cursor: report() };
+      else yield { kind: "change", shard, position, changes: decodeChanges(changes, prefix), expired, merged: false, ...decodeMark(kind.value), cursor: report() };
     } else if (kind.case === "gap") {
       moveTo(kind.value.shard, toPosition(kind.value.first));
       yield { kind: "gap", shard: kind.value.shard, cursor: report() };

@@ -54,7 +54,7 @@ export class Writer {
   async #send<T>(write: Write<T>, call: Call, history: "new" | "replacement" | "maybe-sent"): Promise<T> {
     const { id } = write;
     const { implied, ...content } = write.content;
-    const ending = await retryAtPrimary(this.sender, call, content.namespace, firstKey(write.content), (attempt) => {
+    const ending = await retryAtPrimary(this.sender, call, content.namespace, keysOf(write.content), (attempt) => {
       const identity = id.session
         ? { requestId: { clientId: id.session.clientId, sequence: id.sequence }, answeredUpto: id.session.answeredUpto() }
         : { idempotencyKey: id.idempotencyKey };
@@ -97,10 +97,8 @@ export class Writer {
   }
 }
 
-/** Returns a key that identifies the write's shard. */
-function firstKey({ ops, preconditions }: Content): Buffer | undefined {
-  const key = ops[0]?.kind.value?.key ?? preconditions[0]?.key;
-  return key && Buffer.from(key.buffer, key.byteOffset, key.length);
+function keysOf({ ops, preconditions }: Content): Uint8Array[] {
+  return [...ops.map(({ kind }) => kind.value?.key), ...preconditions.map(({ key }) => key)].filter((key) => key !== undefined);
 }
 
 function release(id: Id): void {

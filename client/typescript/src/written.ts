@@ -19,7 +19,7 @@ export interface Written {
   readonly failedCondition: number | undefined;
   /** One result for each operation, if the write was applied. */
   readonly results: readonly Result[];
-  /** The position of the write in its shard's log. */
+  /** The position of the write in its shard's log. For a transaction across shards, that is the shard of the smallest key. */
   readonly position: Position;
   /** True if the request had run before, so that this is its first outcome. */
   readonly duplicate: boolean;

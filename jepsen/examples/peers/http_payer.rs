@@ -1,7 +1,8 @@
-//! Sends payments to Understudy over HTTP/1.1. Each client stays with one node, so two thirds of the payments are forwarded.
+//! Sends payments and transfers to Understudy over HTTP/1.1. Each client stays with one node, so two thirds of them are forwarded.
 
 use crate::payments::{ACCOUNT_PREFIX, BALANCE, PRICE, Payer, account_keys};
 use crate::subjects::CLIENTS;
+use crate::transfers::Teller;
 use crate::understudy::{Mode, NODES, Understudy};
 use anyhow::{Context, ensure};
 use futures::stream::{StreamExt, TryStreamExt, iter};
@@ -19,10 +20,12 @@ pub struct HttpPayer {
 }
 
 /// Creates the accounts, and connects `count` clients, which are spread evenly over the nodes.
-pub async fn payers(understudy: &Understudy, count: usize) -> anyhow::Result<Vec<HttpPayer>> {
-    understudy
-        .create_namespace(NAMESPACE, Mode::InSync, 0)
-        .await?;
+pub async fn payers(
+    understudy: &Understudy,
+    mode: Mode,
+    count: usize,
+) -> anyhow::Result<Vec<HttpPayer>> {
+    understudy.create_namespace(NAMESPACE, mode, 0).await?;
     let client = understudy.client(Settings::default()).await?;
     let namespace = client.namespace(NAMESPACE);
     let created = iter(account_keys()).map(|key| namespace.add(key, "", BALANCE).send());
@@ -38,9 +41,17 @@ pub async fn payers(understudy: &Understudy, count: usize) -> anyhow::Result<Vec
     Ok(payers)
 }
 
+/// Returns the sum of all balances. No transfer may be in flight.
+pub async fn total(understudy: &Understudy) -> anyhow::Result<i64> {
+    let client = understudy.client(Settings::default()).await?;
+    let accounts = client.namespace(NAMESPACE).scan().objects();
+    let balances = accounts.map_ok(|account| account.counter("").unwrap_or(0));
+    Ok(balances.try_collect::<Vec<i64>>().await?.iter().sum())
+}
+
 #[derive(Deserialize)]
 struct Paid {
-    results: [Counter; 1],
+    results: Vec<Counter>,
     duplicate: bool,
     copies_durable: usize,
 }
@@ -56,6 +67,30 @@ impl Payer for HttpPayer {
         let body = format!(
             r#"{{"conditions":[{{"if":"at_least",{key},"bound":{PRICE}}}],"ops":[{{"op":"add",{key},"delta":-{PRICE}}}]}}"#
         );
+        self.post(&body, idempotency_key).await
+    }
+}
+
+impl Teller for HttpPayer {
+    async fn transfer(
+        &mut self,
+        payer: &str,
+        payee: &str,
+        idempotency_key: &str,
+    ) -> anyhow::Result<i64> {
+        let payer = format!(r#""key":"{ACCOUNT_PREFIX}{payer}""#);
+        let debit = format!(r#"{{"op":"add",{payer},"delta":-{PRICE}}}"#);
+        let credit = format!(r#"{{"op":"add","key":"{ACCOUNT_PREFIX}{payee}","delta":{PRICE}}}"#);
+        let body = format!(
+            r#"{{"conditions":[{{"if":"at_least",{payer},"bound":{PRICE}}}],"ops":[{debit},{credit}]}}"#
+        );
+        self.post(&body, idempotency_key).await
+    }
+}
+
+impl HttpPayer {
+    /// Sends a transaction, and returns the balance after its first operation.
+    async fn post(&mut self, body: &str, idempotency_key: &str) -> anyhow::Result<i64> {
         let request = format!(
             "POST /v1/{NAMESPACE}/transactions HTTP/1.1\r\nHost: localhost\r\nIdempotency-Key: {idempotency_key}\r\n\
              Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
@@ -68,7 +103,8 @@ impl Payer for HttpPayer {
             "a payment was acknowledged with only {} secondaries",
             paid.copies_durable
         );
-        Ok(paid.results[0].counter)
+        let debited = paid.results.first().context("a payment has no result")?;
+        Ok(debited.counter)
     }
 }
 

@@ -182,6 +182,11 @@ pub struct Measured {
     /// The CPU time of all servers during that request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_server_cpu_ms: Option<f64>,
+    /// The lowest number of requests that one worker completed within the window.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_requests_min: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_requests_max: Option<u64>,
 }
 
 /// Runs the workers until the end of the window. `probe` returns the cumulative resource usage of servers and clients.
@@ -208,6 +213,8 @@ where
         stored_bytes: usage.stored_bytes.map(|bytes| bytes / requests),
         resident_bytes: Some(usage.resident_bytes as f64),
         node_resident_bytes: usage.node_resident_bytes,
+        client_requests_min: results.iter().map(Latencies::count).min(),
+        client_requests_max: results.iter().map(Latencies::count).max(),
         ..Measured::default()
     })
 }

@@ -11,7 +11,8 @@
 //! `subjects` lists the measurements, each a system with a load, and `rows` says which of them are compared. `rounds` repeats them.
 //! `runner` starts the systems and runs the workload of `load`. `understudy`, `redis` (with `resp`), `etcd` and `minimal` adapt one system
 //! each. The etcd client (`etcd_clients`) also runs against Understudy, with the loads of `etcd_loads`, `etcd_ranges` and `etcd_watches`.
-//! `payments` defines the payment, which `http_payer`, `redis` and `postgres` (with `postgres_wire`) send.
+//! `payments` defines the payment, which `http_payer`, `redis` and `postgres` (with `postgres_wire`) send. `transfers` defines the
+//! transfer between two accounts.
 //!
 //! For Understudy, the bytes sent come from the metric `understudy_sent_record_bytes_total`, and the bytes stored from
 //! `understudy_store_bytes_total`.
@@ -39,6 +40,7 @@ mod servers;
 mod steal;
 mod subjects;
 mod thread_times;
+mod transfers;
 mod understudy;
 mod usage;
 mod writer;
@@ -54,7 +56,7 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
-use subjects::{Ledger, ORDER, Subject};
+use subjects::{ORDER, Subject};
 use tokio::signal::unix::{SignalKind, signal};
 use understudy_jepsen::{note, say};
 
@@ -83,8 +85,8 @@ enum Kind {
 
 #[derive(Args)]
 struct Compare {
-    /// Only these rows, 1 to 21
-    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=21))]
+    /// Only these rows, 1 to 23
+    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=23))]
     rows: Vec<u8>,
     /// Leases in row 14 and watches in row 15, in whole hundreds; rows 16 and 18 have ten times as many keys
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(100..=50_000))]
@@ -232,7 +234,7 @@ impl Compare {
             lines.any(|(_, one)| one == *subject)
         };
         let subjects: Vec<Subject> = ORDER.iter().filter(needed).copied().collect();
-        if subjects.contains(&Subject::Payments(Ledger::Postgres)) {
+        if subjects.iter().any(|subject| subject.measures_postgres()) {
             programs.push(version_of(&paths.postgres)?);
         }
         let runner = |paths| Runner::new(paths, self.common.timing(), many);

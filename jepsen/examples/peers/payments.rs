@@ -62,7 +62,7 @@ async fn check_deduplication(payer: &mut impl Payer) -> anyhow::Result<()> {
 }
 
 /// Returns 32 random hexadecimal digits, which PostgreSQL accepts as a UUID.
-fn new_idempotency_key() -> String {
+pub fn new_idempotency_key() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 

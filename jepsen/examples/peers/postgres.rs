@@ -1,9 +1,10 @@
-//! Starts a PostgreSQL primary with two synchronous standbys, and sends payments to it. A commit returns when all three servers have synced
-//! their logs. The settings that affect speed have their defaults.
+//! Starts a PostgreSQL primary with two synchronous standbys, and sends payments and transfers to it. A commit returns when all three
+//! servers have synced their logs. The settings that affect speed have their defaults.
 
 use crate::payments::{ACCOUNTS, BALANCE, PRICE, Payer};
 use crate::postgres_wire::{Connection, SqlError, USER};
 use crate::servers::{START_TIMEOUT, Servers};
+use crate::transfers::Teller;
 use crate::usage::Usage;
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, geteuid, kill_process, test_kill_process};
@@ -96,6 +97,24 @@ impl Postgres {
              ANALYZE accounts"
         );
         Connection::open(self.port).await?.query(&schema).await?;
+        // The function locks the account with the lower id first, so that transfers cannot deadlock.
+        let function = format!(
+            "CREATE FUNCTION transfer(payer integer, payee integer, request uuid) RETURNS bigint LANGUAGE plpgsql AS $$
+             DECLARE remaining bigint;
+             BEGIN
+                 IF payee < payer THEN
+                     PERFORM 1 FROM accounts WHERE id = payee FOR NO KEY UPDATE;
+                 END IF;
+                 UPDATE accounts SET balance = balance - {PRICE} WHERE id = payer AND balance >= {PRICE} RETURNING balance INTO remaining;
+                 IF FOUND THEN
+                     UPDATE accounts SET balance = balance + {PRICE} WHERE id = payee;
+                 END IF;
+                 INSERT INTO payments (idempotency_key, balance) VALUES (request, remaining);
+                 RETURN remaining;
+             END $$"
+        );
+        Connection::open(self.port).await?.query(&function).await?;
+        let transfer = "SELECT transfer($1, $2, $3)";
         // For a retry the insert fails, which rolls the update back.
         let pay = format!(
             "WITH debited AS (UPDATE accounts SET balance = balance - {PRICE} WHERE id = $1 AND balance >= {PRICE} RETURNING balance)
@@ -106,10 +125,20 @@ impl Postgres {
         for _ in 0..count {
             let mut connection = Connection::open(self.port).await?;
             connection.prepare("pay", &pay).await?;
+            connection.prepare("transfer", transfer).await?;
             connection.prepare("recall", recall).await?;
             payers.push(PostgresPayer { connection });
         }
         Ok(payers)
+    }
+
+    /// Returns the sum of all balances.
+    pub async fn total(&self) -> anyhow::Result<i64> {
+        let mut connection = Connection::open(self.port).await?;
+        let total = connection
+            .query("SELECT sum(balance) FROM accounts")
+            .await?;
+        Ok(total.context("there are no accounts")?.parse()?)
     }
 
     /// Returns the CPU times so far. PostgreSQL does its work in child processes, one for each connection and background task.
@@ -193,12 +222,37 @@ pub struct PostgresPayer {
 
 impl Payer for PostgresPayer {
     async fn pay(&mut self, account: &str, idempotency_key: &str) -> anyhow::Result<i64> {
+        let values = [account, idempotency_key];
+        self.run_once("pay", &values, idempotency_key).await
+    }
+}
+
+impl Teller for PostgresPayer {
+    async fn transfer(
+        &mut self,
+        payer: &str,
+        payee: &str,
+        idempotency_key: &str,
+    ) -> anyhow::Result<i64> {
+        let values = [payer, payee, idempotency_key];
+        self.run_once("transfer", &values, idempotency_key).await
+    }
+}
+
+impl PostgresPayer {
+    /// Runs a prepared statement that stores its balance under the idempotency key. Returns the balance of the first run.
+    async fn run_once(
+        &mut self,
+        statement: &str,
+        values: &[&str],
+        idempotency_key: &str,
+    ) -> anyhow::Result<i64> {
         let is_retry = |error: &anyhow::Error| {
             let error = error.downcast_ref::<SqlError>();
             error.is_some_and(|error| error.code == UNIQUE_VIOLATION)
         };
         let connection = &mut self.connection;
-        let balance = match connection.execute("pay", &[account, idempotency_key]).await {
+        let balance = match connection.execute(statement, values).await {
             Err(error) if is_retry(&error) => {
                 connection.execute("recall", &[idempotency_key]).await
             }

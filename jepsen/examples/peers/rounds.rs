@@ -4,6 +4,7 @@ use crate::load::Measured;
 use crate::runner::Runner;
 use crate::steal::CpuTimes;
 use crate::subjects::Subject;
+use crate::transfers::WrongTotal;
 use anyhow::{Context, ensure};
 use understudy_jepsen::note;
 
@@ -80,8 +81,9 @@ impl Comparison {
             if let Some(baseline) = &mut self.baseline
                 && series[0].measures_understudy()
             {
+                let series = baseline.supported(series).await?;
                 let results =
-                    measure_series(baseline, series, &format!("{label}, baseline")).await?;
+                    measure_series(baseline, &series, &format!("{label}, baseline")).await?;
                 round.baseline.extend(results);
             }
         }
@@ -110,9 +112,11 @@ async fn measure_series(
 }
 
 /// Measures a subject. After an error it restarts the system and retries once, so that one failed request does not waste the run.
+/// A wrong total is a bug, which a retry would hide.
 async fn measure(runner: &mut Runner, subject: Subject) -> anyhow::Result<Measured> {
     let error = match runner.measure(subject).await {
         Ok(measured) => return Ok(measured),
+        Err(error) if error.is::<WrongTotal>() => return Err(error.context(format!("{subject:?}"))),
         Err(error) => error,
     };
     note!("{subject:?} failed, retrying on a new cluster: {error:#}");

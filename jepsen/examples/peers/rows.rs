@@ -7,6 +7,7 @@
 use crate::etcd_loads::Load;
 use crate::etcd_ranges::Read;
 use crate::load::Measured;
+use crate::payments::ACCOUNTS;
 use crate::rounds::Rounds;
 use crate::subjects::*;
 use serde::Serialize;
@@ -61,6 +62,20 @@ const READ_COST: &[Figure] = &[
 /// Returns the lines that run one load against both systems.
 const fn side_by_side(load: Load) -> [(&'static str, Subject); 2] {
     [("understudy", ours(load)), ("etcd", theirs(load))]
+}
+
+/// Returns the lines that run transfers among this many accounts in both systems.
+const fn transfers(accounts: usize) -> [(&'static str, Subject); 2] {
+    [
+        (
+            "understudy, HTTP to any node",
+            Subject::Transfers(Bank::Understudy, accounts),
+        ),
+        (
+            "postgresql, two standbys",
+            Subject::Transfers(Bank::Postgres, accounts),
+        ),
+    ]
 }
 
 pub const ROWS: &[Row] = &[
@@ -312,6 +327,24 @@ pub const ROWS: &[Row] = &[
         lines: &[("with a time to live", EXPIRING), ("without", LAZY)],
         figures: SPEED,
     },
+    Row {
+        number: 22,
+        title: "transfers among 10,000 accounts on three disks, 64 clients",
+        lines: &transfers(ACCOUNTS),
+        figures: SPEED,
+    },
+    Row {
+        number: 23,
+        title: "transfers among 10 accounts on three disks, 64 clients",
+        lines: &transfers(HOT_ACCOUNTS),
+        figures: &[
+            Figure::PerSecond,
+            Figure::P50,
+            Figure::P99,
+            Figure::FewestOfClient,
+            Figure::MostOfClient,
+        ],
+    },
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -335,6 +368,9 @@ enum Figure {
     Elapsed,
     First,
     FirstServerCpu,
+    /// The lowest number of requests that one client completed.
+    FewestOfClient,
+    MostOfClient,
 }
 
 impl Figure {
@@ -358,6 +394,8 @@ impl Figure {
             Figure::Elapsed => ("ms in all", "took_ms"),
             Figure::First => ("first: ms", "first_ms"),
             Figure::FirstServerCpu => ("first: CPU ms", "first_server_cpu_ms"),
+            Figure::FewestOfClient => ("client: fewest", "client_requests_min"),
+            Figure::MostOfClient => ("client: most", "client_requests_max"),
         }
     }
 
@@ -386,6 +424,8 @@ impl Figure {
             Figure::Elapsed => measured.took_ms,
             Figure::First => measured.first_ms,
             Figure::FirstServerCpu => measured.first_server_cpu_ms,
+            Figure::FewestOfClient => measured.client_requests_min.map(|count| count as f64),
+            Figure::MostOfClient => measured.client_requests_max.map(|count| count as f64),
         }
     }
 }

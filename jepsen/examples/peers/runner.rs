@@ -7,11 +7,11 @@ use crate::load::{Caller, Dataset, Measured, Timing, Window, fill, measure, work
 use crate::minimal::Minimal;
 use crate::postgres::Postgres;
 use crate::redis::{self, Redis};
-use crate::subjects::{CLIENTS, Ledger, Server, Subject};
+use crate::subjects::{Bank, CLIENTS, Ledger, Server, Subject};
 use crate::understudy::{self, Mode, Understudy};
 use crate::usage::Usage;
 use crate::writer;
-use crate::{http_payer, loaded, payments};
+use crate::{http_payer, loaded, payments, transfers};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -64,6 +64,19 @@ impl Runner {
         self.running = Running::default();
     }
 
+    /// Returns the subjects that the program supports. An older program has no transactions across shards.
+    pub async fn supported(&self, subjects: &[Subject]) -> anyhow::Result<Vec<Subject>> {
+        let mut command = tokio::process::Command::new(&self.paths.understudy);
+        let help = command
+            .args(["namespace", "create", "--help"])
+            .output()
+            .await?;
+        let has_transfers = String::from_utf8_lossy(&help.stdout).contains("--transactions");
+        let is_supported =
+            |subject: &Subject| has_transfers || !matches!(subject, Subject::Transfers(..));
+        Ok(subjects.iter().copied().filter(is_supported).collect())
+    }
+
     pub async fn measure(&mut self, subject: Subject) -> anyhow::Result<Measured> {
         match subject {
             Subject::Understudy {
@@ -78,6 +91,7 @@ impl Runner {
             Subject::Etcd { clients, op } => self.etcd(clients, op).await,
             Subject::EtcdApi(server, load) => self.etcd_api(server, load).await,
             Subject::Payments(ledger) => self.payments(ledger).await,
+            Subject::Transfers(bank, accounts) => self.transfers(bank, accounts).await,
             Subject::Native => self.native().await,
             Subject::Minimal => self.minimal().await,
             Subject::Writer { value_kib } => self.writer(value_kib * KIB).await,
@@ -200,7 +214,7 @@ impl Runner {
         match ledger {
             Ledger::Understudy => {
                 let understudy = Understudy::start(&paths.understudy, &paths.data).await?;
-                let payers = http_payer::payers(&understudy, CLIENTS).await?;
+                let payers = http_payer::payers(&understudy, Mode::InSync, CLIENTS).await?;
                 payments::measure(payers, timing, || understudy.usage()).await
             }
             Ledger::Postgres => {
@@ -214,6 +228,28 @@ impl Runner {
                 payments::measure(payers, timing, || redis.usage()).await
             }
         }
+    }
+
+    /// Measures transfers among the first `accounts` accounts of a new cluster, and then checks the total.
+    async fn transfers(&mut self, bank: Bank, accounts: usize) -> anyhow::Result<Measured> {
+        self.stop();
+        let (paths, timing) = (&self.paths, self.timing);
+        let (measured, total) = match bank {
+            Bank::Understudy => {
+                let understudy = Understudy::start(&paths.understudy, &paths.data).await?;
+                let tellers = http_payer::payers(&understudy, Mode::Transactions, CLIENTS).await?;
+                let measured = transfers::measure(tellers, accounts, timing, || understudy.usage());
+                (measured.await?, http_payer::total(&understudy).await?)
+            }
+            Bank::Postgres => {
+                let postgres = Postgres::start(&paths.postgres, &paths.data).await?;
+                let tellers = postgres.payers(CLIENTS).await?;
+                let measured = transfers::measure(tellers, accounts, timing, || postgres.usage());
+                (measured.await?, postgres.total().await?)
+            }
+        };
+        transfers::check_total(total)?;
+        Ok(measured)
     }
 
     async fn native(&mut self) -> anyhow::Result<Measured> {

@@ -2,6 +2,7 @@
 
 use crate::etcd_loads::Load;
 use crate::etcd_ranges::Read;
+use crate::payments::ACCOUNTS;
 use crate::{etcd_clients as etcd, redis, understudy};
 
 /// One measurement: a system, an operation and a number of clients.
@@ -36,6 +37,8 @@ pub enum Subject {
     EtcdApi(Server, Load),
     /// Payments by `CLIENTS` clients in a new cluster.
     Payments(Ledger),
+    /// Transfers among this many accounts by `CLIENTS` clients in a new cluster.
+    Transfers(Bank, usize),
     /// Puts by Understudy's own client into the namespace that backs the etcd API.
     Native,
     /// Lazy puts by `CLIENTS` clients to the minimal server, which shows the lowest cost of a replicated put.
@@ -55,7 +58,15 @@ impl Subject {
                 | Subject::UnderstudyLoaded { .. }
                 | Subject::EtcdApi(Server::Understudy, _)
                 | Subject::Payments(Ledger::Understudy)
+                | Subject::Transfers(Bank::Understudy, _)
                 | Subject::Native
+        )
+    }
+
+    pub fn measures_postgres(self) -> bool {
+        matches!(
+            self,
+            Subject::Payments(Ledger::Postgres) | Subject::Transfers(Bank::Postgres, _)
         )
     }
 }
@@ -74,6 +85,16 @@ pub enum Ledger {
     Postgres,
     Redis,
 }
+
+/// The system that keeps the accounts of transfers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Bank {
+    Understudy,
+    Postgres,
+}
+
+/// A number of accounts so small that most transfers wait for a lock.
+pub const HOT_ACCOUNTS: usize = 10;
 
 /// The default number of clients. Each has one request in flight.
 pub const CLIENTS: usize = 64;
@@ -132,7 +153,7 @@ pub const WRITER_256: Subject = Subject::Writer { value_kib: 256 };
 
 /// The order of measurement. Compared subjects are close together, with as few system starts as that allows. `LAZY` comes directly after a
 /// start, so that its byte counts exclude compaction.
-pub const ORDER: [Subject; 61] = [
+pub const ORDER: [Subject; 65] = [
     ETCD_PUT,
     REDIS_SET,
     LAZY,
@@ -154,6 +175,10 @@ pub const ORDER: [Subject; 61] = [
     Subject::Payments(Ledger::Postgres),
     Subject::Payments(Ledger::Understudy),
     Subject::Payments(Ledger::Redis),
+    Subject::Transfers(Bank::Postgres, ACCOUNTS),
+    Subject::Transfers(Bank::Understudy, ACCOUNTS),
+    Subject::Transfers(Bank::Postgres, HOT_ACCOUNTS),
+    Subject::Transfers(Bank::Understudy, HOT_ACCOUNTS),
     LAZY_MILLION,
     WRITER_16,
     LAZY_16,

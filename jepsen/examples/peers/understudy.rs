@@ -51,6 +51,8 @@ impl Drop for Understudy {
 pub enum Mode {
     Lazy,
     InSync,
+    /// `InSync`, with transactions across shards.
+    Transactions,
 }
 
 impl Mode {
@@ -59,6 +61,7 @@ impl Mode {
         match self {
             Mode::Lazy => "lazy",
             Mode::InSync => "in_sync",
+            Mode::Transactions => "transactions",
         }
     }
 }
@@ -172,10 +175,11 @@ impl Understudy {
         let policy = NamespacePolicy {
             mode: match mode {
                 Mode::Lazy => namespace_policy::Mode::Lazy.into(),
-                Mode::InSync => namespace_policy::Mode::InSync.into(),
+                Mode::InSync | Mode::Transactions => namespace_policy::Mode::InSync.into(),
             },
             copies: NODES as u32,
             shards,
+            transactions: (mode == Mode::Transactions).then_some(true),
             ..NamespacePolicy::default()
         };
         let create = || async {

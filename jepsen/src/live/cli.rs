@@ -10,6 +10,7 @@ use super::shell::quote;
 use super::system::{Durability, Guarantees, ReadGuarantee};
 use super::understudy::{self, Mode, Understudy};
 use super::workload::Interface;
+use super::workload::bank::Bank;
 use anyhow::{Context, bail};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -87,6 +88,12 @@ struct UnderstudyFlags {
     /// Clients speak etcd v3, each with one node. `--reads any` are etcd's serializable reads
     #[arg(long, conflicts_with_all = ["tls", "upgrade_from", "namespace_policy"])]
     etcd: bool,
+    /// Spread the keys of each transaction over the shards, and require strict serializability. For the workloads bank and append
+    #[arg(long, conflicts_with_all = ["etcd", "upgrade_from"])]
+    transactions: bool,
+    /// Take this many backups during the workload bank, then restore each one and check its total
+    #[arg(long, value_name = "N", requires = "transactions", conflicts_with = "tls", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    backups: Option<u32>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -145,13 +152,16 @@ impl Test {
             std::env::var_os("UNDERSTUDY_MUTANT").is_none(),
             "UNDERSTUDY_MUTANT is for the simulator; for real processes use --mutant"
         );
-        let chosen = self.run.choose(match self.understudy.etcd {
+        let mut chosen = self.run.choose(match self.understudy.etcd {
             true => etcd::INTERFACES,
             false => Interface::ALL,
         })?;
         let subject = self
             .understudy
             .subject(&self.run.nemesis, chosen.interface())?;
+        if self.understudy.transactions && chosen.interface() == Interface::Bank {
+            chosen = chosen.with_workload(Arc::new(Bank { checks_order: true }));
+        }
         chosen.time_limit(self.time_limit).test(subject)
     }
 }
@@ -170,6 +180,7 @@ impl UnderstudyFlags {
         if self.etcd && !matches!(self.level(interface), Level::Primary | Level::Any) {
             bail!("etcd's reads are of the level primary or any");
         }
+        self.check_transactions(interface)?;
         let merges = self.cut_off == Some(CutOff::Merge);
         if merges && interface != Interface::Counter {
             bail!("--cut-off is for the workloads counter and idempotency");
@@ -210,6 +221,14 @@ impl UnderstudyFlags {
             description += "with grants, ";
             flags += " --grants";
         }
+        if self.transactions {
+            description += "across shards, ";
+            flags += " --transactions";
+        }
+        if let Some(backups) = self.backups {
+            description += &format!("with {backups} backups, ");
+            flags += &format!(" --backups {backups}");
+        }
         let mut protocol_flag = format!("--namespace-policy {policy}");
         if self.etcd {
             description += "by etcd's protocol, ";
@@ -230,7 +249,7 @@ impl UnderstudyFlags {
                     managers,
                     nodes,
                     mode: self.namespace_policy,
-                    shards: match self.etcd || interface.in_one_shard() {
+                    shards: match self.etcd || (interface.in_one_shard() && !self.transactions) {
                         true => 1,
                         false => SHARDS,
                     },
@@ -244,9 +263,27 @@ impl UnderstudyFlags {
                     grants: self.grants,
                     etcd: self.etcd,
                 })
-                .merging(merges),
+                .merging(merges)
+                .across_shards(self.transactions)
+                .with_backups(self.backups.unwrap_or(0)),
             ),
         })
+    }
+
+    fn check_transactions(&self, interface: Interface) -> anyhow::Result<()> {
+        if !self.transactions {
+            return Ok(());
+        }
+        if !matches!(interface, Interface::Bank | Interface::Append) {
+            bail!("--transactions is for the workloads bank and append");
+        }
+        if self.namespace_policy != Mode::InSync || self.level(interface) != Level::Primary {
+            bail!("--transactions needs an in_sync namespace and reads of the level primary");
+        }
+        if self.backups.is_some() && interface != Interface::Bank {
+            bail!("--backups is for the workload bank");
+        }
+        Ok(())
     }
 
     fn level(&self, interface: Interface) -> Level {

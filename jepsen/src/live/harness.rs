@@ -144,6 +144,11 @@ impl Chosen {
         }
     }
 
+    /// Replaces the workload by a variant with the same name and interface.
+    pub(super) fn with_workload(self, workload: Arc<dyn Workload>) -> Chosen {
+        Chosen { workload, ..self }
+    }
+
     /// Limits the time for checking the history.
     pub(super) fn time_limit(self, time_limit: Option<Duration>) -> Chosen {
         Chosen { time_limit, ..self }

@@ -2,6 +2,7 @@
 //!
 //! A fault tests nothing if it hits a server that is still restarting, or if the clients have not reconnected yet.
 
+use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -39,6 +40,20 @@ impl Pace {
     /// The time by which the remaining faults and the end of the workload are postponed.
     pub fn delay(&self) -> Duration {
         self.state().delay
+    }
+
+    /// Keeps the workload, which was planned to end at `end`, running for as long as the returned future is polled.
+    pub async fn extend_workload(&self, end: Instant) -> Infallible {
+        loop {
+            let late = (Instant::now() + WRITE_FOR).saturating_duration_since(end);
+            self.delay_at_least(late);
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn delay_at_least(&self, delay: Duration) {
+        let mut state = self.state();
+        state.delay = state.delay.max(delay);
     }
 
     pub fn on_write(&self) {

@@ -17,7 +17,7 @@ use super::workload::{CheckerReport, Expectation, Workload};
 use crate::checker::Verdict;
 use crate::note;
 use anyhow::{Context, anyhow, bail};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::task::{JoinHandle, JoinSet};
@@ -200,6 +200,7 @@ async fn run_phases(
         selections: &selections,
         load,
         pace: Arc::new(Pace::new(timeout)),
+        store: &store,
     };
     let outcome = run_workload(phase, &machines, &recorder, result).await;
     // After an error, skip the final phase but still check what was recorded.
@@ -262,6 +263,7 @@ struct FaultPhase<'a> {
     selections: &'a [FaultSelection],
     load: Load,
     pace: Arc<Pace>,
+    store: &'a Path,
 }
 
 async fn run_workload(
@@ -276,6 +278,7 @@ async fn run_workload(
         selections,
         load,
         pace,
+        store,
     } = phase;
     let planned = match system.failover_time() {
         Some(failover) => faults::plan_for_failover(selections, load.time, load.seed, failover),
@@ -290,9 +293,16 @@ async fn run_workload(
         machines.clone(),
         system.clone(),
         recorder.clone(),
-        Some(pace),
+        Some(pace.clone()),
     );
-    let counts = workers.end().await;
+    let beside = async {
+        tokio::select! {
+            biased;
+            done = system.beside_workload(load.time, store) => done,
+            never = pace.extend_workload(began + load.time) => match never {},
+        }
+    };
+    let (counts, beside) = tokio::join!(workers.end(), beside);
     result.worked = began.elapsed();
     // Heal all faults first, even if the workers failed.
     let (faults, errors) = nemesis.end().await;
@@ -301,7 +311,7 @@ async fn run_workload(
         .broken
         .extend(errors.iter().map(|error| format!("{error:#}")));
     result.counts = counts?;
-    Ok(())
+    beside
 }
 
 /// The phase after the workload: healing, waiting for recovery, final operations and inspection.

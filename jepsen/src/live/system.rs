@@ -305,6 +305,16 @@ pub trait System: Send + Sync + 'static {
         Box::pin(async { super::worker::set_up(self.client(lane.workers).await?, workload).await })
     }
 
+    /// Does the system's own work beside the workers and the faults, such as taking backups. `time` is the planned
+    /// duration of the workload, which continues until this call returns. `store` is the run's directory.
+    fn beside_workload<'a>(
+        &'a self,
+        _time: Duration,
+        _store: &'a Path,
+    ) -> BoxFuture<'a, anyhow::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// Returns a fingerprint of the state if the system is fully healthy, otherwise the problem. The fingerprint must
     /// change whenever a leader or primary changes; the harness only compares it.
     fn healthy(&self) -> BoxFuture<'_, Result<String, String>>;

@@ -7,7 +7,9 @@ use super::network::{Endpoint, Network};
 use super::releases::Releases;
 use super::sites::Sites;
 use super::trace::Trace;
+use super::transactions::Transactions;
 use super::world::World;
+use crate::dice::SeededRng;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use understudy_forecast::queue::Queue;
@@ -77,6 +79,8 @@ pub struct Env {
     pub former_node: Option<usize>,
     /// The last request id given to a caller that has no client id of its own.
     pub gateway: Option<RequestId>,
+    /// The random stream of the nodes' choices in worlds with transactions across shards.
+    pub transaction_rng: SeededRng,
 }
 
 /// A conflict, with the last write position of each of its objects when the conflict was found.
@@ -93,13 +97,17 @@ impl Env {
     pub fn new(world: World, trace: Trace) -> Env {
         let seed = world.seed;
         let releases = Releases::of(&world);
+        let mut invariants = Invariants::default();
+        if let Some(transactions) = &world.transactions {
+            invariants.set_transactions(transactions.layout);
+        }
         Env {
             seed,
             world,
             queue: Queue::new(),
             network: Network::new(seed),
             trace,
-            invariants: Invariants::default(),
+            invariants,
             clock_was_set: false,
             violation: None,
             failed_replicas: 0,
@@ -123,6 +131,7 @@ impl Env {
             distribution: None,
             former_node: None,
             gateway: None,
+            transaction_rng: Transactions::rng(seed),
         }
     }
 

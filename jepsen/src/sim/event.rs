@@ -371,6 +371,12 @@ fn brief_outcome(answer: &HeartbeatAnswer) -> String {
 
 fn brief_message(message: &Message) -> String {
     match message {
+        Message::Transaction(t) => {
+            let (coordinator, epoch, number) =
+                (t.attempt.coordinator, t.attempt.epoch, t.attempt.number);
+            let (from, time_ms, kind) = (t.from, t.time_ms, &t.kind);
+            format!("attempt {coordinator}/{epoch}/{number} from {from} time {time_ms} {kind:?}")
+        }
         Message::Scrub(s) => format!("scrub e{} page {} at {}", s.epoch, s.number, s.at),
         Message::Scrubbed(s) => {
             let entries = s.entries.len();

@@ -7,6 +7,7 @@
 //! - `workload` generates the clients' requests, and `programs` models other programs that use the cluster.
 //! - `network`, `node/disk.rs`, `faults`, `lasting`, `stop` and `recovery` inject faults.
 //! - `expiry` adds times to live and wrong wall clocks, and `mode_changes` changes the modes of the namespaces.
+//! - `transactions` replaces the namespaces by one with transactions across shards.
 //! - `releases` decides which release each member runs, and `upgrade` plans rolling upgrades.
 //! - `checks` verifies invariants, `rest` verifies that an idle cluster changes nothing, `timeout` limits the wait for
 //!   convergence, and `history` records what clients observed.
@@ -39,6 +40,7 @@ mod sites;
 mod stop;
 mod timeout;
 mod trace;
+mod transactions;
 mod upgrade;
 mod workload;
 mod world;

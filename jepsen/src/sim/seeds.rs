@@ -9,6 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use understudy_protocol::invariants::TransactionCounts;
 
 thread_local! {
     static PANICKED: RefCell<Option<String>> = const { RefCell::new(None) };
@@ -28,11 +29,19 @@ pub fn run(seed: u64, mode: TraceMode) -> SeedReport {
 
 /// Runs one seed, switching to an alternative future if one is given.
 pub fn run_future(seed: u64, future: Option<Future>, mode: TraceMode) -> SeedReport {
-    let simulate = || Simulation::new(seed, future, mode).run();
+    run_and_count(seed, future, mode).0
+}
+
+fn run_and_count(
+    seed: u64,
+    future: Option<Future>,
+    mode: TraceMode,
+) -> (SeedReport, TransactionCounts) {
+    let simulate = || Simulation::new(seed, future, mode).run_and_count();
     let run = catch_unwind(AssertUnwindSafe(simulate));
     run.unwrap_or_else(|_| {
         let what = PANICKED.with(|message| message.borrow_mut().take());
-        SeedReport {
+        let report = SeedReport {
             result: SeedResult::Panicked {
                 what: what.unwrap_or_default(),
             },
@@ -41,12 +50,13 @@ pub fn run_future(seed: u64, future: Option<Future>, mode: TraceMode) -> SeedRep
             last_lines: Vec::new(),
             history: History::default(),
             near_miss_us: None,
-        }
+        };
+        (report, TransactionCounts::default())
     })
 }
 
 /// The minimum number of seeds for the coverage check. Fewer seeds could miss a situation by chance.
-const COVERAGE_SEEDS_MIN: u64 = 100;
+pub(super) const COVERAGE_SEEDS_MIN: u64 = 100;
 /// Each situation must occur at least once per this number of seeds. The actual rates are several times higher.
 const SEEDS_PER_DELTA: u64 = 4;
 const SEEDS_PER_BREAK: u64 = 16;
@@ -173,10 +183,15 @@ impl Summary {
 
 /// Runs the chosen seeds, and stops at the first failure unless `keep_going` is set.
 pub fn run_many(options: Options) -> Summary {
+    run_many_and_count(options).0
+}
+
+pub(super) fn run_many_and_count(options: Options) -> (Summary, TransactionCounts) {
     let began = Instant::now();
     let next = AtomicU64::new(options.start);
     let stop = AtomicBool::new(false);
     let summary = Mutex::new(Summary::default());
+    let transactions = Mutex::new(TransactionCounts::default());
     let futures = Mutex::new(Vec::new());
     let take_future = || futures.lock().expect("the mutex is not poisoned").pop();
     let work = || {
@@ -195,7 +210,8 @@ pub fn run_many(options: Options) -> Summary {
             if !World::draw(number).mentions(options.only) {
                 continue;
             }
-            let report = run_once_or_twice(number, future, options);
+            let (report, counts) = run_once_or_twice(number, future, options);
+            *transactions.lock().expect("the mutex is not poisoned") += counts;
             let clean = report.result == SeedResult::Clean;
             if let (true, None, Some(at_us)) = (clean, future, report.near_miss_us) {
                 let all = (1..=options.futures).map(|n| (number, Future { number: n, at_us }));
@@ -222,15 +238,20 @@ pub fn run_many(options: Options) -> Summary {
     summary.failed.sort_by_key(|(seed, _, _)| *seed);
     summary.hashes.sort_unstable();
     summary.took = began.elapsed();
-    summary
+    let transactions = transactions.into_inner();
+    (summary, transactions.expect("the mutex is not poisoned"))
 }
 
-fn run_once_or_twice(seed: u64, future: Option<Future>, options: Options) -> SeedReport {
+fn run_once_or_twice(
+    seed: u64,
+    future: Option<Future>,
+    options: Options,
+) -> (SeedReport, TransactionCounts) {
     let mode = match options.twice || options.hashes {
         true => TraceMode::Hash,
         false => TraceMode::Nothing,
     };
-    let mut report = run_future(seed, future, mode);
+    let (mut report, counts) = run_and_count(seed, future, mode);
     if options.twice && report.result == SeedResult::Clean {
         let second = run_future(seed, future, mode);
         if second.hash != report.hash {
@@ -242,7 +263,7 @@ fn run_once_or_twice(seed: u64, future: Option<Future>, options: Options) -> See
             report.result = SeedResult::InvariantBroken { invariant, what };
         }
     }
-    report
+    (report, counts)
 }
 
 #[cfg(test)]

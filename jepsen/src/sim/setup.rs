@@ -1,4 +1,4 @@
-//! The initial cluster of a world: its members, its settings and its two namespaces.
+//! The initial cluster of a world: its members, its settings and its namespaces.
 
 use super::sites::Sites;
 use crate::dice::{Purpose, SeededRng};
@@ -14,7 +14,7 @@ pub struct Cluster {
     pub nodes: usize,
     pub managers: usize,
     pub clients: usize,
-    /// The total number of shards. Each namespace has half of them.
+    /// The total number of shards. Each namespace has half of them, unless there is only one.
     pub shards: u32,
     pub copies: usize,
     /// Whether each of the two namespaces begins in the mode `in_sync`.
@@ -161,8 +161,8 @@ impl Cluster {
         self.election_timeout_max = Duration::from_millis(300);
     }
 
-    /// Returns the operator's commands that set up the cluster.
-    pub fn commands(&self) -> Vec<Command> {
+    /// Returns the operator's commands that set up the cluster. With `transactions`, the first namespace has all shards.
+    pub fn commands(&self, transactions: bool) -> Vec<Command> {
         let default = Duration::from_millis(100);
         let change = SettingsChange {
             heartbeat_interval: (self.interval != default).then_some(self.interval),
@@ -171,11 +171,12 @@ impl Cluster {
             lease: self.lease,
             ..SettingsChange::default()
         };
-        vec![
+        let mut commands = vec![
             Command::SetSettings(change),
-            self.namespace(0),
-            self.namespace(1),
-        ]
+            self.namespace(0, transactions),
+        ];
+        commands.extend((!transactions).then(|| self.namespace(1, false)));
+        commands
     }
 
     /// Returns the command that creates an unused namespace, which a fault deletes and recreates.
@@ -188,7 +189,7 @@ impl Cluster {
         small_namespace("later", 2)
     }
 
-    fn namespace(&self, half: usize) -> Command {
+    fn namespace(&self, half: usize, transactions: bool) -> Command {
         let mode = match self.in_sync[half] {
             true => ReplicationMode::InSync,
             false => ReplicationMode::Lazy,
@@ -200,7 +201,7 @@ impl Cluster {
         };
         Command::CreateNamespace {
             name: NAMESPACES[half].to_string(),
-            shards: self.shards / 2,
+            shards: self.shards / if transactions { 1 } else { 2 },
             settings: NamespaceSettings {
                 copies: self.copies as u32,
                 mode,
@@ -208,6 +209,7 @@ impl Cluster {
                 conflicts,
                 replication_format: self.formats[half],
                 primary_near_writers: self.near_writers,
+                transactions,
                 ..NamespaceSettings::default()
             },
         }

@@ -29,18 +29,21 @@ use super::releases::Releases;
 use super::seed_report::{SeedReport, SeedResult, Statistics};
 use super::timeout::{CONVERGE_US, ConvergenceTimeout};
 use super::trace::{Trace, TraceMode};
+use super::upgrade::log_at_level;
 use super::workload::{Operation, Step};
 use super::world::World;
 use crate::dice::{Purpose, SeededRng};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ClusterId, CopyId, ShardId};
+use understudy_protocol::features::FeatureLevel;
+use understudy_protocol::invariants::TransactionCounts;
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::tables::Command;
 
 /// The time that the cluster gets to start before faults begin.
 pub(super) const START_US: u64 = 2_500_000;
 /// The interval between two checks for convergence.
-const POLL_US: u64 = 200_000;
+pub(super) const POLL_US: u64 = 200_000;
 /// No seed needs this many events. Reaching the limit indicates an endless retry loop.
 const EVENTS_MAX: u64 = 2_000_000;
 /// The number of events between two full checks.
@@ -98,13 +101,15 @@ impl Simulation {
                 phase_us: faults_us,
             },
         );
+        let has_transactions = world.transactions.is_some();
         let layout = ClusterLayout {
+            has_transactions,
             first_shard: ShardId(1),
             shards,
             managers,
             nodes,
         };
-        let mut setup = cluster.commands();
+        let mut setup = cluster.commands(has_transactions);
         let mut env = Env::new(world, Trace::new(mode));
         for number in 0..shards {
             let shard = ShardId(layout.first_shard.0 + u64::from(number));
@@ -119,7 +124,8 @@ impl Simulation {
             // `Found` founds the cluster, which gives the cluster its id.
             setup.insert(0, Command::Found { cluster });
         }
-        let distribution = (distribution::is_enabled(seed) && !env.world.dense).then(|| {
+        let has_distribution = distribution::is_enabled(seed) && !has_transactions;
+        let distribution = (has_distribution && !env.world.dense).then(|| {
             // The distribution's shard comes after all others.
             let shard = ShardId(layout.first_shard.0 + u64::from(shards));
             env.distribution = Some(shard);
@@ -156,6 +162,10 @@ impl Simulation {
         if let Some(upgrade) = &env.world.upgrade {
             initial_log.extend(upgrade.initial_log());
             plan.faults.extend(upgrade.steps.iter().cloned());
+        }
+        if has_transactions {
+            // The namespace is created before the leader could raise the level.
+            initial_log.extend(log_at_level(FeatureLevel::KNOWN, false));
         }
         let election_timeout_max = cluster.election_timeout_max;
         let clients = (0..cluster.clients).map(|number| Client::new(&env.world, number, layout));
@@ -197,7 +207,12 @@ impl Simulation {
     }
 
     /// Runs the simulation to its end and returns the report.
-    pub fn run(mut self) -> SeedReport {
+    pub fn run(self) -> SeedReport {
+        self.run_and_count().0
+    }
+
+    /// Like `run`, and also returns the counts that the released `Statistics` has no fields for.
+    pub(super) fn run_and_count(mut self) -> (SeedReport, TransactionCounts) {
         self.start();
         let converged = self.run_phases();
         let statistics = Statistics {
@@ -235,14 +250,15 @@ impl Simulation {
             (None, Err(what)) => SeedResult::NotConverged { what },
             (None, Ok(())) => SeedResult::Clean,
         };
-        SeedReport {
+        let report = SeedReport {
             result,
             hash: self.env.trace.hash(),
             statistics,
             last_lines: self.env.trace.last().map(str::to_string).collect(),
             history: self.history,
             near_miss_us: self.env.near_miss_us,
-        }
+        };
+        (report, self.env.invariants.transaction_counts())
     }
 
     pub(super) fn start(&mut self) {
@@ -299,6 +315,9 @@ impl Simulation {
         }
         let all: Vec<u32> = (0..self.layout.shards).collect();
         self.run_probes(&all)?;
+        if self.layout.has_transactions && !self.is_over() {
+            self.run_contended_probes()?;
+        }
         self.converge(false)?;
         if let Some(rest) = self.env.world.rest.clone().filter(|_| !self.is_over()) {
             self.run_idle(&rest);
@@ -442,7 +461,7 @@ impl Simulation {
         }
     }
 
-    fn tag_of(&self, shard: u32) -> String {
+    pub(super) fn tag_of(&self, shard: u32) -> String {
         let shards = self.layout.shards;
         let is_in_shard = |tag: &u32| {
             let tag = tag.to_string();

@@ -64,18 +64,23 @@ impl Upgrade {
 
     /// Returns the entries that the earlier release has left in the managers' log.
     pub fn initial_log(&self) -> impl Iterator<Item = Envelope> {
-        let (to, membership) = (self.from, Revision::ZERO);
-        let raise = (!to.is_released()).then_some(Command::RaiseFeatureLevel { to, membership });
-        let cap = self.capped.then(|| hold_feature_level(Some(to)));
-        let commands = raise.into_iter().chain(cap);
-        commands.zip(1..).map(|(command, sequence)| Envelope {
-            id: RequestId {
-                client: ClientId::from_parts(wall_ms(0), 0),
-                sequence: Sequence(sequence),
-            },
-            command,
-        })
+        log_at_level(self.from, self.capped)
     }
+}
+
+/// Returns the entries of the managers' log that make a cluster begin at the level `to`.
+pub fn log_at_level(to: FeatureLevel, capped: bool) -> impl Iterator<Item = Envelope> {
+    let membership = Revision::ZERO;
+    let raise = (!to.is_released()).then_some(Command::RaiseFeatureLevel { to, membership });
+    let cap = capped.then(|| hold_feature_level(Some(to)));
+    let commands = raise.into_iter().chain(cap);
+    commands.zip(1..).map(|(command, sequence)| Envelope {
+        id: RequestId {
+            client: ClientId::from_parts(wall_ms(0), 0),
+            sequence: Sequence(sequence),
+        },
+        command,
+    })
 }
 
 impl Simulation {

@@ -19,10 +19,11 @@ use super::rest::Rest;
 use super::setup::Cluster;
 use super::simulation::START_US;
 use super::stop::StopAll;
+use super::transactions::Transactions;
 use super::upgrade::Upgrade;
 use crate::dice::{Purpose, SeededRng};
 use std::fmt;
-use understudy_protocol::features::{Feature, FeatureLevel};
+use understudy_protocol::features::{Feature, FeatureLevel, TRANSACTIONS};
 use understudy_protocol::policy::DedupRetention;
 
 /// The share of plain worlds.
@@ -73,6 +74,8 @@ pub struct World {
     pub mode_changes: Vec<Fault>,
     /// A rolling upgrade from an earlier release. Plain worlds can have this situation too.
     pub upgrade: Option<Upgrade>,
+    /// The clients use one namespace, with transactions across shards. A separate range of seeds has this situation.
+    pub transactions: Option<Transactions>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -111,6 +114,7 @@ enum Part {
     Expiry,
     ModeChanges,
     Upgrade,
+    Transactions,
 }
 
 impl World {
@@ -158,19 +162,26 @@ impl World {
             FaultMix::Usual
         };
         let nodes = cluster.nodes;
-        let expiry = Expiry::is_enabled(seed).then(|| {
+        let transactions = Transactions::is_enabled(seed)
+            .then(|| Transactions::draw(&mut rng(Part::Transactions), &mut cluster));
+        // Only worlds with expiry have wrong wall clocks, which the record times of transactions must survive.
+        let needs_expiry = transactions.is_some() && seed.is_multiple_of(3);
+        let expiry = (Expiry::is_enabled(seed) || needs_expiry).then(|| {
             let mut rng = rng(Part::Expiry);
             Expiry::draw_policies(&mut rng, &mut cluster.conflicts);
-            Expiry::draw(&mut rng, nodes, cluster.managers, START_US + faults_us)
+            let mut expiry = Expiry::draw(&mut rng, nodes, cluster.managers, START_US + faults_us);
+            expiry.has_logins &= transactions.is_none();
+            expiry
         });
         let mut mode_changes = Vec::new();
-        if mode_changes::is_enabled(seed) {
+        if mode_changes::is_enabled(seed) && transactions.is_none() {
             cluster.shards = cluster.shards.max(mode_changes::SHARDS_MIN);
             mode_changes = mode_changes::draw(&mut rng(Part::ModeChanges), &cluster, faults_us);
         }
         let mut world = World {
             seed,
             upgrade: None,
+            transactions,
             mode_changes,
             expiry,
             faults_us,
@@ -197,7 +208,7 @@ impl World {
             // After a hand-over, a secondary may need one interval to subscribe. A shorter retention would demote it.
             world.cluster.log_age = world.cluster.log_age.max(interval.scale(2, 1));
         }
-        if Upgrade::is_enabled(seed) {
+        if Upgrade::is_enabled(seed) && transactions.is_none() {
             world.upgrade = Upgrade::draw(&mut rng(Part::Upgrade), &world);
         }
         world
@@ -220,7 +231,9 @@ impl World {
         let given_up = self.lasting.as_ref().is_some_and(given_up);
         let needs_operator =
             given_up || self.faults.declares_stores_lost() || self.former.is_some();
-        if self.expiry.is_some() {
+        if self.transactions.is_some() {
+            TRANSACTIONS.level()
+        } else if self.expiry.is_some() {
             Feature::Expiry.level()
         } else if needs_operator || self.dense || self.programs.is_some() || self.recreations > 0 {
             Feature::StrictTables.level()
@@ -317,6 +330,9 @@ impl fmt::Display for World {
         }
         if let Some(expiry) = &self.expiry {
             write!(f, "\n{expiry:?}")?;
+        }
+        if let Some(transactions) = &self.transactions {
+            write!(f, "\n{transactions:?}")?;
         }
         for fault in &self.mode_changes {
             write!(f, "\n{fault:?}")?;

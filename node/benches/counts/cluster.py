@@ -28,6 +28,15 @@ class Node:
     """The host and the public port."""
 
 
+@dataclass(frozen=True)
+class Location:
+    """The shard of a key."""
+
+    shard: int
+    primary: int
+    """The id of a node."""
+
+
 class Cluster:
     def __init__(self, sandbox: Sandbox, binary: Path, *, profiled: bool) -> None:
         self._binary = str(binary)
@@ -84,10 +93,10 @@ class Cluster:
         ids = {node["name"]: node["id"] for node in listed}
         return [Node(ids[name], (_HOST, port)) for name, port in self._ports.items()]
 
-    def primaries(self, namespace: str, keys: Iterable[str]) -> dict[str, int]:
-        """Returns the node id of each key's primary. The keys must have no tag in braces."""
+    def locate(self, namespace: str, keys: Iterable[str]) -> dict[str, Location]:
+        """Returns the shard and the primary of each key. The keys must have no tag in braces."""
         listed = json.loads(self.command("cluster", "shards", f"--namespace={namespace}", "--output=json"))
-        by_index = {shard["shard"]: shard["primary"] for shard in listed["shards"]}
+        by_index = {shard["shard"]: Location(shard["shard"], shard["primary"]) for shard in listed["shards"]}
         return {key: by_index[crc32c(key.encode()) % len(by_index)] for key in keys}
 
     def metric(self, node: Process, name: str) -> float:

@@ -29,7 +29,7 @@ _ENTRY_POINTS = {
     r"|hyper::proto::h2::client::",
     CLIENTS: r"understudy_runtime::listening::serve_on|tonic::transport::server::serve_connection"
     r"|hyper::proto::h2::server::H2Stream|understudy_server::data_node::(services::objects|etcd|http)::",
-    PRIMARY: r"understudy_protocol::shard::primary::(write::|.*::on_write\b)",
+    PRIMARY: r"understudy_protocol::shard::primary::(write::|transactions::|.*::on_write\b)",
     SECONDARIES: r"understudy_protocol::shard::(secondary::.*::append|local::apply::append)",
     DRIVER: r"understudy_server::shard::driver::",
     STORE: r"understudy_store::(storage::writer|journal)::",

@@ -16,7 +16,7 @@ from pathlib import Path
 import expected
 import stages
 from callgrind import Profile, parse
-from cluster import Node, crc32c, reserve_ports
+from cluster import Location, Node, crc32c, reserve_ports
 from counts import summarize, table
 from errors import CountError
 from http_load import HttpCalls, HttpLoad, parse_response
@@ -172,12 +172,15 @@ def http_response(body: object, status: int = 200) -> bytes:
 
 
 class Http(unittest.TestCase):
-    def connect(self, *, forwarded: bool) -> tuple[HttpLoad, socket.socket]:
+    def connect(self, *, forwarded: bool, transfers: bool = False) -> tuple[HttpLoad, socket.socket]:
         """Connects one paying client to node 1, which is the primary of `near` but not of `far`."""
         cleanup = self.enterContext(ExitStack())
         listener = cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
-        calls, nodes = HttpCalls(pays=True, forwarded=forwarded), [Node(1, listener.getsockname())]
-        load = HttpLoad(calls, "shop", {"near": 1, "far": 2}, nodes, 1, cleanup)
+        calls = HttpCalls(pays=True, forwarded=forwarded, transfers=transfers)
+        accounts = {"near": Location(0, 1), "far": Location(1, 2)}
+        if transfers:
+            accounts |= {"nearby": Location(0, 1), "remote": Location(1, 2)}
+        load = HttpLoad(calls, "shop", accounts, [Node(1, listener.getsockname())], 1, cleanup)
         server = cleanup.enter_context(listener.accept()[0])
         server.settimeout(60)
         return load, server
@@ -192,6 +195,19 @@ class Http(unittest.TestCase):
                 requests.add(server.recv(65_536))
                 server.sendall(http_response({"outcome": "applied", "duplicate": False, "primary": primary}))
             self.assertEqual([request.count(account) for request in requests], [2] * 20)
+
+    def test_a_transfer_spans_two_shards_and_goes_to_the_primary_of_its_smallest_key(self) -> None:
+        load, server = self.connect(forwarded=False, transfers=True)
+        pairs = set()
+        for _ in range(50):
+            load.take_turn()
+            load.take_turn()
+            debit, credit = json.loads(server.recv(65_536).partition(b"\r\n\r\n")[2])["ops"]
+            self.assertEqual(debit["delta"], -credit["delta"])
+            pairs.add((debit["key"], credit["key"]))
+            server.sendall(http_response({"outcome": "applied", "duplicate": False, "primary": 1}))
+        outgoing = {("near", "remote"), ("nearby", "remote")}
+        self.assertEqual(pairs, outgoing | {(payee, payer) for payer, payee in outgoing})
 
     def test_a_payment_that_did_not_run_at_its_primary_is_an_error(self) -> None:
         for wrong in ({"outcome": "condition_failed"}, {"duplicate": True}, {"primary": 2}):

@@ -27,6 +27,7 @@ _BENCH = ("bench", "--in-flight=1", "--warm-up=0")
 _NAMESPACE = "bench"
 _CREATE = ("namespace", "create", _NAMESPACE)
 _CREATE_IN_SYNC = (*_CREATE, "--mode=in_sync")
+_CREATE_TRANSACTIONS = (*_CREATE_IN_SYNC, "--transactions")
 _ENABLE_ETCD = ("etcd", "enable")
 _LONG_TIMEOUTS = tuple(f"--{name}-ms={TIMEOUT_SECONDS * 1000}" for name in ("deadline", "attempt-timeout"))
 _READ_STAGES = (stages.CLIENTS, stages.DRIVER)
@@ -45,6 +46,8 @@ class Workload:
     stages: tuple[str, ...] = stages.STAGES
     """The stages that every operation passes through."""
     profiles_client: bool = False
+    steps_max: int = 4
+    """A bound on the mean steps of an operation. A forwarded write takes up to three."""
 
 
 def _reads(name: str, load: tuple[str, ...] | HttpCalls, setup: tuple[str, ...] = _CREATE) -> Workload:
@@ -56,9 +59,19 @@ WORKLOADS = {
     for workload in (
         Workload("payment", _CREATE_IN_SYNC, HttpCalls(pays=True, forwarded=False)),
         Workload("payment_forwarded", _CREATE_IN_SYNC, HttpCalls(pays=True, forwarded=True)),
+        Workload(
+            "transfer",
+            _CREATE_TRANSACTIONS,
+            HttpCalls(pays=True, forwarded=False, transfers=True),
+            # The number of records varies, because one record deletes several decisions.
+            "understudy_requests_total",
+            increments=1,
+            steps_max=8,
+        ),
         _reads("http_get", HttpCalls(pays=False, forwarded=False), _CREATE_IN_SYNC),
         _reads("http_get_forwarded", HttpCalls(pays=False, forwarded=True), _CREATE_IN_SYNC),
         Workload("in_sync", _CREATE_IN_SYNC),
+        Workload("in_sync_transactions", _CREATE_TRANSACTIONS),
         Workload("lazy"),
         Workload("unary", load=(*_BENCH, "--transport=unary")),
         Workload("ttl", load=(*_BENCH, "--ttl-ms=3600000")),
@@ -89,8 +102,7 @@ def measure(workload: Workload, binary: Path, load_binary: Path, steps: int) -> 
             if http:
                 http.take_turn()
             lockstep.step(clock, [*bench, *cluster.nodes, cluster.manager], on_idle)
-    # An operation takes at most three steps: a forwarded write also has to reach its primary.
-    if not CLIENTS * steps / 4 <= window.operations <= CLIENTS * steps * 1.05:
+    if not CLIENTS * steps / workload.steps_max <= window.operations <= CLIENTS * steps * 1.05:
         raise CountError(
             f"{workload.name}: {workload.metric} shows {window.operations:.0f} operations, "
             f"which {CLIENTS} healthy clients do not make in {steps} steps"
@@ -114,8 +126,8 @@ def _connect_http(calls: HttpCalls, box: Sandbox, cluster: Cluster) -> HttpLoad:
         "".join(json.dumps({"key": key, "value": {"counter": BALANCE}}) + "\n" for key in accounts)
     )
     cluster.command("import", str(file), f"--namespace={_NAMESPACE}", *_LONG_TIMEOUTS)
-    primaries = cluster.primaries(_NAMESPACE, accounts)
-    return HttpLoad(calls, _NAMESPACE, primaries, cluster.list_nodes(), CLIENTS, box.cleanup)
+    locations = cluster.locate(_NAMESPACE, accounts)
+    return HttpLoad(calls, _NAMESPACE, locations, cluster.list_nodes(), CLIENTS, box.cleanup)
 
 
 class _Window:

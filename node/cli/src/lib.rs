@@ -6,6 +6,7 @@ mod backup;
 mod commands;
 mod each_node;
 mod expiry_change;
+mod half_applied;
 mod page;
 mod recovery;
 mod shard_trouble;

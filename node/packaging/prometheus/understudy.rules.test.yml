@@ -51,6 +51,19 @@ tests:
           - {labels: '{alertname="UnderstudyConflicts"}', value: 1}
       - {eval_time: 123m, exp_samples: [], expr: *firing }
 
+  - name: only transactions that stay in doubt alert
+    interval: 1m
+    input_series:
+      - {series: 'understudy_transaction_doubt_seconds{instance="n1",namespace="bank"}', values: 0.004 2 40 100 0 0}
+      - {series: 'understudy_transaction_doubt_seconds{instance="n2",namespace="bank"}', values: 0.002x5}
+    promql_expr_test:
+      - {eval_time: 1m, exp_samples: [], expr: *firing }
+      - eval_time: 3m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="UnderstudyTransactionsInDoubt"}', value: 1}
+      - {eval_time: 5m, exp_samples: [], expr: *firing }
+
   - name: shards are unavailable
     interval: 1m
     input_series:

@@ -75,6 +75,15 @@ groups:
           description: "Start the missing nodes. `understudy cluster status` names them, and prints the alternatives."
           manual: "repair.md: Too few copies in sync"
 
+      - alert: UnderstudyTransactionsInDoubt
+        expr: max by (namespace) (understudy_transaction_doubt_seconds) >= 30
+        labels:
+          severity: critical
+        annotations:
+          summary: "Transactions in namespace '{{ $labels.namespace }}' have been in doubt for 30 s, and their keys stay locked"
+          description: "One of their shards cannot commit, or its primary cannot reach the others. Repair what `understudy cluster status` lists, and the locks end by themselves."
+          manual: "repair.md: Transactions in doubt"
+
       - alert: UnderstudyOpenCuts
         expr: max by (namespace) (understudy_open_cuts) > 0
         for: 15m

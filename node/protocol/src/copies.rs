@@ -17,6 +17,7 @@ use crate::ticks::{Deadline, Ticks};
 use crate::time::{Duration, Instant};
 use crate::writers::{WriterShares, Writers};
 use std::collections::{BTreeMap, BTreeSet};
+use understudy_proto::failure::Failure;
 use understudy_proto::{Epoch, NodeId, ProcessId, ShardId};
 
 /// A driver's replicas, with the claims and assignment requests that were passed on for each.
@@ -247,6 +248,17 @@ impl Copies {
         self.slots
             .iter()
             .map(|(shard, slot)| (*shard, &slot.replica))
+    }
+
+    /// See [`Replica::raise_clock`]. Returns `None` if there is no such replica.
+    pub fn raise_clock(
+        &mut self,
+        context: &Context<'_>,
+        shard: ShardId,
+        at_least_ms: u64,
+    ) -> Option<Result<(Epoch, u64), Failure>> {
+        let slot = self.slots.get_mut(&shard)?;
+        Some(slot.replica.raise_clock(context, at_least_ms))
     }
 
     /// Returns the replicas that are due for an [`Input::Tick`]. A tick would change nothing for the others, so

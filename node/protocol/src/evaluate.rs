@@ -17,13 +17,15 @@ use crate::record::change::{Change, ComponentChange, ObjectChange};
 use crate::record::conflict::{is_conflict_key, is_reserved};
 use crate::record::{RequestBody, sent};
 use crate::request::{Op, Precondition, Request};
+use crate::transaction::is_transaction_key;
 use crate::ttl;
 use blanking::{Blanked, Blanking};
 use bytes::Bytes;
 use understudy_proto::limits::{
     COMPONENTS_PER_OBJECT_MAX, COMPUTED_ANSWER_BYTES_MAX, COMPUTED_CONTENT_BYTES_MAX,
     COMPUTED_OBJECTS_MAX, OPS_PER_REQUEST_MAX, PUBLIC_MESSAGE_BYTES_MAX, RECORD_BYTES_MAX,
-    RESOLUTION_OPS_MAX, RESOLUTION_READ_BYTES_MAX, VALUE_BYTES_MAX,
+    RESOLUTION_OPS_MAX, RESOLUTION_READ_BYTES_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_SHARDS_MAX,
+    VALUE_BYTES_MAX,
 };
 use understudy_proto::{LogPosition, RequestId};
 
@@ -77,6 +79,14 @@ const _: () = assert!(
         && 2 * (PUBLIC_MESSAGE_BYTES_MAX + RESOLUTION_OPS_MAX * OBJECT_OVERHEAD)
             <= RECORD_BYTES_MAX
 );
+/// Besides its operations and conditions, a part of a transaction across shards has its intent, or else the results of
+/// all parts and the decision.
+const _: () = assert!(
+    2 * (TRANSACTION_BYTES_MAX + OPS_PER_REQUEST_MAX * OBJECT_OVERHEAD)
+        + (OPS_PER_REQUEST_MAX + TRANSACTION_SHARDS_MAX) * OBJECT_OVERHEAD
+        <= RECORD_BYTES_HALF
+);
+
 /// The overhead of a component besides its name and value: two lengths, two tags, and a log position of at most 20
 /// bytes.
 const COMPONENT_OVERHEAD: usize = 32;
@@ -176,7 +186,12 @@ pub fn evaluate<E>(
     let mut blanking = None;
     for key in keys {
         let before = lookup(key)?;
-        read_bytes += before.as_ref().map_or(0, Object::size);
+        // An intent counts towards no limit, so a part has the same outcome with and without it.
+        let is_counted = !is_transaction_key(key);
+        read_bytes += before
+            .as_ref()
+            .filter(|_| is_counted)
+            .map_or(0, Object::size);
         if is_resolution {
             // A resolution names many objects, which may have grown to gigabytes since the conflict arose.
 
@@ -195,7 +210,7 @@ pub fn evaluate<E>(
             touched: Vec::with_capacity(2),
             blanked: None,
         };
-        if read_bytes > RECORD_BYTES_HALF && !is_resolution {
+        if read_bytes > RECORD_BYTES_HALF && !is_resolution && is_counted {
             blanking
                 .get_or_insert_with(Blanking::new)
                 .apply(request, key, &mut working);
@@ -258,8 +273,8 @@ fn run(request: &Request, position: LogPosition, state: &mut RequestedObjects) -
             return Outcome::Failed(index as u32, FailedOp::TooLarge);
         }
     }
-    let sizes = state.0.iter().map(|(key, o)| o.record_size(key));
-    let size: usize = sizes.sum();
+    let counted = state.0.iter().filter(|(key, _)| !is_transaction_key(key));
+    let size: usize = counted.map(|(key, o)| o.record_size(key)).sum();
     if size + results_size > bytes_max(request) {
         return record_too_large(request);
     }
@@ -285,7 +300,8 @@ fn is_resolution(request: &Request) -> bool {
 /// Returns the size limit for old values, new values and results. A resolution's record contains the conflict, which
 /// alone may exceed half a record. So a request on reserved keys gets all the space that its own content leaves.
 fn bytes_max(request: &Request) -> usize {
-    if !request.ops.iter().any(|op| is_reserved(op.key())) {
+    let lifts_limit = |op: &Op| is_reserved(op.key()) && !is_transaction_key(op.key());
+    if !request.ops.iter().any(lifts_limit) {
         return RECORD_BYTES_HALF;
     }
     if is_resolution(request) && request.ops.len() == 1 && request.preconditions.len() == 1 {

@@ -75,6 +75,9 @@ pub const STAGED_RESTORES: Feature = Feature::Fates;
 /// A forced promotion in the etcd namespace begins a new era, in which etcd's revisions skip ahead.
 pub const ERAS: Feature = Feature::Fates;
 
+/// A namespace may have transactions across shards, and a backup can raise the times of a shard's records.
+pub const TRANSACTIONS: Feature = Feature::Fates;
+
 /// Nodes send records and acknowledgements to each other in a packed form.
 pub const PACKED_MESSAGES: Feature = Feature::PackedLog;
 

@@ -53,7 +53,8 @@ pub fn is_fenced(entry: &DedupEntry) -> bool {
 /// fence has the same id but not the request's outcome, because the request may have run on another branch or may still
 /// run.
 pub fn has_outcome_of(record: &Record, id: RequestId) -> bool {
-    record.request_id() == Some(id) && !is_about_fence(record)
+    let is_finish = matches!(&record.body, Body::Request(body) if body.finished_intent().is_some());
+    record.request_id() == Some(id) && !is_about_fence(record) && !is_finish
 }
 
 /// Returns whether the record is a fence, or a conflict that resulted from one.

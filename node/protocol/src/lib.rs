@@ -33,6 +33,7 @@ pub mod startup;
 pub mod store;
 mod ticks;
 pub mod time;
+pub mod transaction;
 pub mod ttl;
 pub mod writers;
 

@@ -1,7 +1,7 @@
 //! The list of mutants: deliberate bugs that the feature `mutants` compiles in, to prove that the checks detect them.
 //!
 //! A process activates at most one mutant, before its first step (`--mutant NAME` or `UNDERSTUDY_MUTANT`). Without the feature,
-//! [`Mutant::on`] is constantly false. I1 to I15 are the invariants in docs/protocol.md.
+//! [`Mutant::on`] is constantly false. I1 to I16 are the invariants in docs/protocol.md.
 //!
 //! The production code does not mention mutants. Each mutant has *hooks*: functions in the `mistakes.rs` beside the code that it breaks.
 //! `build.rs` compiles a copy of the sources in which the hooks wrap expressions of that code. To add a mutant:
@@ -147,6 +147,50 @@ mutants! {
     ClockBeforeStep = "clock-before-step";
     /// A time to live counts from the earliest time that the managers' clock can show (I15).
     TtlFromEarliest = "ttl-from-earliest";
+
+    // ---- Faults of transactions across shards.
+    /// A participant votes before its intent is committed (I16).
+    VoteBeforeCommit = "vote-before-commit";
+    /// A coordinator sends `Commit` before its decision is committed (I16).
+    CommitBeforeDecision = "commit-before-decision";
+    /// A coordinator responds to the client before its decision is committed (I7).
+    AnswerBeforeDecision = "answer-before-decision";
+    /// A participant sends `Done` before its finish record is committed (I16).
+    DoneBeforeFinish = "done-before-finish";
+    /// A coordinator deletes its decision after the first `Done` (I16).
+    ForgetAfterFirstDone = "forget-after-first-done";
+    /// A new primary presumes an abort before its epoch start is committed (I16).
+    AbortBeforeServing = "abort-before-serving";
+    /// A replaced primary presumes the abort of an attempt of a later epoch (I16).
+    AbortLaterEpoch = "abort-later-epoch";
+    /// A coordinator responds to `Ask` with `Abort` although the attempt still runs (I16).
+    AbortRunningAttempt = "abort-running-attempt";
+    /// A participant drops an intent after a timeout (I16).
+    IntentTimesOut = "intent-times-out";
+    /// `Commit` applies the attempt's intent at any position (I16).
+    CommitAnyIntent = "commit-any-intent";
+    /// A new primary does not lock the keys of its intents (I16).
+    ResumeWithoutLocks = "resume-without-locks";
+    /// Keys that a request only reads or tests are not locked (I16).
+    NoSharedLocks = "no-shared-locks";
+    /// A write to a single shard ignores locks (I16).
+    WriteIgnoresLocks = "write-ignores-locks";
+    /// A read in a single shard ignores intents (I16).
+    ReadIgnoresIntents = "read-ignores-intents";
+    /// A transaction that only reads does not notice that a participant has lost its locks (I16).
+    ConfirmLostLocks = "confirm-lost-locks";
+    /// A coordinator releases the participants' locks before the records that it has read are committed (I16).
+    ReleaseBeforeCommit = "release-before-commit";
+    /// The batch of a decision lacks the dedup entry (I8).
+    DecisionWithoutEntry = "decision-without-entry";
+    /// A coordinator decides without checking again for a fence or another outcome (I8).
+    DecideDespiteFence = "decide-despite-fence";
+    /// An attempt that may wait asks all shards at once, and can deadlock (I13).
+    LockInAnyOrder = "lock-in-any-order";
+    /// A message between shards does not carry the record time (I16).
+    MessageWithoutTime = "message-without-time";
+    /// A primary ignores a backup's request to raise its record time (I16).
+    IgnoreRaisedClock = "ignore-raised-clock";
 }
 
 #[cfg(feature = "mutants")]
@@ -174,6 +218,31 @@ impl Mutant {
         Mutant::CompareOnlyOutcomes,
         Mutant::FencedRuns,
         Mutant::CountWhatIsStaged,
+    ];
+
+    /// The mutants that only the simulator's seeds with transactions across shards can trigger.
+    pub const OF_TRANSACTIONS: &'static [Mutant] = &[
+        Mutant::VoteBeforeCommit,
+        Mutant::CommitBeforeDecision,
+        Mutant::AnswerBeforeDecision,
+        Mutant::DoneBeforeFinish,
+        Mutant::ForgetAfterFirstDone,
+        Mutant::AbortBeforeServing,
+        Mutant::AbortLaterEpoch,
+        Mutant::AbortRunningAttempt,
+        Mutant::IntentTimesOut,
+        Mutant::CommitAnyIntent,
+        Mutant::ResumeWithoutLocks,
+        Mutant::NoSharedLocks,
+        Mutant::WriteIgnoresLocks,
+        Mutant::ReadIgnoresIntents,
+        Mutant::ConfirmLostLocks,
+        Mutant::ReleaseBeforeCommit,
+        Mutant::DecisionWithoutEntry,
+        Mutant::DecideDespiteFence,
+        Mutant::LockInAnyOrder,
+        Mutant::MessageWithoutTime,
+        Mutant::IgnoreRaisedClock,
     ];
 }
 

@@ -3,6 +3,9 @@
 //! If a golden test fails, the format has changed. That needs a new format number and a reader for the old format, not
 //! new golden bytes.
 
+#[path = "record_format/transactions.rs"]
+mod transactions;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::sync::Arc;

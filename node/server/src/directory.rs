@@ -25,6 +25,7 @@ use understudy_protocol::tables::{
     AccessTable, Binding, Changed, ClusterSettings, Namespace, NodeRow, NodeState, Reservation,
     SavedTables, Session, SessionState, ShardRow, TableChange, Tables,
 };
+use understudy_protocol::transaction::Layout;
 use understudy_wire::manager_calls::MANAGER_BINDINGS;
 
 /// This node's view of the cluster.
@@ -142,6 +143,17 @@ impl Clients for KnownClients {
         let directory = self.directory.read();
         let namespace = directory.namespace_of(shard);
         namespace.is_none_or(|namespace| namespace.settings.expiry_paused)
+    }
+
+    /// A namespace enters the directory before the rows of its shards, and leaves after them.
+    fn layout(&self, shard: ShardId) -> Option<Layout> {
+        Some(self.directory.read().namespace_of(shard)?.layout())
+    }
+
+    fn has_transactions(&self, shard: ShardId) -> bool {
+        let directory = self.directory.read();
+        let namespace = directory.namespace_of(shard);
+        namespace.is_some_and(|namespace| namespace.has_transactions())
     }
 
     fn is_distribution(&self, shard: ShardId) -> bool {

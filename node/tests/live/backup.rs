@@ -5,6 +5,7 @@ mod expiry;
 mod interrupted;
 mod one_namespace;
 mod since;
+mod transactions;
 mod trouble;
 
 use crate::asked::{Ended, ask};

@@ -28,7 +28,7 @@ pub use ids::{
     to_log_position, to_request_id, to_store_id,
 };
 pub use objects::{
-    check_key, check_prefix, common_shard, current_outcome, execute_response, key_of, object,
-    object_or_absent, outcome, read_response, to_call, to_conflict_ref, to_content, to_resolution,
+    check_key, check_prefix, current_outcome, execute_response, key_of, object, object_or_absent,
+    outcome, read_response, shard_of_keys, to_call, to_conflict_ref, to_content, to_resolution,
 };
 pub use unix_time::check_unix_ms;

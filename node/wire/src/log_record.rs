@@ -6,12 +6,14 @@ use bytes::Bytes;
 use understudy_proto::v1;
 use understudy_protocol::consent::ConsentEvent;
 use understudy_protocol::object::Value;
+use understudy_protocol::outcome::Outcome;
 use understudy_protocol::record::change::{Change, ComponentChange, ObjectChange};
 use understudy_protocol::record::conflict::{is_reserved, parse_conflict_key};
 use understudy_protocol::record::expiry::ClientExpiry;
 use understudy_protocol::record::{Body, EncodedRecord, Record, RequestBody};
 use understudy_protocol::request::{Op, Precondition};
 use understudy_protocol::store::StoreError;
+use understudy_protocol::transaction::is_transaction_key;
 
 /// Reads a stored record for a follower.
 pub fn log_record(encoded: &EncodedRecord) -> Result<v1::LogRecord, StoreError> {
@@ -32,8 +34,13 @@ pub fn log_record(encoded: &EncodedRecord) -> Result<v1::LogRecord, StoreError> 
         return Ok(out);
     }
     if record.is_internal()
-        && let Body::Request(_) = &record.body
+        && let Body::Request(body) = &record.body
     {
+        // An intent may never commit, so readers see nothing of it. The kind is one that all releases know.
+        if body.ops.iter().any(|op| is_transaction_key(op.key())) {
+            out.set_kind(v1::log_record::Kind::Expiry);
+            return Ok(out);
+        }
         return internal_record(&record, out);
     }
     match record.body {
@@ -89,7 +96,15 @@ fn internal_record(record: &Record, mut out: v1::LogRecord) -> Result<v1::LogRec
     Ok(out)
 }
 
-fn fill_request(body: RequestBody, out: &mut v1::LogRecord) {
+fn fill_request(mut body: RequestBody, out: &mut v1::LogRecord) {
+    out.across_shards = body.is_part();
+    // A coordinator's record has the results of all shards, which cannot be matched with its own operations. A conflict
+    // keeps these results, but not the mark of a part. The call of a function has one result, even without operations.
+    if let Outcome::Applied(results) = &mut body.outcome
+        && (out.across_shards || results.len() > body.ops.len().max(1))
+    {
+        *results = Default::default();
+    }
     let keys: Vec<Bytes> = body.ops.iter().map(|op| op.key().clone()).collect();
     out.resolves = keys
         .iter()
@@ -161,7 +176,7 @@ fn component_change(change: &ComponentChange) -> v1::ComponentChange {
     out
 }
 
-fn op(op: Op) -> v1::Op {
+pub(crate) fn op(op: Op) -> v1::Op {
     use v1::op::{self, Kind};
     let kind = match op {
         Op::Put { key, value } => Kind::Put(op::Put { key, value }),
@@ -191,7 +206,7 @@ fn op(op: Op) -> v1::Op {
     v1::Op { kind: Some(kind) }
 }
 
-fn precondition(precondition: Precondition) -> v1::Precondition {
+pub(crate) fn precondition(precondition: Precondition) -> v1::Precondition {
     use v1::precondition::{ComponentValue, CounterBound, Kind};
     let (key, kind) = match precondition {
         Precondition::WrittenAt { key, position: at } => (key, Kind::Pair(log_position(at))),

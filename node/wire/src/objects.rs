@@ -4,9 +4,10 @@
 //! fields as the `.proto` files do.
 
 use super::ids::{log_position, subscriber_id, to_conflict_id, to_log_position};
+use super::log_record;
 use bytes::Bytes;
 use std::sync::Arc;
-use understudy_proto::failure::Failure;
+use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{
     COMPONENT_NAME_BYTES_MAX, EXPIRES_AT_MS_MAX, KEY_BYTES_MAX, NAME_BYTES_MAX,
     OPS_PER_REQUEST_MAX, REQUEST_BYTES_MAX, RESOLUTION_OPS_MAX, TTL_MS_MAX, VALUE_BYTES_MAX,
@@ -22,6 +23,7 @@ use understudy_protocol::record::conflict::{ConflictRef, is_reserved};
 use understudy_protocol::request::{Op, Precondition};
 use understudy_protocol::shard::ReadAnswer;
 use understudy_protocol::shard::effect::{DurabilityLevel, WriteAnswer};
+use understudy_protocol::transaction;
 
 #[inline]
 pub fn check_key(field: &str, key: &[u8]) -> Result<(), Failure> {
@@ -46,27 +48,31 @@ fn check_size(field: &str, size: usize, limit: usize) -> Result<(), Failure> {
     }
 }
 
-/// The validated operations and preconditions of a request, with the index of their shard.
+/// The validated operations and preconditions of a request, with the index of the shard that runs it.
 pub struct Content {
     pub ops: Vec<Op>,
     pub preconditions: Vec<Precondition>,
     pub shard_index: u32,
 }
 
-/// Validates and converts the content of a request. The lists are emptied, and keep their capacity.
+/// Validates and converts the content of a request. `may_span` allows keys of several shards.
+///
+/// The lists are emptied, and keep their capacity. After `CROSS_SHARD` they are intact, so that the caller can try again
+/// with newer tables.
 pub fn to_content(
-    ops: &mut Vec<v1::Op>,
-    preconditions: &mut Vec<v1::Precondition>,
+    wire_ops: &mut Vec<v1::Op>,
+    wire_conditions: &mut Vec<v1::Precondition>,
     requested_shard: Option<u32>,
     shards: u32,
+    may_span: bool,
 ) -> Result<Content, Failure> {
-    if ops.is_empty() {
+    if wire_ops.is_empty() {
         return Err(Failure::field(
             "ops",
             "a request has at least one operation",
         ));
     }
-    let (ops, preconditions) = to_op_lists(ops, preconditions, OPS_PER_REQUEST_MAX)?;
+    let (ops, preconditions) = to_op_lists(wire_ops, wire_conditions, OPS_PER_REQUEST_MAX)?;
     // `to_resolution` lacks this check, because a resolution repeats the operations of a stored record.
     for op in &ops {
         if let Op::Expire { at_ms, .. } = op {
@@ -77,7 +83,17 @@ pub fn to_content(
         .iter()
         .map(Op::key)
         .chain(preconditions.iter().map(Precondition::key));
-    let shard_index = common_shard(keys, requested_shard, shards)?;
+    let (shard_index, spans_shards) = match shard_of_keys(keys, requested_shard, shards, may_span) {
+        Ok(found) => found,
+        Err(failure) => {
+            wire_ops.extend(ops.into_iter().map(log_record::op));
+            wire_conditions.extend(preconditions.into_iter().map(log_record::precondition));
+            return Err(failure);
+        }
+    };
+    if spans_shards {
+        transaction::check_size(&ops, &preconditions, shards)?;
+    }
     Ok(Content {
         ops,
         preconditions,
@@ -113,7 +129,7 @@ pub fn to_resolution(
         .chain(preconditions.iter().map(Precondition::key));
     let mut keys = keys.peekable();
     if keys.peek().is_some() {
-        common_shard(keys, requested_shard, shards)?;
+        shard_of_keys(keys, requested_shard, shards, false)?;
     }
     Ok(Content {
         ops,
@@ -187,32 +203,39 @@ fn convert_all<T, U>(
     Ok(converted)
 }
 
-/// Returns the index of the shard that has all keys. Fails if they are in several, or not in the requested one.
-pub fn common_shard<'a>(
-    keys: impl Iterator<Item = &'a Bytes>,
+/// Returns the index of the shard that runs a request with these keys, and whether they are in several shards. Those need
+/// `may_span`, and go to the shard of the smallest key. Fails if another shard is requested.
+pub fn shard_of_keys<'a>(
+    mut keys: impl Iterator<Item = &'a Bytes>,
     requested: Option<u32>,
     shards: u32,
-) -> Result<u32, Failure> {
-    let (mut shard, mut previous) = (None, None);
-    for key in keys.filter(|key| previous.replace(*key) != Some(*key)) {
+    may_span: bool,
+) -> Result<(u32, bool), Failure> {
+    let no_key = || Failure::field("keys", "at least one key is needed");
+    let mut smallest = keys.next().ok_or_else(no_key)?;
+    let (mut shard, mut spans_shards) = (shard_index(smallest, shards), false);
+    let mut previous = smallest;
+    for key in keys.filter(|key| std::mem::replace(&mut previous, *key) != *key) {
         let index = shard_index(key, shards);
-        if shard.is_some_and(|other| other != index) {
-            let message =
-                "the keys of one request have to be in one shard; give them a common {tag}";
-            return Err(Failure::no(
-                understudy_proto::failure::Reason::CrossShard,
-                message,
-            ));
+        spans_shards |= index != shard;
+        if may_span && key < smallest {
+            (smallest, shard) = (key, index);
         }
-        shard = Some(index);
     }
-    let shard = shard.ok_or_else(|| Failure::field("keys", "at least one key is needed"))?;
+    if spans_shards && !may_span {
+        let message = "the keys of one request have to be in one shard; give them a common {tag}";
+        return Err(Failure::no(Reason::CrossShard, message));
+    }
     match requested {
         Some(requested) if requested != shard => {
-            let message = format!("the keys are in shard {shard}, not {requested}; leave it out");
+            let what = match spans_shards {
+                true => "the smallest key is",
+                false => "the keys are",
+            };
+            let message = format!("{what} in shard {shard}, not {requested}; leave it out");
             Err(Failure::field("shard", message))
         }
-        _ => Ok(shard),
+        _ => Ok((shard, spans_shards)),
     }
 }
 
@@ -549,7 +572,7 @@ mod tests {
                 kind: Some(v1::op::Kind::Expire(expire)),
             }]
         };
-        let refusal = |at_ms| to_content(&mut ops(at_ms), &mut Vec::new(), None, 1).err();
+        let refusal = |at_ms| to_content(&mut ops(at_ms), &mut Vec::new(), None, 1, false).err();
         for at_ms in [0, 1, 999_999_999, 100_000_000_001, 1_798_000_000_000] {
             assert_eq!(refusal(at_ms), None);
         }
@@ -562,6 +585,32 @@ mod tests {
             );
             assert!(to_resolution(&mut ops(at_ms), &mut Vec::new(), Some(0), 1).is_ok());
         }
+    }
+
+    #[test]
+    fn keys_of_several_shards_go_to_the_shard_of_the_smallest_key() {
+        let keys = Vec::from_iter((0..20).rev().map(|it| Bytes::from(format!("k{it:02}"))));
+        let delete = |key: &Bytes| v1::Op {
+            kind: Some(v1::op::Kind::Delete(v1::op::Delete { key: key.clone() })),
+        };
+        let sent_ops = Vec::from_iter(keys[..19].iter().map(delete));
+        let sent_conditions = vec![v1::Precondition {
+            key: keys[19].clone(),
+            kind: Some(v1::precondition::Kind::Absent(true)),
+        }];
+        let (mut ops, mut conditions) = (sent_ops.clone(), sent_conditions.clone());
+        let mut convert = |requested, may_span| {
+            let content = to_content(&mut ops, &mut conditions, requested, 1_000, may_span);
+            assert!(content.is_ok() || (ops == sent_ops && conditions == sent_conditions));
+            content.map(|it| it.shard_index).map_err(|it| it.reason)
+        };
+        let coordinator = shard_index(b"k00", 1_000);
+        assert_eq!(convert(None, false), Err(Reason::CrossShard));
+        assert_eq!(
+            convert(Some(coordinator + 1), true),
+            Err(Reason::FieldInvalid)
+        );
+        assert_eq!(convert(None, true), Ok(coordinator));
     }
 
     #[test]

@@ -24,6 +24,7 @@ use understudy_protocol::shard::message::{
 use understudy_protocol::store::{CopyProgress, Orphan};
 use understudy_protocol::tables::settings::LEASE_MAX;
 use understudy_protocol::time::{Duration, Instant};
+use understudy_protocol::transaction::TransactionMessage;
 
 use v1::peer_message::Kind;
 
@@ -133,6 +134,7 @@ pub fn encode(shard: ShardId, message: Message) -> v1::PeerMessage {
             more: m.more,
             entries: m.entries.into_iter().map(encode_entry).collect(),
         }),
+        Message::Transaction(m) => Kind::Transaction(m.encode()),
     };
     v1::PeerMessage {
         shard: shard.0,
@@ -298,6 +300,7 @@ pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Messag
             at: to_log_position(m.at),
             digest: m.digest,
         }),
+        Kind::Transaction(m) => Message::Transaction(Box::new(TransactionMessage::decode(m)?)),
         Kind::Part(_) => return Err(Malformed("a part in place of a message")),
         Kind::Scrubbed(m) => Message::Scrubbed(Scrubbed {
             epoch: Epoch(m.epoch),

@@ -51,6 +51,7 @@ pub fn namespace(namespace: &Namespace, shards_changing_mode: u32) -> v1::Namesp
             log_bytes: settings.log_bytes.unwrap_or(0),
             log_age_ms: settings.log_age_ms.unwrap_or(0),
             expiry_paused: Some(settings.expiry_paused),
+            transactions: Some(settings.transactions),
         }),
         revision: namespace.revision.0,
         shards_changing_mode,
@@ -97,6 +98,7 @@ pub fn namespace_change(policy: &v1::NamespacePolicy) -> NamespaceChange {
         log_bytes: nonzero(policy.log_bytes),
         log_age_ms: nonzero(policy.log_age_ms),
         expiry_paused: policy.expiry_paused,
+        transactions: policy.transactions,
     }
 }
 

@@ -6,7 +6,18 @@ from functools import partial
 
 from ..driver import Client
 from ..trial import Trial
-from . import expiry, failover, follower, keys, lost_responses, outcomes, reasons, sessions, values
+from . import (
+    expiry,
+    failover,
+    follower,
+    keys,
+    lost_responses,
+    outcomes,
+    reasons,
+    sessions,
+    transactions,
+    values,
+)
 
 
 @dataclass(frozen=True)
@@ -57,4 +68,5 @@ CHECKS = [
     Check("9c", "a record of 16 MiB", values.largest_record),
     Check("10", "a follower ends with the objects of a scan", follower.converges),
     Check("11", "expiry through a failover and a restore", expiry.survives),
+    Check("12", "transactions and reads across shards", transactions.across_shards),
 ]

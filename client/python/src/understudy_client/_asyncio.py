@@ -67,7 +67,7 @@ class AsyncNamespace:
         return await self._driver.run(_reads.get(self._scope, key, self._scope.deadline()))
 
     async def get_many(self, keys: Iterable[Data]) -> list[Object | None]:
-        """Returns the objects in the order of the keys. The result is not a snapshot."""
+        """Returns the objects in the order of the keys, as a snapshot if the namespace has transactions."""
         return await self._driver.run(_reads.get_many(self._scope, keys))
 
     async def put(
@@ -133,7 +133,7 @@ class AsyncNamespace:
         return await self._driver.run(_writes.update(self._scope, key, function, name, ttl))
 
     def transaction(self) -> "AsyncTransaction":
-        """Starts to build an atomic write to keys of one shard."""
+        """Starts to build an atomic write. Keys of several shards need a namespace with transactions."""
         return AsyncTransaction(self._driver, self._scope)
 
     def scan(

@@ -67,7 +67,7 @@ class Namespace:
         return self._driver.run(_reads.get(self._scope, key, self._scope.deadline()))
 
     def get_many(self, keys: Iterable[Data]) -> list[Object | None]:
-        """Returns the objects in the order of the keys. The result is not a snapshot."""
+        """Returns the objects in the order of the keys, as a snapshot if the namespace has transactions."""
         return self._driver.run(_reads.get_many(self._scope, keys))
 
     def put(
@@ -131,7 +131,7 @@ class Namespace:
         return self._driver.run(_writes.update(self._scope, key, function, name, ttl))
 
     def transaction(self) -> "Transaction":
-        """Starts to build an atomic write to keys of one shard."""
+        """Starts to build an atomic write. Keys of several shards need a namespace with transactions."""
         return Transaction(self._driver, self._scope)
 
     def scan(

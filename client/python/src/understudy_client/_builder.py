@@ -10,8 +10,9 @@ Self = TypeVar("Self", bound="Builder")
 
 
 class Builder:
-    """Conditions and operations on keys of one shard. The operations run only if all conditions hold.
+    """Conditions and operations of one atomic write. The operations run only if all conditions hold.
 
+    The keys must be in one shard, unless the namespace has the setting `--transactions`.
     The argument `name` selects a component. The default is the object's plain value.
     """
 

@@ -8,6 +8,7 @@ from typing import Any
 from ._effects import CLUSTER_HEADER, Method, Plan, Send, Sleep
 from ._errors import OutcomeExpired, OutcomeUnknown, Refused, Unavailable, UnderstudyError
 from ._failure import ENDS_SESSION, Failure
+from ._generated.naming_pb2 import RouteResponse
 from ._process import PerProcess
 from ._routes import Routes
 from ._sessions import Sessions
@@ -61,7 +62,8 @@ class Scope:
         self.core = core
         self.name = name
         self.timeout = core.settings.timeout if timeout is None else check_timeout("timeout", timeout)
-        self.shard_count: int | None = None
+        # The route that `get_many` uses, and the time of its lookup.
+        self.route: tuple[RouteResponse, float] | None = None
 
     def deadline(self) -> float:
         return time.monotonic() + self.timeout

@@ -1,11 +1,12 @@
 """The events of watches and log followers."""
 
+import uuid
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
 
 from ._cursor import Cursor
-from ._generated import types_pb2
+from ._generated import objects_pb2, types_pb2
 from ._ttl import time_of
 from ._values import Position, value_of
 
@@ -47,6 +48,10 @@ class Change:
     """True if the objects were deleted because their time to live was over."""
     merged: bool = False
     """True if a cut-off write was merged into objects that had changed since. Only a follower sets it."""
+    across_shards: bool = False
+    """True if the change is this shard's part of a transaction across shards."""
+    transaction_id: str | None = None
+    """The request id that all parts of such a transaction have. It is None for other changes."""
 
 
 @dataclass(frozen=True)
@@ -72,6 +77,12 @@ def changes_of(changes: Iterable[types_pb2.ObjectChange], prefix: bytes) -> tupl
     return tuple(
         change for change in converted if change.components or change.old_expires_at or change.expires_at
     )
+
+
+def transaction_id_of(change: objects_pb2.WatchResponse.Change | types_pb2.LogRecord) -> str | None:
+    if not change.across_shards:
+        return None
+    return f"{uuid.UUID(bytes=change.request_id.client_id)}:{change.request_id.sequence}"
 
 
 def _object_change(change: types_pb2.ObjectChange) -> ObjectChange:

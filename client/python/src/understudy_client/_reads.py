@@ -1,19 +1,23 @@
 """The plans of reads and scans."""
 
+import time
 from collections import defaultdict
 from collections.abc import Iterable
+from typing import cast
 
 from ._core import Scope, call
 from ._cursor import Cursor
 from ._effects import COUNT, READ, READ_MANY, ROUTE, SCAN, Emit, Plan
-from ._errors import Refused
+from ._errors import Refused, UnderstudyError
 from ._generated import naming_pb2, objects_pb2
 from ._routing import call_primary
-from ._sharding import shard_of, tag_of
+from ._sharding import shard_of
 from ._values import Data, Object, object_of, object_or_none, position_of, to_bytes
 
 KEYS_PER_READ_MAX = 1000
 PAGE_OBJECTS = 1000
+ROUTE_AGE_MAX = 1.0
+ROUTE_WAIT_MAX = 0.25
 
 
 def get(scope: Scope, key: Data, deadline: float) -> Plan[Object | None]:
@@ -21,17 +25,25 @@ def get(scope: Scope, key: Data, deadline: float) -> Plan[Object | None]:
 
 
 def get_many(scope: Scope, keys: Iterable[Data]) -> Plan[list[Object | None]]:
+    """In a namespace with transactions the result has to be a snapshot, so the read is never split there.
+
+    That setting can be turned on at any time, so a split needs a recent route.
+    """
     if isinstance(keys, str | bytes):
         raise TypeError("keys must be a collection of keys, not a single key")
     encoded = [to_bytes("key", key) for key in keys]
     deadline = scope.deadline()
     distinct = list(dict.fromkeys(encoded))
+    if len(distinct) > KEYS_PER_READ_MAX and (yield from _recent_route(scope, deadline)).transactions:
+        message = f"TOO_LARGE: in a namespace with transactions, a read has at most {KEYS_PER_READ_MAX} keys"
+        metadata = {"applied": "no", "field": "keys", "limit": str(KEYS_PER_READ_MAX)}
+        raise Refused(message, "TOO_LARGE", metadata)
     found: dict[bytes, Object | None] = {}
     for first in range(0, len(distinct), KEYS_PER_READ_MAX):
         batch = distinct[first : first + KEYS_PER_READ_MAX]
         objects = yield from _read_many(scope, batch, deadline)
         if objects is None:
-            found.update((yield from _read_from_old_nodes(scope, distinct[first:], deadline)))
+            found.update((yield from _read_without_read_many(scope, distinct[first:], deadline)))
             break
         found.update(zip(batch, objects, strict=True))
     return [found[key] for key in encoded]
@@ -91,9 +103,28 @@ def cursor(scope: Scope, prefix: Data) -> Plan[Cursor]:
 
 def layout(scope: Scope, deadline: float) -> Plan[tuple[int, int]]:
     """Returns the namespace's id and its number of shards."""
-    route = yield from call(scope.core, ROUTE, naming_pb2.RouteRequest(namespace=scope.name), deadline, None)
-    scope.shard_count = route.shard_count
+    route = yield from _route(scope, deadline)
     return route.namespace_id, route.shard_count
+
+
+def _route(scope: Scope, deadline: float) -> Plan[naming_pb2.RouteResponse]:
+    request = naming_pb2.RouteRequest(namespace=scope.name)
+    return cast(naming_pb2.RouteResponse, (yield from call(scope.core, ROUTE, request, deadline, None)))
+
+
+def _recent_route(scope: Scope, deadline: float) -> Plan[naming_pb2.RouteResponse]:
+    """Returns a route that is at most a second old, or the previous one if the lookup fails or is slow."""
+    now, cached = time.monotonic(), scope.route
+    if cached and now - cached[1] <= ROUTE_AGE_MAX:
+        return cached[0]
+    try:
+        route = yield from _route(scope, min(deadline, now + ROUTE_WAIT_MAX) if cached else deadline)
+    except UnderstudyError:
+        if not cached:
+            raise
+        return cached[0]
+    scope.route = route, now
+    return route
 
 
 def _read_many(scope: Scope, keys: list[bytes], deadline: float) -> Plan[list[Object | None] | None]:
@@ -104,6 +135,8 @@ def _read_many(scope: Scope, keys: list[bytes], deadline: float) -> Plan[list[Ob
     except Refused as error:
         if error.reason != "TOO_LARGE" or len(keys) < 2:
             raise
+        if (yield from _recent_route(scope, deadline)).transactions:
+            raise
         # The objects do not fit into one response.
         half = len(keys) // 2
         front = yield from _read_many(scope, keys[:half], deadline)
@@ -112,23 +145,23 @@ def _read_many(scope: Scope, keys: list[bytes], deadline: float) -> Plan[list[Ob
     return None if response is None else [object_or_none(found) for found in response.objects]
 
 
-def _read_from_old_nodes(
+def _read_without_read_many(
     scope: Scope, keys: list[bytes], deadline: float
 ) -> Plan[dict[bytes, Object | None]]:
+    """Old nodes and managers do not implement `ReadMany`."""
     try:
         return (yield from _read_by_shard(scope, keys, deadline))
     except Refused as error:
         if error.reason != "CROSS_SHARD":
             raise
-    # The namespace was created again, with another number of shards.
-    scope.shard_count = None
+    # The namespace was created again, with another layout.
+    scope.route = None
     return (yield from _read_by_shard(scope, keys, deadline))
 
 
 def _read_by_shard(scope: Scope, keys: list[bytes], deadline: float) -> Plan[dict[bytes, Object | None]]:
-    shards = 1
-    if len(set(map(tag_of, keys))) > 1:
-        shards = scope.shard_count or (yield from layout(scope, deadline))[1]
+    route = yield from _recent_route(scope, deadline)
+    shards = 1 if route.transactions else route.shard_count
     groups = defaultdict(list)
     for key in keys:
         groups[shard_of(key, shards)].append(key)
@@ -142,5 +175,5 @@ def _read_by_shard(scope: Scope, keys: list[bytes], deadline: float) -> Plan[dic
 
 def _read(scope: Scope, keys: list[bytes], deadline: float) -> Plan[list[Object | None]]:
     request = objects_pb2.ReadRequest(namespace=scope.name, keys=keys)
-    response = yield from call_primary(scope, keys[0], READ, request, deadline, None)
+    response = yield from call_primary(scope, min(keys), READ, request, deadline, None)
     return [object_or_none(found) for found in response.objects]

@@ -41,7 +41,7 @@ PROBE_HEADERS = ((MEMBER_HEADER, "node-0"),)
 def call_primary(
     scope: Scope, key: bytes, method: Method, request: Any, deadline: float, write: Attempts | None
 ) -> Plan[Any]:
-    """Like `call`, for an `Execute` or a `Read` in the shard of `key`."""
+    """Like `call`, for an `Execute` or a `Read` whose smallest key is `key`."""
     core = scope.core
     remaining = deadline - time.monotonic()
     # A probe needs the cluster's id. The id is unknown before the first response, and old nodes send none.

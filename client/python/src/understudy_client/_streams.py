@@ -8,7 +8,7 @@ from ._core import CLOSED, Scope, error_for
 from ._cursor import START, Cursor, advance, divergence_point, restart
 from ._effects import FOLLOW, WATCH, Emit, Plan, Receive, Sleep, Subscribe
 from ._errors import Refused, UnderstudyError
-from ._events import Change, Gap, Undo, changes_of
+from ._events import Change, Gap, Undo, changes_of, transaction_id_of
 from ._failure import Failure
 from ._generated.objects_pb2 import WatchRequest
 from ._generated.request_log_pb2 import FollowRequest
@@ -68,11 +68,13 @@ def watch(scope: Scope, prefix: Data, cursor: Cursor | None) -> Plan[None]:
                 cursor = restart(cursor, message.gap.shard, position_of(message.gap.first))
                 yield Emit(Gap(message.gap.shard, cursor))
             elif message.HasField("change"):
-                shard, position = message.change.shard, position_of(message.change.pair)
+                change = message.change
+                shard, position = change.shard, position_of(change.pair)
                 if position > cursor.position(shard):
                     cursor = advance(cursor, shard, position)
-                    objects = changes_of(message.change.changes, prefix)
-                    yield Emit(Change(shard, position, objects, cursor, message.change.expired))
+                    objects = changes_of(change.changes, prefix)
+                    part = change.across_shards, transaction_id_of(change)
+                    yield Emit(Change(shard, position, objects, cursor, change.expired, False, *part))
             for shard, pair in message.progress.positions.items():
                 if position_of(pair) > cursor.position(shard):
                     cursor = advance(cursor, shard, position_of(pair))
@@ -114,7 +116,8 @@ def follow(scope: Scope, cursor: Cursor | None, prefix: Data, shards: Iterable[i
                     if objects and record.kind not in _WITHOUT_EFFECT:
                         expired = record.kind == LogRecord.KIND_EXPIRED
                         merged = record.kind == LogRecord.KIND_MERGED
-                        yield Emit(Change(shard, position, objects, cursor, expired, merged))
+                        part = record.across_shards, transaction_id_of(record)
+                        yield Emit(Change(shard, position, objects, cursor, expired, merged, *part))
             if position_of(message.through) > cursor.position(shard):
                 cursor = advance(cursor, shard, position_of(message.through))
         yield from _check_namespace(scope, cursor)

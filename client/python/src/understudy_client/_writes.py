@@ -69,7 +69,7 @@ class Write:
         return _written(self._response, self._implied)
 
     def _execute(self, deadline: float) -> Plan[objects_pb2.ExecuteResponse]:
-        request, key, may_replace_id = self._request, _first_key(self._request), True
+        request, key, may_replace_id = self._request, _smallest_key(self._request), True
         while True:
             try:
                 response = yield from call_primary(
@@ -172,12 +172,11 @@ def _prepare_update(
     return Write(scope, builder.put(key, new, name=name, ttl=ttl), None), new
 
 
-def _first_key(request: objects_pb2.ExecuteRequest) -> bytes:
-    """Returns a key that identifies the request's shard."""
-    if request.ops:
-        operation = request.ops[0]
-        return cast(bytes, getattr(operation, str(operation.WhichOneof("kind"))).key)
-    return request.preconditions[0].key if request.preconditions else b""
+def _smallest_key(request: objects_pb2.ExecuteRequest) -> bytes:
+    """Returns the key whose shard receives the request, and coordinates a transaction across shards."""
+    keys: list[bytes] = [getattr(op, str(op.WhichOneof("kind"))).key for op in request.ops]
+    keys += [condition.key for condition in request.preconditions]
+    return min(keys, default=b"")
 
 
 def _retryable(plan: Callable[[], Plan[T]]) -> Plan[T]:

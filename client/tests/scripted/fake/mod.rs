@@ -240,6 +240,7 @@ pub fn route(
             .iter()
             .map(|manager| manager.address.clone())
             .collect(),
+        transactions: false,
     }
 }
 

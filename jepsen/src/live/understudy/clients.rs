@@ -33,6 +33,7 @@ pub fn client(
     client: understudy_client::Client,
     namespace: Namespace,
     level: ReadLevel,
+    across_shards: bool,
     logs: Arc<Logs>,
 ) -> Box<dyn Client> {
     Box::new(Worker {
@@ -40,6 +41,7 @@ pub fn client(
         interface,
         namespace,
         level,
+        across_shards,
         _client: client,
     })
 }
@@ -48,6 +50,8 @@ struct Worker {
     interface: Interface,
     namespace: Namespace,
     level: ReadLevel,
+    /// Whether accounts and lists have keys without a tag, which spreads them over the shards. Balances are then counters.
+    across_shards: bool,
     logs: Arc<Logs>,
     /// Keeps the connections open.
     _client: understudy_client::Client,
@@ -214,20 +218,28 @@ impl Worker {
                 };
                 let mut write = self.namespace.transaction();
                 for (account, balance) in accounts {
-                    write = write.put(account_key(account), balance.to_string());
+                    let key = self.account_key(account);
+                    write = match self.across_shards {
+                        true => write.add(key, "", balance.as_int().unwrap_or(0)),
+                        false => write.put(key, balance.to_string()),
+                    };
                 }
                 self.check_written(op, write.send().await)?;
                 Ok(Completion::ok(op.value.clone()))
             }
+            "transfer" if self.across_shards => self.transfer_across_shards(op).await,
             "transfer" => self.transfer(op).await,
             "read" => {
                 let Value::List(accounts) = &op.value else {
                     return Err(Completion::fail(op, "accounts are a list"));
                 };
-                let keys = accounts.iter().map(account_key).collect();
-                let found = self.read(op, keys).await?;
+                let keys = accounts.iter().map(|account| self.account_key(account));
+                let found = self.read(op, keys.collect()).await?;
                 let balance = |object: &Option<Object>| {
-                    let balance = object.as_ref().and_then(number_in);
+                    let balance = object.as_ref().and_then(|object| match self.across_shards {
+                        true => object.counter(""),
+                        false => number_in(object),
+                    });
                     balance.map_or(Value::Nil, Value::Int)
                 };
                 let balances = found.objects.iter().map(balance);
@@ -236,6 +248,30 @@ impl Worker {
             }
             _ => Err(unknown_function(op)),
         }
+    }
+
+    fn account_key(&self, account: &Value) -> String {
+        match self.across_shards {
+            true => untagged_account_key(account),
+            false => account_key(account),
+        }
+    }
+
+    /// Adds to both accounts if the payer has enough, and retries until the outcome is known. The condition does not
+    /// keep a retry from running again, so the history shows a transfer that ran twice.
+    async fn transfer_across_shards(&self, op: &Op) -> Step {
+        let field = |name| op.value.get(name).cloned().unwrap_or_default();
+        let [from, to] = ["from", "to"].map(|name| self.account_key(&field(name)));
+        let amount = field("amount").as_int().unwrap_or(0);
+        let write = || {
+            self.namespace
+                .transaction()
+                .if_at_least(from.clone(), amount)
+                .add(from.clone(), "", -amount)
+                .add(to.clone(), "", amount)
+        };
+        let id = self.namespace.session().next_request_id();
+        self.retry_until_known(op, id, write).await
     }
 
     /// Reads both accounts, then writes both on condition that neither has changed.
@@ -266,7 +302,7 @@ impl Worker {
         Ok(Completion::ok(op.value.clone()))
     }
 
-    /// Executes the steps as one request. All lists are in one shard.
+    /// Executes the steps as one request.
     async fn append(&self, op: &Op) -> Step {
         let steps = op.value.elements().unwrap_or(&[]);
         let mut write = self.namespace.transaction();
@@ -275,7 +311,10 @@ impl Worker {
         for step in steps {
             let (name, key, value) = parse_step(step)
                 .ok_or_else(|| Completion::fail(op, "malformed transaction step"))?;
-            let key = list_key(key);
+            let key = match self.across_shards {
+                true => format!("list/{key}"),
+                false => list_key(key),
+            };
             keys.push(key.clone());
             if name == "append" {
                 writes = true;
@@ -372,6 +411,10 @@ impl Worker {
     ) -> Result<Written, Completion> {
         check_written(&self.namespace, op, result)
     }
+}
+
+pub fn untagged_account_key(account: &Value) -> String {
+    format!("account/{account}")
 }
 
 /// Returns the result of a write that was certainly applied, and otherwise its `fail` or `info` completion.

@@ -4,6 +4,7 @@
 //! All requests use the normal client library. The harness's own requests have a separate client, so that they do not
 //! queue behind a worker's.
 
+mod backups;
 mod clients;
 pub mod command_line;
 mod distribution;
@@ -94,6 +95,12 @@ pub struct Understudy {
     plan: ClusterPlan,
     /// Whether the namespace has the cut-off policy `merge`.
     merges: bool,
+    /// Whether the namespace allows transactions across shards, and the workers' keys have no tags.
+    across_shards: bool,
+    /// The number of backups to take during the workload.
+    backups: u32,
+    /// The run's directory, which has the backups. Set when the workload starts.
+    store: OnceLock<PathBuf>,
     /// Set by `prepare`.
     hosts: OnceLock<Vec<Host>>,
     /// The certificates, created when the first process is started with TLS.
@@ -131,6 +138,9 @@ impl Understudy {
             }),
             plan,
             merges: false,
+            across_shards: false,
+            backups: 0,
+            store: OnceLock::new(),
             hosts: OnceLock::new(),
             identities: OnceLock::new(),
             admin_client: OnceLock::new(),
@@ -143,6 +153,19 @@ impl Understudy {
     /// Chooses whether the namespace merges the writes that a failover cut off.
     pub fn merging(self, merges: bool) -> Understudy {
         Understudy { merges, ..self }
+    }
+
+    /// Chooses whether `bank` and `append` make transactions across shards.
+    pub(super) fn across_shards(self, across_shards: bool) -> Understudy {
+        Understudy {
+            across_shards,
+            ..self
+        }
+    }
+
+    /// Sets the number of backups that a run of `bank` across shards takes, restores and checks.
+    pub(super) fn with_backups(self, backups: u32) -> Understudy {
+        Understudy { backups, ..self }
     }
 
     fn namespace(&self) -> &'static str {
@@ -213,6 +236,7 @@ impl Understudy {
                 _ if self.merges => namespace_policy::CutOff::Merge.into(),
                 _ => namespace_policy::CutOff::Unspecified.into(),
             },
+            transactions: self.across_shards.then_some(true),
             ..NamespacePolicy::default()
         };
         let until = Instant::now() + START_TIMEOUT;
@@ -314,6 +338,7 @@ impl Understudy {
             client,
             namespace,
             level,
+            self.across_shards,
             self.logs.clone(),
         ))
     }
@@ -557,6 +582,14 @@ impl System for Understudy {
         })
     }
 
+    fn beside_workload<'a>(
+        &'a self,
+        time: Duration,
+        store: &'a Path,
+    ) -> BoxFuture<'a, anyhow::Result<()>> {
+        Box::pin(self.take_backups(time, store))
+    }
+
     fn healthy(&self) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(self.check_health())
     }
@@ -633,7 +666,10 @@ impl System for Understudy {
         Box::pin(async move {
             let client = self.admin_client()?;
             let others = (COPIES as usize).min(self.plan.nodes) - 1;
-            Ok(inspect::compare_replicas(client, self.namespace(), self.plan.shards, others).await)
+            let mut findings =
+                inspect::compare_replicas(client, self.namespace(), self.plan.shards, others).await;
+            findings.extend(self.check_backups().await);
+            Ok(findings)
         })
     }
 }

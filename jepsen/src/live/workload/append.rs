@@ -1,6 +1,7 @@
-//! The `append` workload: transactions that append to and read lists of one shard, each as one request.
+//! The `append` workload: transactions that append to and read lists, each as one request.
 //!
 //! Lists form groups, each with its own key tag, so that several shards get work. A transaction stays within one group.
+//! A client that leaves out the tags makes transactions across shards.
 
 use super::lost_appends::lost_appends;
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
@@ -88,7 +89,7 @@ impl Workload for Append {
     }
 
     fn about(&self) -> &'static str {
-        "transactions of appends and reads on one shard; strictly serializable"
+        "transactions of appends and reads; strictly serializable"
     }
 
     fn interface(&self) -> Interface {

@@ -1,17 +1,24 @@
-//! The `bank` workload: transactions in one shard transfer money between accounts, and the total must stay constant.
+//! The `bank` workload: transactions transfer money between accounts, and the total must stay constant.
 
+use super::bank_model::BankModel;
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::bank::{Rules, bank, bank_with_fresh_reads};
 use crate::checker::history::{InputError, Operations, Value};
+use crate::checker::linearizable::Checker;
 use crate::dice::SeededRng;
 use crate::live::system::{Guarantees, Op};
+use std::time::Instant;
 
 pub const ACCOUNTS: i64 = 8;
 pub const BALANCE: i64 = 100;
 const AMOUNT_MAX: u64 = 10;
 const LAST_READS: usize = 3;
 
-pub struct Bank;
+#[derive(Default)]
+pub struct Bank {
+    /// Whether the history must also be strictly serializable. That check needs clients that retry their transfers.
+    pub checks_order: bool,
+}
 
 struct WorkerGenerator;
 
@@ -55,7 +62,7 @@ impl Workload for Bank {
     }
 
     fn about(&self) -> &'static str {
-        "transfers between accounts of one shard, under conditions; the total stays"
+        "transfers between accounts, under conditions; the total stays"
     }
 
     fn interface(&self) -> Interface {
@@ -92,6 +99,15 @@ impl Workload for Bank {
         operations: &Operations,
         guarantees: Guarantees,
     ) -> Result<Vec<CheckerReport>, InputError> {
+        self.judge_before(operations, guarantees, None)
+    }
+
+    fn judge_before(
+        &self,
+        operations: &Operations,
+        guarantees: Guarantees,
+        deadline: Option<Instant>,
+    ) -> Result<Vec<CheckerReport>, InputError> {
         let rules = Rules {
             total: Some(ACCOUNTS * BALANCE),
             negative_allowed: false,
@@ -102,6 +118,12 @@ impl Workload for Bank {
             false => bank(operations, rules)?,
         };
         let report = CheckerReport::of("bank", operations, checked);
-        Ok(vec![report.with_fresh_reads(guarantees.linearizable())])
+        let mut reports = vec![report.with_fresh_reads(guarantees.linearizable())];
+        if self.checks_order {
+            let search = Checker::custom(BankModel, CheckerReport::search_settings());
+            let order = CheckerReport::search("bank-order", operations, search.deadline(deadline))?;
+            reports.push(order.with_property("strict serializability"));
+        }
+        Ok(reports)
     }
 }

@@ -5,6 +5,7 @@
 
 mod append;
 pub(super) mod bank;
+mod bank_model;
 mod counter;
 mod expiry;
 mod lock;
@@ -154,7 +155,7 @@ pub fn all() -> Vec<Box<dyn Workload>> {
         Box::new(counter::Counter { uses_keys: false }),
         Box::new(counter::Counter { uses_keys: true }),
         Box::new(expiry::Expiry::default()),
-        Box::new(bank::Bank),
+        Box::new(bank::Bank::default()),
         Box::new(Append::default()),
         Box::new(sessions::Sessions::default()),
         Box::new(log::Log::follower()),

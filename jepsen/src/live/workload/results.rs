@@ -134,14 +134,25 @@ impl CheckerReport {
         kind: linearizable::ModelKind,
         deadline: Option<Instant>,
     ) -> Result<CheckerReport, InputError> {
-        let settings = linearizable::Settings {
+        let search = linearizable::Checker::new(kind, CheckerReport::search_settings());
+        CheckerReport::search(checker, operations, search.deadline(deadline))
+    }
+
+    pub(super) fn search_settings() -> linearizable::Settings {
+        linearizable::Settings {
             threads: std::thread::available_parallelism().map_or(1, usize::from),
             memory_bytes: MEMORY_BYTES,
             explain: true,
-        };
-        let judged = linearizable::Checker::new(kind, settings)
-            .deadline(deadline)
-            .judge(operations)?;
+        }
+    }
+
+    /// Searches for an order of the operations that the model of `search` allows.
+    pub(super) fn search(
+        checker: &'static str,
+        operations: &Operations,
+        search: linearizable::Checker,
+    ) -> Result<CheckerReport, InputError> {
+        let judged = search.judge(operations)?;
         let mut lines = Vec::new();
         let mut figures = vec![
             ("parts", judged.parts as u64),

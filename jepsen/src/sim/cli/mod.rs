@@ -5,12 +5,14 @@ mod mutants;
 
 pub use mutants::Mutants;
 
-use super::seeds::{self, Options, Summary};
+use super::seeds::{self, COVERAGE_SEEDS_MIN, Options, Summary};
+use super::transactions::{self, FIRST_SEED, Transactions};
 use super::{Future, SeedResult, TraceMode};
 use crate::{duration, say};
 use anyhow::Context;
 use clap::Args;
 use std::time::Duration;
+use understudy_protocol::invariants::TransactionCounts;
 use understudy_protocol::mutant;
 
 /// The default number of seeds.
@@ -23,7 +25,7 @@ const FAILURES: &str = "\
 Exit status:
   0  clean
   1  an invariant is broken, or two runs of a seed differ. Or 100 seeds and more showed too little:
-     too few deltas, damaged copies, requests that never ran, or updates with consent
+     too few deltas, damaged copies, requests that never ran, updates with consent, or transactions
   2  wrong usage
   3  the code under test panicked
   4  the cluster did not converge, or never came to rest
@@ -52,6 +54,9 @@ pub struct Fuzz {
     /// The first seed
     #[arg(long, default_value_t = 1)]
     start: u64,
+    /// Run the seeds with transactions across shards. They begin at 1000000000, which is added to a lower --start
+    #[arg(long)]
+    transactions: bool,
     /// Seeds at a time [default: one for each core]
     #[arg(long)]
     threads: Option<usize>,
@@ -99,8 +104,12 @@ impl Fuzz {
         choose_mutant(self.mutant.as_deref())?;
         seeds::catch_panics();
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let start = match self.transactions && self.start < FIRST_SEED {
+            true => FIRST_SEED + self.start,
+            false => self.start,
+        };
         let options = Options {
-            start: self.start,
+            start,
             count: self.seeds.or(self.time.is_none().then_some(SEEDS)),
             time: self.time,
             threads: self.threads.unwrap_or(cores),
@@ -110,7 +119,7 @@ impl Fuzz {
             futures: self.futures,
             only: &self.only,
         };
-        let summary = seeds::run_many(options);
+        let (summary, counts) = seeds::run_many_and_count(options);
         if let Some(file) = &self.hashes {
             let line = |(seed, hash): &(u64, u64)| format!("{seed} {hash:016x}\n");
             let lines: String = summary.hashes.iter().map(line).collect();
@@ -124,7 +133,14 @@ impl Fuzz {
             summary.seeds > 0,
             "no seed ran: no world matches the options"
         );
-        if let Some(what) = summary.coverage_gap().filter(|_| self.only.is_empty()) {
+        let gap = if Transactions::is_enabled(start) {
+            say!("{}", describe_transactions(counts));
+            let gap = transactions::coverage_gap(counts, summary.seeds);
+            gap.filter(|_| summary.seeds >= COVERAGE_SEEDS_MIN)
+        } else {
+            summary.coverage_gap()
+        };
+        if let Some(what) = gap.filter(|_| self.only.is_empty()) {
             say!("{what}");
             return Ok(summary.exit_code().max(1));
         }
@@ -191,6 +207,18 @@ fn describe(summary: &Summary, threads: usize) -> String {
         s.mode_changes,
         s.virtual_us as f64 / 3.6e9,
         rate
+    )
+}
+
+fn describe_transactions(counts: TransactionCounts) -> String {
+    format!(
+        "across shards: {} transactions applied, {} failed, {} that only read, {} reads, {} forced promotions that lost records, {} parts that became conflicts",
+        counts.applied,
+        counts.failed,
+        counts.read_only,
+        counts.snapshots,
+        counts.losses,
+        counts.reported
     )
 }
 

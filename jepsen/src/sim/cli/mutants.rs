@@ -39,16 +39,22 @@ impl Mutants {
             let known = CAUGHT_BY.iter().find(|(known, _)| known == mutant);
             let first = known
                 .map(|(_, seed)| run_seeds(name, &["--start", &seed.to_string(), "--seeds", "1"]));
+            let time = format!("{seconds}s");
+            let mut search = vec!["--for", &time];
+            if Mutant::OF_TRANSACTIONS.contains(mutant) {
+                search.push("--transactions");
+            }
             let run = match first.transpose()? {
                 Some(caught @ (_, Some(_))) => caught,
-                _ => run_seeds(name, &["--for", &format!("{seconds}s")])?,
+                _ => run_seeds(name, &search)?,
             };
             match run {
                 (Some(1 | 3 | 4), Some(failure)) => say!("caught   {name}: {failure}"),
                 (code, _) => {
                     survived += 1;
                     say!("SURVIVED {name} (exit {code:?})");
-                    say!("  repeat: understudy-jepsen fuzz --mutant {name} --for {seconds}s");
+                    let search = search.join(" ");
+                    say!("  repeat: understudy-jepsen fuzz --mutant {name} {search}");
                 }
             }
         }

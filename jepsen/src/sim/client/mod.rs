@@ -48,6 +48,8 @@ pub struct ClusterLayout {
     pub shards: u32,
     pub managers: usize,
     pub nodes: usize,
+    /// True if all shards belong to one namespace with transactions across shards.
+    pub has_transactions: bool,
 }
 
 #[derive(Debug)]
@@ -123,6 +125,7 @@ impl Client {
             workload.login_steps = Some(0);
         }
         workload.ttl_max_ms = world.expiry.as_ref().map(|expiry| expiry.ttl_max_ms);
+        workload.transactions = world.transactions.map(|it| it.mix);
         let mut rng = SeededRng::new(seed, Purpose::Clients, 500 + number as u64);
         Client {
             number,
@@ -247,6 +250,9 @@ impl Client {
         });
         self.record(env, history, EventKind::Invoke, None, None);
         self.attempt(env);
+        if self.layout.has_transactions && !planned {
+            self.give_up_sometimes(env);
+        }
     }
 
     fn schedule_next(&mut self, env: &mut Env) {
@@ -467,7 +473,8 @@ impl Client {
         );
         if expired || stop {
             let may_have_run = task.may_have_run;
-            self.probes_failed += u64::from(task.probe);
+            // Under a shared id, an outcome can expire before its response arrives.
+            self.probes_failed += u64::from(task.probe && (expired || !self.shares_id));
             let kind = if may_have_run {
                 EventKind::Unknown
             } else {

@@ -16,6 +16,10 @@ use understudy_proto::{RequestId, ShardId};
 pub const QUERY_PERMILLE: u32 = 300;
 const QUERY_US: u64 = 1_500_000;
 
+/// In a namespace with transactions, the chance that a client stops waiting for an update, and the longest time until then.
+const GIVE_UP_PERMILLE: u32 = 120;
+const GIVE_UP_US_MAX: u64 = 10_000;
+
 /// The number of rounds. The last round fences the request.
 const ROUNDS: u32 = 3;
 /// The maximum number of tries when some node does not respond.
@@ -100,6 +104,19 @@ impl OutcomeQuery {
 }
 
 impl Client {
+    /// Sometimes ends an update that was just sent, long before the deadline that the primary got. A fence or the client's
+    /// next request can then meet a transaction that still runs.
+    pub(super) fn give_up_sometimes(&mut self, env: &mut Env) {
+        let is_update = |task: &&mut Task| matches!(task.step, Step::Update { .. });
+        if let Some(task) = self.task.as_mut().filter(is_update)
+            && self.queries.permille(GIVE_UP_PERMILLE)
+        {
+            task.deadline_us = env.now_us();
+            let (call, delay_us) = (task.call, self.queries.below(GIVE_UP_US_MAX));
+            self.wake(delay_us, Wake::TimedOut { call }, env);
+        }
+    }
+
     /// Starts an outcome query for the current step, if it is an update.
     pub(super) fn start_query(&mut self, env: &mut Env) {
         let Some(task) = self.task.take() else { return };

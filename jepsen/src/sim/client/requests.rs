@@ -31,8 +31,11 @@ pub enum PreparedStep {
 
 impl ClusterLayout {
     /// The first half of the shards belongs to the first namespace and the rest to the second, so that their modes can
-    /// differ.
+    /// differ. A namespace with transactions has all shards.
     fn namespace_of(&self, shard: ShardId) -> NamespaceId {
+        if self.has_transactions {
+            return NamespaceId(1);
+        }
         let number = shard.0 - self.first_shard.0;
         NamespaceId(1 + number / u64::from(self.shards / 2))
     }
@@ -123,7 +126,7 @@ impl Client {
                 conditions,
                 copies,
             } => {
-                let shard = shard(operations.first()?.key());
+                let shard = shard(step.key()?);
                 self.sequence += 1;
                 let request = self.request(shard, self.next_id(), operations, conditions);
                 let keys: Vec<String> = operations.iter().map(|o| o.key().to_string()).collect();
@@ -149,7 +152,12 @@ impl Client {
                 ))
             }
             Step::Misuse { operations } => {
+                let own = shard(step.key()?);
                 let (shard, last, _) = self.last.clone()?;
+                if self.layout.has_transactions && shard != own {
+                    // The last update resolved a conflict in another shard.
+                    return None;
+                }
                 let request = self.request(shard, last.id, operations, &[]);
                 Some((
                     shard,
@@ -161,7 +169,7 @@ impl Client {
                 ))
             }
             Step::Read { keys, level } => {
-                let shard = shard(keys.first()?);
+                let shard = shard(step.key()?);
                 let keys = keys.iter().map(|key| Bytes::from(key.clone())).collect();
                 let level = *level;
                 Some((shard, PreparedStep::Read { keys, level }))

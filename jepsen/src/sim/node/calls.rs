@@ -23,8 +23,8 @@ use understudy_protocol::time::{Duration, Instant};
 /// The timeout for replicating a fence, the record that keeps a request id from ever running.
 const FENCE_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// The timeout of a read at the primary that waits for the deletion of due objects.
-const DELETION_TIMEOUT: Duration = Duration::from_millis(300);
+/// The timeout of a read at the primary that waits for the deletion of due objects, or for transactions.
+const DEFERRED_READ_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A call that waits for a replica's response.
 #[derive(Clone, Debug)]
@@ -54,6 +54,8 @@ pub enum PendingCall {
         shard: ShardId,
         keys: Vec<bytes::Bytes>,
         freshness: Freshness,
+        /// The read's arrival in the serial order of I16.
+        moment: u64,
     },
 }
 
@@ -127,6 +129,7 @@ impl Running {
             shard,
             keys: keys.clone(),
             freshness: freshness.clone(),
+            moment: platform.env.invariants.moment(),
         });
         let input = Input::Read(effect::Read {
             caller,
@@ -234,7 +237,7 @@ impl Running {
         caller
     }
 
-    /// Handles a read that waits only if the primary must first delete due objects.
+    /// Handles a read that waits only if the primary must first delete due objects, or if transactions are involved.
     pub fn on_read(
         &mut self,
         from: Endpoint,
@@ -246,14 +249,14 @@ impl Running {
         match self.read(shard, &keys, level, platform).transpose() {
             Some(answer) => platform.send(from, Packet::Answered { call, answer }),
             None => {
-                let deadline = platform.now() + DELETION_TIMEOUT;
+                let deadline = platform.now() + DEFERRED_READ_TIMEOUT;
                 let read = (keys, Freshness::Unexpired, deadline);
                 self.on_fresh_read(from, call, shard, read, platform);
             }
         }
     }
 
-    /// Returns `None` if a read at the primary has met a due object.
+    /// Returns `None` if a read at the primary has met a due object, or must be deferred.
     fn read(
         &mut self,
         shard: ShardId,
@@ -266,6 +269,9 @@ impl Running {
         };
         let leases = Leases(&self.control);
         let context = context(platform, &leases, &self.clients, &self.links);
+        if level == ReadLevel::Primary && replica.must_defer_read(&context, keys) {
+            return Ok(None);
+        }
         let answer = replica.read(&context, keys, level)?;
         if level == ReadLevel::Primary {
             replica.check_primary(&context)?;
@@ -283,6 +289,9 @@ impl Running {
                 .env
                 .invariants
                 .on_served(id, shard, report.serving, has_lease);
+            platform.env.check(checked);
+            let invariants = &mut platform.env.invariants;
+            let checked = invariants.on_serial_read(shard, keys, &answer, invariants.moment());
             platform.env.check(checked);
         }
         self.check_read(
@@ -313,11 +322,18 @@ impl Running {
             shard,
             keys,
             freshness,
+            moment,
         }) = self.pending_calls.remove(&caller)
         else {
             return;
         };
-        if let Ok(answer) = &answer {
+        if let (Ok(answer), true) = (&answer, as_primary) {
+            let invariants = &mut platform.env.invariants;
+            let checked = invariants.on_serial_read(shard, &keys, answer, moment);
+            platform.env.check(checked);
+        }
+        // The other checks are about one shard's log and lease.
+        if let (Ok(answer), false) = (&answer, self.spans_shards(shard, &keys)) {
             if as_primary {
                 let (serving, has_lease) = self.served_as;
                 let checked = platform

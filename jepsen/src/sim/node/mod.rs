@@ -14,5 +14,6 @@ mod running;
 mod scrub;
 mod seals;
 mod start_check;
+mod transactions;
 
 pub use host::Host;

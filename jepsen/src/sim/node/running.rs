@@ -72,6 +72,8 @@ impl Running {
                 replication_formats: env.replication_formats.clone(),
                 distributions: env.distribution.into_iter().collect(),
                 compaction_rule: compaction_rule(env.seed),
+                layout: env.world.transactions.map(|it| it.layout),
+                transactions: env.world.transactions.is_some(),
                 ..KnownClients::default()
             },
             links: Links::new(copy_pace(env.seed, platform.now())),
@@ -154,6 +156,7 @@ impl Running {
             });
             self.step(shard, input, platform);
         }
+        self.raise_clocks(platform);
         self.reopen_failed(platform);
         let mut notices = Vec::new();
         self.copies.take_reports(&mut notices);
@@ -264,8 +267,11 @@ impl Running {
                     .find(|(_, h)| **h == host)
                     .map(|(id, _)| *id);
                 if let Some(from) = sender {
-                    self.control
-                        .received(from, Arrival::Message, platform.now());
+                    // A message between shards says nothing about the link: it may be an echo, or come from this process.
+                    if !matches!(message, Message::Transaction(_)) {
+                        self.control
+                            .received(from, Arrival::Message, platform.now());
+                    }
                     self.step(shard, Input::Message { from, message }, platform);
                 }
             }
@@ -503,6 +509,9 @@ impl Running {
                 }
                 self.links.send(to, shard, message, platform);
             }
+            Effect::SendToShard { shard: to, message } => {
+                self.send_to_shard(shard, to, message, platform);
+            }
             Effect::Reply { caller, answer } => self.reply(caller, answer, platform),
             Effect::Sealed { caller, answer } => self.on_sealed(caller, answer, platform),
             Effect::Request(_) | Effect::Withdraw(_) => {
@@ -552,6 +561,7 @@ impl Running {
     }
 
     fn write(&mut self, batch: Batch, platform: &mut Platform) {
+        self.observe_records(&batch, platform);
         let checked = platform.env.invariants.on_formed(self.id.copy(), &batch);
         platform.env.check(checked);
         platform.env.record_conflicts(&batch);

@@ -3,6 +3,11 @@
 //!
 //! Each seed draws its own weights, some of them zero, because a run that only appends finds other bugs than one that
 //! does everything. In some worlds, about half of the updates use times to live and shared counters instead.
+//! `across_shards` adds the steps of a namespace with transactions across shards.
+
+mod across_shards;
+
+pub use across_shards::TransactionMix;
 
 use super::{Condition, LastWrite, Level, Operation, Step};
 use crate::dice::{Purpose, SeededRng};
@@ -33,6 +38,8 @@ pub struct MixedWorkload {
     pub ttl_max_ms: Option<u64>,
     /// The number of updates so far, if the client only logs in and out.
     pub login_steps: Option<u64>,
+    /// Set if the namespace has transactions across shards.
+    pub transactions: Option<TransactionMix>,
 }
 
 impl MixedWorkload {
@@ -71,6 +78,7 @@ impl MixedWorkload {
             last_key: None,
             ttl_max_ms: None,
             login_steps: None,
+            transactions: None,
         }
     }
 
@@ -83,6 +91,9 @@ impl MixedWorkload {
 
     /// Draws the next step.
     pub fn step(&mut self) -> Step {
+        if let Some(step) = self.step_across_shards() {
+            return step;
+        }
         match self.rng.weighted(&self.step_weights) {
             0 => self.update(1),
             1 => {

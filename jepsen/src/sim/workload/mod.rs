@@ -4,7 +4,7 @@
 
 mod mixed;
 
-pub use mixed::{MixedWorkload, SUM_PREFIX};
+pub use mixed::{MixedWorkload, SUM_PREFIX, TransactionMix};
 
 use serde::{Deserialize, Serialize};
 
@@ -97,7 +97,7 @@ pub enum Level {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Step {
-    /// An update under a new request id. All keys are in one shard.
+    /// An update under a new request id. All keys are in one shard, unless the namespace has transactions.
     Update {
         operations: Vec<Operation>,
         conditions: Vec<Condition>,
@@ -138,14 +138,32 @@ impl Operation {
     }
 }
 
+impl Condition {
+    pub fn key(&self) -> &str {
+        match self {
+            Condition::Pair { key, .. }
+            | Condition::Value { key, .. }
+            | Condition::Absent { key, .. }
+            | Condition::AtLeast { key, .. }
+            | Condition::AtMost { key, .. } => key,
+        }
+    }
+}
+
 impl Step {
-    /// Returns a key that determines the shard, or `None` if the step uses the previous update's shard.
+    /// Returns the smallest key, which determines the shard, or `None` if the step uses the previous update's shard.
     pub fn key(&self) -> Option<&str> {
         match self {
-            Step::Update { operations, .. } | Step::Misuse { operations } => {
-                operations.first().map(Operation::key)
+            Step::Update {
+                operations,
+                conditions,
+                ..
+            } => {
+                let keys = operations.iter().map(Operation::key);
+                keys.chain(conditions.iter().map(Condition::key)).min()
             }
-            Step::Read { keys, .. } => keys.first().map(String::as_str),
+            Step::Misuse { operations } => operations.iter().map(Operation::key).min(),
+            Step::Read { keys, .. } => keys.iter().map(String::as_str).min(),
             Step::Again => None,
         }
     }

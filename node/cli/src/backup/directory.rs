@@ -3,7 +3,7 @@
 
 use super::BadBackup;
 use super::manifest::{Manifest, SavedFile, SavedShard};
-use super::parts::{PartReader, PartWriter};
+use super::parts::{FileEnd, PartReader, PartWriter};
 use rustix::fs::FlockOperation;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Read, Write};
@@ -52,6 +52,14 @@ impl NewBackup {
     /// Creates a file, replacing any file of that name.
     pub fn write(&self, name: &str) -> io::Result<PartWriter> {
         PartWriter::create(&self.path, name)
+    }
+
+    /// Opens a finished file to append parts. The file leaves the list until it is added again.
+    pub fn reopen(&mut self, end: &FileEnd) -> io::Result<PartWriter> {
+        if let Some(at) = self.files.iter().rposition(|file| file.name == end.name) {
+            self.files.remove(at);
+        }
+        PartWriter::reopen(&self.path, end)
     }
 
     /// Adds a finished file to the list for the manifest.
@@ -383,6 +391,26 @@ mod tests {
         drop(under_way);
         make(&path).verify(|_| {}).unwrap();
         assert!(!path.join("shard-7").exists() && !path.join("records-8").exists());
+    }
+
+    #[test]
+    fn a_reopened_file_is_listed_once_with_all_its_parts() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("b");
+        let mut backup = NewBackup::begin(&path).unwrap();
+        let mut file = backup.write("tables").unwrap();
+        file.add(b"one").unwrap();
+        let end = file.end();
+        backup.add_file(file.finish().unwrap());
+        let mut file = backup.reopen(&end).unwrap();
+        file.add(b"two").unwrap();
+        backup.add_file(file.finish().unwrap());
+        backup.finish(Manifest::default()).unwrap();
+        let dir = BackupDir::open(&path).unwrap();
+        assert_eq!(dir.manifest.files.len(), 1);
+        let mut reader = dir.read(&dir.manifest.files[0]).unwrap();
+        let parts: Vec<Vec<u8>> = std::iter::from_fn(|| reader.next_part().unwrap()).collect();
+        assert_eq!(parts, [b"one", b"two"]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-use understudy_proto::v1;
+use understudy_proto::{LogPosition, v1};
 use understudy_protocol::ttl::is_index_key;
 
 /// The format of a full backup.
@@ -92,6 +92,10 @@ pub struct SavedShard {
     /// The number of dedup entries.
     pub requests: u64,
     pub records: u64,
+    /// The time at which all shards of the namespace end (`alignment.rs`), in Unix milliseconds by their clocks. Set only
+    /// if the namespace has transactions across shards, and several shards.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub common_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -209,6 +213,11 @@ impl SavedShard {
         self.objects += objects.count() as u64;
         self.requests += part.requests.len() as u64;
         self.records += part.records.len() as u64;
+    }
+
+    /// Returns the log position of the last record.
+    pub fn position(&self) -> LogPosition {
+        LogPosition::new(self.epoch, self.version)
     }
 
     /// Returns the name of the shard's file.

@@ -9,9 +9,10 @@
 //! tables                     the managers' tables
 //! ```
 //!
-//! Each file is a sequence of *parts*: chunks from the servers that are opaque to this module. This module sends no
-//! requests. An etcd snapshot (`snapshot.rs`) is opened like such a directory.
+//! Each file is a sequence of *parts*: chunks from the servers. A shard's file may continue with the parts of incremental
+//! reads (`alignment.rs`). This module sends no requests. An etcd snapshot (`snapshot.rs`) is opened like such a directory.
 
+mod alignment;
 mod chain;
 mod directory;
 mod manifest;
@@ -20,11 +21,12 @@ mod parts;
 mod previous;
 mod snapshot;
 
+pub use alignment::{Clocks, Tail, common_time, is_still_raised};
 pub use chain::Chain;
 pub use directory::{BackupDir, FileRef, NewBackup};
 pub use manifest::{Manifest, SavedNamespace, SavedShard, time_text};
 pub use moment::{RestorePoint, ShardSource};
-pub use parts::{PartReader, PartWriter};
+pub use parts::{FileEnd, PartReader, PartWriter};
 pub use previous::Previous;
 
 use std::fmt;

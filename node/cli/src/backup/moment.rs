@@ -6,6 +6,10 @@
 //!
 //! The primaries' clocks decide which records are too new. The clock of the machine that made the backups may differ
 //! from them, so it decides only whether a backup is expected to cover a shard up to the target time.
+//!
+//! A namespace with transactions across shards is *aligned*: in each backup, its shards end at a common time. All its shards
+//! are restored from the same backups, up to the first with a common time after the target time. If one shard cannot reach
+//! the target time, the restore is refused, because it could split a transaction (`alignment.rs`).
 
 use super::manifest::{Manifest, SavedNamespace, SavedShard, time_text};
 use super::{BackupDir, BadBackup, Chain, FileRef};
@@ -33,6 +37,22 @@ pub struct ShardSource<'a> {
     pub bytes: u64,
     /// Set if the backups cover the shard only up to this time, which is before the target time.
     pub covered_until: Option<&'a str>,
+    /// Set if the shard is aligned and has a target time: the newest backup with a common time up to the target time.
+    aligned: Option<&'a BackupDir>,
+}
+
+impl ShardSource<'_> {
+    /// Fails if the shard is aligned, and its node had to skip records from before the target time. `reaches_ms` is from the
+    /// node's response.
+    pub fn check_reached(&self, reaches_ms: u64) -> Result<(), BadBackup> {
+        match self.aligned.filter(|_| reaches_ms > 0) {
+            None => Ok(()),
+            Some(dir) => {
+                let why = format!("the clock of shard {} went back", self.saved.shard);
+                Err(unreachable_error(self.saved, &why, dir))
+            }
+        }
+    }
 }
 
 impl<'a> RestorePoint<'a> {
@@ -177,17 +197,78 @@ impl<'a> RestorePoint<'a> {
         saved: &'a SavedShard,
         entries: &[Option<&SavedShard>],
     ) -> Result<ShardSource<'a>, BadBackup> {
+        let Some(until_ms) = self.until_ms else {
+            return self.source_from(saved, entries, |_, _| true);
+        };
+        let is_aligned = |index: &usize| entries[*index].is_some_and(|it| it.common_ms.is_some());
+        let first_aligned = (self.base..entries.len()).find(is_aligned);
+        if first_aligned.is_some_and(|index| index <= self.last) {
+            return self.aligned_source(saved, entries, until_ms);
+        }
+        // The backups that may have transactions across shards began after the target time.
+        let count = self.backups_to_read(entries, until_ms);
+        let count = count.min(first_aligned.unwrap_or(entries.len()));
+        let is_old_enough = |dir: &BackupDir, full: &SavedShard| match full.written_ms {
+            0 => dir.manifest.ended_ms() <= until_ms,
+            written_ms => written_ms <= until_ms,
+        };
+        self.source_from(saved, &entries[..count], is_old_enough)
+    }
+
+    /// Selects the files of an aligned shard. The choice of backups depends only on the common times, so it is the same for
+    /// all shards of the namespace.
+    fn aligned_source(
+        &self,
+        saved: &'a SavedShard,
+        entries: &[Option<&SavedShard>],
+        until_ms: u64,
+    ) -> Result<ShardSource<'a>, BadBackup> {
+        let dirs = &self.chain.dirs;
+        let common_ms = |index: usize| entries.get(index).copied().flatten()?.common_ms;
+        let earlier = (0..=self.base).rev();
+        let Some(first) = earlier.take_while(|it| common_ms(*it).is_some()).last() else {
+            let why = "transactions were turned on between the backups around that time";
+            return Err(unreachable_error(saved, why, self.base()));
+        };
+        let mut next = first;
+        while common_ms(next).is_some_and(|common_ms| common_ms <= until_ms) {
+            next += 1;
+        }
+        if next == first {
+            let why = "by the clocks of its shards, its first backup is newer";
+            return Err(unreachable_error(saved, why, &dirs[first]));
+        }
+        let (before, has_next) = (&dirs[next - 1], common_ms(next).is_some());
+        if has_next && entries[next].is_some_and(|entry| !entry.continues) {
+            let why = format!("no backup has the log of shard {} around it", saved.shard);
+            return Err(unreachable_error(saved, &why, before));
+        }
+        let entries = &entries[..next + usize::from(has_next)];
+        Ok(ShardSource {
+            covered_until: (!has_next && next <= self.last).then_some(&*before.manifest.began),
+            aligned: Some(before),
+            ..self.source_from(saved, entries, |_, _| true)?
+        })
+    }
+
+    /// Selects a shard's files among the first backups of the chain, for which `entries` has its entries. `is_old_enough`
+    /// returns whether a fully saved shard may be used.
+    fn source_from(
+        &self,
+        saved: &'a SavedShard,
+        entries: &[Option<&SavedShard>],
+        is_old_enough: impl Fn(&BackupDir, &SavedShard) -> bool,
+    ) -> Result<ShardSource<'a>, BadBackup> {
         let mut source = ShardSource {
             saved,
             files: Vec::new(),
             bytes: 0,
             covered_until: None,
+            aligned: None,
         };
         let mut covered_to = None;
-        let dirs = self.chain.dirs.iter().zip(entries).enumerate();
-        for (index, (dir, entry)) in dirs.take(self.backups_to_read(entries)) {
-            let is_usable =
-                entry.is_some_and(|entry| entry.continues || self.is_old_enough(dir, entry));
+        for (index, (dir, entry)) in self.chain.dirs.iter().zip(entries).enumerate() {
+            let is_usable = entry.is_some_and(|entry| entry.continues || is_old_enough(dir, entry));
             let Some(entry) = entry.filter(|_| is_usable) else {
                 // The shard was deleted, or was saved in full after the target time, without the records in between.
                 source.covered_until = covered_to.filter(|_| index <= self.last);
@@ -218,24 +299,12 @@ impl<'a> RestorePoint<'a> {
     /// Returns how many backups may hold records of the shard from before the target time. This includes one backup
     /// more than those whose last record of the shard was written by that time, because that backup may begin with
     /// records from before it.
-    fn backups_to_read(&self, entries: &[Option<&SavedShard>]) -> usize {
-        let Some(until_ms) = self.until_ms else {
-            return entries.len();
-        };
+    fn backups_to_read(&self, entries: &[Option<&SavedShard>], until_ms: u64) -> usize {
         let is_in_time = |entry: &SavedShard| entry.written_ms <= until_ms;
         let newest = entries
             .iter()
             .rposition(|link| link.is_some_and(is_in_time));
         newest.map_or(0, |at| at + 1).max(self.last) + 1
-    }
-
-    /// Returns whether a fully saved shard contains nothing written after the target time.
-    fn is_old_enough(&self, dir: &BackupDir, full: &SavedShard) -> bool {
-        let written_ms = match full.written_ms {
-            0 => dir.manifest.ended_ms(),
-            written_ms => written_ms,
-        };
-        self.until_ms.is_none_or(|until_ms| written_ms <= until_ms)
     }
 
     /// Returns the error for a shard without a usable full save. With a target time, the cause can be clock skew
@@ -252,6 +321,22 @@ impl<'a> RestorePoint<'a> {
             "name a later time",
         )
     }
+}
+
+/// Returns the error for a target time that an aligned shard cannot reach. It recommends the backup `instead`.
+fn unreachable_error(shard: &SavedShard, why: &str, instead: &BackupDir) -> BadBackup {
+    let entry = by_id(&instead.manifest).get(&shard.shard_id).copied();
+    let common_ms = entry.and_then(|entry| entry.common_ms);
+    let time = common_ms.map_or_else(|| instead.manifest.began.clone(), time_text);
+    let what = format!(
+        "{} cannot be restored to that time without the risk of splitting a transaction: {why}. The backup {} has it as of {time}",
+        shard.namespace,
+        instead.path().display()
+    );
+    BadBackup::new(
+        what,
+        "restore that backup without --until, or name another time",
+    )
 }
 
 fn by_id(manifest: &Manifest) -> HashMap<u64, &SavedShard> {
@@ -349,6 +434,74 @@ mod tests {
             assert_eq!(files(&shards[2]), ["mo/shard-3", "tu/records-3"]);
             assert_eq!(shards[2].covered_until, None);
         }
+    }
+
+    /// Returns a chain of backups at 1:00, 2:00 and 3:00, whose shards have these common times, in minutes. Shard 2 is saved in
+    /// full in `we`, and shard 3 is deleted before it.
+    fn aligned_chain(root: &std::path::Path, minutes: [Option<u64>; 3]) -> Chain {
+        let mut chain = chain(root);
+        for (dir, minutes) in chain.dirs.iter_mut().zip(minutes) {
+            for shard in &mut dir.manifest.shards {
+                shard.common_ms = minutes.map(|minutes| DAY + minutes * MINUTE);
+            }
+        }
+        chain
+    }
+
+    fn source_at(chain: &Chain, shard: u64, minutes: u64) -> Result<ShardSource<'_>, String> {
+        let point = RestorePoint::at(chain, DAY + minutes * MINUTE).unwrap();
+        let namespace = point.namespace(&format!("of-{shard}")).unwrap();
+        let sources = point.shards_of(namespace).map_err(|bad| bad.to_string());
+        Ok(sources?.remove(0))
+    }
+
+    #[test]
+    fn the_common_times_select_the_backups_of_an_aligned_shard() {
+        let all = ["mo/shard-1", "tu/records-1", "we/records-1"];
+        // The clocks of the shards are correct, behind, or ahead.
+        for (common, minutes, read) in [
+            ([60, 120, 180], 90, 2),
+            ([60, 120, 180], 150, 3),
+            ([20, 80, 140], 90, 3),
+            ([20, 80, 140], 150, 3),
+            ([100, 160, 220], 150, 2),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let chain = aligned_chain(root.path(), common.map(Some));
+            let source = source_at(&chain, 1, minutes).unwrap();
+            assert_eq!(files(&source), all[..read], "{common:?} {minutes}");
+            assert_eq!(source.covered_until, None);
+        }
+    }
+
+    #[test]
+    fn a_time_that_an_aligned_shard_cannot_reach_is_refused() {
+        let root = tempfile::tempdir().unwrap();
+        let chain = aligned_chain(root.path(), [70, 130, 190].map(Some));
+        let why = source_at(&chain, 1, 65).unwrap_err();
+        assert!(why.contains("mo has it as of 2027-02-01T01:10"), "{why}");
+        assert!(source_at(&chain, 2, 125).is_ok());
+        let why = source_at(&chain, 2, 150).unwrap_err();
+        assert!(why.contains("no backup has the log"), "{why}");
+        assert!(why.contains("tu has it as of 2027-02-01T02:10"), "{why}");
+        let source = source_at(&chain, 1, 150).unwrap();
+        assert_eq!(source.check_reached(0), Ok(()));
+        let why = source.check_reached(DAY).unwrap_err().to_string();
+        assert!(why.contains("went back") && why.contains("tu has"), "{why}");
+        // All shards of a deleted namespace end at the same earlier time.
+        let deleted = source_at(&chain, 3, 150).unwrap();
+        assert_eq!(deleted.covered_until, Some("2027-02-01T02:00:00Z"));
+    }
+
+    #[test]
+    fn a_time_before_transactions_were_turned_on_reads_no_aligned_backup() {
+        let root = tempfile::tempdir().unwrap();
+        let chain = aligned_chain(root.path(), [None, None, Some(180)]);
+        let source = source_at(&chain, 1, 90).unwrap();
+        assert_eq!(files(&source), ["mo/shard-1", "tu/records-1"]);
+        assert_eq!(source.check_reached(DAY), Ok(()));
+        let why = source_at(&chain, 1, 150).unwrap_err();
+        assert!(why.contains("transactions were turned on"), "{why}");
     }
 
     #[test]

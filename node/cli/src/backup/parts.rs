@@ -22,6 +22,14 @@ pub struct PartWriter {
     parts: u32,
 }
 
+/// The state of a file after its last part, from which more parts can be appended.
+pub struct FileEnd {
+    pub(super) name: String,
+    digest: Context,
+    bytes: u64,
+    parts: u32,
+}
+
 impl PartWriter {
     pub(super) fn create(dir: &Path, name: &str) -> io::Result<PartWriter> {
         let mut options = File::options();
@@ -40,6 +48,28 @@ impl PartWriter {
         };
         writer.put(FILE_MAGIC)?;
         Ok(writer)
+    }
+
+    /// Opens a finished file, and removes its trailer.
+    pub(super) fn reopen(dir: &Path, end: &FileEnd) -> io::Result<PartWriter> {
+        let file = File::options().append(true).open(dir.join(&end.name))?;
+        file.set_len(end.bytes)?;
+        Ok(PartWriter {
+            name: end.name.clone(),
+            file: BufWriter::with_capacity(BUFFER_BYTES, file),
+            digest: end.digest.clone(),
+            bytes: end.bytes,
+            parts: end.parts,
+        })
+    }
+
+    pub fn end(&self) -> FileEnd {
+        FileEnd {
+            name: self.name.clone(),
+            digest: self.digest.clone(),
+            bytes: self.bytes,
+            parts: self.parts,
+        }
     }
 
     fn put(&mut self, bytes: &[u8]) -> io::Result<()> {

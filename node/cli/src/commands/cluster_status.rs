@@ -5,7 +5,7 @@ use super::cluster::{count_or_dash, manager_json};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::Rows;
 use super::show::or_dash;
-use crate::status_figures::{leader_text, running_nodes, voters};
+use crate::status_figures::{in_doubt_text, leader_text, running_nodes, voters};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -36,6 +36,7 @@ pub async fn run(context: &Context, cluster: &Cluster, stale: bool) -> CommandRe
         "degraded_links": status.degraded_links.iter().map(degraded_link_json).collect::<Vec<_>>(),
         "open_cuts": status.open_cuts,
         "orphans": status.orphans,
+        "transactions_in_doubt": status.transactions_in_doubt.map(|it| json!({ "count": it.count, "oldest_ms": it.oldest_ms })),
         "missing": status.missing,
         "problems": status.problems.iter().map(problem_json).collect::<Vec<_>>(),
         "certificates_ending": status.certificates_ending,
@@ -72,6 +73,8 @@ fn rows(status: &v1::StatusResponse, id: Option<&str>, is_current: bool) -> Rows
             or_dash(level.map(feature_level_text).unwrap_or_default()),
         ),
     ];
+    let in_doubt = status.transactions_in_doubt.iter();
+    let in_doubt = in_doubt.map(|it| format!("{} {}", it.count, in_doubt_text(it)));
     let blockers = level.into_iter().flat_map(|level| &level.waits_for);
     let blockers = blockers.map(|why| ("level waits for", why.clone()));
     let missing = status.missing.iter().map(|why| ("missing", why.clone()));
@@ -80,6 +83,7 @@ fn rows(status: &v1::StatusResponse, id: Option<&str>, is_current: bool) -> Rows
     Rows::facts(
         facts
             .into_iter()
+            .chain(in_doubt.map(|text| ("transactions", health(text))))
             .chain(blockers)
             .chain(missing)
             .chain(ending),

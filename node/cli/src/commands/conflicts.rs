@@ -14,6 +14,7 @@ use super::show::{
     change_text, object_json, object_text, or_dash, outcome_text, position_json, record_json,
 };
 use super::write::{WriteFlags, failed, print_outcome, print_results, traced};
+use crate::half_applied::Part;
 use clap::Subcommand;
 use serde_json::{Value, json};
 use std::io::BufRead;
@@ -203,13 +204,17 @@ fn summary_row(conflict: &ConflictSummary) -> [String; 3] {
 async fn show(context: &Context, id: ConflictId) -> CommandResult {
     let conflict = fetch_conflict(context, id).await?;
     if !context.output.is_json() {
+        let part = part_of(&context.namespace(), &conflict).await?;
         print_raw(facts(&conflict).into_text().as_bytes())?;
         print_sides(&conflict)?;
         let (state, namespace) = (conflict.state(), namespace_flag(context.namespace_name()));
+        if let Some(part) = part {
+            note!("{}", part.advice(context.namespace_name(), &conflict));
+        }
         note!(
             "`understudy conflicts resolve {id} --keep --shown {state} {namespace}` keeps what is here, and discards the write"
         );
-        if conflict.cut_off_ops().is_some() {
+        if conflict.cut_off_ops().is_some() && part != Some(Part::Lost) {
             note!(
                 "with --take instead of --keep, the write is applied unless its object has expired"
             );
@@ -232,6 +237,15 @@ async fn show(context: &Context, id: ConflictId) -> CommandResult {
 async fn fetch_conflict(context: &Context, id: ConflictId) -> Result<Conflict, CommandError> {
     let found = context.namespace().conflict(id).await;
     found.map_err(|error| CommandError::of(format!("the conflict {id}"), &error))
+}
+
+/// Returns the part of a transaction across shards that the conflict reports, if any.
+pub async fn part_of(
+    namespace: &Namespace,
+    conflict: &Conflict,
+) -> Result<Option<Part>, CommandError> {
+    let part = Part::of(namespace, conflict).await;
+    part.map_err(|error| CommandError::of(format!("the conflict {}", conflict.id), &error))
 }
 
 fn current_json(current: &CurrentObject) -> Value {
@@ -322,6 +336,12 @@ async fn decide(context: &Context, id: ConflictId, resolve: Resolve) -> CommandR
         return Err(CommandError::new(Exit::ConditionNotMet, what, "", todo));
     }
     let namespace = context.namespace();
+    if resolve.choice.take && part_of(&namespace, &conflict).await? == Some(Part::Lost) {
+        return Err(CommandError::usage(
+            "this part of a transaction was lost, so there is nothing to take",
+            "repair its objects, and decide with --keep",
+        ));
+    }
     let decision = match resolve.choice.take {
         true => namespace
             .take(&conflict)

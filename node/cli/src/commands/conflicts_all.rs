@@ -6,7 +6,7 @@
 //! The operator has not seen the objects, so a decision has no conditions on them. Busy objects cannot make it fail.
 
 use super::client::Context;
-use super::conflicts::nothing_to_take;
+use super::conflicts::{nothing_to_take, part_of};
 use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::output::{Progress, Rows, note};
 use super::show::failed_text;
@@ -187,8 +187,9 @@ async fn resolve(
             return Ok(Handled::NothingToTake(error));
         };
 
-        if plan.take && matches!(&*conflict.reason, "outcome-conflict" | "may-have-run") {
-            let why = format!("a retry of this write may have run ({})", conflict.reason);
+        if plan.take
+            && let Some(why) = risk_of_taking(namespace, &conflict).await?
+        {
             let todo = format!(
                 "look at this conflict with `understudy conflicts show {id}`, and resolve it separately"
             );
@@ -224,6 +225,19 @@ async fn resolve(
     }
     let why = "the conflict kept changing";
     Err(CommandError::new(Exit::Failed, what, why, "try again"))
+}
+
+/// Returns the reason why the operator has to look at the conflict before taking it, if there is one.
+async fn risk_of_taking(
+    namespace: &Namespace,
+    conflict: &Conflict,
+) -> Result<Option<String>, CommandError> {
+    if matches!(&*conflict.reason, "outcome-conflict" | "may-have-run") {
+        let why = format!("a retry of this write may have run ({})", conflict.reason);
+        return Ok(Some(why));
+    }
+    let why = "it is a part of a transaction across shards, which may not have been committed";
+    Ok(part_of(namespace, conflict).await?.map(|_| why.to_string()))
 }
 
 fn has_key_with_prefix(conflict: &Conflict, prefix: &[u8]) -> bool {

@@ -87,7 +87,7 @@ pub async fn run(args: Args) -> CommandResult {
         .map(|key| args.encoding.decode("the key", key));
     let keys = keys.collect::<Result<Vec<Bytes>, CommandError>>()?;
     let context = args.client.connect().await?;
-    let answers = try_join_all(keys.iter().map(|key| args.get(&context, key))).await?;
+    let answers = args.read_all(&context, &keys).await?;
     let found: Vec<Option<ObjectWithExpiry>> = answers.iter().map(object_of).collect();
     if context.output.is_json() {
         args.print_json(context.output, &keys, &answers)?;
@@ -108,7 +108,18 @@ pub async fn run(args: Args) -> CommandResult {
 /// The response to a read, and the expiry times of its objects.
 type Response = (Found, Vec<Option<Expiry>>);
 
-/// Returns the object of a response. Each read requests exactly one object.
+/// Divides the response to a read of several keys into one response for each key.
+fn split((mut found, expiries): Response) -> Vec<Response> {
+    let objects = std::mem::take(&mut found.objects);
+    let of_key = |(object, expiry)| {
+        let mut found = found.clone();
+        found.objects.push(object);
+        (found, vec![expiry])
+    };
+    objects.into_iter().zip(expiries).map(of_key).collect()
+}
+
+/// Returns the object of a response for one key.
 fn object_of((found, expiries): &Response) -> Option<ObjectWithExpiry> {
     let object = found.objects.first().cloned().flatten()?;
     let expiry = expiries.first().copied().flatten();
@@ -130,10 +141,27 @@ fn missing(args: &Args, keys: &[Bytes], objects: &[Option<ObjectWithExpiry>]) ->
 }
 
 impl Args {
-    async fn get(&self, context: &Context, key: &Bytes) -> Result<Response, CommandError> {
+    /// Returns one response for each key. All keys are read at one moment if the namespace and the level allow it.
+    async fn read_all(
+        &self,
+        context: &Context,
+        keys: &[Bytes],
+    ) -> Result<Vec<Response>, CommandError> {
+        if keys.len() > 1 && self.read.level != Level::Any {
+            let route = context.namespace().route().await;
+            let route =
+                route.map_err(|error| CommandError::of(describe("read", &keys[0]), &error))?;
+            if route.transactions {
+                return self.get(context, keys).await.map(split);
+            }
+        }
+        try_join_all(keys.chunks(1).map(|key| self.get(context, key))).await
+    }
+
+    async fn get(&self, context: &Context, keys: &[Bytes]) -> Result<Response, CommandError> {
         let read = context
             .namespace()
-            .read([key.clone()])
+            .read(keys.to_vec())
             .level(self.read.level());
         let read = match self.read.token {
             Some(token) => read.token(token),
@@ -141,7 +169,7 @@ impl Args {
         };
         read.with_expiry()
             .await
-            .map_err(|error| CommandError::of(describe("read", key), &error))
+            .map_err(|error| CommandError::of(describe("read", &keys[0]), &error))
     }
 
     /// Prints each object with the log position and the maximum staleness of the replica that responded.

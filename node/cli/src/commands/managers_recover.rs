@@ -6,6 +6,7 @@ use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::member_arg::MemberArg;
 use super::output::{Output, Rows, note};
 use super::show::or_dash;
+use crate::half_applied;
 use crate::recovery::{NodeResponse, Recovery, RecoveryAction, RecoveryOptions, RecoveryReport};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -80,6 +81,9 @@ pub async fn run(args: Args) -> CommandResult {
     };
     let without = args.without.iter().map(|it| it.find("node", known()));
     warn_of_unknown_shards(&plan.report);
+    for namespace in &plan.report.transactions_at_risk {
+        note!("{}", half_applied::warning(namespace));
+    }
     let without: BTreeSet<u64> = without.collect::<Result<_, _>>()?;
     if plan.is_from_nodes() {
         note!(
@@ -391,6 +395,7 @@ fn document(plan: &Recovery) -> Value {
         "new_revision": report.new_revision.0,
         "newer_tables": report.newer.map(|(node, revision)| json!({ "node": node.0, "revision": revision.0 })),
         "forced": report.forced,
+        "transactions_at_risk": report.transactions_at_risk,
         "missing_stores": report.missing.iter().map(|it| json!({ "node": it.node.0, "store_id": it.store.to_string() })).collect::<Vec<_>>(),
         "sessions_closed": report.sessions_closed,
         "registration_floor_ms": report.registration_floor_ms,

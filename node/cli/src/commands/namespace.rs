@@ -53,7 +53,7 @@ enum Verb {
     /// Change what is given, and leave the rest
     Alter {
         name: String,
-        /// When a write is acknowledged. Clients can keep writing during the change. An in_sync namespace with one shard cannot become lazy
+        /// When a write is acknowledged. Clients can keep writing during the change. An in_sync namespace with one shard, or with --transactions, cannot become lazy
         #[arg(long, value_enum)]
         mode: Option<Mode>,
         /// How many seconds to wait until all shards have the new mode. 0: do not wait
@@ -127,6 +127,9 @@ struct PolicyFlags {
     /// While true, objects are kept although their time to live is over [default: false]
     #[arg(long, value_name = "BOOL")]
     pause_expiry: Option<bool>,
+    /// Allow transactions across shards. Needs the mode in_sync, and cannot be turned off again
+    #[arg(long)]
+    transactions: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -190,6 +193,7 @@ impl PolicyFlags {
             primary_near_writers: self.primary_near_writers,
             forward: self.forward.map_or(0, |form| form.wire().into()),
             expiry_paused: self.pause_expiry,
+            transactions: self.transactions.then_some(true),
         }
     }
 }
@@ -254,11 +258,26 @@ async fn alter(
     wait: Duration,
 ) -> CommandResult {
     let cluster = context.client.cluster();
-    let altered = cluster.alter_namespace(name, policy.clone()).await;
+    // The managers allow transactions only when all shards are in_sync, so the mode has to change first.
+    let has_two_steps = policy.transactions() && policy.mode() == WireMode::InSync;
+    let first = NamespacePolicy {
+        transactions: policy.transactions.filter(|_| !has_two_steps),
+        ..policy.clone()
+    };
+    let altered = cluster.alter_namespace(name, first).await;
     let mut info = altered
         .map_err(|error| CommandError::of(format!("altering namespace '{name}'"), &error))?;
     if policy.mode() != WireMode::Unspecified && !wait.is_zero() {
         info = wait_for_shards(context, info, wait).await?;
+    }
+    if has_two_steps {
+        let second = NamespacePolicy {
+            transactions: Some(true),
+            ..NamespacePolicy::default()
+        };
+        let what = format!("namespace '{name}' has all settings except --transactions");
+        let altered = cluster.alter_namespace(name, second).await;
+        info = altered.map_err(|error| CommandError::of(what, &error))?;
     }
     print_namespace(context, &policy, info)
 }
@@ -268,6 +287,9 @@ async fn alter(
 fn ignored_flag(requested: &NamespacePolicy, stored: &NamespacePolicy) -> Option<&'static str> {
     if requested.cut_off() == WireCutOff::Merge && stored.cut_off() != WireCutOff::Merge {
         return Some("--cut-off merge");
+    }
+    if requested.transactions() && !stored.transactions() {
+        return Some("--transactions");
     }
     (requested.expiry_paused() && !stored.expiry_paused()).then_some("--pause-expiry true")
 }
@@ -339,10 +361,12 @@ fn mode_text(mode: WireMode) -> &'static str {
     }
 }
 
-fn mode_cell(mode: WireMode, shards_changing: u32) -> String {
+fn mode_cell(policy: &NamespacePolicy, shards_changing: u32) -> String {
+    let mode = mode_text(policy.mode());
     match shards_changing {
-        0 => mode_text(mode).to_string(),
-        _ => format!("{} ({shards_changing} pending)", mode_text(mode)),
+        0 if policy.transactions() => format!("{mode},transactions"),
+        0 => mode.to_string(),
+        _ => format!("{mode} ({shards_changing} pending)"),
     }
 }
 
@@ -383,6 +407,7 @@ fn info_json(info: &NamespaceInfo) -> Value {
         "primary_near_writers": policy.primary_near_writers(),
         "forward": forward_text(policy.forward()),
         "expiry_paused": policy.expiry_paused(),
+        "transactions": policy.transactions(),
     })
 }
 
@@ -397,7 +422,7 @@ fn rows<'a>(infos: impl IntoIterator<Item = &'a NamespaceInfo>, sizes: Option<&S
         let cells = [
             info.name.clone(),
             info.id.to_string(),
-            mode_cell(policy.mode(), info.shards_changing_mode),
+            mode_cell(&policy, info.shards_changing_mode),
             policy.copies.to_string(),
             policy.shards.to_string(),
             or_dash(policy.sites.join(",")),
@@ -431,5 +456,10 @@ mod tests {
         );
         assert_eq!(ignored_flag(&paused(false), &old), None);
         assert_eq!(ignored_flag(&merge, &merge), None);
+        let transactions = NamespacePolicy {
+            transactions: Some(true),
+            ..old.clone()
+        };
+        assert_eq!(ignored_flag(&transactions, &old), Some("--transactions"));
     }
 }

@@ -6,6 +6,7 @@ use super::exit::{CommandError, CommandResult, Exit};
 use super::member_arg::MemberArg;
 use super::output::{Rows, note};
 use super::show::{or_dash, position_from_json, position_json, request_id, request_id_json};
+use crate::half_applied;
 use serde_json::{Value, json};
 use understudy_client::object::pair;
 use understudy_client::proto::StoreId;
@@ -77,6 +78,9 @@ async fn show(context: &Context, args: &PromoteArgs, shard: u32, to: u64) -> Com
     let preview = preview.await;
     let what = || format!("looking at shard {shard} of '{namespace}'");
     let preview = preview.map_err(|error| CommandError::of(what(), &error))?;
+    if preview.transactions {
+        note!("{}", half_applied::warning(namespace));
+    }
     let unknown: Vec<&v1::PromotionCopy> = preview.copies.iter().filter(|c| !c.answered).collect();
     let document = json!({
         "namespace": namespace,
@@ -95,6 +99,7 @@ async fn show(context: &Context, args: &PromoteArgs, shard: u32, to: u64) -> Com
         "records_beyond": preview.records_beyond,
         "lacking": preview.lacking.iter().map(lacking_json).collect::<Vec<_>>(),
         "more": preview.more,
+        "transactions_at_risk": preview.transactions,
     });
     if context.output.is_json() {
         context.output.print(&document, || Rows::new([]))?;
@@ -285,6 +290,11 @@ async fn force(
         }
         rows
     });
+    // The promotion has begun, so a failure of this lookup must not change the exit status.
+    let route = context.namespace().route().await;
+    if route.is_ok_and(|route| half_applied::is_possible(&route)) {
+        note!("{}", half_applied::warning(namespace));
+    }
     if answer.promoted {
         return Ok(Exit::Done);
     }

@@ -8,8 +8,10 @@ use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Rows, note};
 use super::show::{or_dash, position_json, yes_no};
+use crate::half_applied;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use understudy_client::object::pair;
 use understudy_client::{Class, Cluster, Error, v1};
 use understudy_proto::LogPosition;
@@ -40,6 +42,10 @@ pub async fn run(flags: &ClientFlags, lose_from: Option<&str>, stopped: bool) ->
         waiting.map_err(|error| CommandError::of("the preview of the promotions", &error))?;
     for it in &waiting {
         super::etcd::warn_of_repeated_revisions(&context.client, &it.shard.namespace).await;
+    }
+    let at_risk = choices(&waiting).filter(|(_, it)| it.preview.transactions);
+    for namespace in BTreeSet::from_iter(at_risk.map(|(shard, _)| &shard.namespace)) {
+        note!("{}", half_applied::warning(namespace));
     }
     let state = state_token(&waiting);
     let command = command_line(flags, stopped);
@@ -195,7 +201,7 @@ fn show(
         ]);
         shards.push(json!({
             "namespace": shard.namespace, "shard": shard.index, "to": choice.node, "last": position_json(choice.last),
-            "records_beyond": choice.preview.records_beyond, "unknown": unknown,
+            "records_beyond": choice.preview.records_beyond, "unknown": unknown, "transactions_at_risk": choice.preview.transactions,
         }));
     }
     let skipped = report_skipped(waiting);

@@ -24,7 +24,7 @@ pub struct Args {
     /// Look up the write with this idempotency key. The servers know a key, and refuse it after status 3, only for a limited time
     #[arg(long, value_name = "KEY", value_parser = id_of_key, conflicts_with = "request_id")]
     idempotency_key: Option<RequestId>,
-    /// Ask only this shard of the namespace (index)
+    /// Ask only this shard of the namespace (index). Ignored in a namespace with --transactions
     #[arg(long, value_name = "INDEX")]
     shard: Option<u32>,
     /// Only look: the exit status is then never 3. Without this flag, servers refuse the request from now on if none of them has it

@@ -345,6 +345,7 @@ impl RestoreJob<'_> {
             );
             return Err(CommandError::new(Exit::Unavailable, what, "", ""));
         }
+        source.check_reached(answer.reaches_ms)?;
         let shard = v1::RestoredShard {
             shard: saved.shard_id,
             epoch: findings.epoch(),

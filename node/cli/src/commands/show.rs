@@ -283,6 +283,9 @@ pub fn record_json(record: &v1::LogRecord) -> Value {
         "checksum": format!("{:016x}", record.checksum),
         "resolves": record.resolves.as_ref().and_then(conflict_json),
     });
+    if record.across_shards {
+        document["across_shards"] = json!(true);
+    }
     if let Some(merged) = merged_outcome_of(record) {
         document["merged_outcome"] = Value::Object(outcome_fields(&merged, None));
     }
@@ -300,10 +303,16 @@ pub fn record_text(record: &v1::LogRecord) -> String {
     let id = record.request_id.as_ref().and_then(request_id);
     let outcome = outcome_of(record);
     let outcome = outcome.map_or("", |(outcome, by)| outcome_text(&outcome, by.as_ref()));
+    let across_shards = if record.across_shards {
+        "across_shards"
+    } else {
+        ""
+    };
     let parts = [
         pair(record.pair).to_string(),
         kind_text(record.kind()).to_string(),
         id.map(|id| id.to_string()).unwrap_or_default(),
+        across_shards.to_string(),
         outcome.to_string(),
         changes_text(&record.changes),
         merged_text(record).unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! `understudy txn`: runs operations and conditions from JSON lines as one atomic request in one shard.
+//! `understudy txn`: runs operations and conditions from JSON lines as one atomic request.
 
 use super::client::ClientFlags;
 use super::consent::ConsentFlags;
@@ -14,8 +14,8 @@ use understudy_wire::json::{Line, parse};
 /// Run several operations as one, all or nothing, from JSON lines.
 ///
 /// One operation or condition a line, for example {"op": "put", "key": "{7}a", "value": "1"} and
-/// {"if": "absent", "key": "{7}a"}. All keys have to be in one shard: the part of a key in braces decides it.
-/// docs/cli.md lists the lines.
+/// {"if": "absent", "key": "{7}a"}. Unless the namespace has --transactions, all keys have to be in one shard: the part
+/// of a key in braces decides it. docs/cli.md lists the lines.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The file with the lines. `-` or nothing reads standard input

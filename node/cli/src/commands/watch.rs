@@ -7,7 +7,7 @@ use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Output, StdoutWatcher};
 use super::show::changes_text;
 use std::str::FromStr;
-use understudy_client::{Change, Event, LogPosition};
+use understudy_client::{Change, DetailedEvent, Event, LogPosition};
 use understudy_wire::json::event_json;
 
 /// Follow the changes of keys.
@@ -61,19 +61,24 @@ pub async fn run(args: Args) -> CommandResult {
     let mut reader = StdoutWatcher::new();
     let mut remaining = args.limit.unwrap_or(u64::MAX);
     while remaining > 0 {
-        let event = tokio::select! {
-            event = watch.next() => event.map_err(|error| CommandError::of("the watch", &error))?,
+        let detailed = tokio::select! {
+            event = watch.next_detailed() => event.map_err(|error| CommandError::of("the watch", &error))?,
             () = reader.closed() => break,
         };
-        remaining -= u64::from(matches!(event, Event::Change(_)));
-        print_event(context.output, &event, args.progress)?;
+        remaining -= u64::from(matches!(detailed.event, Event::Change(_)));
+        print_event(context.output, &detailed, args.progress)?;
     }
     Ok(Exit::Done)
 }
 
-fn print_event(output: Output, event: &Event, progress: bool) -> Result<(), CommandError> {
+fn print_event(
+    output: Output,
+    detailed: &DetailedEvent,
+    progress: bool,
+) -> Result<(), CommandError> {
+    let (event, across_shards) = (&detailed.event, detailed.across_shards);
     let line = || match event {
-        Event::Change(change) => change_line(change),
+        Event::Change(change) => change_line(change, across_shards),
         Event::Gap { shard, first } => {
             let first = first.map_or_else(String::new, |first| format!(" up to {first}"));
             format!("gap  shard {shard}: read its keys again, changes{first} may be missing here")
@@ -87,12 +92,16 @@ fn print_event(output: Output, event: &Event, progress: bool) -> Result<(), Comm
     };
     match event {
         Event::Progress(_) if !progress => Ok(()),
-        event => Ok(output.line(&event_json(event), line)?),
+        event => Ok(output.line(&event_json(event, across_shards), line)?),
     }
 }
 
-fn change_line(change: &Change) -> String {
+fn change_line(change: &Change, across_shards: bool) -> String {
     let changes = changes_text(&change.changes);
-    let expired = if change.expired() { "expired  " } else { "" };
-    format!("{}={}  {expired}{changes}", change.shard, change.pair)
+    let mark = match change.request_id {
+        Some(id) if across_shards => format!("across_shards {id}  "),
+        _ if change.expired() => "expired  ".to_string(),
+        _ => String::new(),
+    };
+    format!("{}={}  {mark}{changes}", change.shard, change.pair)
 }

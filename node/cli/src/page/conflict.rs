@@ -4,9 +4,10 @@
 use super::conflicts::reason_text;
 use super::frame::{Tab, render, render_with_status};
 use super::guard::Visitor;
-use super::html::{alert, command_in, data, hidden_input, timestamp};
+use super::html::{alert, command_in, data, hidden_input, prose, timestamp};
 use super::{NO_ENDPOINT, Page, login};
 use crate::expiry_change::expiry_change_text;
+use crate::half_applied::Part;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -34,19 +35,21 @@ pub(super) async fn show(
     visitor.authorize(&page)?;
     let (id, conflict) = find(&page, &visitor, &params).await?;
     let conflict = conflict.map_err(|error| client_error_page(&page, &error))?;
-    let request = match &page.cluster {
+    let (request, part) = match &page.cluster {
         Some(cluster) => {
+            let part = Part::of(&cluster.client.namespace(&params.namespace), &conflict).await;
+            let part = part.map_err(|error| client_error_page(&page, &error))?;
             // After a timeout the id has this machine's time, which is nearly always close enough.
             let (session, _) = cluster.client.new_session_dated(CLOCK_TIMEOUT).await;
-            session.next_request_id()
+            (session.next_request_id(), part)
         }
-        None => id.request_id,
+        None => (id.request_id, None),
     };
     Ok(render(
         &page.process,
         Tab::Conflicts,
         "Conflict",
-        &body(&page, &visitor, &params.namespace, &conflict, request),
+        &body(&page, &visitor, &params.namespace, &conflict, part, request),
     ))
 }
 
@@ -112,12 +115,16 @@ fn body(
     visitor: &Visitor,
     namespace: &str,
     conflict: &Conflict,
+    part: Option<Part>,
     request: RequestId,
 ) -> Markup {
     let record = &conflict.cut_off;
-    let can_take = conflict.cut_off_ops().is_some();
+    let can_take = conflict.cut_off_ops().is_some() && part != Some(Part::Lost);
     let take_hint = match can_take {
         true => "Its puts replace what is here, its additions are added.",
+        false if part == Some(Part::Lost) => {
+            "Its operations are lost, so there is nothing to take."
+        }
         false if conflict.decided().is_some() => {
             "It decided another conflict. If that one is open again, decide there."
         }
@@ -130,7 +137,10 @@ fn body(
         )
     };
     html! {
-        p { "A failover cut off this write, and " (reason_text(&conflict.reason)) "." }
+        @match part {
+            Some(part) => { div.note.warn { p { (prose(&part.advice(namespace, conflict))) "." } } }
+            None => { p { "A failover cut off this write, and " (reason_text(&conflict.reason)) "." } }
+        }
         p.soft {
             "Namespace " bdi { (namespace) } ", conflict " bdi { (conflict.id) } ", written " (timestamp(record.primary_time_ms))
         }

@@ -163,6 +163,7 @@ fn conflicts(namespace: &str, found: &ConflictsPage, decided: &str) -> Markup {
                     td.data {
                         a href={ "conflict?namespace=" (UrlEncoded(namespace)) "&id=" (UrlEncoded(&conflict.id.to_string())) } {
                             @for (index, key) in conflict.keys.iter().enumerate() { @if index > 0 { ", " } (data(key)) }
+                            @if conflict.keys.is_empty() { "unknown keys" }
                         }
                         @let more = u64::from(conflict.key_count).saturating_sub(conflict.keys.len() as u64);
                         @if more > 0 { " and " (count(more)) " more" }
@@ -211,7 +212,7 @@ pub(super) fn reason_text(reason: &str) -> &str {
             "the client repeated it after the failover, with another result or effect"
         }
         "may-have-run" => "it may have been repeated, and the outcome is forgotten",
-        "cannot-be-told" => "it is no longer known whether somebody changed the objects",
+        "cannot-be-told" => "it is no longer known whether it may be applied",
         "by-policy" => "the namespace wants a person to decide",
         other => other,
     }

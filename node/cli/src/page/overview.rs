@@ -8,7 +8,7 @@ use super::guard::Visitor;
 use super::html::{UrlEncoded, count, counted, prose};
 use super::login::logout_form;
 use crate::shard_trouble::Trouble;
-use crate::status_figures::{leader_text, running_nodes, voters};
+use crate::status_figures::{in_doubt_text, leader_text, running_nodes, voters};
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
@@ -105,8 +105,10 @@ fn cards(facts: &Facts, is_current: bool) -> Markup {
             format!("revision {}", status.revision),
         ),
     ];
+    let in_doubt = status.transactions_in_doubt.iter();
+    let in_doubt = in_doubt.map(|it| ("Transactions", count(it.count), in_doubt_text(it)));
     html! {
-        dl.cards { @for (name, value, detail) in all { div {
+        dl.cards { @for (name, value, detail) in all.into_iter().chain(in_doubt) { div {
             dt { (name) }
             @if is_current { dd { (value) small { (detail) } } } @else { dd.soft { "unknown" } }
         } } }

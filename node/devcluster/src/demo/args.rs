@@ -13,10 +13,12 @@ The lines of the result:
 - failover gap, primary killed: from the kill until clients could write to the last of its shards again; in brackets to the first one.
 - failover gap, manager leader killed: the longest time without an acknowledgement in the three seconds after the kill. It is as short \
 as usual, because writes do not need the managers.
+- transfers between shards: four further clients move money between accounts in different shards. The total must not change, and \
+each balance must match the acknowledged transfers.
 - passengers' notes, lazy: how many notes the failovers cut off, and how many of them were applied again or became conflicts.
 
 Exit status: 0 only if the last four numbers are 0, no request ran although its client was told that it did not, no airport changed, \
-every shard got another primary, and no write failed because the leading manager died.";
+all balances are right, every shard got another primary, and no write failed because the leading manager died.";
 
 /// Three managers and three nodes, real data, and two processes killed under load.
 #[derive(clap::Args, Clone, Debug)]

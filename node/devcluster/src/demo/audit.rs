@@ -10,6 +10,7 @@ use super::airports::Airport;
 use super::customers::Shards;
 use super::flights::{Flight, SOLD, Ticket};
 use super::ledger::{Action, Ledger, Request, RequestOutcome};
+use super::transfers::TransfersAudit;
 use super::{AIRPORTS, FLIGHTS, NOTES};
 use crate::local_cluster::read_back::{Recorded, is_conflict, request_of};
 use anyhow::Context;
@@ -78,6 +79,7 @@ pub struct Audit {
     pub ran_though_told_not: Vec<String>,
     pub seats_of_two_clients: Vec<TwoOwners>,
     pub notes: NotesAudit,
+    pub transfers: TransfersAudit,
 }
 
 impl Audit {
@@ -111,6 +113,7 @@ impl Audit {
             && self.ran_twice.is_empty()
             && self.ran_though_told_not.is_empty()
             && self.seats_of_two_clients.is_empty()
+            && self.transfers.passed()
     }
 }
 

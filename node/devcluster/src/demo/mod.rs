@@ -1,13 +1,14 @@
 //! `understudy demo`: a realistic workload on real data, with failures in the middle.
 //!
 //! The demo starts three managers and three nodes as separate processes, and loads the world's airports. Clients sell
-//! numbered seats with compare-and-set in an `in_sync` namespace, and write passengers' notes in a `lazy` one. Under
-//! load, all nodes are killed, and later the managers' leader.
+//! numbered seats with compare-and-set in an `in_sync` namespace, and write passengers' notes in a `lazy` one. Further
+//! clients transfer money between accounts in different shards. Under load, all nodes are killed, and later the managers'
+//! leader.
 //!
 //! The primary of most shards is killed 0.3 s after the other nodes, so it acknowledges notes that no other replica
 //! has. At the end, the audit compares the request logs, the objects and the orphans (writes that a failover left
 //! unreplicated) with the clients' responses. No reservation may be missing, and every acknowledged note has to be
-//! accounted for.
+//! accounted for. The accounts must have the same total as before.
 
 mod airports;
 mod args;
@@ -18,6 +19,7 @@ mod ledger;
 mod page;
 mod report;
 mod timeline;
+mod transfers;
 
 pub use args::Args;
 
@@ -34,11 +36,13 @@ use report::{Faults, Report};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use timeline::Timeline;
+use transfers::Tellers;
 use understudy_client::Client;
 use understudy_proto::v1::NamespacePolicy;
 use understudy_proto::v1::namespace_policy::Mode;
 
 /// The namespaces of the demo.
+const ACCOUNTS: &str = "accounts";
 const AIRPORTS: &str = "airports";
 const FLIGHTS: &str = "flights";
 const NOTES: &str = "notes";
@@ -118,16 +122,27 @@ async fn run_scenario(
     let monitor = LoadMonitor::new(shards.seats + shards.notes, args.longest_load());
     let monitor = Arc::new(monitor);
     let flights = Arc::new(flights);
+    let tellers = Tellers::start(&client, args.seed.unwrap_or_default()).await?;
+    timeline.print(&format!(
+        "the accounts hold {} in total",
+        tellers.total_before()
+    ));
     let customers = Customers::start(args, &local.endpoints(), &flights, shards, &monitor).await?;
     timeline.begin(&monitor);
     let faults = faults_under_load(args, &client, local, &monitor, timeline).await;
     let (sessions, mut ledger) = customers.stop().await;
     let series = timeline.end(&monitor);
     let faults = faults?;
+    let transfers = tellers.finish().await?;
+    timeline.print(&format!(
+        "the accounts hold {} in total",
+        transfers.total_after
+    ));
     settle(&sessions, &mut ledger, &flights, &monitor).await;
     wait_healthy(&client, u32::from(NODES), REPAIR_TIMEOUT).await?;
     timeline.print("reading everything back");
     let audit = Audit::run(&client, airports, &flights, &ledger, shards).await?;
+    let audit = Audit { transfers, ..audit };
     Ok(Report::new(args, imported, &ledger, faults, audit, series))
 }
 
@@ -142,10 +157,12 @@ async fn prepare(
         (AIRPORTS, Mode::Lazy),
         (FLIGHTS, Mode::InSync),
         (NOTES, Mode::Lazy),
+        (ACCOUNTS, Mode::InSync),
     ] {
         let policy = NamespacePolicy {
             copies: u32::from(NODES),
             mode: mode.into(),
+            transactions: (name == ACCOUNTS).then_some(true),
             ..Default::default()
         };
         client

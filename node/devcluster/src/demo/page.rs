@@ -4,7 +4,7 @@
 //! of the affected shards.
 
 use super::report::{
-    Report, brought_back_line, conflict_line, cut_off_line, missing_line, thousands,
+    Report, amount, brought_back_line, conflict_line, cut_off_line, missing_line, thousands,
     two_owners_line, waiting_line,
 };
 use super::timeline::Series;
@@ -62,6 +62,7 @@ pub fn render(report: &Report) -> String {
 }
 
 fn figures(report: &Report) -> Markup {
+    let transfers = &report.audit.transfers;
     let rows = [
         ("airports imported and read back", report.airports_line()),
         ("requests", thousands(report.requests)),
@@ -70,6 +71,12 @@ fn figures(report: &Report) -> Markup {
         ("failover gap, primary killed", report.primary_line()),
         ("failover gap, manager leader killed", report.leader_line()),
         ("reservations, in_sync", report.reservations_line()),
+        (
+            "transfers between shards",
+            thousands(transfers.acknowledged),
+        ),
+        ("total before the kills", amount(transfers.total_before)),
+        ("total after the kills", amount(transfers.total_after)),
         ("passengers' notes, lazy", report.notes_line()),
         (
             "notes cut off by the failover",
@@ -165,6 +172,7 @@ fn lists(report: &Report) -> Markup {
     let (audit, notes) = (&report.audit, &report.audit.notes);
     html! {
         (list("Acknowledged but missing", &audit.missing, missing_line))
+        (list("Wrong balances", &audit.transfers.wrong_balances, String::clone))
         (list("Notes in conflict, for a person", &notes.conflicts, conflict_line))
         (list("Notes that wait in an orphan log", &notes.waiting, waiting_line))
         (list("Notes that were brought back", &notes.brought_back, brought_back_line))

@@ -26,8 +26,8 @@ pub struct Faults {
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// Every acknowledged request is accounted for, none ran twice, and no write failed when the managers' leader was
-    /// killed.
+    /// Every acknowledged request is accounted for, none ran twice, the accounts' total is unchanged, and no write failed
+    /// when the managers' leader was killed.
     pub passed: bool,
     /// The command that repeats this run.
     pub repeat: String,
@@ -108,6 +108,14 @@ impl Report {
         lines.figure("failover gap, manager leader killed", self.leader_line());
         let notes = &self.audit.notes;
         lines.figure("reservations, in_sync", self.reservations_line());
+        let transfers = &self.audit.transfers;
+        lines.figure(
+            "transfers between shards",
+            thousands(transfers.acknowledged),
+        );
+        lines.figure("  total before the kills", amount(transfers.total_before));
+        lines.figure("  total after the kills", amount(transfers.total_after));
+        lines.list(&transfers.wrong_balances, Clone::clone);
         lines.figure("passengers' notes, lazy", self.notes_line());
         lines.figure("  cut off by the failover", cut_off_line(notes));
         lines.figure("  of these brought back", notes.brought_back.len());
@@ -269,6 +277,12 @@ impl Lines {
             let _ = writeln!(self.0, "    {}", line(entry));
         }
     }
+}
+
+/// Formats an amount of money with thousands separators.
+pub fn amount(amount: i64) -> String {
+    let sign = if amount < 0 { "-" } else { "" };
+    format!("{sign}{}", thousands(amount.unsigned_abs()))
 }
 
 /// Formats a number with thousands separators, as in 12,345.

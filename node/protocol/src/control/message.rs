@@ -21,6 +21,8 @@ use crate::tables::LaunchId;
 pub const REPORTS_PER_HEARTBEAT_MAX: usize = 4_096;
 /// The maximum number of namespaces whose conflicts a heartbeat counts. The rest follow when these are resolved.
 pub const CONFLICT_COUNTS_PER_HEARTBEAT_MAX: usize = 64;
+/// The maximum number of namespaces whose transactions in doubt a heartbeat counts. Those with the oldest come first.
+pub const IN_DOUBT_COUNTS_PER_HEARTBEAT_MAX: usize = 64;
 /// The maximum number of client ids per heartbeat. The rest go with later heartbeats.
 pub const CLIENTS_PER_HEARTBEAT_MAX: usize = 1_024;
 /// The maximum number of assignment requests per heartbeat. The rest go with later heartbeats.
@@ -286,6 +288,26 @@ pub struct HeartbeatRequest {
     /// The number of open conflicts at the node's primaries, for each namespace that has any. Only for display.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<(NamespaceId, u64)>,
+    /// The same for transactions in doubt.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub in_doubt: Vec<(NamespaceId, InDoubt)>,
+}
+
+/// The parts of transactions across shards that wait for their decision.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InDoubt {
+    pub count: u64,
+    /// The age of the oldest part, or 0.
+    pub oldest_ms: u64,
+}
+
+impl InDoubt {
+    pub fn merge(self, other: InDoubt) -> InDoubt {
+        InDoubt {
+            count: self.count.saturating_add(other.count),
+            oldest_ms: self.oldest_ms.max(other.oldest_ms),
+        }
+    }
 }
 
 /// A node's cluster time when it sent a heartbeat, from which a new leader continues.

@@ -435,6 +435,7 @@ impl NodeControl {
         });
         let request = HeartbeatRequest {
             conflicts: Vec::new(),
+            in_doubt: Vec::new(),
             process: self.process,
             sequence,
             wall_ms,

@@ -2,7 +2,7 @@
 //! result.
 
 use super::leader::Leader;
-use super::message::Condition;
+use super::message::{Condition, InDoubt};
 use crate::tables::Tables;
 use crate::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
@@ -30,6 +30,9 @@ pub struct NodeProblems {
     /// The number of damaged replicas of each node that has any.
     #[serde(default)]
     pub damaged_copies: BTreeMap<NodeId, usize>,
+    /// The transactions in doubt of each namespace that has any. `None` if the leader has not reported them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_doubt: Option<BTreeMap<NamespaceId, InDoubt>>,
 }
 
 impl Leader {
@@ -66,6 +69,7 @@ impl Leader {
             lacks_time: has_waited && self.clock.time(now).is_none() && tables.clock_ms() > 0,
             ..NodeProblems::default()
         };
+        let mut in_doubt = BTreeMap::<NamespaceId, InDoubt>::new();
         for node in tables.nodes() {
             let Some(status) = self.running_status(node) else {
                 continue;
@@ -83,7 +87,12 @@ impl Leader {
                 let sum = problems.conflicts.entry(*namespace).or_default();
                 *sum = sum.saturating_add(*count);
             }
+            for (namespace, reported) in status.in_doubt() {
+                let sum = in_doubt.entry(*namespace).or_default();
+                *sum = sum.merge(*reported);
+            }
         }
+        problems.in_doubt = Some(in_doubt);
         problems
     }
 }

@@ -2,7 +2,8 @@
 //! delete.
 
 use super::message::{
-    Condition, CopyReport, DELETABLE_PER_ANSWER_MAX, HeartbeatRequest, LinkReport, TimeReport,
+    Condition, CopyReport, DELETABLE_PER_ANSWER_MAX, HeartbeatRequest, InDoubt, LinkReport,
+    TimeReport,
 };
 use crate::features::FeatureLevel;
 use crate::time::Instant;
@@ -18,6 +19,7 @@ pub(super) struct ProcessStatus {
     time: Option<TimeReport>,
     condition: Condition,
     conflicts: Vec<(NamespaceId, u64)>,
+    in_doubt: Vec<(NamespaceId, InDoubt)>,
     feature_level: FeatureLevel,
     revision: Revision,
     store_failed: Option<Instant>,
@@ -38,6 +40,7 @@ impl ProcessStatus {
             time: heartbeat.time,
             condition: heartbeat.condition,
             conflicts: heartbeat.conflicts.clone(),
+            in_doubt: heartbeat.in_doubt.clone(),
             feature_level: heartbeat.knows,
             revision: heartbeat.follows,
             store_failed: (heartbeat.condition == Condition::StoreFailed).then_some(now),
@@ -79,6 +82,10 @@ impl ProcessStatus {
 
     pub(super) fn conflicts(&self) -> &[(NamespaceId, u64)] {
         &self.conflicts
+    }
+
+    pub(super) fn in_doubt(&self) -> &[(NamespaceId, InDoubt)] {
+        &self.in_doubt
     }
 
     pub(super) fn feature_level(&self) -> FeatureLevel {

@@ -1,7 +1,10 @@
 //! Classifies messages for a send queue. The queue itself holds each message in the form that its driver sends.
 
 use crate::shard::message::Message;
-use understudy_proto::LogPosition;
+use understudy_proto::{LogPosition, ShardId};
+
+/// A larger message of a transaction across shards is bulk data.
+const SMALL_TRANSACTION_BYTES_MAX: usize = 16 * 1024;
 
 /// The kind and priority of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,7 +18,8 @@ pub struct Label {
 pub(super) enum Priority {
     /// Records that a writer waits for, and the small messages of the protocol.
     Awaited,
-    /// New records of a lazy shard, and responses to a scrub (a comparison of the replicas' contents).
+    /// New records of a lazy shard, responses to a scrub (a comparison of the replicas' contents), and large messages of
+    /// transactions across shards.
     Live,
     /// Data that brings a replica up to date.
     CatchUp,
@@ -37,6 +41,8 @@ pub(super) enum Kind {
     Chunk,
     /// A page of orphans.
     Orphans,
+    /// A large message of a transaction across shards.
+    LargeTransaction,
     Other,
 }
 
@@ -62,9 +68,22 @@ impl Label {
                 (Priority::CatchUp, Kind::Orphans)
             }
             Message::Scrubbed(_) => (Priority::Live, Kind::Other),
+            Message::Transaction(message) if message.size() > SMALL_TRANSACTION_BYTES_MAX => {
+                (Priority::Live, Kind::LargeTransaction)
+            }
             _ => (Priority::Awaited, Kind::Other),
         };
         Label { priority, kind }
+    }
+
+    /// Returns the queue for a message to `shard`. The large messages of transactions have their own, under an id that no
+    /// shard has. They would otherwise hold up the shard's acknowledgements, on which its commits and its lease depend.
+    #[inline]
+    pub fn queue(self, shard: ShardId) -> ShardId {
+        match self.kind {
+            Kind::LargeTransaction => ShardId::ZERO,
+            _ => shard,
+        }
     }
 
     /// Whether the message neither affects other queued messages nor counts as catch-up data.

@@ -16,7 +16,8 @@
 //! For convergence (I13), every queued message is eventually sent or the connection ends. A batch can always be sent
 //! when no receipt is outstanding, lower priorities keep a share of the link, and shards of one priority are served
 //! fairly. The messages of one shard stay in order, so a replication heartbeat (pulse) never makes a replica believe
-//! that a queued record or chunk was lost.
+//! that a queued record or chunk was lost. Only the messages of transactions across shards, which need no order, may be
+//! overtaken.
 
 mod label;
 mod merge;

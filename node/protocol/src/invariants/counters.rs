@@ -9,6 +9,7 @@ use crate::object::{Object, Value};
 use crate::outcome::Outcome;
 use crate::record::Body;
 use crate::request::{Op, Precondition};
+use crate::transaction::writes;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{LogPosition, ShardId};
@@ -33,6 +34,10 @@ pub(super) fn check_counters(
             continue;
         };
         if !matches!(body.outcome, Outcome::Applied(_)) {
+            continue;
+        }
+        // A transaction across shards that only reads has tested its bounds before it is logged.
+        if body.is_part() && !writes(&body.ops) {
             continue;
         }
         if let Some(bound) = body.preconditions.iter().find(|it| breaks(it, &objects)) {

@@ -23,6 +23,8 @@ pub(super) struct Expiries {
     /// For each object and expiry time, the real time in microseconds before which the object must not expire. `None` if
     /// lives are not measured.
     pub lives: Option<BTreeMap<(ShardId, Bytes, u64), u64>>,
+    /// The time at which `lives` was last emptied.
+    pub measured_since_us: u64,
     /// The number of objects that records deleted for their time, over all branches.
     pub expired: usize,
     /// The shards in which a record has set an expiry time.
@@ -36,12 +38,13 @@ fn violation(shard: ShardId, what: impl std::fmt::Display) -> Checked {
 }
 
 impl Expiries {
-    /// Checks a record at the moment at which its primary forms it.
+    /// Checks a record at the moment at which its primary forms it. `received_us` is the arrival of the request, if that is a
+    /// transaction across shards.
     pub(super) fn on_formed(
         &mut self,
         record: &Record,
         branches: &Branches,
-        now_us: u64,
+        (now_us, received_us): (u64, Option<u64>),
     ) -> Checked {
         let Body::Request(body) = &record.body else {
             return Ok(());
@@ -56,6 +59,14 @@ impl Expiries {
         let Some(lives) = self.lives.as_mut().filter(|_| body.earlier.is_empty()) else {
             return Ok(());
         };
+        // A transaction's expiry times are set before it waits for locks.
+        let start_us = match body.is_part() {
+            true => received_us.filter(|at_us| *at_us > self.measured_since_us),
+            false => Some(now_us),
+        };
+        let Some(start_us) = start_us else {
+            return Ok(());
+        };
         for op in &body.ops {
             if let Op::Expire {
                 key,
@@ -64,7 +75,10 @@ impl Expiries {
                 ..
             } = op
             {
-                lives.insert((record.shard, key.clone(), *at_ms), now_us + after_ms * 990);
+                lives.insert(
+                    (record.shard, key.clone(), *at_ms),
+                    start_us + after_ms * 990,
+                );
             }
         }
         Ok(())

@@ -132,6 +132,11 @@ pub(super) fn promoted_is_in_sync(shard: ShardId, old: Option<&Row>, row: &Row) 
 }
 
 impl Committed {
+    /// Returns the positions of the shard's committed records.
+    pub(super) fn path(&self, shard: ShardId) -> &[LogPosition] {
+        self.logs.get(&shard).map_or(&[], |log| &log.path)
+    }
+
     pub(super) fn add(
         &mut self,
         shard: ShardId,

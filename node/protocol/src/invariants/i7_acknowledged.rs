@@ -45,6 +45,7 @@ use crate::outcome::Outcome;
 use crate::record::conflict::{Conflict, is_reserved};
 use crate::record::{Body, Record};
 use crate::request::Op;
+use crate::transaction::writing_intent;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{
     CopyId, Epoch, LogPosition, NodeId, ProcessId, RequestId, ShardId, StoreId,
@@ -77,6 +78,8 @@ pub(super) struct AcknowledgedOutcome<'a> {
     pub outcome: &'a Outcome,
     /// The operations of the attempt that had this outcome.
     ops: &'a [Op],
+    /// For a participant's part of a transaction across shards, its intent. The part's conflict has that position.
+    intent: Option<LogPosition>,
 }
 
 /// Returns the operations of the attempt whose outcome is in the dedup entry of the record at `position`.
@@ -123,7 +126,16 @@ impl<'a> AcknowledgedOutcome<'a> {
             ),
             Body::EpochStart | Body::Expiry(_) => return None,
         };
+        let is_intent = |at: &LogPosition| {
+            let known = branches.get(shard, *at);
+            known.is_some_and(|it| writing_intent(&it.record).is_some())
+        };
+        let intent = match &record.body {
+            Body::Conflict(it) => Some(it.conflict.orphan.position).filter(is_intent),
+            _ => body.finished_intent(),
+        };
         Some(AcknowledgedOutcome {
+            intent,
             id: body.id,
             fingerprint: body.fingerprint,
             outcome: &body.outcome,
@@ -142,6 +154,7 @@ impl<'a> AcknowledgedOutcome<'a> {
             fingerprint: entry.fingerprint,
             outcome: &entry.outcome,
             ops: ops_at(entry.position, shard, branches),
+            intent: None,
         }
     }
 
@@ -190,7 +203,9 @@ impl<'a> AcknowledgedOutcome<'a> {
                 .and_then(|record| AcknowledgedOutcome::of_record(record, shard, branches))
                 .is_some_and(|orphan| self.is_kept_by(&orphan))
         };
-        self.is_kept_by(&current) || entry.conflicts.iter().any(in_conflict)
+        self.is_kept_by(&current)
+            || entry.conflicts.iter().any(in_conflict)
+            || self.intent.is_some_and(|at| entry.conflicts.contains(&at))
     }
 
     /// Returns whether one of the replica's orphans has this outcome.

@@ -108,14 +108,14 @@ impl NeverRun {
 }
 
 /// Checks that a request's record is the first with its id. A conflict must name the dedup entry that it replaces, and
-/// leaves the earlier record's effect alone.
+/// leaves the earlier record's effect alone. I16 checks finish records, whose id has its entry in another shard.
 pub(super) fn takes_effect_once(
     copy: CopyId,
     shard: ShardId,
     shadow: &CopyShadow,
     record: &Record,
 ) -> Checked {
-    let Some(id) = record.request_id() else {
+    let Some((id, _)) = record.dedup() else {
         return Ok(());
     };
     let first = shadow.dedup.get(&id);

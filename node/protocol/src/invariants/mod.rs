@@ -14,6 +14,7 @@ mod i12_position;
 mod i13_convergence;
 mod i14_most_advanced;
 mod i15_expiry;
+mod i16_transactions;
 mod i1_one_primary;
 mod i2_leases;
 mod i3_versions;
@@ -35,6 +36,7 @@ pub use branches::Branches;
 pub use i2_leases::Holder;
 pub use i6_committed::Commit;
 pub use i13_convergence::{ShardReports, unconverged};
+pub use i16_transactions::TransactionCounts;
 pub use shadow::CopyShadow;
 
 use crate::assignment::InSyncSet;
@@ -45,7 +47,9 @@ use crate::request::Request;
 use crate::shard::ReadAnswer;
 use crate::shard::effect::WriteAnswer;
 use crate::store::{Batch, StoreChange, Stored};
+use crate::transaction::{Certainty, Kind, Layout, TransactionMessage};
 use bytes::Bytes;
+use i16_transactions::Transactions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use understudy_proto::failure::Failure;
@@ -118,11 +122,18 @@ pub struct Invariants {
     attempts: i8_refusals::OpenAttempts,
     consents: i10_consent::Consents,
     expiries: i15_expiry::Expiries,
+    /// Set if a namespace has transactions across shards.
+    transactions: Option<Transactions>,
     deltas: usize,
     merged: usize,
     /// Shards whose namespace was deleted.
     deleted: BTreeSet<ShardId>,
     now_us: u64,
+}
+
+/// Returns the state of I16, if the shard is in the namespace with transactions across shards.
+fn transactions_of(state: &mut Option<Transactions>, shard: ShardId) -> Option<&mut Transactions> {
+    state.as_mut().filter(|it| it.has_shard(shard))
 }
 
 impl Invariants {
@@ -134,6 +145,7 @@ impl Invariants {
     /// Forgets the times to live so far, and sets whether later ones are compared with the real time.
     pub fn measure_lives(&mut self, is_on: bool) {
         self.expiries.lives = is_on.then(BTreeMap::new);
+        self.expiries.measured_since_us = self.now_us;
     }
 
     /// Whether the time to live that gave the object this expiry time has passed in real time.
@@ -158,8 +170,14 @@ impl Invariants {
                     self.consents.on_formed(batch.shard, &known.record)?;
                     if is_new {
                         self.attempts.on_formed(copy, batch.shard, &known.record)?;
+                        let mut received_us = None;
+                        if let Some(it) = transactions_of(&mut self.transactions, batch.shard) {
+                            it.times.on_formed(&known.record, &self.branches)?;
+                            received_us = it.received_us(&known.record);
+                        }
+                        let times = (self.now_us, received_us);
                         self.expiries
-                            .on_formed(&known.record, &self.branches, self.now_us)?;
+                            .on_formed(&known.record, &self.branches, times)?;
                         let body = &known.record.body;
                         let is_merged = matches!(body, Body::Request(it) if it.merged.is_some());
                         self.merged += usize::from(is_merged);
@@ -320,6 +338,9 @@ impl Invariants {
     /// new primary may complete again.
     pub fn on_attempt(&mut self, copy: CopyId, shard: ShardId, request: &Request) {
         self.attempts.on_received(copy, shard, request);
+        if let Some(transactions) = transactions_of(&mut self.transactions, shard) {
+            transactions.on_received(request, self.now_us);
+        }
     }
 
     /// Checks an error with which the replica, or its node, responded to an attempt of a write.
@@ -442,7 +463,83 @@ impl Invariants {
     pub fn on_committed(&mut self, shard: ShardId, commit: &Commit) -> Checked {
         let row = self.rows.get(&shard);
         self.committed
-            .add(shard, commit, row, &self.branches, &self.copies)
+            .add(shard, commit, row, &self.branches, &self.copies)?;
+        match transactions_of(&mut self.transactions, shard) {
+            Some(it) => it.on_committed(shard, self.committed.path(shard), &self.branches),
+            None => Ok(()),
+        }
+    }
+
+    /// Turns on the check of I16 for a namespace that has had transactions across shards since its creation.
+    pub fn set_transactions(&mut self, layout: Layout) {
+        self.transactions = Some(Transactions::new(layout));
+    }
+
+    /// Returns the present moment in the serial order of that namespace.
+    pub fn moment(&self) -> u64 {
+        self.transactions.as_ref().map_or(0, Transactions::moment)
+    }
+
+    /// Checks a read at a primary that arrived at the [moment](Invariants::moment) `since`. The keys may be in any shards.
+    pub fn on_serial_read(
+        &mut self,
+        shard: ShardId,
+        keys: &[Bytes],
+        answer: &ReadAnswer,
+        since: u64,
+    ) -> Checked {
+        match transactions_of(&mut self.transactions, shard) {
+            Some(it) => it.check_read(shard, keys, &answer.objects, since),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks a message to the shard `to`. `serving` and `holds` are as for [`Invariants::on_served`].
+    pub fn on_transaction_message(
+        &mut self,
+        process: ProcessId,
+        shard: ShardId,
+        (serving, holds): (Option<Epoch>, bool),
+        to: ShardId,
+        message: &TransactionMessage,
+    ) -> Checked {
+        // These messages stay true whatever a later primary does.
+        let needs_no_lease = matches!(
+            message.kind,
+            Kind::Prepare(_)
+                | Kind::Refuse(_)
+                | Kind::Ask
+                | Kind::Commit { .. }
+                | Kind::Abort(Certainty::Known)
+        );
+        if !needs_no_lease {
+            let served = self.on_served(process, shard, serving, holds);
+            served.map_err(|it| Violation::new("I16", format!("{}: {message:?}", it.what)))?;
+        }
+        let sender = (shard, serving.unwrap_or_default());
+        match transactions_of(&mut self.transactions, shard) {
+            Some(it) => it.check_message(sender, to, message, &self.branches),
+            None => Ok(()),
+        }
+    }
+
+    /// Records that a replica is about to form the record at `position`, and cannot read the previous one from its store.
+    pub fn on_previous_unreadable(&mut self, shard: ShardId, position: LogPosition) {
+        if let Some(it) = transactions_of(&mut self.transactions, shard) {
+            it.times.on_previous_unreadable(shard, position);
+        }
+    }
+
+    /// Records that the primary of `epoch` has promised a backup to give its later records at least this time.
+    pub fn on_clock_raised(&mut self, shard: ShardId, epoch: Epoch, at_least_ms: u64) {
+        if let Some(it) = transactions_of(&mut self.transactions, shard) {
+            it.times.on_raised(shard, epoch, at_least_ms);
+        }
+    }
+
+    pub fn transaction_counts(&self) -> TransactionCounts {
+        let counts = self.transactions.as_ref().map(|it| it.counts);
+        counts.unwrap_or_default()
     }
 
     /// Checks the response to a read of an in_sync shard. `newest` means that the read level requires the primary's
@@ -481,6 +578,9 @@ impl Invariants {
         if row.forced > Some(old_epoch) {
             self.committed
                 .on_forced_promotion(shard, row.epoch, last, &self.branches)?;
+            if let Some(it) = transactions_of(&mut self.transactions, shard) {
+                it.on_forced_promotion(shard, self.committed.path(shard), &self.branches)?;
+            }
         }
         if old.is_some_and(|old| old.in_sync.is_some() != row.in_sync.is_some()) {
             self.committed.extend_to(shard, last, &self.branches)?;

@@ -5,6 +5,8 @@
 
 use super::i7_acknowledged::{AcknowledgedOutcome, CopyShadows};
 use super::{Branches, Checked, CopyShadow, Row, Violation};
+use crate::record::{Body, Record};
+use crate::transaction::writing_intent;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, ShardId};
 
@@ -75,6 +77,8 @@ impl Reconciled {
         copies: &CopyShadows,
     ) -> Checked {
         let record = branches.get(shard, orphan).map(|known| &known.record);
+        let own = copies.get(&(shard, copy));
+        let record = record.filter(|record| needs_outcome(record, own));
         let Some((acked, record)) = record.and_then(|record| {
             Some((
                 AcknowledgedOutcome::of_record(record, shard, branches)?,
@@ -90,7 +94,7 @@ impl Reconciled {
                 .get(&(shard, *copy))
                 .is_some_and(|shadow| in_log(shadow) || acked.is_orphan_of(shadow, shard, branches))
         };
-        let own = copies.get(&(shard, copy)).is_some_and(in_log);
+        let own = own.is_some_and(in_log);
         let mut rows = self.rows.get(&(shard, epoch)).into_iter().flatten();
         if own && rows.any(|row| row.iter().all(has_outcome)) {
             return Ok(());
@@ -101,4 +105,15 @@ impl Reconciled {
         );
         Err(Violation::new("I7", what))
     }
+}
+
+/// Whether an orphan must get an outcome of its own. An intent has none. A finish record needs none if its intent is in the
+/// log that the replica now follows, because the intent is decided there again (I16).
+fn needs_outcome(orphan: &Record, own: Option<&CopyShadow>) -> bool {
+    let intent = match &orphan.body {
+        Body::Request(body) => body.finished_intent(),
+        _ => None,
+    };
+    let is_decided_again = intent.zip(own).is_some_and(|(at, own)| own.holds(at));
+    !is_decided_again && writing_intent(orphan).is_none()
 }

@@ -14,7 +14,7 @@
 //! | 30 | position | the previous record in the log |
 //! | | position | the newest epoch start before this record |
 //! | | 8 | running checksum up to and including the previous record; 0 for the first |
-//! | | varint | milliseconds since 1970 on the primary's clock: for display and the age of the log, never for decisions |
+//! | | varint | milliseconds since 1970 on the primary's clock: for display, the age of the log, and backups (`shard/local/clock.rs`) |
 //! | | | the body, by kind |
 //! | end - 4 | 4 | CRC-32C of everything before it |
 //!
@@ -26,6 +26,7 @@
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::is_external;
 use crate::request::{Op, decode_content, has_short_form};
+use crate::transaction::is_part;
 use bytes::{BufMut, Bytes};
 use understudy_proto::{Epoch, LogPosition, ShardId, Version};
 
@@ -41,8 +42,8 @@ pub struct LogEntry<B> {
     pub previous_epoch_start: LogPosition,
     /// The running checksum up to and including the previous record.
     pub previous_checksum: u64,
-    /// Milliseconds since 1970 on the primary's clock. Used for display and for the log's age, never for protocol
-    /// decisions.
+    /// Milliseconds since 1970 on the primary's clock. Used for display, for the log's age, and for the
+    /// point in time that a backup restores.
     pub time_ms: u64,
     pub body: B,
 }
@@ -231,7 +232,7 @@ impl EncodedRecord {
         let end = self.bytes.len().checked_sub(CRC_LEN)?;
         let body = self.bytes.get(HEADER_LEN..end).map(|_| HEADER_LEN..end)?;
         let mut reader = Reader::new(self.bytes.slice(body));
-        let (mut reads, mut is_small) = (false, false);
+        let (mut reads, mut is_repeatable) = (false, false);
         let mut read = |reader: &mut Reader| -> Result<(u64, usize), Malformed> {
             reader.log_position()?;
             reader.log_position()?;
@@ -241,13 +242,14 @@ impl EncodedRecord {
             reader.request_id()?;
             reader.u64()?;
             let (ops, preconditions) = decode_content(reader)?;
-            is_small = has_short_form(&ops, &preconditions);
+            // The outcome of a transaction across shards depends on other shards.
+            is_repeatable = has_short_form(&ops, &preconditions) && !is_part(&preconditions);
             reads = ops.iter().any(|op| matches!(op, Op::Get { .. }));
             Ok((time_ms, from))
         };
         let (time_ms, from) = read(&mut reader).ok()?;
         let upto = end - reader.remaining();
-        if !is_small || is_external(&mut reader, reads) {
+        if !is_repeatable || is_external(&mut reader, reads) {
             return None;
         }
         Some((time_ms, self.bytes.slice(from..upto)))

@@ -15,6 +15,7 @@
 //! | the expiry of dedup entries | [`expiry`] |
 //! | conflicts and discarded requests | [`conflict`] |
 //! | subscribers and updates that wait for consent | [`crate::consent`] |
+//! | transactions across shards | [`crate::transaction`] |
 //! | expiry times and their index | [`crate::ttl`] |
 //! | the data that is stored beside the log | [`crate::store`] |
 //!
@@ -66,7 +67,7 @@ impl Record {
     /// Returns the dedup entry of the record's request.
     pub fn dedup(&self) -> Option<(RequestId, DedupEntry)> {
         match &self.body {
-            Body::Request(body) if body.id.client == INTERNAL => None,
+            Body::Request(body) if !body.has_dedup_entry() => None,
             Body::Request(body) => Some((
                 body.id,
                 DedupEntry {
@@ -95,7 +96,7 @@ impl Record {
     /// Returns the changes that undoing the record makes to the dedup entries.
     pub fn dedup_before(&self) -> Entries {
         match &self.body {
-            Body::Request(body) if body.id.client == INTERNAL => Entries::new(),
+            Body::Request(body) if !body.has_dedup_entry() => Entries::new(),
             Body::Request(body) => vec![(body.id, None)],
             Body::Conflict(body) => vec![(body.id, body.replaced.clone())],
             Body::Expiry(body) => body.undo_changes(),

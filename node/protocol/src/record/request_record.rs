@@ -37,11 +37,13 @@
 //! | merged | outcome: the results of the operations on this branch |
 
 use super::change::{Change, ObjectChange};
+use super::conflict::is_reserved;
 use super::entry::{Format, KIND_MERGED, KIND_REAPPLIED, KIND_REQUEST, LogEntry, StoredBody};
 use super::operation_values::OperationValues;
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::Outcome;
-use crate::request::{Op, Precondition, decode_content, encode_content};
+use crate::request::{INTERNAL, Op, Precondition, decode_content, encode_content};
+use crate::transaction::{is_part, is_transaction_key};
 use bytes::BufMut;
 use understudy_proto::{LogPosition, RequestId};
 
@@ -81,6 +83,31 @@ impl RequestBody {
     /// Returns the position at which the request first ran, given the position of this record.
     pub fn ran_at(&self, position: LogPosition) -> LogPosition {
         self.earlier.first().copied().unwrap_or(position)
+    }
+
+    /// Whether the record is one shard's part of a transaction across shards: a decision or a finish record.
+    pub fn is_part(&self) -> bool {
+        is_part(&self.preconditions)
+    }
+
+    /// For a finish record, returns the position of the intent that it applies.
+    pub fn finished_intent(&self) -> Option<LogPosition> {
+        match self.preconditions.last()? {
+            Precondition::WrittenAt { key, position } if is_transaction_key(key) => Some(*position),
+            _ => None,
+        }
+    }
+
+    /// A transaction across shards has its dedup entry only at its coordinator.
+    pub fn has_dedup_entry(&self) -> bool {
+        self.id.client != INTERNAL && self.finished_intent().is_none()
+    }
+
+    /// Turns a part of a transaction into an ordinary request, as a conflict stores it.
+    pub fn keep_only_part(&mut self) {
+        self.ops.retain(|op| !is_reserved(op.key()));
+        self.preconditions.retain(|it| !is_reserved(it.key()));
+        self.changes.retain(|change| !is_reserved(&change.key));
     }
 
     pub fn change(&self, key: &[u8]) -> Option<&ObjectChange> {

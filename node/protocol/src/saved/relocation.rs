@@ -14,6 +14,9 @@
 //!   of the restore, because another cluster's revisions mean nothing here.
 //! - Subscribers belong to the source namespace, and are left out. So are the updates that wait for their consent, which
 //!   have not taken effect and would otherwise be applied without it (I10).
+//! - Intents and decisions name shards by index and log position, which the first target keeps. An intent's keys may belong
+//!   to several targets, so a shard with intents cannot be split. If no shard has intents, every participant has finished, and
+//!   the remaining decisions are only deleted (I16).
 
 use super::split::Split;
 use super::{GENERATION, Restoring, SavedHead, SavedPart};
@@ -24,8 +27,9 @@ use crate::record::conflict::is_conflict_key;
 use crate::record::expiry::{ShardState, shard_state_id};
 use crate::store::{StoreChange, StoreError, Stored};
 use crate::tables::{EPOCH_MARGIN, ReplicationMode, Reservation};
+use crate::transaction::{self, is_transaction_key};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{LogPosition, Revision, ShardId};
 
 /// Converts the parts of one source shard into store changes for its targets.
@@ -35,6 +39,8 @@ pub struct Relocation {
     split: Split,
     attempt: Revision,
     mode: ReplicationMode,
+    /// The keys that hold intents now.
+    intents: BTreeSet<Bytes>,
 }
 
 /// The store changes of one step.
@@ -75,6 +81,7 @@ impl Relocation {
             split: Split::new(reservation, index),
             attempt: reservation.attempt(),
             mode: reservation.namespace.settings.mode,
+            intents: BTreeSet::new(),
         };
         let changes = relocation.distribute(changes);
         Ok((relocation, changes))
@@ -101,6 +108,7 @@ impl Relocation {
             }
             part => self.source.add_part(part)?,
         };
+        self.track_intents(&changes);
         Ok(self.distribute(changes))
     }
 
@@ -108,7 +116,27 @@ impl Relocation {
     pub fn apply_records(&mut self, stored: &dyn Stored) -> Result<TargetChanges, StoreError> {
         let lookup = |key: &Bytes| find_object(&self.split, stored, key);
         let changes = self.source.apply_with(is_restored, lookup)?;
+        self.track_intents(&changes);
         Ok(self.distribute(changes))
+    }
+
+    fn track_intents(&mut self, changes: &[StoreChange]) {
+        for change in changes {
+            if let StoreChange::PutObject { key, object, .. } = change
+                && is_transaction_key(key)
+            {
+                match object.as_ref().map(transaction::Stored::of_object) {
+                    None | Some(Ok(transaction::Stored::Decision(_))) => self.intents.remove(key),
+                    // The key is copied, so that it does not keep its whole part in memory.
+                    Some(_) => self.intents.insert(Bytes::copy_from_slice(key)),
+                };
+            }
+        }
+    }
+
+    /// Whether the shard is split although it has intents. If so after the last record, the restore must not finish.
+    pub fn splits_intents(&self) -> bool {
+        self.split.targets().len() > 1 && !self.intents.is_empty()
     }
 
     /// Returns the changes that make the targets' contents live. Their logs skip `skipped_versions`.

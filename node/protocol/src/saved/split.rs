@@ -15,6 +15,7 @@ use crate::record::{Body, Record, RequestBody};
 use crate::request::Op;
 use crate::store::Orphan;
 use crate::tables::Reservation;
+use crate::transaction::is_transaction_key;
 use crate::ttl::parse_index_key;
 use bytes::Bytes;
 use understudy_proto::ShardId;
@@ -46,8 +47,12 @@ impl Split {
         &self.targets
     }
 
-    /// Returns the target of any key but a conflict's. An entry of the expiry index follows its object.
+    /// Returns the target of any key but a conflict's. An entry of the expiry index follows its object. Intents and
+    /// decisions name shards by index, so they stay in the first target, which has the source's index.
     pub(super) fn target_of_key(&self, key: &Bytes) -> ShardId {
+        if is_transaction_key(key) {
+            return self.targets[0];
+        }
         let expiring = parse_index_key(key).map(|(_, key)| key);
         let index = shard_index(expiring.as_ref().unwrap_or(key), self.shards);
         self.targets[(index / self.source_shards) as usize]
@@ -85,9 +90,13 @@ impl Split {
             && matches!(request.outcome, Outcome::Applied(_))
             && user_keys(request).any(|key| self.target_of_key(key) != target)
         {
+            let mut request = (**request).clone();
+            if request.is_part() {
+                request.keep_only_part();
+            }
             // The primary fills in the last writers when it logs the conflict.
             let last_writers = vec![None; request.changes.len()];
-            let original = record.with_body((**request).clone()).into_original();
+            let original = record.with_body(request).into_original();
             let conflict = Conflict::new(ConflictReason::Undecidable, original, last_writers);
             record.body = Body::Conflict(Box::new(match self.policy {
                 ConflictPolicy::Discard => ConflictBody::discarded(conflict, None),

@@ -21,6 +21,7 @@ use crate::policy::{
 use crate::request::Request;
 use crate::store::{Batch, StoreError, Stored};
 use crate::time::{ClusterTime, Duration, Instant};
+use crate::transaction::Layout;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_proto::failure::Failure;
@@ -33,7 +34,7 @@ use understudy_proto::{
 pub struct Context<'a> {
     /// The process's monotonic clock, which keeps counting while the machine is suspended.
     pub now: Instant,
-    /// Wall-clock time in milliseconds since 1970. Records store it for operators. Only log retention depends on it.
+    /// Wall-clock time in milliseconds since 1970. Records store it. Only log retention and backups depend on it.
     pub wall_ms: u64,
     pub stored: &'a dyn Stored,
     pub lease: &'a dyn Lease,
@@ -186,6 +187,20 @@ pub trait Clients {
         let _ = shard;
         false
     }
+    /// Returns the shards of the shard's namespace. If the result is `None`, the shard takes part in no transaction across
+    /// shards, and treats all keys as its own.
+    fn layout(&self, shard: ShardId) -> Option<Layout> {
+        let _ = shard;
+        None
+    }
+
+    /// Whether the shard's namespace allows transactions across shards. Locks and recovery do not depend on this setting,
+    /// which a node may learn late.
+    fn has_transactions(&self, shard: ShardId) -> bool {
+        let _ = shard;
+        false
+    }
+
     /// Whether the shard is the only one of its in_sync namespace, so that updates may need the consent of subscribers.
     fn is_distribution(&self, shard: ShardId) -> bool {
         let _ = shard;
@@ -306,6 +321,12 @@ pub enum Effect {
         to: NodeId,
         message: Message,
     },
+    /// Sends a message to the primary of another shard, as far as the process knows it. That may be a replica of the
+    /// same process.
+    SendToShard {
+        shard: ShardId,
+        message: Message,
+    },
     /// The response to a `Write`.
     Reply {
         caller: Caller,
@@ -409,7 +430,8 @@ pub enum Freshness {
     /// The replica must have every write that was acknowledged at least this long ago.
     Bounded(Duration),
     /// A read at the primary, which first deletes those of the objects whose time to live is over. A driver uses this
-    /// when [`Replica::has_due_object`](super::Replica::has_due_object) holds for the result of a `Primary` read.
+    /// when [`Replica::has_due_object`](super::Replica::has_due_object) holds for the result of a `Primary` read,
+    /// or if [`Replica::must_defer_read`](super::Replica::must_defer_read) holds for its keys.
     Unexpired,
     /// A read at the primary, once its log is visible up to this position. The primary turns `Unexpired` into this.
     PrimaryAt(LogPosition),

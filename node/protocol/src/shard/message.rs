@@ -11,6 +11,7 @@ use crate::record::conflict::ConflictReason;
 use crate::record::sent::SentRecord;
 use crate::store::{CopyProgress, Orphan};
 use crate::time::{Duration, Instant};
+use crate::transaction::TransactionMessage;
 use bytes::Bytes;
 use understudy_proto::{CopyId, Epoch, LogPosition, RequestId, Revision};
 
@@ -29,6 +30,8 @@ pub enum Message {
     Delta(Box<DeltaChunk>),
     Scrub(Scrub),
     Scrubbed(Scrubbed),
+    /// From the primary of another shard. It has no epoch of the receiving shard.
+    Transaction(Box<TransactionMessage>),
 }
 
 impl Message {
@@ -338,6 +341,7 @@ impl Message {
             Message::Delta(message) => message.epoch,
             Message::Scrub(message) => message.epoch,
             Message::Scrubbed(message) => message.epoch,
+            Message::Transaction(message) => message.attempt.epoch,
         }
     }
 }

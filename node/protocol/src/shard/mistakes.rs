@@ -40,6 +40,11 @@ pub fn on_primary_restart(
     now
 }
 
+// in replica.rs: if `at_least_ms > 0` {
+pub fn must_raise_clock(must_raise: bool) -> bool {
+    must_raise && !Mutant::IgnoreRaisedClock.on()
+}
+
 // in reads.rs: Freshness::Session(tokens) => `decide_session(local, view, tokens); ReadDecision::Answer { as_primary: false }`,
 pub fn answer_to_session<A>(correct: A, without_waiting: A) -> A {
     match Mutant::SessionIgnoresToken.on() {

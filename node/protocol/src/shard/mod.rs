@@ -28,5 +28,5 @@ pub mod subscriber_call;
 pub use crate::shard::effect::{Freshness, ReadAnswer, ReadLevel, ScrubbedCopy, ScrubbedPage};
 pub use local::scrub::request_of as scrubbed_request;
 pub use local::{LogView, Settings, Steps};
-pub use primary::{Lag, Load};
+pub use primary::{Lag, Load, TransactionReport};
 pub use replica::Replica;

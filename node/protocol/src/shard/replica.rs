@@ -9,6 +9,7 @@
 //! `Persisted`. After a failed read, the replica is *broken* until it is reopened from disk, and *damaged* until a full
 //! copy replaces its contents.
 
+use super::branch;
 use super::local::{AssignedRole, LocalCopy, Settings};
 use super::message::{Message, Reject};
 use super::primary::{Load, Primary, StepDown, deletions_pending};
@@ -23,6 +24,7 @@ use crate::shard::effect::{
 use crate::store::{Saved, StoreError};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
+use understudy_proto::failure::Failure;
 use understudy_proto::{Epoch, LogPosition, NodeId, ProcessId, Revision, ShardId};
 
 /// One replica of one shard.
@@ -90,6 +92,20 @@ impl Replica {
         self.local.set_interval(interval);
     }
 
+    /// Gives all later records of this primary at least the time `at_least_ms`, unless that is 0. Returns the primary's
+    /// epoch and its record time. A backup uses this to end all shards at one time.
+    pub fn raise_clock(
+        &mut self,
+        context: &Context<'_>,
+        at_least_ms: u64,
+    ) -> Result<(Epoch, u64), Failure> {
+        self.check_primary(context)?;
+        if at_least_ms > 0 {
+            self.local.raise_clock(context, at_least_ms);
+        }
+        Ok((self.local.position().epoch, self.local.record_time(context)))
+    }
+
     /// Returns the earliest time at which a tick may have an effect, unless another input arrives first.
     /// [`Instant::ZERO`] means that every tick may, and `None` that no tick will.
     pub fn next_tick(&self) -> Option<Instant> {
@@ -134,6 +150,7 @@ impl Replica {
         {
             self.fail(context, error, out);
         }
+        self.local.hold_clock(context);
         let result = match input {
             Input::Assignment(assignment) => self.on_assignment(context, *assignment, out),
             Input::Write(write) => self.on_write(context, write, out),
@@ -147,14 +164,9 @@ impl Replica {
             Input::Corrupt(_) if self.local.is_damaged() || !self.local.is_present() => Ok(()),
             Input::Corrupt(what) => Err(StepDown::Broken(StoreError::Corrupt(what))),
             Input::Tick => self.on_tick(context, out),
-            Input::Read(mut read) => {
-                let prepared = self.expire_before_read(context, &mut read, out);
-                match prepared {
-                    Ok(false) => reads::refuse(read, deletions_pending(), out),
-                    _ => self.on_read(context, read, out),
-                }
-                prepared.map(drop).map_err(StepDown::Broken)
-            }
+            Input::Read(read) => self
+                .route_read(context, read, out)
+                .map_err(StepDown::Broken),
             Input::Scrub(request) => self.on_scrub(context, request, out),
             Input::Subscriber(call) => self.on_subscriber(context, call, out),
         };
@@ -282,6 +294,7 @@ impl Replica {
             Role::Secondary(_) => {}
         }
         self.local.clear_object_cache();
+        self.local.reset_clock();
     }
 
     /// Handles the leader's request to promise a new epoch. If the request is a planned hand-over, a primary first lets
@@ -454,6 +467,13 @@ impl Replica {
     ) -> Result<(), StepDown> {
         let promised = self.local.promised();
         let local = &mut self.local;
+        if let Message::Transaction(message) = message {
+            // The sender repeats the message until it reaches the primary.
+            if let Role::Primary(primary) = &mut self.role {
+                primary.on_transaction_message(local, context, *message, out)?;
+            }
+            return Ok(());
+        }
         if message.epoch() < promised {
             if !matches!(message, Message::Reject(_)) {
                 let reject = Message::Reject(Reject { epoch: promised });
@@ -542,6 +562,53 @@ impl Replica {
     }
 
     // ---- reads, in any role
+
+    /// Passes a read to the primary's transactions if it depends on them, and otherwise serves or queues it.
+    ///
+    /// In a namespace with transactions across shards, only the primary serves session reads and bounded reads. A
+    /// participant applies its part after the client has the response, so no other replica knows what the read must see.
+    fn route_read(
+        &mut self,
+        context: &Context<'_>,
+        mut read: Read,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        let has_transactions = context.clients.has_transactions(self.local.shard());
+        let local = &mut self.local;
+        match &mut self.role {
+            Role::Primary(primary) => {
+                let in_log = |at: &_| branch::contains(local.epoch_starts(), local.position(), *at);
+                let may_be_served = match &read.freshness {
+                    Freshness::Session(tokens) => tokens.iter().all(in_log),
+                    _ => true,
+                };
+                // Deleting due objects takes a commit, during which a transaction could lock a key.
+                let may_delete = has_transactions && read.freshness == Freshness::Unexpired;
+                let has_keys = !read.keys.is_empty();
+                let must_defer = primary.must_defer_read(local, context, &read.keys);
+                if may_be_served && (must_defer || (may_delete && has_keys)) {
+                    return primary.defer_read(local, context, read, out);
+                }
+                if may_be_served && has_transactions {
+                    read.freshness = Freshness::PrimaryAt(LogPosition::ZERO);
+                } else if has_transactions {
+                    // The read must not wait, and then be served by this replica as a follower.
+                    read.deadline = context.now;
+                }
+            }
+            _ if has_transactions => {
+                reads::refuse(read, local.refusal(), out);
+                return Ok(());
+            }
+            Role::Idle | Role::Secondary(_) => {}
+        }
+        let prepared = self.expire_before_read(context, &mut read, out);
+        match prepared {
+            Ok(false) => reads::refuse(read, deletions_pending(), out),
+            _ => self.on_read(context, read, out),
+        }
+        prepared.map(drop)
+    }
 
     /// Lets a primary delete the due objects of an `Unexpired` read, and makes the read wait for that record. Returns
     /// false if the read must be retried.

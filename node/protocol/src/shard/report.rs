@@ -1,7 +1,7 @@
 //! The read-only queries that a driver can make on a replica between two steps.
 
 use super::local::LogView;
-use super::primary::{Lag, Load, Primary, deletion_time, is_due};
+use super::primary::{Lag, Load, Primary, TransactionReport, deletion_time, is_due};
 use super::replica::Replica;
 use super::role::Role;
 use super::subscriber_call::DistributionReport;
@@ -13,7 +13,7 @@ use crate::store::{Meta, StoreError};
 use crate::time::{Duration, Instant};
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use understudy_proto::failure::Failure;
+use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{CopyId, Epoch, LogPosition, NodeId, RequestId, Revision};
 
 impl Replica {
@@ -30,8 +30,20 @@ impl Replica {
             ReadLevel::Any => self.check_readable()?,
         }
         let as_primary = level == ReadLevel::Primary;
+        if as_primary && self.must_defer_read(context, keys) {
+            let why = "a transaction across shards has locked a key; retry";
+            return Err(Failure::no(Reason::Starting, why));
+        }
         let age = (!as_primary).then(|| self.age(context)).flatten();
         self.local.read_objects(context, keys, as_primary, age)
+    }
+
+    /// Whether this is a primary whose read of these keys must wait for a transaction across shards, or involves other
+    /// shards. No keys stand for a scan. `read` refuses such a read, and the driver repeats it with `Freshness::Unexpired`.
+    #[inline]
+    pub fn must_defer_read(&self, context: &Context<'_>, keys: &[Bytes]) -> bool {
+        self.as_primary()
+            .is_some_and(|primary| primary.must_defer_read(&self.local, context, keys))
     }
 
     /// Whether the result of a `Primary` read has an object whose time to live is over. The driver then discards the
@@ -221,6 +233,13 @@ impl Replica {
     /// Returns the subscribers and the updates that wait for consent, or `None` if this is not the primary.
     pub fn distribution(&self, now: Instant) -> Option<DistributionReport> {
         self.as_primary().map(|primary| primary.distribution(now))
+    }
+
+    /// Returns the transactions across shards that are in progress. Only a primary has any.
+    pub fn transactions(&self, context: &Context<'_>) -> TransactionReport {
+        let primary = self.as_primary();
+        let report = primary.map(|primary| primary.transaction_report(&self.local, context));
+        report.unwrap_or_default()
     }
 
     /// Returns the replica's use of the limits that a driver's primaries share.

@@ -193,7 +193,7 @@ impl Command {
             | Command::AlterNamespace { settings, .. } => settings.required_level(),
             Command::RaiseFeatureLevel { to, .. } => *to,
             Command::Restore(step) => step.required_level(),
-            Command::RestoreNamespace(_) => Feature::Operations.level(),
+            Command::RestoreNamespace(step) => step.required_level(),
             Command::OpenSession { .. } | Command::ChangeAccess { .. } => Feature::Access.level(),
             Command::ChangeNamespace { change, .. } => {
                 change.required_level().max(Feature::StrictTables.level())

@@ -6,7 +6,7 @@
 //! A change does not set [`ShardRow::forced`]. Replicas keep their `lazy` records as orphans without it. With it, a
 //! replica that was away since an earlier `in_sync` epoch would resubmit records that were never committed.
 
-use super::naming::{Namespace, ReplicationMode};
+use super::naming::{Namespace, NamespaceSettings, ReplicationMode};
 use super::refusal::{Refusal, not_allowed};
 use super::row::ShardRow;
 use super::state::Tables;
@@ -42,6 +42,30 @@ impl Tables {
             ));
         }
         Ok(())
+    }
+
+    /// Checks that new settings keep a namespace with transactions across shards in_sync in every shard. A lazy failover
+    /// could cut off half of a transaction, and transactions may still be in progress whenever the setting is cleared.
+    pub(super) fn check_transactions(
+        &self,
+        namespace: &Namespace,
+        new: &NamespaceSettings,
+    ) -> Result<(), Refusal> {
+        let old = &namespace.settings;
+        let why = match (old.transactions, new.transactions) {
+            (true, false) => "transactions across shards cannot be turned off",
+            (true, true) if new.mode == ReplicationMode::Lazy => {
+                "a namespace with transactions across shards cannot become lazy"
+            }
+            (false, true) if old.mode == ReplicationMode::Lazy => {
+                "transactions across shards need the mode in_sync: change the mode first, and wait until all shards have it"
+            }
+            (false, true) if self.shards_changing_mode(namespace) > 0 => {
+                "transactions across shards need the mode in_sync, and some shards have not reached it yet: wait until they have"
+            }
+            _ => return Ok(()),
+        };
+        Err(not_allowed(why))
     }
 }
 

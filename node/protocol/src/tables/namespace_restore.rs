@@ -17,6 +17,7 @@ use super::access::{Administrator, Grant, Scope};
 use super::naming::{Namespace, NamespaceSettings, Naming};
 use super::saved::{CLIENTS_MAX, SavedTables};
 use super::state::Tables;
+use crate::features::{Feature, FeatureLevel};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use understudy_proto::ids::{ClientId, CopyId, Epoch, NamespaceId, Revision, ShardId};
@@ -71,9 +72,13 @@ pub struct RestoreSource {
     pub shards: u32,
     /// The highest epoch in the rows of its shards.
     pub epoch: Epoch,
-    /// True if any of its shards ever had a forced promotion.
+    /// True if any of its shards ever had a forced promotion, unless `forced_epochs` is filled in.
     pub forced: bool,
     pub registration_floor_ms: u64,
+    /// For a namespace with transactions across shards, the epoch of each shard's last forced promotion, as in
+    /// [`RestoredRow`](super::RestoredRow). Omitted otherwise.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub forced_epochs: Vec<Option<Epoch>>,
 }
 
 /// The result of writing one source shard.
@@ -126,6 +131,17 @@ pub enum NamespaceRestoreStep {
     },
 }
 
+impl NamespaceRestoreStep {
+    /// Returns the feature level that a manager needs to apply the step.
+    pub fn required_level(&self) -> FeatureLevel {
+        let level = Feature::Operations.level();
+        match self {
+            NamespaceRestoreStep::Begin(plan) => level.max(plan.settings.required_level()),
+            _ => level,
+        }
+    }
+}
+
 impl Tables {
     pub fn pending_restores(&self) -> impl Iterator<Item = &PendingRestore> {
         self.naming.restores.values()
@@ -159,6 +175,8 @@ impl SavedTables {
     pub fn restore_source(&self, namespace: &Namespace, backup: String) -> RestoreSource {
         let rows = self.shards.iter().map(|(_, row)| row);
         let mut rows = rows.filter(|row| row.namespace == namespace.id);
+        let forced_epochs = rows.clone().map(|row| row.forced);
+        let forced_epochs = forced_epochs.filter(|_| namespace.settings.transactions);
         let epochs = rows.clone();
         let epochs = epochs.map(|row| row.begun.map_or(row.epoch, |it| it.epoch.max(row.epoch)));
         RestoreSource {
@@ -167,7 +185,8 @@ impl SavedTables {
             first_shard: namespace.first_shard,
             shards: namespace.shards,
             epoch: epochs.max().unwrap_or_default(),
-            forced: rows.any(|row| row.forced.is_some()),
+            forced: !namespace.settings.transactions && rows.any(|row| row.forced.is_some()),
+            forced_epochs: forced_epochs.collect(),
             registration_floor_ms: self.registration_floor_ms,
         }
     }

@@ -7,9 +7,10 @@ use super::namespace_restore::PendingRestore;
 use super::recovery::REVISION_MARGIN;
 use super::refusal::{Refusal, check_name, invalid, not_allowed};
 use super::row::ShardRow;
-use crate::features::{Feature, FeatureLevel, MERGE};
+use crate::features::{Feature, FeatureLevel, MERGE, TRANSACTIONS};
 use crate::policy::{ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat};
 use crate::time::Duration;
+use crate::transaction::Layout;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -56,6 +57,10 @@ pub struct NamespaceSettings {
     /// While true, objects whose time to live is over are kept. Omitted when false, like `log_bytes`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub expiry_paused: bool,
+    /// Allows transactions across shards. It needs mode in_sync in every shard, and is never cleared (`mode.rs`). Omitted
+    /// when false, like `log_bytes`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub transactions: bool,
 }
 
 impl Default for NamespaceSettings {
@@ -73,6 +78,7 @@ impl Default for NamespaceSettings {
             log_bytes: None,
             log_age_ms: None,
             expiry_paused: false,
+            transactions: false,
         }
     }
 }
@@ -87,6 +93,9 @@ impl NamespaceSettings {
         }
         if self.mode == ReplicationMode::InSync && self.min_in_sync > self.copies {
             return Err(invalid("min_in_sync", "has to be at most copies"));
+        }
+        if self.transactions && self.mode != ReplicationMode::InSync {
+            return Err(invalid("transactions", "can be set only in mode in_sync"));
         }
         if self.sites.len() > 64 {
             return Err(invalid("sites", "has more than 64"));
@@ -116,7 +125,10 @@ impl NamespaceSettings {
 
     /// Returns the feature level that a member needs to read these settings.
     pub fn required_level(&self) -> FeatureLevel {
-        level_for(Some(self.conflicts), self.expiry_paused)
+        match self.transactions {
+            true => TRANSACTIONS.level(),
+            false => level_for(Some(self.conflicts), self.expiry_paused),
+        }
     }
 
     /// Returns how many dedup entries are retained per client, and for how long.
@@ -170,14 +182,18 @@ pub struct NamespaceChange {
     /// Omitted when unset, like `expiry_paused`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mode: Option<ReplicationMode>,
+    /// Omitted when unset, like `expiry_paused`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transactions: Option<bool>,
 }
 
 impl NamespaceChange {
     /// Returns the feature level that a manager needs to read the fields that this change sets.
     pub fn required_level(&self) -> FeatureLevel {
-        match self.mode {
-            Some(_) => Feature::Operations.level(),
-            None => level_for(self.conflicts, self.expiry_paused.is_some()),
+        match (self.transactions, self.mode) {
+            (Some(_), _) => TRANSACTIONS.level(),
+            (None, Some(_)) => Feature::Operations.level(),
+            (None, None) => level_for(self.conflicts, self.expiry_paused.is_some()),
         }
     }
 
@@ -199,6 +215,7 @@ impl NamespaceChange {
             log_bytes: self.log_bytes.or(old.log_bytes),
             log_age_ms: self.log_age_ms.or(old.log_age_ms),
             expiry_paused: self.expiry_paused.unwrap_or(old.expiry_paused),
+            transactions: self.transactions.unwrap_or(old.transactions),
         }
     }
 }
@@ -237,6 +254,18 @@ impl Namespace {
         LogRetention {
             bytes: self.settings.log_bytes,
             age: self.settings.log_age_ms.map(Duration::from_millis),
+            shards: self.shards,
+        }
+    }
+
+    /// Whether a transaction may span shards. With a single shard, the setting has no effect.
+    pub fn has_transactions(&self) -> bool {
+        self.settings.transactions && self.shards > 1
+    }
+
+    pub fn layout(&self) -> Layout {
+        Layout {
+            first: self.first_shard,
             shards: self.shards,
         }
     }

@@ -3,7 +3,7 @@
 
 use super::access::{Administrator, Grant};
 use super::bindings::Binding;
-use super::naming::Namespace;
+use super::naming::{Namespace, ReplicationMode};
 use super::row::ShardRow;
 use super::sessions::SessionState;
 use super::state::Tables;
@@ -165,6 +165,10 @@ pub struct RestoredRow(
     pub u32,
     /// True if the shard ever had a forced promotion ([`ShardRow::forced`]).
     pub bool,
+    /// The epoch of that promotion, which is set only in a namespace with transactions across shards. With a later epoch in
+    /// its place, the transactions that the restore aborts would be reported as conflicts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub Option<Epoch>,
 );
 
 impl SavedTables {
@@ -191,6 +195,16 @@ impl SavedTables {
         {
             let same = self.namespaces.iter_mut().filter(|it| it.id == paused.id);
             same.for_each(|namespace| namespace.settings.expiry_paused = true);
+        }
+        // Likewise, the later log may have transactions across shards.
+        let allowing = newest.namespaces.iter();
+        for later in allowing.filter(|it| it.settings.transactions) {
+            for namespace in self.namespaces.iter_mut().filter(|it| it.id == later.id) {
+                let settings = &mut namespace.settings;
+                (settings.transactions, settings.mode) = (true, ReplicationMode::InSync);
+                // A lazy namespace may have a minimum above its number of replicas.
+                settings.min_in_sync = settings.min_in_sync.min(settings.copies);
+            }
         }
         SavedTables {
             revision: self.revision.max(newest.revision),
@@ -279,25 +293,27 @@ impl SavedTables {
                 copies.len() - 1
             }) as u32
         };
-        let mut row_of = |shard: ShardId| {
+        let mut row_of = |shard: ShardId, transactions: bool| {
             let Some(copy) = restored.get(&shard) else {
                 let placed = rows.get(&shard).is_some_and(|row| row.epoch > NOT_PLACED);
                 return match placed {
                     true => Err(format!("shard {shard} was not restored")),
-                    false => Ok(RestoredRow(NOT_PLACED, 0, false)),
+                    false => Ok(RestoredRow(NOT_PLACED, 0, false, None)),
                 };
             };
             let row = rows.get(&shard);
             let begun = row.and_then(|row| row.begun).map(|begun| begun.epoch);
             let known = row.map(|row| row.epoch).into_iter().chain(begun);
             let epoch = known.fold(copy.epoch, Epoch::max).max(Epoch(1));
-            let forced = row.is_some_and(|row| row.forced.is_some());
-            Ok(RestoredRow(epoch, index_of(copy.process), forced))
+            let (index, forced) = (index_of(copy.process), row.and_then(|row| row.forced));
+            let forced_epoch = forced.filter(|_| transactions);
+            Ok(RestoredRow(epoch, index, forced.is_some(), forced_epoch))
         };
         let mut namespaces = Vec::new();
         for namespace in &self.namespaces {
-            let rows: Result<Vec<RestoredRow>, String> =
-                namespace.shard_ids().map(&mut row_of).collect();
+            let rows = namespace.shard_ids();
+            let rows = rows.map(|shard| row_of(shard, namespace.settings.transactions));
+            let rows: Result<Vec<RestoredRow>, String> = rows.collect();
             namespaces.push((namespace.clone(), rows?));
         }
         Ok(RestoreStep::Namespaces {

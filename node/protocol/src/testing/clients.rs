@@ -4,6 +4,7 @@ use crate::policy::{
     CompactionRule, ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat,
 };
 use crate::shard::effect::{ClientSession, Clients};
+use crate::transaction::Layout;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ClientId, Revision, ShardId};
 
@@ -27,6 +28,10 @@ pub struct KnownClients {
     pub distributions: BTreeSet<ShardId>,
     /// Applies to all shards.
     pub expiry_paused: bool,
+    /// The shards of the one namespace whose requests may span shards.
+    pub layout: Option<Layout>,
+    /// Whether the namespace of `layout` allows transactions across shards.
+    pub transactions: bool,
 }
 
 impl Clients for KnownClients {
@@ -69,6 +74,15 @@ impl Clients for KnownClients {
 
     fn is_tied_to_position(&self, key: &[u8]) -> bool {
         key == b"tombstones"
+    }
+
+    fn layout(&self, shard: ShardId) -> Option<Layout> {
+        let has_shard = |it: &Layout| (it.first..it.shard(it.shards)).contains(&shard);
+        self.layout.filter(has_shard)
+    }
+
+    fn has_transactions(&self, shard: ShardId) -> bool {
+        self.transactions && self.layout(shard).is_some()
     }
 
     fn is_distribution(&self, shard: ShardId) -> bool {

@@ -11,3 +11,4 @@ mod memory;
 mod process;
 mod rows;
 mod slow_links;
+mod transactions;

@@ -300,6 +300,7 @@ pub fn message(message: &Message) -> String {
                 stream(m.stream)
             )
         }
+        Message::Transaction(_) => unreachable!("a scenario has only one shard"),
         Message::Scrubbed(m) => match m.same {
             true => format!("all the same (epoch {epoch})"),
             false => {

@@ -578,6 +578,7 @@ impl World {
                 let what = trace::assignment_request(&request);
                 self.log_outside(format!("  n{node} no longer asks the managers {what}"));
             }
+            Effect::SendToShard { .. } => unreachable!("a scenario has only one shard"),
             Effect::Expired(_) => {}
             Effect::Dropped {
                 pair: position,

@@ -110,6 +110,7 @@ fn send_due(
     let next = next_probe.min(control.next_due());
     drop(control);
     request.conflicts = open_conflicts(node);
+    request.in_doubt = node.metrics.transactions.lock().for_heartbeat();
     let (node, answers) = (node.clone(), answers.clone());
     tokio::spawn(async move {
         let _permit = permit;

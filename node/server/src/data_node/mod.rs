@@ -328,6 +328,7 @@ fn start(
         database: database.clone(),
         control: control.clone(),
         wake_heartbeat: urgent.clone(),
+        directory: directory.clone(),
         peers: peers.clone(),
         counts: counts.clone(),
         etcd_leases: etcd_leases.clone(),

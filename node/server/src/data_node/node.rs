@@ -238,6 +238,40 @@ impl Node {
         Err(Failure::no(Reason::Starting, why))
     }
 
+    /// Returns whether the namespace allows transactions across shards, even if it began to just now. Returns `None` if this
+    /// node's tables say no, but may be stale.
+    pub(super) async fn has_transactions(&self, name: &str) -> Option<bool> {
+        let is_set = || {
+            let namespace = self.directory.read().namespace(name);
+            namespace.is_some_and(|namespace| namespace.settings.transactions)
+        };
+        if is_set() {
+            return Some(true);
+        }
+        let caught_up = self.catch_up_while(|| !is_set());
+        let is_current = timeout(NAMESPACE_TIMEOUT, caught_up).await == Ok(true);
+        Some(is_set()).filter(|is_set| *is_set || is_current)
+    }
+
+    /// Reconsiders a write's `CROSS_SHARD` with current tables, and returns the namespace if it allows the write. The
+    /// refusal says that no attempt has run, so it must not come from stale tables.
+    pub(super) async fn require_transactions(
+        &self,
+        name: &str,
+        refusal: Failure,
+    ) -> Result<Arc<Namespace>, Failure> {
+        match self.has_transactions(name).await {
+            Some(true) => self.namespace(name),
+            Some(false) => Err(with_setting(name, refusal)),
+            None => {
+                let why = format!(
+                    "the keys are in several shards, and this node cannot confirm with the managers whether '{name}' has the setting --transactions; retry"
+                );
+                Err(Failure::no(Reason::Starting, why))
+            }
+        }
+    }
+
     /// Waits until the tables have reached the leader's current revision, or `is_lacking` returns false. Returns false
     /// if this node stops.
     async fn catch_up_while(&self, is_lacking: impl Fn() -> bool) -> bool {
@@ -539,6 +573,14 @@ impl ForwardError {
             }
         }
     }
+}
+
+/// Adds the setting that would allow the request to a `CROSS_SHARD` refusal.
+pub(super) fn with_setting(name: &str, mut failure: Failure) -> Failure {
+    if failure.reason == Reason::CrossShard {
+        failure.message += &format!(", or run `understudy namespace alter {name} --transactions`");
+    }
+    failure
 }
 
 /// Returns the failure of a forwarded write that was abandoned, because the tables name another primary.

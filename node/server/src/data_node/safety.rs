@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use understudy_proto::ShardId;
+use understudy_proto::failure::Reason;
 use understudy_protocol::control::{CHECK_GAP_MAX, SafetyQuery, SafetyScope};
-use understudy_protocol::shard::Freshness;
+use understudy_protocol::shard::{Freshness, ReadLevel};
 use understudy_protocol::time::Duration as CoreDuration;
 use understudy_protocol::time::Instant;
 use understudy_runtime::admin::{Admin, SAFETY_TIMEOUT, Verdict};
@@ -90,7 +91,14 @@ async fn is_fresh(node: &Node, shard: ShardId) -> bool {
     let (reply, response) = tokio::sync::oneshot::channel();
     node.host
         .read(shard, Vec::new(), mode, ReadResponder::Unary(reply));
-    matches!(response.await, Ok(Ok(_)))
+    match response.await {
+        // In a namespace with transactions across shards, only the primary serves such a read.
+        Ok(Err(failure)) if failure.reason == Reason::NotPrimary => {
+            let view = node.host.view(shard, ReadLevel::Any).await;
+            view.is_ok_and(|view| view.age.is_some_and(|age| age <= STALENESS_MAX))
+        }
+        response => matches!(response, Ok(Ok(_))),
+    }
 }
 
 impl History {

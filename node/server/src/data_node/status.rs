@@ -26,6 +26,7 @@ pub(super) fn register(admin: &Admin, node: &Arc<Node>) {
 
 fn status(node: &Node) -> serde_json::Value {
     let cluster_time = node.control().cluster_time(clock::now());
+    let in_doubt = node.metrics.transactions.lock().in_doubt();
     let directory = node.directory.read();
     let copies = directory
         .shards()
@@ -49,6 +50,8 @@ fn status(node: &Node) -> serde_json::Value {
         "start_check": start_check(&node.start),
         "feature_level": node.database.feature_level().0,
         "has_cluster_time": cluster_time.is_some(),
+        "transactions_in_doubt": in_doubt.count,
+        "oldest_in_doubt_ms": in_doubt.oldest_ms,
     })
 }
 

@@ -34,7 +34,7 @@ impl BatchDecoder {
         while !run.is_empty() {
             match run.read()? {
                 Unpacked::Message(shard, message) => {
-                    self.joiner.discard(shard);
+                    self.on_whole(shard, &message);
                     deliver(shard, message);
                 }
                 Unpacked::Protobuf(encoded) => {
@@ -49,6 +49,15 @@ impl BatchDecoder {
         Ok(())
     }
 
+    /// Discards the shard's incomplete message, which the sender has withdrawn. A message of a transaction proves no such
+    /// thing, because it may come from another queue of the sender.
+    #[inline]
+    fn on_whole(&mut self, shard: ShardId, message: &Message) {
+        if !matches!(message, Message::Transaction(_)) {
+            self.joiner.discard(shard);
+        }
+    }
+
     /// Returns `None` for a part that does not complete its message.
     fn decode_protobuf(
         &mut self,
@@ -57,8 +66,9 @@ impl BatchDecoder {
     ) -> Result<Option<(ShardId, Message)>, Malformed> {
         let shard = ShardId(message.shard);
         let Some(Kind::Part(part)) = &message.kind else {
-            self.joiner.discard(shard);
-            return peer::decode(from, message).map(Some);
+            let (shard, message) = peer::decode(from, message)?;
+            self.on_whole(shard, &message);
+            return Ok(Some((shard, message)));
         };
         let decode = |joined| match joined {
             Joined::Packed(encoded) => decode_packed(from, &encoded),
@@ -92,8 +102,10 @@ mod tests {
     use understudy_protocol::flow::{Label, SendQueue};
     use understudy_protocol::record::sent::SentRecord;
     use understudy_protocol::record::{Body, Format, Record};
+    use understudy_protocol::request::{Op, internal_request};
     use understudy_protocol::shard::message::{Records, Reject};
     use understudy_protocol::time::Instant;
+    use understudy_protocol::transaction::{self, AttemptId, Prepare, TransactionMessage};
 
     const SENDER: CopyId = CopyId {
         node: NodeId(2),
@@ -170,6 +182,53 @@ mod tests {
             sent.sort_by_key(|(shard, _)| *shard);
             received.sort_by_key(|(shard, _)| *shard);
             assert!(sent == received, "seed {seed}");
+        }
+    }
+
+    fn prepare(bytes: usize) -> Message {
+        let (key, value) = ("key".into(), vec![7; bytes].into());
+        let part = internal_request(LogPosition::new(1, 1), vec![Op::Put { key, value }]);
+        Message::Transaction(Box::new(TransactionMessage {
+            from: 1,
+            attempt: AttemptId {
+                coordinator: 1,
+                epoch: Epoch(2),
+                number: 3,
+            },
+            time_ms: 4,
+            kind: transaction::Kind::Prepare(Prepare {
+                part,
+                may_wait: true,
+                is_logged: true,
+            }),
+        }))
+    }
+
+    #[test]
+    fn a_large_message_of_a_transaction_does_not_hold_up_its_shard() {
+        let (shard, reject) = (ShardId(5), Message::Reject(Reject { epoch: Epoch(1) }));
+        for may_pack in [false, true] {
+            let (mut queue, mut splitter) = (SendQueue::default(), Splitter::default());
+            for message in [prepare(1_000_000), reject.clone(), prepare(10)] {
+                let label = Label::of(&message);
+                let outgoing = Outgoing::new(shard, message, may_pack);
+                queue.push(label.queue(shard), label, outgoing.encoded_len(), outgoing);
+            }
+            let (mut decoder, mut received) = (BatchDecoder::default(), Vec::new());
+            while !queue.is_empty() {
+                let (mut batch, mut encoded) = (queue.take(Instant::ZERO), Vec::new());
+                batch.pieces.iter_mut().for_each(|it| splitter.cut(it));
+                let header = v1::PeerBatch::default();
+                write_batch(header, batch.pieces, &mut encoded, |_, _| ());
+                let arrived = v1::PeerBatch::decode(Bytes::from(encoded)).unwrap();
+                let deliver = |shard, message| received.push((shard, message));
+                decoder.decode(SENDER, arrived, deliver).unwrap();
+                if let Some(number) = batch.receipt {
+                    queue.on_receipt(number, Instant::ZERO);
+                }
+            }
+            let expected = [reject.clone(), prepare(10), prepare(1_000_000)];
+            assert!(received == expected.map(|message| (shard, message)));
         }
     }
 

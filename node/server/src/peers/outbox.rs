@@ -61,7 +61,7 @@ impl Outbox {
         self.update(|state| {
             // Records on an idle stream are sent at once, so that a single write is not delayed.
             state.urgent = state.urgent || awaited || is_records && state.is_idle_for(BATCH_DELAY);
-            state.queue.push(shard, label, bytes, message);
+            state.queue.push(label.queue(shard), label, bytes, message);
         });
     }
 

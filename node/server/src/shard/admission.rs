@@ -123,8 +123,10 @@ pub fn admit_message(message: &Message, is_writer_full: bool) -> bool {
             }
         }
         Message::CopyChunk(_) | Message::Delta(_) => (Work::Chunk, COPY_CHUNK_BYTES_MAX),
+        Message::Transaction(message) => (Work::InSyncRecords, message.size()),
         _ => return true,
     };
-    // Commit points and the first record of an epoch are small, and a failover waits for them.
+    // Commit points and the first record of an epoch are small, and a failover waits for them. So are the messages that
+    // release the locks of a transaction.
     bytes < WRITE_OVERHEAD_BYTES || !is_writer_full && THROTTLE.admit(work, bytes).is_ok()
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 use understudy_proto::failure::Failure;
-use understudy_proto::{LogPosition, NodeId, RequestId, Revision, ShardId};
+use understudy_proto::{Epoch, LogPosition, NodeId, RequestId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::consent::Consent;
 use understudy_protocol::control::message as control;
@@ -17,7 +17,9 @@ use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::subscriber_call::{
     DistributionReport, SubscriberReply, SubscriberRequest,
 };
-use understudy_protocol::shard::{Freshness, Lag, LogView, ReadLevel, ScrubbedPage};
+use understudy_protocol::shard::{
+    Freshness, Lag, LogView, ReadLevel, ScrubbedPage, TransactionReport,
+};
 use understudy_protocol::store::{Generation, StoreChange};
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_store::storage::Report as StoreReport;
@@ -30,6 +32,10 @@ pub struct ShardView {
     pub is_damaged: bool,
     /// The positions after which and up to which the log has orphans that are not undone yet.
     pub cut_off_tail: Option<(LogPosition, LogPosition)>,
+    /// Whether the committed log may lack its part of a transaction across shards that was acknowledged.
+    pub has_intents: bool,
+    /// An upper bound on the staleness of the stored objects, if known.
+    pub age: Option<CoreDuration>,
 }
 
 /// The freshness that a read requires, and whether it may wait for it.
@@ -38,7 +44,7 @@ pub enum ReadMode {
     /// The read is served or refused at once.
     Now(ReadLevel),
     /// The read waits until the replica is fresh enough, at most until the given deadline. An `Unexpired` read waits only
-    /// if it meets an object whose time to live is over.
+    /// if it meets an object whose time to live is over, meets a transaction across shards, or has keys of other shards.
     Fresh(Freshness, Instant),
 }
 
@@ -94,7 +100,8 @@ pub(super) enum Command {
         mode: ReadMode,
         responder: ReadResponder,
     },
-    /// The thread's share of one batch from a peer, such as the acknowledgements of one group commit.
+    /// The thread's share of one batch from a peer, such as the acknowledgements of one group commit, or of
+    /// the messages from a local data thread.
     Messages {
         from: NodeId,
         messages: Vec<(ShardId, Message)>,
@@ -152,6 +159,12 @@ pub(super) enum Command {
         id: RequestId,
         reply: oneshot::Sender<Result<DedupLookup, Failure>>,
     },
+    /// Raises the time that a primary gives its records.
+    RaiseClock {
+        shard: ShardId,
+        at_least_ms: u64,
+        reply: oneshot::Sender<Result<(Epoch, u64), Failure>>,
+    },
     /// Subscribes to changes of the end of a replica's log.
     Follow {
         shard: ShardId,
@@ -203,4 +216,5 @@ pub struct PrimaryState {
     /// The position up to which the log is applied to the stored objects.
     pub applied: LogPosition,
     pub lag: Option<Lag>,
+    pub transactions: TransactionReport,
 }

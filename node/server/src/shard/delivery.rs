@@ -1,8 +1,11 @@
-//! Sorts the messages of one batch from a peer by data thread, and merges a shard's messages where possible.
+//! Sorts a batch of messages by data thread, merges a shard's messages where possible, and queues them.
 
+use super::command::Command;
+use super::mailbox::Mailbox;
 use super::threads::ShardThreads;
 use std::sync::Arc;
-use understudy_proto::ShardId;
+use understudy_proto::limits::SHARD_MAILBOX_MAX;
+use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::flow;
 use understudy_protocol::shard::message::Message;
 
@@ -11,16 +14,24 @@ const LOOKBACK: usize = 16;
 /// The most messages for which a thread's list allocates in advance.
 const EXPECTED_MAX: usize = 64;
 
-/// The messages of one batch, on their way to the mailboxes. A stream reuses it for all its batches.
+/// The messages of one batch, on their way to the mailboxes. A sender reuses it for all its batches.
 pub struct Delivery {
     threads: Arc<ShardThreads>,
+    mailboxes: Vec<Arc<Mailbox<Command>>>,
     by_thread: Vec<Vec<(ShardId, Message)>>,
 }
 
 impl Delivery {
-    pub(super) fn new(threads: Arc<ShardThreads>) -> Delivery {
+    pub(super) fn new(
+        threads: Arc<ShardThreads>,
+        mailboxes: Vec<Arc<Mailbox<Command>>>,
+    ) -> Delivery {
         let by_thread = vec![Vec::new(); threads.count()];
-        Delivery { threads, by_thread }
+        Delivery {
+            threads,
+            mailboxes,
+            by_thread,
+        }
     }
 
     /// Adds a message. All messages of a batch are from the same node.
@@ -36,12 +47,15 @@ impl Delivery {
         }
     }
 
-    /// Passes the index and the messages of each thread that has any to `take`.
-    pub(super) fn drain(&mut self, mut take: impl FnMut(usize, Vec<(ShardId, Message)>)) {
-        for (thread, messages) in self.by_thread.iter_mut().enumerate() {
+    /// Queues the messages, so that each thread handles its share in one iteration.
+    pub fn deliver(&mut self, from: NodeId) {
+        for (mailbox, messages) in self.mailboxes.iter().zip(&mut self.by_thread) {
             if !messages.is_empty() {
                 let next = Vec::with_capacity(EXPECTED_MAX.min(messages.len() + 4));
-                take(thread, std::mem::replace(messages, next));
+                let (count, messages) = (messages.len(), std::mem::replace(messages, next));
+                // A full mailbox drops messages, as a network may. A replica that waits for one retries.
+                let command = Command::Messages { from, messages };
+                let _ = mailbox.push_counted(command, count, SHARD_MAILBOX_MAX);
             }
         }
     }
@@ -50,7 +64,7 @@ impl Delivery {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use understudy_proto::{CopyId, Epoch, LogPosition, NodeId, StoreId};
+    use understudy_proto::{CopyId, Epoch, LogPosition, StoreId};
     use understudy_protocol::shard::message::{Ack, Reject};
     use understudy_protocol::time::Instant;
 
@@ -71,19 +85,25 @@ mod tests {
             })
         };
         let reject = || Message::Reject(Reject { epoch: Epoch(2) });
-        let mut delivery = Delivery::new(Arc::new(ShardThreads::new(2)));
+        let mailboxes = [(); 2].map(|()| Arc::new(Mailbox::new()));
+        let mut delivery = Delivery::new(Arc::new(ShardThreads::new(2)), mailboxes.to_vec());
         let sent = [ack(1), ack(2), ack(3), ack(4), reject(), ack(5)];
         for (shard, message) in [2, 4, 1, 2, 2, 2].into_iter().zip(sent) {
             delivery.push(ShardId(shard), message);
         }
+        delivery.deliver(node);
+        // The lists are empty now, so this adds no command.
+        delivery.deliver(node);
         let mut delivered = Vec::new();
-        delivery.drain(|thread, messages| {
-            delivered.extend(
-                messages
-                    .into_iter()
-                    .map(|(shard, message)| (thread, shard.0, message)),
-            );
-        });
+        for (thread, mailbox) in mailboxes.iter().enumerate() {
+            let mut commands = Vec::new();
+            mailbox.take(&mut commands);
+            let [Command::Messages { messages, .. }] = &commands[..] else {
+                panic!("thread {thread} has {} commands", commands.len());
+            };
+            let messages = messages.iter().cloned();
+            delivered.extend(messages.map(|(shard, message)| (thread, shard.0, message)));
+        }
         let expected = [
             (0, 2, ack(4)),
             (0, 4, ack(2)),
@@ -92,6 +112,5 @@ mod tests {
             (1, 1, ack(3)),
         ];
         assert_eq!(delivered, expected);
-        delivery.drain(|_, _| panic!("the lists are empty"));
     }
 }

@@ -10,15 +10,18 @@ mod commands;
 mod effects;
 mod reads;
 mod restore;
+mod router;
 
 use super::command::Command;
 use super::counts::ReadKind;
+use super::delivery::Delivery;
 use super::environment::{Environment, context};
 use super::log_watchers::LogWatchers;
 use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
 use super::tail::Tails;
 use super::traced::TracedWrites;
+use router::Router;
 use rustc_hash::{FxHashMap, FxHashSet};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -70,6 +73,7 @@ pub(super) struct Driver {
     progress: Arc<AtomicU64>,
     /// The state machines of this thread's replicas.
     replicas: Copies,
+    router: Router,
     log_watchers: LogWatchers,
     tails: Tails,
     /// The callers that wait for a response, by `Caller` number.
@@ -124,11 +128,13 @@ impl Driver {
         environment: Environment,
         writer: &Writer,
         mailbox: Arc<Mailbox<Command>>,
+        delivery: Delivery,
         progress: Arc<AtomicU64>,
     ) -> Driver {
         Driver {
             submitter: writer.submitter(ToMailbox(mailbox.clone())),
             replicas: Copies::new(environment.me, environment.settings.clone()),
+            router: Router::new(&environment, delivery),
             environment,
             mailbox,
             progress,
@@ -177,6 +183,7 @@ impl Driver {
             }
             if self.sync_awaited && !stop {
                 self.publish_commits();
+                self.router.flush();
                 // This thread may block on the sync. Yielding first lets responses and records go out, and lets newly
                 // arrived writes share the sync.
                 yield_now().await;

@@ -4,8 +4,10 @@ use super::admission::Admission;
 use super::counts::Counts;
 use super::etcd_leases::EtcdLeases;
 use super::pace::NodePace;
+use crate::directory::Directory;
 use crate::peers::Peers;
 use crate::shared_control::SharedControl;
+use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -32,6 +34,7 @@ pub struct Environment {
     /// Wakes the heartbeat task when `control` has news that must not wait for the next heartbeat.
     pub wake_heartbeat: Arc<Notify>,
     pub clients: Arc<dyn Clients + Send + Sync>,
+    pub directory: Arc<RwLock<Directory>>,
     pub peers: Arc<Peers>,
     pub pace: Arc<NodePace>,
     pub admission: Arc<Admission>,

@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::SHARD_MAILBOX_MAX;
-use understudy_proto::{NodeId, RequestId, Revision, ShardId};
+use understudy_proto::{Epoch, RequestId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::control::message::{Claim, HandOver};
 use understudy_protocol::shard::effect::{Report, SealedCopy};
@@ -69,13 +69,15 @@ impl ShardHost {
         let thread_of = Arc::new(ShardThreads::new(count));
         let mut started = Vec::with_capacity(count);
         let panics = Panics::default();
+        let mailboxes = Vec::from_iter((0..count).map(|_| Arc::new(Mailbox::new())));
         for (index, data_thread) in data_threads.into_iter().enumerate() {
-            let mailbox = Arc::new(Mailbox::new());
+            let mailbox = mailboxes[index].clone();
             let progress = Arc::new(AtomicU64::new(0));
             let mut driver = Driver::new(
                 environment.clone(),
                 writer,
                 mailbox.clone(),
+                Delivery::new(thread_of.clone(), mailboxes.clone()),
                 progress.clone(),
             );
             for shard in stored
@@ -238,6 +240,21 @@ impl ShardHost {
             .await?
     }
 
+    /// Gives all later records of the local primary at least the time `at_least_ms`, unless that is 0. Returns the primary's
+    /// epoch and its record time.
+    pub async fn raise_clock(
+        &self,
+        shard: ShardId,
+        at_least_ms: u64,
+    ) -> Result<(Epoch, u64), Failure> {
+        self.call(shard, |reply| Command::RaiseClock {
+            shard,
+            at_least_ms,
+            reply,
+        })
+        .await?
+    }
+
     /// Subscribes to the durable end of the replica's log.
     pub async fn follow(&self, shard: ShardId) -> Result<watch::Receiver<LogView>, Failure> {
         self.call(shard, |reply| Command::Follow { shard, reply })
@@ -355,21 +372,8 @@ impl ShardHost {
     }
 
     pub fn new_delivery(&self) -> Delivery {
-        Delivery::new(self.thread_of.clone())
-    }
-
-    /// Queues a batch of messages from a peer, so that each thread handles its share in one iteration.
-    pub fn deliver(&self, from: NodeId, delivery: &mut Delivery) {
-        delivery.drain(|thread, messages| {
-            // A full mailbox drops messages, as a network may. A replica that waits for one retries.
-            let mailbox = &self.threads[thread].mailbox;
-            let count = messages.len();
-            let _ = mailbox.push_counted(
-                Command::Messages { from, messages },
-                count,
-                SHARD_MAILBOX_MAX,
-            );
-        });
+        let mailboxes = self.threads.iter().map(|thread| thread.mailbox.clone());
+        Delivery::new(self.thread_of.clone(), mailboxes.collect())
     }
 
     /// Seals a replica against earlier epochs. Returns `None` if the node has no such replica.

@@ -4,7 +4,7 @@
 //! `host` is that interface, `command` defines the requests to a thread, and `mailbox` queues them. `driver` is a
 //! thread's loop, whose counterpart in the simulator is the simulated host. `environment` holds the node's resources
 //! that a driver uses. `responder` returns responses to callers. `counts` and `usage` hold statistics, and `traced`
-//! adds spans to traced writes. `delivery` sorts the messages from a peer by thread. `admission` bounds the queued bytes.
+//! adds spans to traced writes. `delivery` passes messages to the threads. `admission` bounds the queued bytes.
 //! `etcd_leases` holds the timers of etcd leases.
 //! `tail` passes new records to readers of a log, and `log_watchers` wakes these readers. `threads` chooses the thread of
 //! each replica.

@@ -1,5 +1,6 @@
 //! Tests the guarantees for clients: outcomes that stay true, reads as fresh as requested, and enforced certificates.
 
+mod across_shards;
 mod certain_answers;
 mod distribution_examples;
 mod expiry;

@@ -245,6 +245,10 @@ fn the_bench_and_the_demo_print_documents() {
     ];
     let shown = run(&[&["demo", "--port-base", "0"], &small[..], &page_flag].concat());
     assert_eq!(shown["passed"], true, "{shown}");
+    let transfers = &shown["audit"]["transfers"];
+    assert!(transfers["acknowledged"].as_u64() > Some(0), "{transfers}");
+    assert_eq!(transfers["total_before"], 100_000, "{transfers}");
+    assert_eq!(transfers["total_after"], 100_000, "{transfers}");
     let notes = &shown["audit"]["notes"];
     let count = |of: &str| notes[of].as_array().unwrap().len();
     assert!(count("brought_back") + count("conflicts") > 0, "{notes}");

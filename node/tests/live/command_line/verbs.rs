@@ -399,6 +399,7 @@ async fn the_cluster_is_shown_and_run() {
             "nodes_draining",
             "problems",
             "shards_below_min_in_sync",
+            "transactions_in_doubt",
             "nodes_total",
             "namespaces",
             "shards_total",
@@ -504,7 +505,8 @@ async fn the_cluster_is_shown_and_run() {
             "cut_off",
             "primary_near_writers",
             "forward",
-            "expiry_paused"
+            "expiry_paused",
+            "transactions"
         ])
     );
     assert_eq!(

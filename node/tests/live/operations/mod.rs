@@ -3,6 +3,7 @@
 mod commands;
 mod disks;
 mod memory;
+mod transactions;
 
 use crate::asked::{Ended, ask};
 use crate::polling::{Polling, pause};

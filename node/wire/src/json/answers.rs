@@ -196,9 +196,10 @@ pub fn found_json(key: &[u8], object: Option<&Object>, response: &Found) -> Valu
     to_tree(found_document(key, object, Expiry::default(), response))
 }
 
-pub fn event_json(event: &Event) -> Value {
+/// `across_shards` marks a change that is one shard's part of a transaction.
+pub fn event_json(event: &Event, across_shards: bool) -> Value {
     match event {
-        Event::Change(change) => change_event_json(change),
+        Event::Change(change) => change_event_json(change, across_shards),
         Event::Gap { shard, first } => {
             json!({ "event": "gap", "shard": shard, "first": first.map(position_json) })
         }
@@ -211,7 +212,7 @@ pub fn event_json(event: &Event) -> Value {
     }
 }
 
-fn change_event_json(change: &Change) -> Value {
+fn change_event_json(change: &Change, across_shards: bool) -> Value {
     let mut document = json!({
         "event": "change",
         "shard": change.shard,
@@ -223,6 +224,9 @@ fn change_event_json(change: &Change) -> Value {
     // Every change has a request, except the deletion of expired objects.
     if change.request_id.is_none() {
         document["expired"] = json!(true);
+    }
+    if across_shards {
+        document["across_shards"] = json!(true);
     }
     document
 }

@@ -1,5 +1,5 @@
-//! The packed form of the frequent messages between replicas: records, acknowledgements and replication heartbeats
-//! (pulses). It is sent from feature level 13 on.
+//! The packed form of the frequent messages between replicas: records, acknowledgements, replication heartbeats (pulses)
+//! and the messages of transactions across shards. It is sent from feature level 13 on.
 //!
 //! A *run* is the messages of one batch, of all shards, one after the other in the order of sending. The receiver
 //! slices the records out of the run without copying them. Invalid bytes produce a [`Malformed`] error, never a panic.
@@ -7,7 +7,8 @@
 //! # Format
 //!
 //! The types are those of [`understudy_protocol::codec`]. Each message begins with its kind, a u8. Kind 0 is followed by
-//! a `PeerMessage` as bytes, so every message can be part of a run. The other kinds continue with flags (u8), shard
+//! a `PeerMessage` as bytes, so every message can be part of a run. Kind 4, from feature level 16 on, is followed by the
+//! shard (varint) and a [`TransactionMessage`] as bytes. The other kinds continue with flags (u8), shard
 //! (varint), epoch (varint) and stream (u64). Times and durations are varints of microseconds.
 //!
 //! | kind | flags | further fields |
@@ -28,12 +29,14 @@ use understudy_protocol::shard::message::{
     Ack, Beacon, BeaconAnswer, Echo, Message, Pulse, Records,
 };
 use understudy_protocol::time::Instant;
+use understudy_protocol::transaction::TransactionMessage;
 
 /// The kind of a message that is a length-delimited `PeerMessage`.
 pub const KIND_PROTOBUF: u8 = 0;
 const KIND_RECORDS: u8 = 1;
 const KIND_ACK: u8 = 2;
 const KIND_PULSE: u8 = 3;
+const KIND_TRANSACTION: u8 = 4;
 
 const MAY_WAIT: u8 = 1;
 const HAS_BEACON: u8 = 1;
@@ -54,11 +57,17 @@ const INVALID: Malformed = Malformed("a truncated or invalid packed message");
 #[derive(Debug)]
 pub struct PackedMessage {
     head: Head,
-    /// Only records in the form in which they are logged.
-    records: Vec<SentRecord>,
+    payload: Payload,
 }
 
-/// The encoded fields that precede the records.
+#[derive(Debug)]
+enum Payload {
+    /// Only records in the form in which they are logged.
+    Records(Vec<SentRecord>),
+    Transaction(Vec<u8>),
+}
+
+/// The encoded fields that precede the payload.
 #[derive(Debug)]
 struct Head {
     bytes: [u8; HEAD_BYTES_MAX],
@@ -82,6 +91,15 @@ impl PackedMessage {
             }
             Message::Ack(ack) => head.put_ack(shard, ack),
             Message::Pulse(pulse) => head.put_pulse(shard, pulse),
+            Message::Transaction(message) => {
+                let mut encoded = Vec::with_capacity(message.size());
+                message.encode_to(&mut encoded);
+                head.put_array([KIND_TRANSACTION]);
+                head.put_varint(shard.0);
+                head.put_varint(encoded.len() as u64);
+                let payload = Payload::Transaction(encoded);
+                return Some(PackedMessage { head, payload });
+            }
             _ => return None,
         }
         if usize::from(head.length) > HEAD_BYTES_MAX {
@@ -91,7 +109,8 @@ impl PackedMessage {
             Message::Records(sent) => std::mem::take(&mut sent.records),
             _ => Vec::new(),
         };
-        Some(PackedMessage { head, records })
+        let payload = Payload::Records(records);
+        Some(PackedMessage { head, payload })
     }
 
     pub fn is_records(&self) -> bool {
@@ -100,24 +119,28 @@ impl PackedMessage {
 
     #[inline]
     pub fn encoded_len(&self) -> usize {
-        let records = self.logged_records().map(Bytes::len);
-        usize::from(self.head.length) + records.sum::<usize>()
+        let payload = match &self.payload {
+            Payload::Records(records) => logged(records).map(Bytes::len).sum(),
+            Payload::Transaction(encoded) => encoded.len(),
+        };
+        usize::from(self.head.length) + payload
     }
 
     pub fn encode(&self, out: &mut impl BufMut) {
         out.put_slice(&self.head.bytes[..usize::from(self.head.length)]);
-        for record in self.logged_records() {
-            out.put_slice(record);
+        match &self.payload {
+            Payload::Records(records) => logged(records).for_each(|record| out.put_slice(record)),
+            Payload::Transaction(encoded) => out.put_slice(encoded),
         }
     }
+}
 
-    #[inline]
-    fn logged_records(&self) -> impl Iterator<Item = &Bytes> {
-        self.records.iter().filter_map(|record| match record {
-            SentRecord::Record(record) => Some(&record.bytes),
-            _ => None,
-        })
-    }
+#[inline]
+fn logged(records: &[SentRecord]) -> impl Iterator<Item = &Bytes> {
+    records.iter().filter_map(|record| match record {
+        SentRecord::Record(record) => Some(&record.bytes),
+        _ => None,
+    })
 }
 
 fn flag(flag: u8, is_set: bool) -> u8 {
@@ -215,7 +238,7 @@ pub struct RunReader<'a> {
     unread: SliceReader<'a>,
 }
 
-/// The fields that all packed messages have.
+/// The fields that records, acknowledgements and pulses have.
 #[derive(Clone, Copy)]
 struct Common {
     flags: u8,
@@ -252,6 +275,7 @@ impl<'a> RunReader<'a> {
                 let encoded = self.unread.bytes_field().ok_or(INVALID)?;
                 return Ok(Unpacked::Protobuf(self.run.slice_ref(encoded)));
             }
+            KIND_TRANSACTION => return self.transaction(),
             KIND_RECORDS => MAY_WAIT,
             KIND_ACK => HAS_BEACON | LOW_SPACE,
             KIND_PULSE => HAS_BEACON | LEASED | HAS_ECHO | HELD_BACK,
@@ -267,6 +291,13 @@ impl<'a> RunReader<'a> {
             _ => Message::Pulse(self.pulse(common).ok_or(INVALID)?),
         };
         Ok(Unpacked::Message(common.shard, message))
+    }
+
+    fn transaction(&mut self) -> Result<Unpacked, Malformed> {
+        let shard = ShardId(self.unread.varint().ok_or(INVALID)?);
+        let encoded = self.unread.bytes_field().ok_or(INVALID)?;
+        let message = Box::new(TransactionMessage::decode(self.run.slice_ref(encoded))?);
+        Ok(Unpacked::Message(shard, Message::Transaction(message)))
     }
 
     #[inline]

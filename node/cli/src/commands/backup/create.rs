@@ -11,6 +11,7 @@ use crate::version;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use understudy_client::{Client, Error, v1};
+use understudy_protocol::features::TRANSACTIONS;
 use understudy_runtime::clock;
 
 #[derive(Debug, clap::Args)]
@@ -40,7 +41,8 @@ pub async fn run(args: Args) -> CommandResult {
         manifest.since = Some(since.reference.clone());
     }
     let dir = NewBackup::begin(&args.dir)?;
-    let job = BackupJob::new(&context.client, dir, args.bytes_per_second, manifest);
+    let rate = args.bytes_per_second;
+    let job = BackupJob::new(&context.client, &inventory, dir, rate, manifest);
     let previous = since.as_ref().map(|since| &since.manifest);
     let (dir, mut manifest) = job.read(&inventory, previous).await?;
     // Round up, so that nothing in the backup is newer than this time.
@@ -73,6 +75,12 @@ fn check_cluster(previous: &Previous, manifest: &Manifest) -> Result<(), Command
         previous.reference.folder
     );
     Err(CommandError::usage(what, "make a backup without --since"))
+}
+
+/// Whether the namespace may have transactions across shards, so that its shards must end at a common time.
+pub(super) fn must_align(namespace: &v1::NamespaceInfo) -> bool {
+    let policy = namespace.policy.as_ref();
+    policy.is_some_and(|policy| policy.transactions() && policy.shards > 1)
 }
 
 /// The cluster's nodes, namespaces and shards at the start of the backup.
@@ -112,10 +120,15 @@ impl Inventory {
                 sites: policy.sites,
             }
         });
+        let mut feature_level = level.map_or(1, |level| level.level);
+        if self.namespaces.iter().any(must_align) {
+            // The level may have risen after the status was read.
+            feature_level = feature_level.max(TRANSACTIONS.level().0);
+        }
         Manifest {
             version: version::version().to_string(),
             cluster_id: id.map_or_else(String::new, |id| id.to_string()),
-            feature_level: level.map_or(1, |level| level.level),
+            feature_level,
             began: time_text(clock::unix_ms()),
             namespaces: namespaces.collect(),
             lacks: self.open_cuts(),

@@ -1,6 +1,8 @@
 //! `understudy backup`: creates and verifies the backups that `restore` reads.
 
+mod clocks;
 mod create;
+mod namespace;
 pub mod rate;
 mod reading;
 mod verify;

@@ -1,13 +1,15 @@
-//! Reads the data for a backup: the orphans, then each shard from its primary at one log position, then the managers'
-//! tables.
+//! Reads the data for a backup: the orphans, then the shards of each namespace from their primaries (`namespace.rs`), then
+//! the managers' tables.
 //!
 //! Orphans are writes that a failover left unreplicated on the old primary. They are read first, so an orphan that is
 //! resubmitted meanwhile is also in its shard, where it is recognised as a duplicate. The tables are read last, so that
 //! no client that has ended can still write to the restored cluster.
 
-use super::create::Inventory;
+use super::clocks::Primaries;
+use super::create::{Inventory, must_align};
+use super::namespace::NamespaceJob;
 use super::rate::RateLimiter;
-use crate::backup::{Manifest, NewBackup, PartWriter, SavedShard};
+use crate::backup::{FileEnd, Manifest, NewBackup, PartWriter, SavedShard};
 use crate::commands::client::public_address;
 use crate::commands::exit::{CommandError, Exit};
 use crate::commands::output::Progress;
@@ -19,25 +21,34 @@ use tokio::time::sleep;
 use understudy_client::proto::failure::Reason;
 use understudy_client::{Class, Client, Error, Parts, v1};
 
-/// The maximum number of attempts to read a shard. A change of primary restarts the read.
-const ATTEMPTS: u32 = 10;
+/// The maximum number of attempts to read a shard, or to align a namespace. A change of primary restarts both.
+pub(super) const ATTEMPTS: u32 = 10;
 /// Fewer attempts, because an unresponsive node may be gone. Each attempt takes up to `--deadline-ms`.
 const ORPHANS_ATTEMPTS: u32 = 3;
 /// The maximum number of listings that try to show that a shard's new primary has all writes.
 const LISTINGS: u32 = 3;
 /// The delay between attempts, which is longer than a failover takes.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A shard's last log position in a backup, and the running checksum at that position.
 type SavedPosition = (v1::Pair, u64);
 
+/// A shard whose file is complete, but can still be continued.
+pub(super) struct ShardFile {
+    pub saved: SavedShard,
+    pub end: FileEnd,
+}
+
 /// A backup in progress.
 pub(super) struct BackupJob<'a> {
-    client: &'a Client,
-    dir: NewBackup,
-    limiter: RateLimiter,
-    progress: Progress,
-    manifest: Manifest,
+    pub client: &'a Client,
+    pub dir: NewBackup,
+    pub limiter: RateLimiter,
+    pub progress: Progress,
+    pub manifest: Manifest,
+    pub primaries: Primaries<'a>,
+    /// The number of shards in the cluster.
+    pub shard_count: usize,
     /// The shards' positions in the previous backup, by shard id.
     previous: HashMap<u64, SavedPosition>,
     /// The latest epoch in which each shard was listed without an open cut, if it was listed again during the backup. From
@@ -48,7 +59,7 @@ pub(super) struct BackupJob<'a> {
 }
 
 /// The reason why a read failed.
-enum ReadError {
+pub(super) enum ReadError {
     Cluster(Error),
     /// The stream ended without an end marker.
     Truncated,
@@ -70,6 +81,7 @@ impl From<io::Error> for ReadError {
 impl<'a> BackupJob<'a> {
     pub fn new(
         client: &'a Client,
+        inventory: &Inventory,
         dir: NewBackup,
         bytes_per_second: u64,
         manifest: Manifest,
@@ -80,6 +92,8 @@ impl<'a> BackupJob<'a> {
             limiter: RateLimiter::new(bytes_per_second),
             progress: Progress::new(),
             manifest,
+            primaries: Primaries::new(client, inventory),
+            shard_count: inventory.shards.len(),
             previous: HashMap::new(),
             settled: HashMap::new(),
             with_orphans: HashSet::new(),
@@ -116,29 +130,45 @@ impl<'a> BackupJob<'a> {
                 ));
             }
         }
-        let listed: BTreeSet<&str> = inventory
-            .namespaces
-            .iter()
-            .map(|it| it.name.as_str())
-            .collect();
-        let count = inventory.shards.len();
-        for (number, shard) in inventory.shards.iter().enumerate() {
+        let listed = inventory.namespaces.iter();
+        let listed: HashMap<&str, bool> = listed.map(|it| (&*it.name, must_align(it))).collect();
+        let mut shards: Vec<&v1::ShardInfo> = inventory.shards.iter().collect();
+        shards.sort_by_key(|it| it.shard);
+        for shards in shards.chunk_by(|a, b| a.namespace == b.namespace) {
             // A namespace that was created after the listing is left to the next backup.
-            if listed.contains(shard.namespace.as_str()) {
-                self.progress
-                    .update(|| format!("shard {} of {count}", number + 1));
-                self.save_shard(shard).await?;
-                self.note_open_cut(shard);
-                self.note_failover(shard);
+            if let Some(must_align) = listed.get(&*shards[0].namespace) {
+                NamespaceJob::new(self, shards, *must_align).save().await?;
             }
         }
         self.save_tables().await?;
-        self.check_complete()
+        self.check_complete()?;
+        self.check_aligned(inventory).await
+    }
+
+    /// Fails if a namespace has transactions across shards now, but its shards were not aligned.
+    async fn check_aligned(&self, inventory: &Inventory) -> Result<(), CommandError> {
+        let listed = self.client.cluster().namespaces().await;
+        let listed = listed.map_err(|error| CommandError::of("the backup", &error))?;
+        let all = listed.namespaces.iter().chain(&inventory.namespaces);
+        let ids: HashSet<u64> = all.filter(|it| must_align(it)).map(|it| it.id).collect();
+        let saved = self.manifest.namespaces.iter();
+        let saved = saved.filter(|it| ids.contains(&it.id));
+        let names: HashSet<&String> = saved.map(|it| &it.name).collect();
+        let mut shards = self.manifest.shards.iter();
+        match shards.find(|it| it.common_ms.is_none() && names.contains(&it.namespace)) {
+            None => Ok(()),
+            Some(shard) => Err(CommandError::new(
+                Exit::Unavailable,
+                format!("the backup could split transactions of {}", shard.namespace),
+                "transactions across shards were turned on while it was made",
+                "run the same command again",
+            )),
+        }
     }
 
     /// Adds a warning if the shard has an open cut. The node may then have responded without all orphans, because it
     /// returns them only after it has moved them out of its log.
-    fn note_open_cut(&mut self, listed: &v1::ShardInfo) {
+    pub fn note_open_cut(&mut self, listed: &v1::ShardInfo) {
         if !listed.open_cuts.is_empty() {
             self.manifest.lacks.push(format!(
                 "shard {} of {} waits for writes that a failover cut off; some of them may not be in the backup",
@@ -149,10 +179,8 @@ impl<'a> BackupJob<'a> {
 
     /// Adds a warning if the shard failed over during the backup. The orphans of that failover did not exist when
     /// orphans were read, and are no longer in the shard.
-    fn note_failover(&mut self, listed: &v1::ShardInfo) {
-        let saved = self.manifest.shards.last();
-        let saved = saved.filter(|saved| saved.shard_id == listed.shard);
-        if saved.is_some_and(|saved| self.has_failed_over(listed, saved.epoch)) {
+    pub fn note_failover(&mut self, listed: &v1::ShardInfo, saved_epoch: u64) {
+        if self.has_failed_over(listed, saved_epoch) {
             self.manifest.lacks.push(format!(
                 "shard {} of {} got another primary while the backup was made; what a failover cut off then is in the next backup",
                 listed.index, listed.namespace
@@ -161,12 +189,12 @@ impl<'a> BackupJob<'a> {
     }
 
     /// Whether a primary of this epoch may lack writes because of a failover since the shard was last listed.
-    fn has_failed_over(&self, listed: &v1::ShardInfo, epoch: u64) -> bool {
+    pub fn has_failed_over(&self, listed: &v1::ShardInfo, epoch: u64) -> bool {
         listed.epoch > 0 && epoch > listed.epoch && self.settled.get(&listed.shard) != Some(&epoch)
     }
 
     /// Lists the namespace's shards again. If that fails, their failovers are reported as gaps.
-    async fn find_settled(&mut self, namespace: &str) {
+    pub async fn find_settled(&mut self, namespace: &str) {
         let listed = self.client.cluster().shards(Some(namespace)).await;
         let shards = listed.into_iter().flat_map(|it| it.shards);
         let settled = shards.filter(|it| it.open_cuts.is_empty());
@@ -231,7 +259,11 @@ impl<'a> BackupJob<'a> {
         Ok(())
     }
 
-    async fn save_shard(&mut self, info: &v1::ShardInfo) -> Result<(), CommandError> {
+    /// Returns `None` if the shard's namespace was deleted.
+    pub async fn save_shard(
+        &mut self,
+        info: &v1::ShardInfo,
+    ) -> Result<Option<ShardFile>, CommandError> {
         let what = format!("the backup of shard {} of {}", info.index, info.namespace);
         let mut attempts = 0;
         loop {
@@ -241,11 +273,13 @@ impl<'a> BackupJob<'a> {
                 self.discard_shard(info).map_err(cannot_write)?;
             }
             let error = match read {
-                Ok(()) => return Ok(()),
+                Ok(file) => return Ok(file),
                 Err(ReadError::Disk(error)) => return Err(cannot_write(error)),
                 Err(ReadError::Cluster(error)) if is_too_old(&error) => return Err(too_old_error()),
                 // The namespace was deleted, and the tables will show that too.
-                Err(ReadError::Cluster(error)) if error.class() == Class::NotFound => return Ok(()),
+                Err(ReadError::Cluster(error)) if error.class() == Class::NotFound => {
+                    return Ok(None);
+                }
                 Err(ReadError::Cluster(error)) => Some(error),
                 Err(ReadError::Truncated) => None,
             };
@@ -281,7 +315,7 @@ impl<'a> BackupJob<'a> {
         Ok(())
     }
 
-    async fn try_shard(&mut self, info: &v1::ShardInfo) -> Result<(), ReadError> {
+    async fn try_shard(&mut self, info: &v1::ShardInfo) -> Result<Option<ShardFile>, ReadError> {
         let namespace = self.client.namespace(&info.namespace);
         let previous = self.previous.get(&info.shard).copied();
         let mut parts = namespace.read_shard(info.index, previous).await?;
@@ -302,7 +336,7 @@ impl<'a> BackupJob<'a> {
         }
         if first.shard != info.shard {
             // The namespace was deleted and recreated with the same name.
-            return Ok(());
+            return Ok(None);
         }
         let head = first.head.clone().ok_or(ReadError::Truncated)?;
         let last = head.position.unwrap_or_default();
@@ -320,9 +354,9 @@ impl<'a> BackupJob<'a> {
         let mut file = self.dir.write(&saved.file())?;
         self.write(Some(first), parts, &mut file, |part| saved.count(part))
             .await?;
+        let end = file.end();
         self.dir.add_file(file.finish()?);
-        self.manifest.shards.push(saved);
-        Ok(())
+        Ok(Some(ShardFile { saved, end }))
     }
 
     /// Writes the parts to `file` as they arrive, up to the end marker.

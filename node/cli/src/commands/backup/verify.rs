@@ -7,7 +7,6 @@ use crate::commands::exit::{CommandResult, Exit};
 use crate::commands::output::{Output, Progress, Rows, note};
 use std::path::PathBuf;
 use understudy_etcd::revision;
-use understudy_proto::LogPosition;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -33,7 +32,7 @@ pub fn run(args: &Args) -> CommandResult {
         facts(&args.dir, manifest, from),
     );
     if let Some(shard) = chain.newest().snapshot_shard() {
-        let revision = revision::of(LogPosition::new(shard.epoch, shard.version));
+        let revision = revision::of(shard.position());
         document["revision"] = revision.into();
         facts.push(("revision", revision.to_string()));
     }

@@ -98,6 +98,14 @@ fn a_note_that_is_not_logged_a_conflict_or_an_orphan_is_lost() {
 }
 
 #[test]
+fn a_changed_total_of_the_accounts_fails() {
+    let (ledger, held) = good();
+    let mut audit = audit(&ledger, &held);
+    audit.transfers.total_after += 1;
+    assert!(!audit.passed());
+}
+
+#[test]
 fn a_missing_request_fails() {
     let (mut ledger, held) = good();
     ledger

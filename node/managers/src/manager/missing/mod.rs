@@ -8,11 +8,13 @@ mod clocks;
 mod copies;
 mod members;
 mod primaries;
+mod transactions;
 mod unreplicated;
 
 pub use copies::{is_below_min_in_sync, is_under_replicated};
 pub use members::{MAJORITY, no_majority};
 pub use primaries::has_live_primary;
+pub use transactions::transactions_in_doubt;
 
 use std::collections::BTreeSet;
 use understudy_proto::shell::commands_in;
@@ -36,7 +38,7 @@ pub struct Observed<'a> {
 type Check = fn(&Observed<'_>) -> Vec<String>;
 
 /// The health conditions with their checks, causes before effects.
-const CHECKS: [(&str, Check); 10] = [
+const CHECKS: [(&str, Check); 11] = [
     ("managers", members::silent_managers),
     ("nodes", members::unusable_nodes),
     ("disks", members::unusable_disks),
@@ -45,6 +47,7 @@ const CHECKS: [(&str, Check); 10] = [
     ("choices", primaries::needed_promotions),
     ("in_sync", copies::too_few_in_sync),
     ("copies", copies::missing_copies),
+    ("transactions", transactions::stuck_transactions),
     ("cuts", unreplicated::open_cuts),
     ("conflicts", unreplicated::open_conflicts),
 ];

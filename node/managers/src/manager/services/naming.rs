@@ -311,6 +311,7 @@ fn route_of(
         namespace: namespace.name.clone(),
         revision: tables.revision().0,
         shard_count: namespace.shards,
+        transactions: namespace.settings.transactions,
         shards: routes,
         nodes: addresses(
             node_ids.iter().filter_map(|node| tables.node(*node)),
@@ -364,6 +365,7 @@ async fn watch_routes(
     let mut revisions = view.revisions();
     let mut known: Option<(NamespaceId, Revision)> = None;
     let mut sent_managers = Vec::new();
+    let mut sent_transactions = false;
     loop {
         revisions.borrow_and_update();
         let next = view.with(|tables| {
@@ -385,8 +387,9 @@ async fn watch_routes(
         let is_new = if is_first {
             revision.0 > req.revision
         } else {
-            !route.shards.is_empty()
+            !route.shards.is_empty() || route.transactions != sent_transactions
         };
+        sent_transactions = route.transactions;
         // Each manager binds its address to a name, so a change of the managers also changes the tables.
         route.managers = managers(&group);
         let managers_changed = !is_first && route.managers != sent_managers;

@@ -9,6 +9,7 @@
 
 use super::age::Age;
 use super::batches::{Batches, LogEnd};
+use super::clock::CausalClock;
 use super::damage::Damage;
 use super::generation::GenerationState;
 use super::overlay::Overlay;
@@ -109,6 +110,8 @@ pub struct LocalCopy {
     pub(super) age: Age,
     /// The leases that this replica has granted to primaries.
     pub(super) witness: Witness,
+    /// Set at a primary whose record times must follow causality.
+    pub(super) clock: Option<CausalClock>,
 }
 
 /// The role that an assignment gives to this process.
@@ -154,6 +157,7 @@ impl LocalCopy {
             damage: Damage::default(),
             age: Age::default(),
             witness: Witness::new(now),
+            clock: None,
         }
     }
 
@@ -373,6 +377,11 @@ impl LocalCopy {
     /// Returns the object as the next write sees it, including changes that are not durable or committed yet.
     pub fn newest(&self, context: &Context<'_>, key: &[u8]) -> Result<Option<Object>, StoreError> {
         self.live.newest(self.shard, context.stored, key)
+    }
+
+    /// Whether a record after the commit point writes the object.
+    pub fn has_uncommitted_write(&self, key: &[u8]) -> bool {
+        self.live.uncommitted.newest(key).is_some()
     }
 
     /// Returns a request's dedup entry, with the number of the batch that writes it (0 if it is durable).

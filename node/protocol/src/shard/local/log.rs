@@ -96,7 +96,7 @@ impl LocalCopy {
             previous: self.live.position,
             previous_epoch_start: last_start.copied().unwrap_or(LogPosition::ZERO),
             previous_checksum: self.live.checksum,
-            time_ms: context.wall_ms,
+            time_ms: self.record_time(context),
             body,
         }
     }

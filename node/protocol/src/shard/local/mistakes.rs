@@ -6,13 +6,19 @@
 
 use crate::dedup::DedupEntry;
 use crate::mutant::Mutant;
+use crate::record::{Body, Record};
 use understudy_proto::{LogPosition, RequestId};
 
 type Entry = (RequestId, Option<DedupEntry>);
 
-// in log.rs: for (id, entry) in `record.dedup_after()` {
-pub fn entries_to_write(entries: impl Iterator<Item = Entry>) -> impl Iterator<Item = Entry> {
-    entries.filter(|_| !Mutant::ForgetDedupEntry.on())
+// in log.rs: for (id, entry) in `record.dedup_after(); &record` {
+pub fn entries_to_write(
+    entries: impl Iterator<Item = Entry>,
+    record: &Record,
+) -> impl Iterator<Item = Entry> {
+    let is_part = matches!(&record.body, Body::Request(body) if body.is_part());
+    let is_lost = Mutant::ForgetDedupEntry.on() || (is_part && Mutant::DecisionWithoutEntry.on());
+    entries.filter(move |_| !is_lost)
 }
 
 /// Returns the position that the primary's disk must reach before the primary serves bounded reads.

@@ -4,7 +4,8 @@
 //!   has a *live* generation, and a *staged* one while it receives a full copy or a delta.
 //! - `overlay` (built on `in_flight`) holds writes that are not durable yet, and `uncommitted` the records after the
 //!   commit point. `batches` tracks which batches are durable. `mode` converts between `lazy` and `in_sync`.
-//! - `log` appends records at a primary, and `apply` at a follower (`received` decodes one record).
+//! - `log` appends records at a primary, and `apply` at a follower (`received` decodes one record). `clock`
+//!   gives new records their time.
 //! - `undo` removes records from the end of the log, and `orphans` keeps them until they are reconciled. `salvage`
 //!   saves the records that cannot be undone.
 //! - `full_copy` and `delta` stage new contents and make them live. `committed_dedup` and `scrub` provide data for
@@ -20,6 +21,7 @@ mod apply;
 mod batches;
 mod beacon;
 mod broken;
+mod clock;
 mod committed_dedup;
 mod copy;
 mod damage;

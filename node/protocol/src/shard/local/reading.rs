@@ -13,8 +13,9 @@ use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 
-/// The size of one page of objects read from the store.
-const PAGE_BYTES: usize = 1024 * 1024;
+/// The first and the maximum size of a page of objects read from the store. Most prefixes have no objects.
+const PAGE_BYTES_FIRST: usize = 4 * 1024;
+const PAGE_BYTES_MAX: usize = 1024 * 1024;
 
 impl LocalCopy {
     /// Reads the durable state of the objects. An `in_sync` primary (`as_primary`) reads the committed state instead:
@@ -59,9 +60,11 @@ impl LocalCopy {
     ) -> Result<Vec<(Bytes, Object)>, StoreError> {
         let (shard, generation) = (self.shard, self.live.generation);
         let (mut matches, mut after) = (BTreeMap::new(), Bytes::copy_from_slice(prefix));
+        let mut page_bytes = PAGE_BYTES_FIRST;
         loop {
             let stored = context.stored;
-            let page = stored.objects_after(shard, generation, Some(&after), PAGE_BYTES)?;
+            let page = stored.objects_after(shard, generation, Some(&after), page_bytes)?;
+            page_bytes = (4 * page_bytes).min(PAGE_BYTES_MAX);
             let last = page.items.last().map(|(key, _)| key.clone());
             let has_prefix = |(key, _): &(Bytes, Object)| key.starts_with(prefix);
             let done = page.done || !page.items.last().is_some_and(has_prefix);

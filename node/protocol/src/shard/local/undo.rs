@@ -17,8 +17,9 @@ use crate::object::Object;
 use crate::record::Record;
 use crate::shard::effect::{Context, Effect};
 use crate::store::{StoreChange, StoreError};
+use crate::transaction::writing_intent;
 use understudy_proto::limits::COPY_CHUNK_BYTES_MAX;
-use understudy_proto::{LogPosition, Version};
+use understudy_proto::{Epoch, LogPosition, Version};
 
 impl LocalCopy {
     /// Returns whether all records from version `first` on are readable, and marks the tail as not undoable otherwise.
@@ -199,20 +200,22 @@ impl LocalCopy {
 
     /// Whether an undo must move the record to the orphan log.
     pub(super) fn must_keep(&self, record: &Record) -> bool {
-        !record.is_internal() && self.may_be_acked(record.position)
+        // An intent may be the only copy of a part of an acknowledged transaction.
+        let is_needed = !record.is_internal() || writing_intent(record).is_some();
+        is_needed && self.may_be_acked(record.position)
     }
 
     /// Whether the record may have been acknowledged to a client.
     pub(super) fn may_be_acked(&self, position: LogPosition) -> bool {
         let committed = self.live.applied.is_none_or(|applied| position <= applied);
-        committed || self.predates_forced_promotion(position)
+        committed || self.predates_forced_promotion(position.epoch)
     }
 
-    /// Whether the record is from an epoch before a forced promotion. Such an `in_sync` record may have been committed
+    /// Whether the epoch is before a forced promotion. An `in_sync` record of such an epoch may have been committed
     /// without this replica's knowledge, because the promotion skipped replicas that had it. Records that a later
     /// failover orphans were never acknowledged.
-    fn predates_forced_promotion(&self, position: LogPosition) -> bool {
+    pub fn predates_forced_promotion(&self, epoch: Epoch) -> bool {
         let forced = self.assignment().forced;
-        forced.is_some_and(|forced| position.epoch < forced)
+        forced.is_some_and(|forced| epoch < forced)
     }
 }

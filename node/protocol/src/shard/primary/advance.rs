@@ -27,6 +27,7 @@ impl Primary {
             self.start_serving(local, context)?;
         }
         self.send_answers(local, context, out);
+        self.advance_transactions(local, context, out)?;
         self.replicate(local, context, out)?;
         self.reconcile_own(local, context, out)?;
         self.sweep_objects(local, context, out)?;
@@ -45,6 +46,7 @@ impl Primary {
         if local.is_in_sync() || self.answers.is_waiting_for_copies() {
             self.send_answers(local, context, out);
         }
+        self.advance_transactions(local, context, out)?;
         self.advance_hand_over(local, context, out)
     }
 
@@ -80,6 +82,7 @@ impl Primary {
     ) -> Result<(), StoreError> {
         let loaded = self.distribution.load(local, context);
         loaded.or_else(|error| local.ignore_if_damaged(error))?;
+        self.load_transactions(local, context)?;
         self.serving = true;
         local.set_followed(self.epoch());
         Ok(())
@@ -104,6 +107,8 @@ impl Primary {
             .map_or(scans, |at| at.min(scans));
         let pulse = self.pulses.next_due(local);
         let periodic = pulse.min(scans).min(self.distribution.next_tick());
+        let sweep = self.next_transaction_sweep();
+        let periodic = sweep.map_or(periodic, |at| at.min(periodic));
         let answers = self.answers.next_tick(local);
         answers.map_or(periodic, |at| at.min(periodic))
     }
@@ -125,6 +130,7 @@ impl Primary {
         self.expire_entries(local, context, out)?;
         self.sweep_objects(local, context, out)?;
         self.serve_subscribers(local, context, out)?;
+        self.sweep_transactions(local, context, out)?;
         self.scrubs.finish(context.now, &self.streams, out);
         self.advance_deltas(local, context, out)?;
         self.pulse_if_due(local, context, out);

@@ -63,6 +63,7 @@ impl Primary {
             return;
         }
         self.pulses.on_pulse(local, context, &self.tracker);
+        local.refresh_clock(context);
         self.tracker.on_pulse(local, context.now);
         self.tracker.count_transfers(local, context.pace);
         self.log

@@ -161,8 +161,8 @@ impl DedupExpiry {
         self.keys.on_uncounted_entries();
     }
 
-    /// Counts the new entry of an update that waited for consent. Another primary may have opened the update, so its id
-    /// may be new here.
+    /// Counts the new entry of an update that waited for consent, or of a transaction across shards. Another primary may
+    /// have opened the update, so its id may be new here.
     pub fn on_decided(&mut self, update: RequestId) {
         self.sequences.on_entry(update);
         self.on_entry(update.client);

@@ -17,7 +17,8 @@
 //! - `reconcile` decides the outcome of each orphan, using `deletions` for recent deletes, `same_effect` for
 //!   duplicates, and `reconciled` for a follower's progress.
 //! - `scrub` compares the replicas' objects. `hand_over` performs a planned change of primary.
-//! - `distribution` collects the subscribers' consent to updates.
+//! - `distribution` collects the subscribers' consent to updates. `transactions` runs transactions across shards, with
+//!   the table in `locks`. Both log their state with `own_records`.
 //! - `dedup_expiry` expires dedup entries, `key_expiry` those of idempotency keys, and `client_sequences` caches each
 //!   client's sequence numbers. `trim` trims the log to positions from `trim_points` and `compaction`.
 //! - `object_expiry` deletes the objects whose time to live is over, and `upcoming` caches the next expiry times.
@@ -43,11 +44,13 @@ mod key_expiry;
 mod lag;
 mod later_writes;
 mod lease;
+mod locks;
 mod log;
 #[cfg(feature = "mutants")]
 pub mod mistakes;
 mod object_expiry;
 mod orphans;
+mod own_records;
 mod pending_bytes;
 mod pulses;
 mod reconcile;
@@ -57,6 +60,7 @@ mod requests;
 mod scrub;
 mod sent_chunk;
 mod tracker;
+mod transactions;
 mod trim;
 mod trim_points;
 mod upcoming;
@@ -87,6 +91,8 @@ use replication::Streams;
 use scrub::Scrubs;
 use std::collections::{BTreeMap, BTreeSet};
 use tracker::Tracker;
+pub use transactions::TransactionReport;
+use transactions::Transactions;
 use trim::Trimming;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::PENDING_RECORDS_MAX;
@@ -113,6 +119,7 @@ pub struct Primary {
     scrubs: Scrubs,
     reconciler: Reconciler,
     distribution: Distribution,
+    transactions: Transactions,
     expiry: DedupExpiry,
     sweeps: Sweeps,
     trimming: Trimming,
@@ -125,7 +132,7 @@ pub struct Primary {
 pub struct Load {
     /// The number of log scans that are building deltas.
     pub delta_scans: usize,
-    /// The memory of the writes that wait for other copies or for a hand-over.
+    /// The memory of the writes that wait for other copies, for locks or for a hand-over.
     pub pending_bytes: usize,
 }
 
@@ -152,6 +159,7 @@ impl Primary {
         epoch: Epoch,
         out: &mut Vec<Effect>,
     ) -> Result<Primary, StoreError> {
+        local.refresh_clock(context);
         let (log, start_batch) = Log::begin(local, context, epoch, out)?;
         Ok(Primary::new(local, context, log, start_batch))
     }
@@ -173,6 +181,7 @@ impl Primary {
             scrubs: Scrubs::default(),
             reconciler: Reconciler::default(),
             distribution: Distribution::default(),
+            transactions: Transactions::default(),
             expiry: DedupExpiry::new(
                 log.start(),
                 context.clients.revision(),
@@ -187,7 +196,8 @@ impl Primary {
     }
 
     /// Ends the role, and fails all pending requests with an error that says whether they may have been applied.
-    pub fn step_down(self, local: &LocalCopy, out: &mut Vec<Effect>) {
+    pub fn step_down(mut self, local: &LocalCopy, out: &mut Vec<Effect>) {
+        self.abort_transactions(local, out);
         self.answers.abort(out);
         self.distribution.abort(out);
         self.scrubs.abort(&local.not_primary(), out);
@@ -254,7 +264,7 @@ impl Primary {
     pub fn load(&self) -> Load {
         Load {
             delta_scans: self.deltas.running(),
-            pending_bytes: self.pending_bytes(),
+            pending_bytes: self.pending_bytes() + self.transaction_bytes(),
         }
     }
 

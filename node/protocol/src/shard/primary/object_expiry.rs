@@ -11,7 +11,7 @@
 //! `in_sync` shard every later primary has it (I6).
 //!
 //! A due object stays while the primary cannot log its deletion: without the managers' time, on a full disk, while an open
-//! update depends on the object, or while the namespace's expiry is paused. It then behaves like any other object.
+//! update or a transaction across shards depends on the object, or while the namespace's expiry is paused. It then behaves like any other object.
 //!
 //! The size and the timing of sweeps only decide how late an object goes. Sweeps may overlap, because the newest state includes
 //! the records that are not settled yet.
@@ -176,6 +176,7 @@ pub fn delete_due<'a>(
     {
         bytes += logged.size_cost * BYTES_PER_OBJECT;
         if bytes >= STEP_BYTES {
+            let keys = keys.filter(|key| !log.locks().is_held(key));
             return Ok(!has_due(local, context, keys)?);
         }
     }
@@ -227,6 +228,7 @@ fn delete_next_due<'a>(
     let (mut due, mut bytes) = (BTreeMap::new(), 0);
     while let Some(&key) = keys.peek() {
         if !due.contains_key(key)
+            && !log.locks().is_held(key)
             && let Some(object) = local.newest(context, key)?.filter(|it| is_due(it, time))
         {
             let with_next = bytes + record_bytes(key, &object);
@@ -384,7 +386,7 @@ impl Primary {
         })
     }
 
-    /// Returns up to `limit` due index entries that no open update blocks, each with its object's key.
+    /// Returns up to `limit` due index entries that no open update or lock blocks, each with its object's key.
     fn due_entries(
         &mut self,
         local: &LocalCopy,
@@ -393,15 +395,16 @@ impl Primary {
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         loop {
-            let upcoming = self.log.upcoming_mut();
+            let (upcoming, locks) = (self.log.upcoming(), self.log.locks());
             let due = upcoming.due(now_ms);
             let due = due.filter_map(|entry| Some((entry.clone(), parse_index_key(entry)?.1)));
-            let free = due.filter(|(_, key)| !self.distribution.blocks_key(key));
+            let free =
+                due.filter(|(_, key)| !self.distribution.blocks_key(key) && !locks.is_held(key));
             let entries: Vec<(Bytes, Bytes)> = free.take(limit).collect();
             if entries.len() == limit || !upcoming.may_lack_due(now_ms) {
                 return Ok(entries);
             }
-            upcoming.read_page(local, context)?;
+            self.log.upcoming_mut().read_page(local, context)?;
         }
     }
 }

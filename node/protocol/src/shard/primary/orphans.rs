@@ -84,6 +84,9 @@ impl Primary {
 
     /// Whether the primary has a lease, no hand-over is in progress, and an `in_sync` shard is able to commit.
     pub(super) fn is_writable(&self, local: &LocalCopy, context: &Context<'_>) -> bool {
-        !self.hand_over.is_active() && self.may_answer(local, context) && !local.too_few_in_sync()
+        !self.hand_over.is_active()
+            && self.may_answer(local, context)
+            && !local.too_few_in_sync()
+            && self.transactions.check_readable().is_ok()
     }
 }

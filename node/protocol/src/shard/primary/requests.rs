@@ -2,6 +2,7 @@
 
 use super::answers::{LoggedAnswer, ReplyTo};
 use super::distribution::{self, Distribution};
+use super::write::Admission;
 use super::{Primary, write};
 use crate::shard::effect::{Context, Effect, ScrubPage, SubscriberCall, Write};
 use crate::shard::local::{LocalCopy, storage_failure};
@@ -21,8 +22,20 @@ pub(super) fn overloaded(local: &LocalCopy) -> Failure {
 }
 
 impl Primary {
-    /// Runs a write unless it is rejected or held for a hand-over, and queues its response.
     pub fn on_write(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        write: Write,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        self.submit_write(local, context, write, out)?;
+        self.advance_transactions(local, context, out)
+    }
+
+    /// Runs a write unless it is rejected, is held for a hand-over, or involves a transaction across shards.
+    #[inline]
+    pub(super) fn submit_write(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
@@ -33,6 +46,7 @@ impl Primary {
         if let Err(failure) = checked
             .and_then(|()| self.check_capacity(local))
             .and_then(|()| self.check_room(local))
+            .and_then(|()| self.transactions.check_readable())
         {
             write::refuse(write.caller, failure, out);
             return Ok(());
@@ -40,14 +54,53 @@ impl Primary {
         let Some(write) = self.hand_over.hold(write) else {
             return Ok(());
         };
-        let reply_to = ReplyTo::for_write(&write);
-        let parts = write::WriteParts {
+        if !self.must_defer(local, context, &write) {
+            return self.run_write(local, context, write, out);
+        }
+        if self.admit(local, context, &write, out)? {
+            self.defer_write(local, context, write, out);
+        }
+        Ok(())
+    }
+
+    fn write_parts(&mut self) -> write::WriteParts<'_> {
+        write::WriteParts {
             log: &mut self.log,
             expiry: &mut self.expiry,
             distribution: &mut self.distribution,
             tracker: &self.tracker,
-        };
-        let logged = write::run(local, context, parts, write, out)?;
+        }
+    }
+
+    /// Returns true if the write is new and may run now. Otherwise refuses it, or queues its stored outcome.
+    pub(super) fn admit(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        write: &Write,
+        out: &mut Vec<Effect>,
+    ) -> Result<bool, StoreError> {
+        let admission = write::admit(local, context, self.write_parts(), write, out)?;
+        if let Admission::Duplicate(LoggedAnswer { batch, answer }) = admission {
+            let reply_to = ReplyTo::for_write(write);
+            self.answers.push(local, reply_to, batch, answer);
+            self.send_answers(local, context, out);
+            return Ok(false);
+        }
+        Ok(matches!(admission, Admission::New))
+    }
+
+    /// Runs a write whose keys are not locked, and queues its response.
+    #[inline]
+    pub(super) fn run_write(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        write: Write,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        let reply_to = ReplyTo::for_write(&write);
+        let logged = write::run(local, context, self.write_parts(), write, out)?;
         let Some(logged) = logged else {
             // The write was rejected, or it now waits for the consent of a distribution's subscribers (an *open
             // update*). The record that opened the update must be replicated.

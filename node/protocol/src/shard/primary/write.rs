@@ -77,16 +77,50 @@ pub fn run(
     out: &mut Vec<Effect>,
 ) -> Result<Option<LoggedAnswer>, StoreError> {
     let caller = write.caller;
-    match check_and_log(local, context, parts, write, out) {
-        Ok(answer) => return Ok(answer),
-        Err(WriteError::Refused(failure)) => refuse(caller, failure, out),
-        Err(WriteError::Store(error)) => {
+    check_and_log(local, context, parts, write, out)
+        .or_else(|error| on_error(local, caller, error, out).map(|()| None))
+}
+
+/// The result of the checks that precede the execution of a write.
+pub enum Admission {
+    New,
+    Duplicate(LoggedAnswer),
+    /// The refusal is already in `out`.
+    Refused,
+}
+
+/// Like `run`, but neither executes nor logs the write. A write that has to wait for locks is checked before and after.
+pub fn admit(
+    local: &mut LocalCopy,
+    context: &Context<'_>,
+    mut parts: WriteParts<'_>,
+    write: &Write,
+    out: &mut Vec<Effect>,
+) -> Result<Admission, StoreError> {
+    let checked =
+        stored_answer(local, context, &mut parts, write).and_then(|stored| match stored {
+            Some(answer) => Ok(Admission::Duplicate(answer)),
+            None => check_new(local, context, &mut parts, write).map(|()| Admission::New),
+        });
+    checked.or_else(|error| on_error(local, write.caller, error, out).map(|()| Admission::Refused))
+}
+
+#[cold]
+fn on_error(
+    local: &LocalCopy,
+    caller: Caller,
+    error: WriteError,
+    out: &mut Vec<Effect>,
+) -> Result<(), StoreError> {
+    match error {
+        WriteError::Refused(failure) => refuse(caller, failure, out),
+        WriteError::Store(error) => {
             refuse(caller, storage_failure(&error), out);
             // All reads for a record precede its first change, so the failed read has left the state intact.
             local.ignore_if_damaged(error)?;
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 /// Sends a failure to the caller of a write.
@@ -99,18 +133,15 @@ pub fn refuse(caller: Caller, failure: Failure, out: &mut Vec<Effect>) {
 fn check_and_log(
     local: &mut LocalCopy,
     context: &Context<'_>,
-    parts: WriteParts<'_>,
+    mut parts: WriteParts<'_>,
     mut write: Write,
     out: &mut Vec<Effect>,
 ) -> Result<Option<LoggedAnswer>, WriteError> {
     let (id, is_first) = (write.request.id, is_first_attempt(&write.request));
 
     // A retry gets the stored outcome, even if a new request would be refused now.
-    let stored = parts.expiry.entry(local, context, id)?;
-    if let Some((batch, entry)) = stored {
-        check_fence(local, &write.request, &entry)?;
-        check_same_content(local, parts.tracker, &write.request, batch, &entry)?;
-        return Ok(Some(duplicate_answer(local, context, id, batch, entry)?));
+    if let Some(answer) = stored_answer(local, context, &mut parts, &write)? {
+        return Ok(Some(answer));
     }
 
     // A retry of an open update waits together with the earlier attempt.
@@ -120,12 +151,7 @@ fn check_and_log(
         return Ok(None);
     }
 
-    // The request is new.
-    check_admission(local, context, &write)?;
-    // An id at or below its client's floor is refused, because its dedup entry may have expired. `answered_upto` is the
-    // sequence number up to which the client needs no more responses.
-    let answered_upto = write.request.answered_upto;
-    parts.expiry.check(local, context, id, answered_upto)??;
+    check_new(local, context, &mut parts, &write)?;
 
     // The request must not see objects whose time is over.
     set_expiry_times(context, &mut write.request)?;
@@ -163,6 +189,24 @@ fn check_and_log(
 }
 
 // ---- requests that have a dedup entry
+
+/// Returns the first outcome of a request that has run before.
+#[inline(always)]
+fn stored_answer(
+    local: &LocalCopy,
+    context: &Context<'_>,
+    parts: &mut WriteParts<'_>,
+    write: &Write,
+) -> Result<Option<LoggedAnswer>, WriteError> {
+    let id = write.request.id;
+    let stored = parts.expiry.entry(local, context, id)?;
+    if let Some((batch, entry)) = stored {
+        check_fence(local, &write.request, &entry)?;
+        check_same_content(local, parts.tracker, &write.request, batch, &entry)?;
+        return Ok(Some(duplicate_answer(local, context, id, batch, entry)?));
+    }
+    Ok(None)
+}
 
 /// Fails if the entry is a fence, but the request may have executed anyway: a record with its id became a conflict, or
 /// a store that an earlier failover left behind may hold one.
@@ -251,6 +295,21 @@ fn duplicate_answer(
 }
 
 // ---- new requests
+
+/// Fails if a request without a dedup entry must not run.
+#[inline(always)]
+fn check_new(
+    local: &LocalCopy,
+    context: &Context<'_>,
+    parts: &mut WriteParts<'_>,
+    write: &Write,
+) -> Result<(), WriteError> {
+    check_admission(local, context, write)?;
+    // An id at or below its client's floor is refused, because its dedup entry may have expired. `answered_upto` is the
+    // sequence number up to which the client needs no more responses.
+    let (id, answered_upto) = (write.request.id, write.request.answered_upto);
+    Ok(parts.expiry.check(local, context, id, answered_upto)??)
+}
 
 /// Fails if a new request must not start now.
 fn check_admission(local: &LocalCopy, context: &Context<'_>, write: &Write) -> Result<(), Failure> {
@@ -415,7 +474,7 @@ fn log_put(
 }
 
 /// Returns the response to a newly logged request, before any replica has acknowledged the record.
-fn new_answer(outcome: Outcome, position: LogPosition) -> WriteAnswer {
+pub fn new_answer(outcome: Outcome, position: LogPosition) -> WriteAnswer {
     WriteAnswer {
         outcome,
         pair: position,

@@ -228,8 +228,11 @@ impl Tables {
             .values()
             .map(|it| it.epoch)
             .fold(lowest, Epoch::max);
-        let rows = (0..namespace.shards)
-            .map(|index| RestoredRow(epoch, index % source.shards, source.forced));
+        let rows = (0..namespace.shards).map(|index| {
+            let index = index % source.shards;
+            let forced_epoch = source.forced_epochs.get(index as usize).copied();
+            RestoredRow(epoch, index, source.forced, forced_epoch.flatten())
+        });
         self.naming.restores.remove(&namespace.id);
         changes.push(Changed::Restore(namespace.id, None));
         self.restore_namespace(namespace, &rows.collect::<Vec<_>>(), &processes, changes);

@@ -274,7 +274,7 @@ fn foreign_shards() -> Refusal {
 /// Builds a restored shard's row. The primary is a placeholder (incarnation zero), so that no process acts before the
 /// promotion.
 fn restored_row(namespace: &Namespace, restored: RestoredRow, copies: &[ProcessId]) -> ShardRow {
-    let RestoredRow(epoch, copy, forced) = restored;
+    let RestoredRow(epoch, copy, forced, forced_epoch) = restored;
     let mut row = ShardRow::new(namespace.id, namespace.settings.row_min_in_sync());
     if epoch == Epoch::ZERO {
         return row;
@@ -286,7 +286,7 @@ fn restored_row(namespace: &Namespace, restored: RestoredRow, copies: &[ProcessI
         ..process
     });
     row.init_in_sync();
-    row.forced = forced.then_some(epoch);
+    row.forced = (forced_epoch.map(|it| it.min(epoch))).or(forced.then_some(epoch));
     row.begun = Some(PendingFailover {
         epoch: Epoch(epoch.0 + EPOCH_MARGIN),
         preferred: Some(process.copy()),

@@ -70,6 +70,7 @@ impl Tables {
         settings: &NamespaceSettings,
         changes: &mut Changes,
     ) -> CommandResult {
+        self.check_transactions(&namespace, settings)?;
         settings.check()?;
         if namespace.settings.mode != settings.mode {
             self.check_mode_change(&namespace)?;

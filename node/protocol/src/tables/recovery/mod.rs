@@ -120,7 +120,9 @@ pub fn recover_with(
             "the recovered tables would be inconsistent: {fault}"
         ));
     }
+    let at_risk = (tables.namespaces()).filter(|it| forced && it.has_transactions());
     let report = RecoveryReport {
+        transactions_at_risk: at_risk.map(|it| it.name.clone()).collect(),
         revision: directory.revision,
         new_revision: tables.revision,
         newer,

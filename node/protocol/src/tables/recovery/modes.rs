@@ -37,7 +37,7 @@ impl Tables {
                         row.in_sync.extend(row.primary.map(ProcessId::copy));
                     }
                 }
-            } else if !is_forced && !found.contains(&None) {
+            } else if !is_forced && !found.contains(&None) && !namespace.settings.transactions {
                 // Rows that were still lazy show no change: their namespace is on its way to `in_sync`.
                 let was_in_sync = |shard| rows.get(&shard).is_some_and(|row| row.is_in_sync());
                 if namespace.shard_ids().any(was_in_sync) {

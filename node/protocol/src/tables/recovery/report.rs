@@ -25,6 +25,8 @@ pub struct RecoveryReport {
     pub sessions_closed: bool,
     /// Unknown client ids with a timestamp up to this time are rejected.
     pub registration_floor_ms: u64,
+    /// The namespaces whose transactions across shards a forced recovery may leave half applied.
+    pub transactions_at_risk: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

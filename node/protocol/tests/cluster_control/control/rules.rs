@@ -31,6 +31,7 @@ mod safety;
 mod sessions;
 mod stall;
 mod stopping;
+mod transactions;
 mod witnesses;
 
 pub(super) const S1: ShardId = ShardId(1);
@@ -197,6 +198,7 @@ impl LeaderHarness {
         });
         HeartbeatRequest {
             conflicts: Vec::new(),
+            in_doubt: Vec::new(),
             process,
             sequence: *sequence,
             wall_ms: 0,

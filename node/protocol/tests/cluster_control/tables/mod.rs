@@ -29,6 +29,7 @@ mod recovered_source;
 mod recovery;
 mod recovery_model;
 mod restore;
+mod transactions;
 mod witness;
 
 use harness::{TablesHarness, registration};

@@ -206,8 +206,8 @@ fn invalid_backup_is_refused_and_changes_nothing() {
             (namespace.clone(), rows.clone()),
             (overlapping, rows.clone()),
         ],
-        with_row(RestoredRow(Epoch(u64::MAX), 0, false)),
-        with_row(RestoredRow(epoch, 9, false)),
+        with_row(RestoredRow(Epoch(u64::MAX), 0, false, None)),
+        with_row(RestoredRow(epoch, 9, false, None)),
     ] {
         let why = run(&mut harness, step(wrong)).unwrap_err().to_string();
         assert!(why.contains("not those of the backup"), "{why}");

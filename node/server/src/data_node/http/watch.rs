@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
-use understudy_client::Event;
+use understudy_client::{DetailedEvent, Event};
 use understudy_proto::limits::HTTP_WAIT_MS_MAX;
 use understudy_proto::v1;
 use understudy_wire::json::event_json;
@@ -60,16 +60,23 @@ async fn forward(
             next = watch.next() => next?,
             () = out.closed() => return None,
         };
-        let event = match next {
-            Ok(message) => Event::from_wire(message),
+        let detailed = match next {
+            Ok(message) => DetailedEvent::from_wire(message),
             Err(status) => return send(&out, limit, with_data(&error(status))).await,
         };
-        let Some(event) = event else { continue };
+        let Some(DetailedEvent {
+            event,
+            across_shards,
+            ..
+        }) = detailed
+        else {
+            continue;
+        };
         for event in cursor.gaps_before(&event).into_iter().chain([event]) {
             cursor.advance(&event);
             if progress || !matches!(event, Event::Progress(_)) {
                 sent_id = cursor.id();
-                let (data, bytes) = with_data(&event_json(&event));
+                let (data, bytes) = with_data(&event_json(&event, across_shards));
                 drop(event);
                 send(&out, limit, (data.id(&sent_id), bytes)).await?;
             }

@@ -98,6 +98,7 @@ fn encode_namespaces(
     let objects = node.metrics.objects.latest();
     let conflicts = node.metrics.conflicts.latest();
     let lags = node.metrics.lags.lock().clone();
+    let transactions = node.metrics.transactions.lock().clone();
     let mut gauge = |name: &str, help: &str, value: &dyn Fn(&NamespaceId) -> Option<f64>| {
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         names.iter().try_for_each(|(id, name)| {
@@ -121,6 +122,21 @@ fn encode_namespaces(
         "open_conflicts",
         "Conflicts in the primaries of this node that wait for the operator's decision",
         &|id| Some(conflicts.get(id)?.size.objects as f64),
+    )?;
+    gauge(
+        "transactions_in_doubt",
+        "Parts of transactions across shards that hold locks in the primaries of this node, and wait for their decision",
+        &|id| Some(transactions.get(id)?.in_doubt.count as f64),
+    )?;
+    gauge(
+        "transaction_doubt_seconds",
+        "Age of the oldest transaction in doubt in the primaries of this node",
+        &|id| Some(transactions.get(id)?.in_doubt.oldest_ms as f64 / 1e3),
+    )?;
+    gauge(
+        "transaction_lock_requests",
+        "Requests that hold or wait for the locks of transactions across shards in the primaries of this node",
+        &|id| Some(transactions.get(id)?.lock_requests as f64),
     )?;
     gauge(
         "replication_lag_seconds",

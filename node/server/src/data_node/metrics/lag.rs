@@ -3,6 +3,7 @@
 //! A shard's lag in time is the age of the oldest record that a secondary has not acknowledged. So an idle shard has
 //! no lag. The primary knows the times of its newest records, and an older record is read from the store.
 
+use super::transactions::TransactionSample;
 use crate::data_node::node::Node;
 use crate::shard::PrimaryState;
 use std::collections::BTreeMap;
@@ -38,6 +39,9 @@ pub(super) async fn run(node: Arc<Node>) {
         tokio::time::sleep(INTERVAL).await;
         let now_ms = clock::unix_ms();
         let mut primaries = node.host.primaries().await;
+        // The transactions are sampled here too, so that the data threads are woken only once.
+        let transactions = TransactionSample::of(&node, &primaries);
+        *node.metrics.transactions.lock() = transactions;
         primaries.retain(|primary| primary.lag.is_some());
         let previous = std::mem::take(&mut lagging);
         if !primaries.is_empty() {

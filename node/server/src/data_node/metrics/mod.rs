@@ -1,9 +1,10 @@
 //! A node's metrics of load, lag and size. They are aggregated by namespace, so the number of series does not depend on
 //! the number of shards.
 //!
-//! `requests` keeps the totals of client requests, `lag` samples the replication lag, and `census` counts objects and
-//! conflicts. `history` keeps recent samples for the admin page, and `export` encodes the rest for Prometheus. Background
-//! tasks do all reading, so a scrape never waits for the disk or for a data thread.
+//! `requests` keeps the totals of client requests, `lag` samples the replication lag, `transactions` sums up the
+//! transactions across shards, and `census` counts objects and conflicts. `history` keeps recent samples for the admin
+//! page, and `export` encodes the rest for Prometheus. Background tasks do all reading, so a scrape never waits for the
+//! disk or for a data thread.
 
 mod census;
 mod expiry_backlog;
@@ -11,6 +12,7 @@ mod export;
 mod history;
 mod lag;
 mod requests;
+mod transactions;
 
 use super::node::Node;
 use crate::request_stats::{Operation, RequestKind, RequestStats, Timer};
@@ -21,6 +23,7 @@ use parking_lot::{Mutex, MutexGuard};
 use requests::RequestTotals;
 use std::sync::Arc;
 use tokio::task::JoinSet;
+use transactions::TransactionSample;
 use understudy_runtime::admin::Admin;
 
 pub struct Metrics {
@@ -28,6 +31,7 @@ pub struct Metrics {
     pub history: Mutex<History>,
     pub objects: Census,
     pub conflicts: Census,
+    pub transactions: Mutex<TransactionSample>,
     totals: Mutex<RequestTotals>,
     lags: Mutex<Lags>,
 }
@@ -39,6 +43,7 @@ impl Default for Metrics {
             history: Mutex::default(),
             objects: Census::new(Subject::Objects),
             conflicts: Census::new(Subject::Conflicts),
+            transactions: Mutex::default(),
             totals: Mutex::default(),
             lags: Mutex::default(),
         }

@@ -3,7 +3,7 @@
 
 use super::{namespace_restore, restore};
 use crate::data_node::node::Node;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, stream};
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -13,13 +13,17 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::COPY_CHUNK_BYTES_MAX;
 use understudy_proto::v1::backup_server::Backup;
 use understudy_proto::v1::{
-    PrepareRestoreRequest, ReadOrphansRequest, ReadShardRequest, RestoreResponse,
-    RestoreShardRequest, ShardPart,
+    PrepareRestoreRequest, RaiseClocksRequest, RaiseClocksResponse, ReadOrphansRequest,
+    ReadShardRequest, RestoreResponse, RestoreShardRequest, ShardClock, ShardPart,
 };
 use understudy_proto::{LogPosition, ShardId};
 use understudy_protocol::saved::{LogEnd, SavedPart, SavedShardPart};
 use understudy_protocol::shard::ReadLevel;
+use understudy_protocol::tables::Namespace;
 use understudy_wire::saved::{log_end, shard_part};
+
+/// The number of shards whose clocks one call reads at a time, so that it leaves room in the data threads' queues.
+const CONCURRENT_CLOCKS: usize = 64;
 
 /// The service on a node's public port.
 #[derive(Clone, Debug)]
@@ -49,11 +53,11 @@ impl Backup for BackupServer {
     ) -> Result<Response<Parts>, Status> {
         let req = request.into_inner();
         let namespace = self.node.resolve_namespace(&req.namespace).await?;
-        let shard = namespace.shard(req.shard).ok_or_else(|| {
-            let shards = namespace.shards;
-            let why = format!("the namespace has {shards} shards, numbered from 0");
-            Failure::field("shard", why)
-        })?;
+        let shard = shard_at(&namespace, "shard", req.shard)?;
+        if namespace.settings.transactions && namespace.shards > 1 && !req.aligns_shards {
+            let why = "the namespace has transactions across shards, which this program's backup could split; use the version that the servers run";
+            return Err(Failure::no(Reason::NotAllowed, why).into());
+        }
         let since = req.since.map(|since| log_end(since, req.since_checksum));
         let receiver = read_from_primary(&self.node, shard, since).await?;
         Ok(parts(receiver))
@@ -69,6 +73,33 @@ impl Backup for BackupServer {
             database.save_orphans(COPY_CHUNK_BYTES_MAX, emit)
         });
         Ok(parts(receiver))
+    }
+
+    async fn raise_clocks(
+        &self,
+        request: Request<RaiseClocksRequest>,
+    ) -> Result<Response<RaiseClocksResponse>, Status> {
+        let req = request.into_inner();
+        let at_least_ms = req.at_least_ms;
+        understudy_wire::check_unix_ms("at_least_ms", at_least_ms)?;
+        let namespace = self.node.resolve_namespace(&req.namespace).await?;
+        if at_least_ms > 0 && !namespace.settings.transactions {
+            let why = "clocks are raised only in a namespace with transactions across shards";
+            return Err(Failure::no(Reason::NotAllowed, why).into());
+        }
+        if req.shards.len() > namespace.shards as usize {
+            let why = format!("the namespace has only {} shards", namespace.shards);
+            return Err(Failure::field("shards", why).into());
+        }
+        let mut calls = Vec::with_capacity(req.shards.len());
+        for index in req.shards {
+            let shard = shard_at(&namespace, "shards", index)?;
+            calls.push(raise_clock(&self.node, shard, at_least_ms));
+        }
+        let clocks = stream::iter(calls).buffer_unordered(CONCURRENT_CLOCKS);
+        let clocks: Vec<Option<ShardClock>> = clocks.collect().await;
+        let clocks = clocks.into_iter().flatten().collect();
+        Ok(Response::new(RaiseClocksResponse { clocks }))
     }
 
     async fn prepare_restore(
@@ -93,6 +124,27 @@ impl Backup for BackupServer {
             false => namespace_restore::receive(&self.node, first, parts).await?,
         }))
     }
+}
+
+fn shard_at(namespace: &Namespace, field: &str, index: u32) -> Result<ShardId, Failure> {
+    namespace.shard(index).ok_or_else(|| {
+        let shards = namespace.shards;
+        let why = format!("the namespace has {shards} shards, numbered from 0");
+        Failure::field(field, why)
+    })
+}
+
+/// Returns `None` unless this node serves the shard as its primary.
+async fn raise_clock(node: &Node, shard: ShardId, at_least_ms: u64) -> Option<ShardClock> {
+    let (epoch, time_ms) = node.host.raise_clock(shard, at_least_ms).await.ok()?;
+    let view = node.host.view(shard, ReadLevel::Primary).await.ok()?;
+    Some(ShardClock {
+        shard: shard.0,
+        epoch: epoch.0,
+        time_ms,
+        // A record commits only when it is durable at the primary.
+        position: Some(understudy_wire::log_position(view.report.durable)),
+    })
 }
 
 /// Reads a shard whose primary is on this node: all of it, or the records after `since` if the log has them.

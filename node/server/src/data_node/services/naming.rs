@@ -50,6 +50,7 @@ fn route(node: &Node, request: &v1::RouteRequest) -> Result<v1::RouteResponse, F
         namespace: namespace.name.clone(),
         revision: directory.revision.0,
         shard_count: namespace.shards,
+        transactions: namespace.settings.transactions,
         managers: directory.managers(),
         ..v1::RouteResponse::default()
     };
@@ -110,6 +111,7 @@ impl Naming for RoutesServer {
                         (Ok(new), Some(old)) => {
                             (&new.shards, &new.nodes, &new.managers)
                                 == (&old.shards, &old.nodes, &old.managers)
+                                && new.transactions == old.transactions
                         }
                         _ => false,
                     };

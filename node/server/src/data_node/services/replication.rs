@@ -131,7 +131,7 @@ impl Incoming {
         self.meter.on_batch(&self.node, from.node, arrival);
         // Messages before a malformed one are still delivered, because the batch carries the replication heartbeats of
         // all shards.
-        self.node.host.deliver(from.node, &mut self.delivery);
+        self.delivery.deliver(from.node);
         result.map_err(|why| malformed(why.0))
     }
 

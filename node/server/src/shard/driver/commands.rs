@@ -4,7 +4,7 @@ use super::restore::RESTORE_BASE;
 use super::{Driver, PendingReply, no_replica};
 use crate::shard::PrimaryState;
 use crate::shard::command::{ClientWrite, Command};
-use crate::shard::environment::condition;
+use crate::shard::environment::{condition, context};
 use tokio::sync::oneshot;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{NodeId, ShardId};
@@ -69,6 +69,15 @@ impl Driver {
                 drop(reply.send(views.collect()));
             }
             Command::Dedup { shard, id, reply } => drop(reply.send(self.dedup(shard, id))),
+            Command::RaiseClock {
+                shard,
+                at_least_ms,
+                reply,
+            } => {
+                let context = context(&self.environment, clock::now(), self.wall_ms);
+                let raised = self.replicas.raise_clock(&context, shard, at_least_ms);
+                drop(reply.send(raised.unwrap_or_else(|| Err(no_replica(shard)))));
+            }
             Command::Tail { shard, reply } => {
                 let committed = self
                     .replicas
@@ -83,6 +92,7 @@ impl Driver {
                 drop(reply.send(reports.collect()));
             }
             Command::Primaries { reply } => {
+                let context = context(&self.environment, self.now, self.wall_ms);
                 let replicas = self.replicas.iter();
                 let primaries = replicas.filter(|(_, replica)| replica.primary_epoch().is_some());
                 let states = primaries.map(|(shard, replica)| PrimaryState {
@@ -90,6 +100,7 @@ impl Driver {
                     generation: replica.meta().live.generation,
                     applied: replica.report().applied,
                     lag: replica.lag(),
+                    transactions: replica.transactions(&context),
                 });
                 drop(reply.send(states.collect()));
             }

@@ -7,6 +7,7 @@ use crate::shard::etcd_leases::StepFunctions;
 use understudy_proto::ShardId;
 use understudy_protocol::shard::effect::{Context, Effect, Input};
 use understudy_protocol::shard::message::Message;
+use understudy_protocol::store::Batch;
 use understudy_store::storage::State;
 
 /// The maximum capacity that the list of batches keeps between iterations.
@@ -17,7 +18,7 @@ impl Driver {
     pub(super) fn step(&mut self, shard: ShardId, input: Input) -> bool {
         // Decide whether anything waits for the store writes of this step. Nothing waits in two cases. First, a
         // secondary applies buffered records on a tick or a pulse. Second, a primary stores writes that are already
-        // committed and acknowledged, after an ack or a disk report.
+        // committed and acknowledged, after an ack or a disk report. `is_for_transactions` is the exception.
         let awaited = match &input {
             Input::Tick => false,
             Input::Persisted { .. } => self.replicas.claim(shard).is_none(),
@@ -42,13 +43,24 @@ impl Driver {
         if !self.out.effects.is_empty() {
             let mut effects = std::mem::take(&mut self.out.effects);
             for effect in effects.drain(..) {
-                self.sync_awaited |= awaited && matches!(effect, Effect::Persist(_));
+                if let Effect::Persist(batch) = &effect {
+                    self.sync_awaited =
+                        self.sync_awaited || awaited || self.is_for_transactions(batch);
+                }
                 self.carry_out(shard, effect);
             }
             self.out.effects = effects;
         }
         self.log_watchers.on_step(shard);
         has_replica
+    }
+
+    /// Whether the batch has a record that transactions across shards may wait for. Any input can release a lock, and so
+    /// make a queued request log its record.
+    fn is_for_transactions(&self, batch: &Batch) -> bool {
+        let mut changes = batch.changes.iter();
+        changes.any(|change| change.appended().is_some())
+            && self.environment.clients.has_transactions(batch.shard)
     }
 
     /// Passes the pending notices to `NodeControl`, which sends them to the managers with a heartbeat.
@@ -81,6 +93,7 @@ impl Driver {
                 self.traced.on_sent(shard, to, &message);
                 self.environment.peers.send(to, shard, message, urgent);
             }
+            Effect::SendToShard { shard, message } => self.router.send(shard, message),
             Effect::Reply { caller, answer } => {
                 if let Some(PendingReply::Write(responder, site, arrived)) =
                     self.pending.remove(&caller.0)
@@ -149,6 +162,7 @@ impl Driver {
     /// logs that have advanced.
     pub(super) fn flush(&mut self) {
         self.publish_commits();
+        self.router.flush();
         if !self.batches.is_empty() {
             let batches = self.batches.drain(..);
             let submitted = match std::mem::take(&mut self.sync_awaited) {

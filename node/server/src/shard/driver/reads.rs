@@ -13,6 +13,7 @@ use understudy_protocol::shard::effect::{self, Caller, Input};
 use understudy_protocol::shard::{Freshness, LogView, ReadAnswer, ReadLevel};
 use understudy_protocol::store::StoreError;
 use understudy_protocol::time::Instant;
+use understudy_runtime::clock;
 
 impl Driver {
     pub(super) fn on_read(
@@ -26,13 +27,13 @@ impl Driver {
         let answer = match mode {
             ReadMode::Now(level) => self.read(shard, &keys, level),
             ReadMode::Fresh(freshness, deadline) => {
-                // Most reads at the primary meet no due object, and so need not wait in the replica.
+                // Most reads at the primary meet no due object and no transaction, and so need not wait in the replica.
                 let answer = matches!(freshness, Freshness::Unexpired)
                     .then(|| self.read(shard, &keys, ReadLevel::Primary));
                 match answer {
                     Some(Ok(answer)) if !self.has_due_object(shard, &answer) => Ok(answer),
-                    Some(Err(failure)) => Err(failure),
-                    Some(Ok(_)) | None => {
+                    Some(Err(failure)) if !self.must_defer_read(shard, &keys) => Err(failure),
+                    _ => {
                         let pending = PendingReply::Read(responder, kind);
                         return self.fresh_read(shard, keys, freshness, deadline, pending);
                     }
@@ -60,6 +61,12 @@ impl Driver {
             && self.replicas.get(shard).is_some_and(|replica| {
                 self.with_context(|context| replica.has_due_object(context, answer))
             })
+    }
+
+    fn must_defer_read(&self, shard: ShardId, keys: &[Bytes]) -> bool {
+        let context = context(&self.environment, self.now, self.wall_ms);
+        let replica = self.replicas.get(shard);
+        replica.is_some_and(|replica| replica.must_defer_read(&context, keys))
     }
 
     fn read(
@@ -132,16 +139,19 @@ impl Driver {
         level: Option<ReadLevel>,
     ) -> Result<ShardView, Failure> {
         let replica = self.replica(shard)?;
-        self.with_context(|context| match level {
-            Some(ReadLevel::Primary) => replica.check_primary(context),
-            Some(ReadLevel::Any) => replica.check_readable(),
-            None => replica.check_contents(),
-        })?;
+        let context = context(&self.environment, clock::now(), self.wall_ms);
+        match level {
+            Some(ReadLevel::Primary) => replica.check_primary(&context)?,
+            Some(ReadLevel::Any) => replica.check_readable()?,
+            None => replica.check_contents()?,
+        }
         Ok(ShardView {
             log: replica.log_view(),
             report: replica.report(),
             is_damaged: replica.is_damaged(),
             cut_off_tail: replica.cut_off_tail(),
+            has_intents: replica.must_defer_read(&context, &[]),
+            age: replica.age(&context),
         })
     }
 

@@ -4,7 +4,9 @@ use super::{chain_of, head};
 use crate::world::{Disk, SHARD, Store, batch, contents, orphan};
 use bytes::Bytes;
 use understudy_proto::shard_of_key::shard_index;
-use understudy_proto::{CopyId, NamespaceId, NodeId, Revision, ShardId, StoreId};
+use understudy_proto::{
+    CopyId, Epoch, LogPosition, NamespaceId, NodeId, Revision, ShardId, StoreId,
+};
 use understudy_protocol::consent::{OPEN_PREFIX, SUBSCRIBER_PREFIX};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::object::Object;
@@ -12,12 +14,13 @@ use understudy_protocol::policy::ConflictPolicy;
 use understudy_protocol::record::conflict::{Conflict, ConflictReason};
 use understudy_protocol::record::expiry::{ShardState, shard_state_id};
 use understudy_protocol::record::{Body, Record, RequestRecord};
-use understudy_protocol::request::{Op, Precondition};
+use understudy_protocol::request::{Op, Precondition, internal_request};
 use understudy_protocol::saved::{LogEnd, Relocation, SavedHead, SavedPart, Split, TargetChanges};
 use understudy_protocol::startup::{self, Window};
 use understudy_protocol::store::{Contents, Stored};
 use understudy_protocol::tables::{Namespace, NamespaceSettings, Reservation};
 use understudy_protocol::testing::History;
+use understudy_protocol::transaction::{AttemptId, Decision, Intent, Slot};
 use understudy_protocol::ttl::index_key;
 
 const FIRST: u64 = 100;
@@ -44,6 +47,11 @@ fn reservation(shards: u32) -> Reservation {
 
 /// Restores the parts of a namespace's only shard into `shards` shards of a new store.
 fn relocate(parts: Vec<SavedPart>, shards: u32, until_ms: Option<u64>) -> Disk {
+    try_relocate(parts, shards, until_ms).expect("no intent is split")
+}
+
+/// Returns `None` if the restore would split intents.
+fn try_relocate(parts: Vec<SavedPart>, shards: u32, until_ms: Option<u64>) -> Option<Disk> {
     let reservation = reservation(shards);
     let (mut disk, mut numbers, mut parts) = (Disk::new(), 1.., parts.into_iter());
     disk.database.raise_feature_level(FeatureLevel::KNOWN);
@@ -64,9 +72,12 @@ fn relocate(parts: Vec<SavedPart>, shards: u32, until_ms: Option<u64>) -> Disk {
             write(&mut disk, changes);
         }
     }
+    if relocation.splits_intents() {
+        return None;
+    }
     write(&mut disk, relocation.finish(0).unwrap());
     disk.reopen();
-    disk
+    Some(disk)
 }
 
 fn target(index: u32) -> ShardId {
@@ -187,6 +198,74 @@ fn internal_objects_follow_their_keys_and_subscribers_are_left_out() {
                 .entry()
             ))
         );
+    }
+}
+
+#[test]
+fn intents_prevent_a_split_and_decisions_stay_in_the_first_target() {
+    let attempt = AttemptId {
+        coordinator: 0,
+        epoch: Epoch(1),
+        number: 1,
+    };
+    let part = internal_request(LogPosition::new(1, 1), vec![Op::Delete { key: "k".into() }]);
+    let decision = Decision {
+        attempt,
+        request: part.id,
+        writers: Vec::new(),
+    };
+    // The snapshot has an intent, whose slot gets a decision at the time 20. Another intent exists from 30 to 40.
+    let mut history = History::new(SHARD);
+    history.start_epoch();
+    history.put(Slot(0).key(), Intent::encode(attempt, 0, &part));
+    let head_of = |history: &History, base: LogEnd, is_incremental| {
+        let last = history.records.last().unwrap();
+        let end = LogEnd {
+            position: last.position,
+            checksum: last.checksum,
+        };
+        SavedHead {
+            promise: end.position.epoch,
+            end,
+            written_ms: 0,
+            is_incremental,
+            contents: Contents {
+                base: base.position,
+                base_checksum: base.checksum,
+                ..history.meta().live
+            },
+            feature_level: FeatureLevel::KNOWN,
+        }
+    };
+    let base = head_of(&history, LogEnd::default(), false).end;
+    let mut parts = vec![
+        SavedPart::Head(head_of(&history, base, false)),
+        SavedPart::Objects(history.objects.clone().into_iter().collect()),
+    ];
+    history.time_ms = 20;
+    for slot in 0..8 {
+        history.put(Slot(slot).key(), decision.encode());
+    }
+    history.time_ms = 30;
+    history.put(Slot(8).key(), Intent::encode(attempt, 30, &part));
+    history.time_ms = 40;
+    history.run(vec![Op::Delete { key: Slot(8).key() }], Vec::new());
+    parts.extend([
+        SavedPart::Head(head_of(&history, base, true)),
+        SavedPart::Records(history.records[2..].to_vec()),
+        SavedPart::End,
+    ]);
+    for (shards, until_ms, slots) in [
+        (4, 10, None),
+        (4, 20, Some(8)),
+        (4, 30, None),
+        (4, 40, Some(8)),
+        (1, 30, Some(9)),
+    ] {
+        let disk = try_relocate(parts.clone(), shards, Some(until_ms));
+        let keys = disk.map(|disk| contents(&*disk.database, target(0), 1).0);
+        let expected = slots.map(|slots| Vec::from_iter((0..slots).map(|it| Slot(it).key())));
+        assert_eq!(keys, expected, "{shards} shards until {until_ms}");
     }
 }
 

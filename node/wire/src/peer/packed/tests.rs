@@ -9,6 +9,7 @@ use understudy_proto::{NodeId, StoreId};
 use understudy_protocol::record::{Body, Format, Record};
 use understudy_protocol::shard::message::Reject;
 use understudy_protocol::time::Duration;
+use understudy_protocol::transaction::{AttemptId, Kind};
 
 const SENDER: CopyId = CopyId {
     node: NodeId(2),
@@ -102,8 +103,28 @@ prop_compose! {
     }
 }
 
+fn transaction() -> BoxedStrategy<Message> {
+    let fields = (any::<u32>(), number(), number(), position());
+    let messages = fields.prop_map(|(from, number, time_ms, receipt)| {
+        Message::Transaction(Box::new(TransactionMessage {
+            from,
+            attempt: AttemptId {
+                coordinator: from,
+                epoch: receipt.epoch,
+                number,
+            },
+            time_ms,
+            kind: Kind::Release { receipt },
+        }))
+    });
+    messages.boxed()
+}
+
 fn message() -> impl Strategy<Value = (ShardId, Message)> {
-    let of_shard = |shard| (Just(shard), prop_oneof![records(shard), ack(), pulse()]);
+    let of_shard = |shard| {
+        let message = prop_oneof![records(shard), ack(), pulse(), transaction()];
+        (Just(shard), message)
+    };
     let fits = |(shard, message): &(ShardId, Message)| {
         PackedMessage::take(*shard, &mut message.clone()).is_some()
     };

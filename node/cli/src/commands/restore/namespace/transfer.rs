@@ -121,6 +121,7 @@ impl<'a> Transfer<'a> {
         findings.check()?;
         let what = format!("the restore of shard {}", source.saved.shard);
         let response = sent.map_err(|error| failed(&what, &error))?;
+        source.check_reached(response.reaches_ms)?;
         let stored = v1::StoredShard {
             index: source.saved.shard,
             epoch: findings.epoch(),

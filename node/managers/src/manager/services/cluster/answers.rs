@@ -3,6 +3,7 @@
 use crate::manager::degraded::{self, Degraded};
 use crate::manager::missing::{
     Observed, find_problems, has_live_primary, is_below_min_in_sync, is_under_replicated, problem,
+    transactions_in_doubt,
 };
 use crate::raft::Manager;
 use std::collections::{BTreeMap, HashMap};
@@ -66,6 +67,7 @@ pub(super) fn status(observed: &Observed<'_>, degraded: &Degraded) -> StatusResp
         shards_below_min_in_sync: below_minimum.count() as u64,
         shards_degraded: degraded.shards() as u64,
         degraded_links: links,
+        transactions_in_doubt: transactions_in_doubt(observed),
         ..StatusResponse::default()
     }
 }

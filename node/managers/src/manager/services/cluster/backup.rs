@@ -252,7 +252,7 @@ mod tests {
             origin: None,
         };
         let all: Vec<_> = (0..10_000)
-            .map(|id| (namespace(id), vec![RestoredRow(Epoch(1), 0, false)]))
+            .map(|id| (namespace(id), vec![RestoredRow(Epoch(1), 0, false, None)]))
             .collect();
         let mut last = RestoreStep::Namespaces {
             restore: Revision(1),

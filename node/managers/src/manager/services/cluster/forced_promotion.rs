@@ -154,7 +154,12 @@ impl ForcedPromotion<'_> {
         let view = self.0.group.stale()?;
         let needs_primary_stopped = view.with(|tables| described.needs_primary_stopped(tables));
         let leases_end = !needs_primary_stopped || entry.primary_is_stopped();
+        let transactions = view.with(|tables| {
+            let namespace = tables.namespace(entry.namespace);
+            namespace.is_some_and(|it| it.has_transactions())
+        });
         Ok(v1::ShowPromotionResponse {
+            transactions,
             finishes_by_itself: leases_end && described.has_successor(),
             needs_primary_stopped,
             state: described.state().map(|s| s.to_string()).unwrap_or_default(),

@@ -8,7 +8,7 @@ use understudy_proto::limits;
 use understudy_proto::v1::{
     AlterNamespaceRequest, CreateNamespaceRequest, NamespaceInfo, RequestId,
 };
-use understudy_protocol::features::{Feature, FeatureLevel};
+use understudy_protocol::features::{Feature, FeatureLevel, TRANSACTIONS};
 use understudy_protocol::tables::{Answer, Command, Namespace, NamespaceSettings, Refusal, Tables};
 use understudy_wire::tables::{namespace, namespace_change, namespace_settings};
 
@@ -81,6 +81,10 @@ impl Namespaces<'_> {
             // The field can only be false here, which changes nothing. A caller may have copied it from a response.
             change.expiry_paused = None;
         }
+        if !view.with(|tables| tables.may_use(TRANSACTIONS)) {
+            // Likewise.
+            change.transactions = None;
+        }
         if !view.with(|tables| tables.may_use(Feature::Operations)) {
             // Likewise, this can only be the current mode.
             change.mode = None;
@@ -124,9 +128,10 @@ impl Namespaces<'_> {
         settings: &NamespaceSettings,
         timeout: Duration,
     ) -> Result<(), Failure> {
-        let what = match settings.expiry_paused {
-            true => "pausing expiry",
-            false => "the cut-off policy merge",
+        let what = match (settings.transactions, settings.expiry_paused) {
+            (true, _) => "turning on transactions across shards",
+            (false, true) => "pausing expiry",
+            (false, false) => "the cut-off policy merge",
         };
         self.wait_for_level(settings.required_level(), what, timeout)
             .await

@@ -55,13 +55,14 @@ use crate::shard::effect::{
 };
 use crate::shard::local::disk_space::{reject_growth, space_for_outcome};
 use crate::shard::local::{LocalCopy, storage_failure};
+use crate::shard::primary::own_records::{append, log_internal};
 use crate::shard::subscriber_call::{DistributionReport, SubscriberReply, SubscriberRequest};
 use crate::store::{DiskSpace, StoreError};
 use crate::time::{Duration, Instant};
 use bytes::Bytes;
 use open_updates::OpenUpdates;
 use prefixes::Prefixes;
-use records::{append, build_outcome, log_internal, outcome_fits};
+use records::{build_outcome, outcome_fits};
 use std::collections::VecDeque;
 use subscribers::{Subscribers, change_to_op};
 use understudy_proto::failure::{Applied, Failure, Reason};

@@ -1,5 +1,5 @@
-//! Builds the log records of the consent protocol: the primary's own records about subscribers and open updates, and
-//! the outcomes of updates. An *open update* is a write that still waits for the subscribers' consent. Until it is
+//! Builds the log records of the consent protocol: the outcomes of
+//! updates. An *open update* is a write that still waits for the subscribers' consent. Until it is
 //! decided, it is stored as an internal object, whose key `open_key` returns.
 
 use super::open_updates::Decided;
@@ -8,13 +8,10 @@ use crate::evaluate::{Written, perform};
 use crate::object::LastWrite;
 use crate::outcome::Outcome;
 use crate::record::{Body, RequestBody};
-use crate::request::{Op, internal_request};
-use crate::shard::effect::{Context, Effect};
+use crate::shard::effect::Context;
 use crate::shard::local::LocalCopy;
-use crate::shard::local::disk_space::reject_if_no_space;
 use crate::shard::primary::log::Log;
 use crate::store::StoreError;
-use understudy_proto::failure::Failure;
 use understudy_proto::limits::RECORD_BYTES_MAX;
 use understudy_proto::{LogPosition, RequestId};
 
@@ -50,31 +47,6 @@ pub fn outcome_fits(
     Ok(record.encode().bytes.len() + GROWTH_MARGIN <= RECORD_BYTES_MAX)
 }
 
-/// Logs operations on the primary's own behalf. Returns the record's batch and position.
-pub fn log_internal(
-    local: &mut LocalCopy,
-    context: &Context<'_>,
-    log: &mut Log,
-    ops: Vec<Op>,
-    out: &mut Vec<Effect>,
-) -> Result<Result<(u64, LogPosition), Failure>, StoreError> {
-    let position = log.next_position(local);
-    let performed = perform(internal_request(position, ops), position, |key| {
-        local.newest(context, key)
-    });
-    let (body, written) = performed?;
-    assert!(
-        matches!(body.outcome, Outcome::Applied(_)),
-        "{}: a primary's own operations must apply",
-        local.shard()
-    );
-    if let Some(failure) = reject_if_no_space(context.stored.disk_space(), &body) {
-        return Ok(Err(failure));
-    }
-    let batch = append(local, context, log, body, written, out);
-    Ok(Ok((batch, position)))
-}
-
 /// Builds the outcome record of a decided update, under the update's request id. An accepted update must still apply as
 /// it did when it was opened. If it does not, the objects on which it depends have changed, which is reported as
 /// corruption.
@@ -101,16 +73,4 @@ pub fn build_outcome(
         // No record may change the objects on which an open update depends.
         _ => Err(corrupt("does not find what it was opened upon")),
     }
-}
-
-pub fn append(
-    local: &mut LocalCopy,
-    context: &Context<'_>,
-    log: &mut Log,
-    body: RequestBody,
-    written: Written,
-    out: &mut Vec<Effect>,
-) -> u64 {
-    let record = local.build_record(context, log.epoch(), Body::Request(Box::new(body)));
-    log.append(local, context, record, written, out)
 }

@@ -122,7 +122,7 @@ fn apply_with_index(
     Ok(written)
 }
 
-fn log_conflict(
+pub fn log_conflict(
     local: &mut LocalCopy,
     context: &Context<'_>,
     log: &mut Log,

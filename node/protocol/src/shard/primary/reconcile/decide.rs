@@ -10,7 +10,9 @@ use crate::object::{LastWrite, Object};
 use crate::outcome::Outcome;
 use crate::policy::ConflictPolicy;
 use crate::record::change::{Change, ComponentChange, ObjectChange};
-use crate::record::conflict::{Conflict, ConflictReason, is_conflict_key, is_reserved};
+use crate::record::conflict::{
+    Conflict, ConflictReason, conflict_key, is_conflict_key, is_reserved,
+};
 use crate::record::{Body, Record, RequestBody, RequestRecord};
 use crate::shard::branch;
 use crate::shard::effect::Context;
@@ -19,6 +21,7 @@ use crate::shard::primary::dedup_expiry::may_have_run;
 use crate::shard::primary::later_writes::{Mark, Marks, Unknown};
 use crate::shard::primary::log::Log;
 use crate::store::StoreError;
+use crate::transaction::{unevaluated, writing_intent};
 use bytes::Bytes;
 use understudy_proto::LogPosition;
 
@@ -76,6 +79,15 @@ impl OrphanCheck<'_> {
     pub fn decision(&self, record: &Record) -> Result<Decision, StoreError> {
         if self.diverged_at == record.position {
             return Ok(Decision::Present(record.position));
+        }
+        if let Body::Request(body) = &record.body
+            && body.is_part()
+            && body.changes.iter().any(ObjectChange::is_write)
+        {
+            return self.decision_on_part(record, (**body).clone());
+        }
+        if let Some(intent) = writing_intent(record) {
+            return self.decision_on_part(record, unevaluated(intent.part));
         }
         // Extract the original request, and the conflict if the orphan is already a conflict record.
         let (position, body, prior) = match &record.body {
@@ -349,6 +361,43 @@ impl OrphanCheck<'_> {
 
     fn record_at(&self, position: LogPosition) -> Result<Option<Record>, StoreError> {
         self.log.record_at(self.local, self.context, position)
+    }
+
+    /// Decides one shard's part of a transaction across shards. Only the operator can tell whether it should be applied.
+    /// An intent and its finish record share one conflict, under the intent's position.
+    fn decision_on_part(
+        &self,
+        record: &Record,
+        mut part: RequestBody,
+    ) -> Result<Decision, StoreError> {
+        let intent = part.finished_intent();
+        let is_decided_here = |at: LogPosition| {
+            at <= self.diverged_at && self.local.predates_forced_promotion(at.epoch)
+        };
+        if intent.is_some_and(is_decided_here) {
+            return Ok(Decision::Present(LogPosition::ZERO));
+        }
+        let position = intent.unwrap_or(record.position);
+        let entry = self.local.dedup(self.context, part.id)?.map(|it| it.1);
+        // Only the conflict of a lost intent has no fingerprint.
+        let is_needed = match self.object(&conflict_key(part.id, position))? {
+            Some(object) => {
+                Conflict::of_object(&object).is_ok_and(|it| it.request().fingerprint == 0)
+            }
+            // An intent alone does not show that its transaction was committed.
+            None if record.is_internal() => false,
+            None => !entry.iter().any(|it| it.conflicts.contains(&position)),
+        };
+        if !is_needed {
+            return Ok(Decision::Present(
+                entry.map_or(LogPosition::ZERO, |it| it.position),
+            ));
+        }
+        part.keep_only_part();
+        let mut part = record.with_body(Body::Request(Box::new(part)));
+        part.position = position;
+        let conflict = self.conflict_of(&part, None, ConflictReason::Undecidable)?;
+        Ok(Decision::Conflict(Box::new(conflict), entry))
     }
 
     /// Builds a conflict from the orphan and the current last writers of its objects. An orphan that is already a

@@ -5,14 +5,17 @@
 use crate::data_node::node::{Node, stopping, store_failure};
 use crate::shard::{ReadMode, ReadResponder};
 use bytes::Bytes;
+use futures::future::join_all;
 use std::time::Instant;
 use tokio::sync::oneshot;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{LogPosition, ShardId};
 use understudy_protocol::record::conflict::RESERVED_PREFIX;
-use understudy_protocol::shard::{ReadLevel, branch};
+use understudy_protocol::shard::{Freshness, ReadLevel, branch};
 use understudy_protocol::store::{Generation, StoreError};
 use understudy_protocol::tables::Namespace;
+use understudy_protocol::time::Duration as CoreDuration;
+use understudy_runtime::clock;
 use understudy_store::storage::{Database, ObjectRange, Scanned};
 
 /// Returns the index and id of every shard of the namespace, or of the one that the request names.
@@ -65,23 +68,25 @@ pub(super) async fn check_before(
 ) -> Result<Vec<Result<(), Failure>>, Failure> {
     let ids = Vec::from_iter(shards.iter().map(|(shard, _)| *shard));
     let views = node.host.views(ids, level).await?;
-    let mut results = Vec::with_capacity(shards.len());
+    let mut checks = Vec::with_capacity(shards.len());
     for (&(shard, minimum), view) in shards.iter().zip(views) {
-        let check = async {
+        checks.push(async move {
             let view = view?;
             // The store may not yet contain all committed, and thus acknowledged, writes.
             let required = match level {
+                ReadLevel::Primary if view.has_intents => {
+                    wait_for_intents(node, shard, until).await?
+                }
                 ReadLevel::Primary => view.report.committed,
                 ReadLevel::Any => minimum,
             };
             if view.log.durable < required {
                 wait_until_durable(node, shard, required, until).await?;
             }
-            Ok(())
-        };
-        results.push(check.await);
+            Ok::<(), Failure>(())
+        });
     }
-    Ok(results)
+    Ok(join_all(checks).await)
 }
 
 /// The state from which a range of one shard was read.
@@ -170,6 +175,18 @@ pub(super) async fn wait_until_fresh(
     node.host.read(shard, Vec::new(), mode, responder);
     let answer = answer.await.map_err(|_| stopping())??;
     Ok(answer.token)
+}
+
+/// Waits until the primary has applied or dropped the parts of transactions that it has in doubt now. A transaction is
+/// acknowledged before all its parts are applied. Returns the committed position at that time.
+async fn wait_for_intents(
+    node: &Node,
+    shard: ShardId,
+    until: Instant,
+) -> Result<LogPosition, Failure> {
+    let left = until.saturating_duration_since(Instant::now());
+    let deadline = clock::now() + CoreDuration(left.as_micros() as u64);
+    wait_until_fresh(node, shard, ReadMode::Fresh(Freshness::Unexpired, deadline)).await
 }
 
 /// Waits until the replica knows that `position` is durable.

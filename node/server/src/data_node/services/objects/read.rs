@@ -1,8 +1,11 @@
 //! Validates a read of keys, and passes it to the shard's local thread or forwards it to the shard's primary.
+//!
+//! In a namespace with transactions across shards, only primaries serve the levels other than `Any`. Keys of several shards
+//! go to the primary of the smallest key, which reads them at one moment.
 
 use super::forward;
 use super::write::stopping;
-use crate::data_node::node::Node;
+use crate::data_node::node::{Node, with_setting};
 use crate::shard::{ReadMode, ReadResponder};
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -21,6 +24,7 @@ use understudy_wire::deadline::deadline_ms;
 pub(super) struct CheckedRead {
     pub shard: ShardId,
     pub mode: ReadMode,
+    pub at_primary: bool,
     /// The shard's primary, if the read needs the primary and that is another node.
     pub primary: Option<NodeId>,
 }
@@ -42,12 +46,16 @@ pub(super) fn check(
     for key in &request.keys {
         wire::check_key("keys", key)?;
     }
-    let index = wire::common_shard(request.keys.iter(), request.shard, namespace.shards)?;
+    let (keys, has_transactions) = (request.keys.iter(), namespace.has_transactions());
+    // Unlike a write, a read is refused without a wait for newer tables. Clients fall back to one read for each shard.
+    let found = wire::shard_of_keys(keys, request.shard, namespace.shards, has_transactions);
+    let (index, spans_shards) = found.map_err(|failure| with_setting(&namespace.name, failure))?;
     let shard = namespace
         .shard(index)
         .expect("the index is below the count");
-    let mode = mode(request, now)?;
-    let at_primary = mode.needs_primary();
+    let mode = mode(request, spans_shards, now)?;
+    let at_primary =
+        mode.needs_primary() || (has_transactions && matches!(mode, ReadMode::Fresh(..)));
     let primary = at_primary.then(|| node.other_primary(shard)).flatten();
     let is_remote = match at_primary {
         true => primary.is_some(),
@@ -67,6 +75,7 @@ pub(super) fn check(
     Ok(CheckedRead {
         shard,
         mode,
+        at_primary,
         primary,
     })
 }
@@ -96,12 +105,12 @@ pub(super) async fn run(
     let CheckedRead {
         shard,
         mode,
+        at_primary,
         primary,
     } = check(node, &namespace, request, now)?;
     let primary = match primary.filter(|_| !request.refuse_forwarding) {
         Some(primary) => primary,
         None => {
-            let primary_only = mode.needs_primary();
             let (reply, answer) = oneshot::channel();
             node.host.read(
                 shard,
@@ -117,20 +126,28 @@ pub(super) async fn run(
                 Ok(answer) => return Ok(response(node, shard, &request.keys, answer)),
                 Err(failure) => failure,
             };
-            // A read below level `Primary` is only forwarded if this node has no replica. If the replica is merely
+            // A read that any replica may serve is only forwarded if this node has no replica. If the replica is merely
             // stale, the failure goes to the client.
-            let may_forward = !request.refuse_forwarding
-                && (primary_only || failure.reason == Reason::NotPrimary);
+            let may_forward =
+                !request.refuse_forwarding && (at_primary || failure.reason == Reason::NotPrimary);
             let primary = node.forward_target(shard, &failure).filter(|_| may_forward);
             primary.ok_or_else(|| node.with_primary(shard, failure))?
         }
     };
-    forward::read(node, caller, primary, request, now).await
+    let response = forward::read(node, caller, primary, request, now).await;
+    response.map_err(|failure| match failure.reason {
+        Reason::CrossShard => {
+            let why = "the primary does not know the namespace's setting --transactions yet; retry";
+            Failure::no(Reason::Starting, why)
+        }
+        _ => failure,
+    })
 }
 
-fn mode(request: &v1::ReadRequest, now: Instant) -> Result<ReadMode, Failure> {
+fn mode(request: &v1::ReadRequest, spans_shards: bool, now: Instant) -> Result<ReadMode, Failure> {
     let freshness = match request.level() {
         v1::ReadLevel::Unspecified | v1::ReadLevel::Primary => Freshness::Unexpired,
+        v1::ReadLevel::Any if spans_shards => Freshness::Unexpired,
         v1::ReadLevel::Any => return Ok(ReadMode::Now(ReadLevel::Any)),
         v1::ReadLevel::Session => Freshness::Session(session_tokens(request)?),
         v1::ReadLevel::Bounded => bounded(request.staleness_ms)?,

@@ -1,4 +1,5 @@
-//! `ReadMany`: reads keys of several shards, with one ordinary read for each shard. The result is not a snapshot.
+//! `ReadMany`: reads keys of several shards, with one ordinary read for each shard. In a namespace with transactions across
+//! shards, one read takes all keys instead, unless the level is `Any`. Only then is the result a snapshot.
 
 use super::scan::{LOCAL_WAIT_DIVISOR, check_tokens};
 use super::{range, read};
@@ -30,7 +31,11 @@ pub(super) async fn run(
     let until = Instant::now() + Duration::from_millis(deadline_ms(request.deadline_ms));
     let namespace = node.resolve_namespace(&request.namespace).await?;
     check_tokens(&request.tokens, request.level(), namespace.shards)?;
-    let mut pending = group_by_shard(&request.keys, namespace.shards)?.into_iter();
+    let groups = group_by_shard(&request.keys, namespace.shards)?;
+    if namespace.has_transactions() && request.level() != v1::ReadLevel::Any {
+        return read_snapshot(node, caller, &request, namespace.shards).await;
+    }
+    let mut pending = groups.into_iter();
     let mut response = v1::ReadManyResponse {
         objects: vec![v1::ObjectOrAbsent::default(); request.keys.len()],
         ..v1::ReadManyResponse::default()
@@ -67,6 +72,31 @@ pub(super) async fn run(
             response.objects[slot] = object;
         }
     }
+}
+
+/// The response has only the token of the shard that coordinates the read. Primaries serve the session's later reads too, so
+/// it needs no others.
+async fn read_snapshot(
+    node: &Node,
+    caller: &Principal,
+    request: &v1::ReadManyRequest,
+    shards: u32,
+) -> Result<v1::ReadManyResponse, Failure> {
+    let (index, _) = wire::shard_of_keys(request.keys.iter(), None, shards, true)?;
+    let mut read = v1::ReadRequest {
+        keys: request.keys.clone(),
+        deadline_ms: request.deadline_ms,
+        ..shard_request(request, index, &[])
+    };
+    let found = read::run(node, caller, &mut read).await?;
+    Ok(v1::ReadManyResponse {
+        objects: found.objects,
+        tokens: found
+            .token
+            .map(|token| (index, token))
+            .into_iter()
+            .collect(),
+    })
 }
 
 /// Validates the keys. Returns, for each shard index, the positions of that shard's keys in the request.

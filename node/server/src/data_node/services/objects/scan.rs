@@ -109,6 +109,8 @@ struct Scan<'a> {
     level: ScanLevel,
     /// False if the request names its shards. Its caller may then be a node that assembles a page.
     may_forward: bool,
+    /// Whether only primaries serve the level.
+    at_primaries: bool,
 }
 
 pub(super) async fn run(
@@ -142,12 +144,17 @@ pub(super) async fn run(
         node.require_feature(features::RANGE_READS, "reverse scans")
             .await?;
     }
+    let at_primaries = match level {
+        ScanLevel::Now(level) => level == ReadLevel::Primary,
+        ScanLevel::Session | ScanLevel::Bounded(_) => namespace.has_transactions(),
+    };
     let scan = Scan {
         node,
         caller,
         request,
         level,
         may_forward,
+        at_primaries,
     };
     scan.assemble(shards, Page::new(full, direction)).await
 }
@@ -161,11 +168,9 @@ impl Scan<'_> {
         mut page: Page,
     ) -> Result<v1::ScanResponse, Failure> {
         let total = shards.len();
-        let mut new = match self.level {
-            ScanLevel::Now(ReadLevel::Primary) if self.may_forward => {
-                shard_list::by_primary(self.node, &shards)
-            }
-            _ => vec![Group::local(shards)],
+        let mut new = match self.at_primaries && self.may_forward {
+            true => shard_list::by_primary(self.node, &shards),
+            false => vec![Group::local(shards)],
         };
         let mut groups: Vec<Group> = Vec::new();
         loop {

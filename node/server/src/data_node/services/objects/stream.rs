@@ -36,6 +36,7 @@ use tonic::codegen::Service;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::{PUBLIC_MESSAGE_BYTES_MAX, STREAM_BATCH_MAX, STREAM_IN_FLIGHT_MAX};
+use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::v1::objects_server::ObjectsServer as ObjectsService;
 use understudy_proto::v1::stream_answer::Kind as AnswerKind;
 use understudy_proto::v1::stream_item::Kind as ItemKind;
@@ -307,6 +308,9 @@ impl Session {
         };
         let write = match write::check(&self.node, Ok(namespace), request, arrived) {
             Ok(write) => write,
+            Err(failure) if write::lacks_transactions(request, &failure) => {
+                return self.execute_in_task(ticket, take(request), arrived, trace);
+            }
             Err(failure) => {
                 return self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
@@ -348,13 +352,14 @@ impl Session {
 
     /// Whether the shard's primary is certainly another node.
     fn has_remote_primary(&self, namespace: &Namespace, request: &v1::ExecuteRequest) -> bool {
-        let key = request.ops.iter().find_map(wire::key_of);
-        let shard = key.and_then(|key| {
-            namespace.shard(understudy_proto::shard_of_key::shard_index(
-                key,
-                namespace.shards,
-            ))
-        });
+        let tested = request.preconditions.iter().map(|it| &it.key);
+        let key = request
+            .ops
+            .iter()
+            .filter_map(wire::key_of)
+            .chain(tested)
+            .min();
+        let shard = key.and_then(|key| namespace.shard(shard_index(key, namespace.shards)));
         shard.is_some_and(|shard| self.node.other_primary(shard).is_some())
     }
 

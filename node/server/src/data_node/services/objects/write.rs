@@ -2,7 +2,8 @@
 //!
 //! A write is one of three kinds: a list of operations, a list of operations that also resolves a conflict, or a
 //! *function call*. A function call names a built-in function, from which the primary computes the operations. The etcd
-//! API uses function calls.
+//! API uses function calls. Only a plain list of operations may be a transaction across shards, which goes to the shard of
+//! its smallest key.
 //!
 //! The futures of rare steps are boxed, and the request is passed by reference, because a write's future is copied when it
 //! starts.
@@ -178,20 +179,16 @@ pub(super) fn check(
     }
     let conflict = request
         .resolves
-        .take()
+        .clone()
         .map(wire::to_conflict_ref)
         .transpose()?;
-    let parse_ops = match conflict {
-        Some(_) => wire::to_resolution,
-        None => wire::to_content,
+    let (ops, conditions) = (&mut request.ops, &mut request.preconditions);
+    let (shards, may_span) = (namespace.shards, namespace.has_transactions());
+    let content = match conflict {
+        Some(_) => wire::to_resolution(ops, conditions, request.shard, shards),
+        None => wire::to_content(ops, conditions, request.shard, shards, may_span),
     };
-    let content = parse_ops(
-        &mut request.ops,
-        &mut request.preconditions,
-        request.shard,
-        namespace.shards,
-    )
-    .map_err(|failure| qualify_after_restore(&namespace, failure))?;
+    let content = content.map_err(|failure| qualify_after_restore(&namespace, failure))?;
     etcd::check_native_write(&namespace.name, &content.ops)?;
     let shard = namespace
         .shard(content.shard_index)
@@ -232,6 +229,12 @@ pub(super) fn check(
         primary,
         keys,
     })
+}
+
+/// Whether `check` has refused the write only because this node's tables do not show the setting `transactions`. The request
+/// is then intact.
+pub(super) fn lacks_transactions(request: &v1::ExecuteRequest, failure: &Failure) -> bool {
+    failure.reason == Reason::CrossShard && request.resolves.is_none()
 }
 
 /// A restore may have changed the number of shards. A request that does not fit the shards now may then have run before.
@@ -320,21 +323,19 @@ async fn attempt(
         namespace = node.namespace(&request.namespace);
     }
     let may_forward = !request.refuse_forwarding;
-    let (shard, deadline, mut step) = match may_forward {
-        true => start(
-            node,
-            caller,
-            check(node, namespace, &mut request.clone(), arrived)?,
-            true,
-            trace,
-        ),
-        false => start(
-            node,
-            caller,
-            check(node, namespace, request, arrived)?,
-            false,
-            trace,
-        ),
+    let (shard, deadline, mut step) = loop {
+        let refusal = {
+            let checked = match may_forward {
+                true => check(node, namespace, &mut request.clone(), arrived),
+                false => check(node, namespace, request, arrived),
+            };
+            match checked {
+                Ok(write) => break start(node, caller, write, may_forward, trace),
+                Err(failure) if lacks_transactions(request, &failure) => failure,
+                Err(failure) => return Err(failure),
+            }
+        };
+        namespace = Ok(Box::pin(node.require_transactions(&request.namespace, refusal)).await?);
     };
     let to = loop {
         step = match step {

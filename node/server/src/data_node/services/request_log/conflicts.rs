@@ -8,6 +8,7 @@
 use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded, stopping, store_failure};
 use crate::shard::{ReadMode, ReadResponder};
 use bytes::{BufMut, Bytes, BytesMut};
+use futures::FutureExt;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use tokio::sync::oneshot;
@@ -23,10 +24,12 @@ use understudy_protocol::object::Object;
 use understudy_protocol::record::conflict::{
     CONFLICT_PREFIX, Conflict, conflict_key, is_conflict_key, is_reserved, parse_conflict_key,
 };
-use understudy_protocol::shard::{ReadAnswer, ReadLevel};
+use understudy_protocol::shard::{Freshness, ReadAnswer, ReadLevel};
 use understudy_protocol::store::{Page, StoreError, Stored};
 use understudy_protocol::tables::Namespace;
+use understudy_protocol::time::Duration;
 use understudy_runtime::access::Principal;
+use understudy_runtime::clock;
 use understudy_wire as wire;
 use understudy_wire::log_record::log_record;
 
@@ -40,6 +43,8 @@ const KEYS_BYTES: usize = 1024;
 const READ_ATTEMPTS_MAX: usize = 5;
 /// Reads are kept small because each occupies the shard's data thread, and a stalled thread loses its leases.
 const KEYS_PER_READ_MAX: usize = 1_000;
+/// The time that a read waits for the locks of transactions across shards.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// The sort key of a conflict in a listing: the shard's index, then the conflict's key.
 type SortKey = (u32, Bytes);
@@ -322,8 +327,13 @@ pub(super) async fn get(
         Failure::field("shard", message)
     })?;
     let (request, cut_off) = wire::to_conflict_id("id", query.id.clone())?;
-    let local_failure = match get_locally(node, shard, conflict_key(request, cut_off)).await {
-        Ok(answer) => return Ok(within_shard(answer, query.shard, namespace.shards)),
+    let place = Place {
+        index: query.shard,
+        shards: namespace.shards,
+    };
+    let local_failure = match get_locally(node, shard, place, conflict_key(request, cut_off)).await
+    {
+        Ok(answer) => return Ok(answer),
         Err(local_failure) => local_failure,
     };
     let primary = node.forward_target(shard, &local_failure);
@@ -346,24 +356,24 @@ pub(super) async fn get(
     }
 }
 
-/// Leaves out the current objects of keys that a restore has moved to other shards. This shard does not have them, and a
-/// resolution could not test them. Their changes go last, so that the other changes still line up with `here`.
-fn within_shard(
-    mut conflict: v1::GetConflictResponse,
+/// A shard's index, and the number of shards in its namespace.
+#[derive(Clone, Copy)]
+struct Place {
     index: u32,
     shards: u32,
-) -> v1::GetConflictResponse {
-    let is_moved = |key: &Bytes| shard_index(key, shards) != index;
-    conflict.here.retain(|here| !is_moved(&here.key));
-    if let Some(record) = &mut conflict.cut_off {
-        record.changes.sort_by_key(|change| is_moved(&change.key));
+}
+
+impl Place {
+    /// False for a key that a restore has moved to another shard. This shard cannot read it, and a resolution cannot test it.
+    fn has(self, key: &[u8]) -> bool {
+        shard_index(key, self.shards) == self.index
     }
-    conflict
 }
 
 async fn get_locally(
     node: &Node,
     shard: ShardId,
+    place: Place,
     key: Bytes,
 ) -> Result<v1::GetConflictResponse, Failure> {
     let mut stored = read(node, shard, vec![key.clone()]).await?.objects.pop();
@@ -376,11 +386,12 @@ async fn get_locally(
         // The conflict is read again after its objects, to detect changes. If one read covers all keys, they are read
         // together.
         let mut keys = keys_of(&conflict);
+        keys.retain(|key| place.has(key));
         keys.push(key.clone());
         let (mut objects, left_out) = read_all(node, shard, &keys).await?;
         stored = objects.pop();
         if matches!(&stored, Some(Some(reread)) if reread.last == object.last) {
-            return to_response(&conflict, object.last.pair, objects, left_out);
+            return to_response(&conflict, place, object.last.pair, objects, left_out);
         }
     }
     let why = "the conflict kept changing while it was read; retry";
@@ -422,15 +433,25 @@ async fn read_all(
 }
 
 async fn read(node: &Node, shard: ShardId, keys: Vec<Bytes>) -> Result<ReadAnswer, Failure> {
-    let (reply, answer) = oneshot::channel();
-    let mode = ReadMode::Now(ReadLevel::Primary);
-    let responder = ReadResponder::Unary(reply);
-    node.host.read(shard, keys, mode, responder);
-    answer.await.map_err(|_| stopping())?
+    let read_with = |mode| {
+        let (reply, answer) = oneshot::channel();
+        let responder = ReadResponder::Unary(reply);
+        node.host.read(shard, keys.clone(), mode, responder);
+        answer.map(|answer| answer.unwrap_or_else(|_| Err(stopping())))
+    };
+    match read_with(ReadMode::Now(ReadLevel::Primary)).await {
+        // A transaction across shards may have locked a key.
+        Err(failure) if failure.reason == Reason::Starting => {
+            let deadline = clock::now() + LOCK_TIMEOUT;
+            read_with(ReadMode::Fresh(Freshness::Unexpired, deadline)).await
+        }
+        answer => answer,
+    }
 }
 
 fn to_response(
     conflict: &Conflict,
+    place: Place,
     position: LogPosition,
     objects: Vec<Option<Object>>,
     left_out: bool,
@@ -440,7 +461,8 @@ fn to_response(
         .changes
         .iter()
         .zip(&conflict.last_writers);
-    let user_changes = changes.filter(|(change, _)| !is_reserved(&change.key));
+    let user_changes =
+        changes.filter(|(change, _)| !is_reserved(&change.key) && place.has(&change.key));
     let here = user_changes
         .zip(objects)
         .map(|((change, last_write), object)| Here {
@@ -449,7 +471,10 @@ fn to_response(
             left_out: left_out && object.is_some(),
             object: object.map(|object| wire::object(&change.key, object)),
         });
-    let record = log_record(&conflict.orphan.encode()).map_err(|error| store_failure(&error))?;
+    let mut record =
+        log_record(&conflict.orphan.encode()).map_err(|error| store_failure(&error))?;
+    // The changes of moved keys go last, so that the others line up with `here`.
+    record.changes.sort_by_key(|change| !place.has(&change.key));
     Ok(v1::GetConflictResponse {
         pair: Some(wire::log_position(position)),
         reason: conflict.reason.as_str().to_string(),

@@ -55,7 +55,7 @@ pub(super) async fn get(
 ) -> Result<v1::GetOutcomeResponse, Failure> {
     let until = Instant::now() + caller_timeout(&request);
     let caller = principal_of(&request)?;
-    let request = request.into_inner();
+    let mut request = request.into_inner();
     let id = request_ids::of_lookup(&request);
     let own = id.as_ref().is_ok_and(|id| {
         // An idempotency key has no owner and may be guessed, so its lookup needs rights for the whole namespace.
@@ -78,13 +78,19 @@ pub(super) async fn get(
             .await?;
     }
     let namespace = node.resolve_namespace(&request.namespace).await?;
+    if request.shard.is_some_and(|index| index >= namespace.shards) {
+        let why = format!("the namespace has {} shards", namespace.shards);
+        return Err(Failure::field("shard", why));
+    }
+    // Only the coordinator of a transaction across shards has its outcome. Any other shard would report that it never ran.
+    if request.shard.is_some()
+        && !request.local_only
+        && namespace.shards > 1
+        && node.has_transactions(&namespace.name).await != Some(false)
+    {
+        request.shard = None;
+    }
     let indexes = match request.shard {
-        Some(index) if index >= namespace.shards => {
-            return Err(Failure::field(
-                "shard",
-                format!("the namespace has {} shards", namespace.shards),
-            ));
-        }
         Some(index) => index..index + 1,
         None => 0..namespace.shards,
     };

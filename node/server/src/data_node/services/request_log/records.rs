@@ -282,6 +282,8 @@ mod tests {
             let seen = ShardView {
                 cut_off_tail: None,
                 is_damaged: false,
+                has_intents: false,
+                age: None,
                 log: LogView {
                     generation: 0,
                     base: LogPosition::ZERO,

@@ -1,0 +1,143 @@
+//! The coordinator's committed attempts: it tells the participants, responds to their questions, and deletes each decision
+//! when all participants have applied their parts. A decision never expires by age.
+
+use super::retry::Retry;
+use crate::request::Op;
+use crate::shard::effect::{Context, Effect};
+use crate::shard::local::LocalCopy;
+use crate::shard::primary::Primary;
+use crate::shard::primary::own_records::log_internal;
+use crate::store::StoreError;
+use crate::transaction::{AttemptId, Certainty, Decision, Kind, Slot};
+use std::collections::BTreeMap;
+use understudy_proto::LogPosition;
+use understudy_proto::limits::OPS_PER_REQUEST_MAX;
+
+#[derive(Debug, Default)]
+pub struct Decisions {
+    open: BTreeMap<AttemptId, Open>,
+    /// The slots of the decisions that no participant needs any more.
+    done: Vec<Slot>,
+}
+
+#[derive(Debug)]
+struct Open {
+    slot: Slot,
+    /// The decision, with only those writers that are not done.
+    decision: Decision,
+    /// The position of the decision's record, or zero if an earlier primary logged it.
+    position: LogPosition,
+    retry: Retry,
+}
+
+impl Open {
+    fn commits(&self) -> impl Iterator<Item = ((u32, AttemptId), Kind)> {
+        let (attempt, request) = (self.decision.attempt, self.decision.request);
+        let writers = self.decision.writers.iter();
+        writers.map(move |&(to, receipt)| ((to, attempt), Kind::Commit { request, receipt }))
+    }
+}
+
+impl Decisions {
+    pub fn is_empty(&self) -> bool {
+        self.open.is_empty() && self.done.is_empty()
+    }
+
+    /// Adds a decision that an earlier primary logged.
+    pub fn resume(&mut self, slot: Slot, decision: Decision) {
+        let open = Open {
+            slot,
+            decision,
+            position: LogPosition::ZERO,
+            retry: Retry::default(),
+        };
+        self.open.insert(open.decision.attempt, open);
+    }
+
+    pub fn on_done(&mut self, (from, attempt): (u32, AttemptId)) {
+        let Some(open) = self.open.get_mut(&attempt) else {
+            return;
+        };
+        open.decision.writers.retain(|(index, _)| *index != from);
+        if open.decision.writers.is_empty() {
+            self.done.push(open.slot);
+            self.open.remove(&attempt);
+        }
+    }
+}
+
+impl Primary {
+    /// Adds the decision that was just logged.
+    pub(super) fn on_decided(
+        &mut self,
+        local: &LocalCopy,
+        context: &Context<'_>,
+        slot: Slot,
+        decision: Decision,
+    ) {
+        let state = &mut self.transactions;
+        let open = Open {
+            slot,
+            decision,
+            position: local.position(),
+            retry: Retry::after_sending(context.now, local.interval(), 0),
+        };
+        for (to, commit) in open.commits() {
+            state.send_committed(local, to, commit);
+        }
+        state.slots.mark_used(slot);
+        state.decisions.open.insert(open.decision.attempt, open);
+    }
+
+    /// Tells a participant the result of an attempt that is not running here.
+    pub(super) fn tell_result(&mut self, local: &LocalCopy, to: (u32, AttemptId)) {
+        let attempt = to.1;
+        if attempt.epoch > self.epoch() {
+            return;
+        }
+        let open = self.transactions.decisions.open.get(&attempt);
+        let commit = open.and_then(|open| open.commits().find(|(other, _)| *other == to));
+        let kind = match commit {
+            Some((_, commit)) => commit,
+            None if local.predates_forced_promotion(attempt.epoch) => {
+                Kind::Abort(Certainty::Doubtful)
+            }
+            None => Kind::Abort(Certainty::Presumed),
+        };
+        self.transactions.send_committed(local, to, kind);
+    }
+
+    /// Repeats the unanswered commits, and deletes the decisions that are done.
+    pub(super) fn sweep_decisions(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        let mut repeated = Vec::new();
+        for open in self.transactions.decisions.open.values_mut() {
+            if local.is_settled(0, open.position)
+                && open.retry.take_due(context.now, local.interval(), 0)
+            {
+                repeated.extend(open.commits());
+            }
+        }
+        for (to, commit) in repeated {
+            self.transactions.send(local, context, to, commit, out);
+        }
+        while !self.transactions.decisions.done.is_empty() && self.may_log(local, context) {
+            let state = &mut self.transactions;
+            let done = &mut state.decisions.done;
+            let from = done.len().saturating_sub(OPS_PER_REQUEST_MAX);
+            let ops = done[from..].iter().map(|it| Op::Delete { key: it.key() });
+            if log_internal(local, context, &mut self.log, ops.collect(), out)?.is_err() {
+                break;
+            }
+            for slot in done.drain(from..) {
+                state.slots.mark_free(slot);
+            }
+            self.replicate(local, context, out)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,173 @@
+//! Hooks for the mutants (deliberate bugs) in transactions across shards. Each hook returns its first argument, the
+//! correct value, unless its mutant is active.
+//!
+//! A build with mutants inserts the calls (see [`crate::mutant`]). The comment `in <file>: <code>` above a hook quotes
+//! the place. The part in backticks becomes the hook's arguments, with a semicolon after the first.
+
+use super::{Outgoing, Owner, Transactions};
+use crate::mutant::Mutant;
+use crate::shard::effect::{Caller, Context, Effect, WriteAnswer};
+use crate::shard::local::LocalCopy;
+use crate::shard::primary::Primary;
+use crate::shard::primary::locks::Wanted;
+use crate::transaction::{AttemptId, Certainty, Kind, Slot, Stored, TransactionMessage};
+use understudy_proto::{Epoch, LogPosition};
+
+/// The age at which the mutant `IntentTimesOut` drops an intent.
+const INTENT_TIMEOUT_MS: u64 = 300;
+/// More slots than a simulated shard ever uses.
+const SLOTS_MAX: u32 = 64;
+
+/// Returns whether the first entry of the outbox may leave.
+// in mod.rs: if !`local.is_settled(*batch, *position); self.outbox.front().map(|it| &it.2)` {
+pub(super) fn may_leave(is_settled: bool, first: Option<&Outgoing>) -> bool {
+    let is_early = match first {
+        Some(Outgoing::Vote(..)) => Mutant::VoteBeforeCommit.on(),
+        Some(Outgoing::Message { kind, .. }) => match kind {
+            Kind::Commit { .. } => Mutant::CommitBeforeDecision.on(),
+            Kind::Done => Mutant::DoneBeforeFinish.on(),
+            Kind::Release { .. } => Mutant::ReleaseBeforeCommit.on(),
+            _ => false,
+        },
+        _ => false,
+    };
+    is_settled || is_early
+}
+
+// in mod.rs: time_ms: `local.record_time(context)`,
+pub(super) fn time_to_send(time_ms: u64) -> u64 {
+    match Mutant::MessageWithoutTime.on() {
+        true => 0,
+        false => time_ms,
+    }
+}
+
+/// Runs when a message arrives. The mutants presume an abort at a primary that cannot know the result.
+// in mod.rs: `state.outbox.len() < OUTBOX_MAX; state, (self.serving, self.log.epoch()), local, context, &message, out`; let layout
+pub(super) fn on_message(
+    has_room: bool,
+    state: &Transactions,
+    (is_serving, epoch): (bool, Epoch),
+    local: &LocalCopy,
+    context: &Context<'_>,
+    message: &TransactionMessage,
+    out: &mut Vec<Effect>,
+) -> bool {
+    let attempt = message.attempt;
+    let is_decision = |slot| {
+        let object = local.newest(context, &Slot(slot).key()).ok().flatten();
+        let stored = object.and_then(|object| Stored::of_object(&object).ok());
+        matches!(stored, Some(Stored::Decision(it)) if it.attempt == attempt)
+    };
+    let presumes = match attempt.epoch > epoch {
+        true => Mutant::AbortLaterEpoch.on(),
+        false => Mutant::AbortBeforeServing.on() && !is_serving && !(0..SLOTS_MAX).any(is_decision),
+    };
+    if presumes && matches!(message.kind, Kind::Ask | Kind::Vote { .. }) {
+        let abort = Kind::Abort(Certainty::Presumed);
+        state.send(local, context, (message.from, attempt), abort, out);
+    }
+    has_room
+}
+
+/// Runs after a participant has asked about its waiting parts.
+// in mod.rs: `self.ask_coordinators(local, context, out); self, local, context, out`;
+pub(super) fn on_asked(
+    _: (),
+    primary: &mut Primary,
+    local: &mut LocalCopy,
+    context: &Context<'_>,
+    out: &mut Vec<Effect>,
+) {
+    if !Mutant::IntentTimesOut.on()
+        || primary.transaction_report(local, context).oldest_ms < INTENT_TIMEOUT_MS
+    {
+        return;
+    }
+    let mut owners = primary.transactions.owners.values();
+    let oldest = owners.find_map(|owner| match owner {
+        Owner::Part(attempt) => Some(*attempt),
+        _ => None,
+    });
+    if let Some(attempt) = oldest {
+        let abort = Kind::Abort(Certainty::Known);
+        let _ = primary.on_coordinator_message(local, context, attempt, abort, out);
+    }
+}
+
+/// Runs when a participant's message for a running attempt arrives.
+// in coordinator.rs: let at = `attempt.plan.find(from.0).ok(); &mut self.transactions, local, from, &kind`;
+pub(super) fn on_message_for_attempt(
+    at: Option<usize>,
+    state: &mut Transactions,
+    local: &LocalCopy,
+    from: (u32, AttemptId),
+    kind: &Kind,
+) -> Option<usize> {
+    if Mutant::AbortRunningAttempt.on() && *kind == Kind::Ask {
+        state.send_committed(local, from, Kind::Abort(Certainty::Presumed));
+    }
+    at
+}
+
+// in coordinator.rs: if !`||self.admit(local, context, write, out)`? {
+pub(super) fn may_decide<E>(admit: impl FnOnce() -> Result<bool, E>) -> Result<bool, E> {
+    match Mutant::DecideDespiteFence.on() {
+        true => Ok(true),
+        false => admit(),
+    }
+}
+
+// in coordinator.rs: self.answers.push(local, reply_to, batch, `answer; write.caller, out`);
+pub(super) fn answer_to_queue(
+    answer: WriteAnswer,
+    caller: Caller,
+    out: &mut Vec<Effect>,
+) -> WriteAnswer {
+    if Mutant::AnswerBeforeDecision.on() {
+        let answer = Ok(answer.clone());
+        out.push(Effect::Reply { caller, answer });
+    }
+    answer
+}
+
+/// Returns whether an attempt waits for one shard's locks before it asks the next shard.
+// in attempt.rs: Progress::Asked => `self.is_ordered`,
+pub(super) fn waits_for_vote(is_ordered: bool) -> bool {
+    is_ordered && !Mutant::LockInAnyOrder.on()
+}
+
+// in decisions.rs: if `open.decision.writers.is_empty()` {
+pub(super) fn are_all_done(are_all_done: bool) -> bool {
+    are_all_done || Mutant::ForgetAfterFirstDone.on()
+}
+
+/// Returns the position of the intent to apply. `held` is that of the attempt's present intent.
+// in participant.rs: self.commit_part(local, context, attempt, (request, `receipt; self.transactions.parts.by_attempt.get(&attempt).and_then(|it| it.receipt)`),
+pub(super) fn intent_to_apply(named: LogPosition, held: Option<LogPosition>) -> LogPosition {
+    held.filter(|_| Mutant::CommitAnyIntent.on())
+        .unwrap_or(named)
+}
+
+// in participant.rs: let wanted = `Wanted::of(&intent.part)`;
+pub(super) fn locks_to_resume(wanted: Wanted) -> Wanted {
+    match Mutant::ResumeWithoutLocks.on() {
+        true => Wanted::Keys(Vec::new()),
+        false => wanted,
+    }
+}
+
+// in participant.rs: let was_held = `part.is_some_and(|part| part.receipt == Some(receipt))`;
+pub(super) fn was_held(was_held: bool) -> bool {
+    was_held || Mutant::ConfirmLostLocks.on()
+}
+
+// in waiting.rs: `locks.would_wait(&Wanted::of(request))`
+pub(super) fn write_meets_lock(meets_lock: bool) -> bool {
+    meets_lock && !Mutant::WriteIgnoresLocks.on()
+}
+
+// in waiting.rs: && `meets_intent()`
+pub(super) fn read_meets_intent(meets_intent: bool) -> bool {
+    meets_intent && !Mutant::ReadIgnoresIntents.on()
+}

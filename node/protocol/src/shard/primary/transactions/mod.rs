@@ -1,0 +1,438 @@
+//! Runs transactions across shards, by two-phase commit with presumed abort. [`crate::transaction`] defines the terms.
+//!
+//! 1. The coordinator has each shard lock its part, in ascending order of the shards. A participant logs an intent, and
+//!    votes with the outcome of its part. The coordinator's own locks are only in memory.
+//! 2. The coordinator logs one record with its own changes, the whole outcome, the dedup entry and the decision. **The
+//!    transaction happens when this record commits**, and the client gets its response then.
+//! 3. Each participant applies its part and deletes its intent in one record, and unlocks.
+//! 4. When all participants are done, the coordinator deletes the decision.
+//!
+//! A transaction that only reads logs no intents. After the last vote, the participants unlock and confirm that they still
+//! held their locks. If one did not, the coordinator starts again.
+//!
+//! `coordinator` and `attempt` have steps 1 and 2 of the coordinator, and `decisions` has step 4. `participant` has the
+//! other side, and `doubt` what it does after a forced promotion. `waiting` queues requests to a single shard behind the
+//! locks. This file dispatches the events, and holds back messages until the log is committed.
+//!
+//! # Why the invariants hold
+//!
+//! Four rules apply:
+//!
+//! - **A message leaves only under a lease, and when the log that it reflects is committed.** By I6, every later primary
+//!   then agrees with it. Only messages that reflect no record leave at once: `Prepare`, `Refuse`, `Ask`, and the `Abort` of
+//!   an attempt that logged nothing.
+//! - **A participant never drops an intent on its own.** A new primary locks the keys of all intents before it serves.
+//! - **`Commit` names the position of the intent.** A delayed `Prepare` can create an intent again after the first one
+//!   was applied. That intent has another position, and is aborted.
+//! - **A primary ignores questions about a later epoch than its own**, because it has been replaced.
+//!
+//! **Atomicity (I16).** An attempt is decided only by the primary of its epoch, and only once. The decision needs a
+//! committed intent in every participant, and the locks keep each part's outcome as it was voted. The decision stays until
+//! every finish is committed. So a participant that asks and finds no decision has nothing to apply: either the attempt has
+//! ended without one, or its primary was replaced and the committed log lacks one, or this participant has finished.
+//!
+//! **Once only (I8).** All attempts of a request have the same coordinator, whatever the order of the keys. The decision
+//! and the dedup entry are one record, and the step that logs it checks the dedup entry and the floor again. A fence or
+//! another attempt therefore aborts this one.
+//!
+//! **Serial order (I16).** When the decision commits, every participant holds its locks, and the coordinator's part is
+//! ordered by its log. A request for a locked key waits, and a read also waits until the finish is committed. So every
+//! request that starts after the response sees the transaction. A transaction that only reads holds all its locks
+//! at the moment before it releases the first one, which the participants confirm under their leases.
+//!
+//! **Progress (I13).** An attempt waits for locks only in a higher shard than all those in which it holds locks, so no
+//! cycle forms, and the queues are fair. An attempt with several participants first asks all at once, but then waits
+//! nowhere. Every unanswered message is repeated. An attempt ends at its callers' deadline, or with its primary.
+//!
+//! **Other features.** Locked objects do not expire (I15), and orphans wait for them. Trimming needs no rule, because a new
+//! primary reads only objects. `local/clock.rs` explains why a backup has whole transactions.
+
+mod attempt;
+mod coordinator;
+mod decisions;
+mod doubt;
+#[cfg(feature = "mutants")]
+mod mistakes;
+mod participant;
+mod retry;
+mod slots;
+mod waiting;
+
+use super::Primary;
+use super::locks::Ticket;
+use super::pending_bytes;
+use crate::features::TRANSACTIONS;
+use crate::shard::effect::{Context, Effect, Read, Write};
+use crate::shard::local::LocalCopy;
+use crate::shard::message::Message;
+use crate::store::StoreError;
+use crate::time::{Duration, Instant};
+use crate::transaction::{
+    AttemptId, Kind, Layout, Slot, Stored, TRANSACTION_PREFIX, TransactionMessage,
+};
+use coordinator::Attempts;
+use decisions::Decisions;
+use participant::Parts;
+use slots::Slots;
+use std::collections::{BTreeMap, VecDeque};
+use understudy_proto::LogPosition;
+use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::limits::LOCK_REQUESTS_MAX;
+use waiting::Barriers;
+
+/// The longest interval between two checks of deadlines and unanswered messages.
+const SWEEP_EVERY: Duration = Duration::from_millis(50);
+
+/// Beyond this length of the outbox, incoming messages are dropped. Their senders repeat them.
+const OUTBOX_MAX: usize = 4 * LOCK_REQUESTS_MAX;
+
+/// A primary's transactions across shards, for the status and the metrics.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct TransactionReport {
+    /// The intents whose decision this shard does not know yet.
+    pub in_doubt: usize,
+    /// The age of the oldest of them, or 0.
+    pub oldest_ms: u64,
+    /// The requests that hold locks or wait for them.
+    pub lock_requests: usize,
+}
+
+#[derive(Debug, Default)]
+pub struct Transactions {
+    /// The namespace's shards, once the node's tables have shown them.
+    layout: Option<Layout>,
+    /// Whether this damaged primary could not read its intents and decisions, and so does not know its locks.
+    is_unreadable: bool,
+    /// The owner of each ticket that is not in the outbox.
+    owners: BTreeMap<Ticket, Owner>,
+    attempts: Attempts,
+    decisions: Decisions,
+    parts: Parts,
+    slots: Slots,
+    barriers: Barriers,
+    /// What waits for the log to be committed, each with the batch and the position to wait for.
+    outbox: VecDeque<(u64, LogPosition, Outgoing)>,
+    next_sweep: Instant,
+}
+
+#[derive(Debug)]
+enum Owner {
+    /// A request to this shard alone.
+    Write(Box<Write>),
+    Read(Box<Read>),
+    /// The coordinator's own part of the attempt with this number.
+    Attempt(u64),
+    Part(AttemptId),
+}
+
+#[derive(Debug)]
+enum Outgoing {
+    Message {
+        to: u32,
+        attempt: AttemptId,
+        kind: Kind,
+    },
+    /// A vote. The part is evaluated when the vote leaves, so that its results take no memory meanwhile.
+    Vote(AttemptId, Ticket),
+    /// The response to a read, and the locks that the read holds until then.
+    Read(Read, Option<Ticket>),
+}
+
+impl Transactions {
+    fn layout(&self, local: &LocalCopy, context: &Context<'_>) -> Option<Layout> {
+        let known = self.layout;
+        known.or_else(|| context.clients.layout(local.shard()))
+    }
+
+    /// Like `layout`, and keeps the result for the messages that follow.
+    fn learn_layout(&mut self, local: &LocalCopy, context: &Context<'_>) -> Option<Layout> {
+        self.layout = self.layout(local, context);
+        self.layout
+    }
+
+    /// Sends a message at once.
+    fn send(
+        &self,
+        local: &LocalCopy,
+        context: &Context<'_>,
+        (to, attempt): (u32, AttemptId),
+        kind: Kind,
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(layout) = self.layout(local, context) else {
+            return;
+        };
+        let message = TransactionMessage {
+            from: layout.index(local.shard()),
+            attempt,
+            time_ms: local.record_time(context),
+            kind,
+        };
+        out.push(Effect::SendToShard {
+            shard: layout.shard(to),
+            message: Message::Transaction(Box::new(message)),
+        });
+    }
+
+    /// Sends a message once the log so far is committed.
+    fn send_committed(&mut self, local: &LocalCopy, (to, attempt): (u32, AttemptId), kind: Kind) {
+        self.after_commit(local, Outgoing::Message { to, attempt, kind });
+    }
+
+    fn after_commit(&mut self, local: &LocalCopy, outgoing: Outgoing) {
+        let entry = (local.last_log_batch(), local.position(), outgoing);
+        self.outbox.push_back(entry);
+    }
+
+    fn next_committed(&mut self, local: &LocalCopy) -> Option<Outgoing> {
+        let (batch, position, _) = self.outbox.front()?;
+        if !local.is_settled(*batch, *position) {
+            return None;
+        }
+        self.outbox.pop_front().map(|(_, _, outgoing)| outgoing)
+    }
+
+    pub fn check_readable(&self) -> Result<(), Failure> {
+        let why = "this damaged copy cannot read its transactions across shards, so it does not know which keys are locked";
+        match self.is_unreadable {
+            true => Err(Failure::no(Reason::StorageCorrupt, why)),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Primary {
+    /// Reads the intents and decisions that earlier primaries left, and locks the intents' keys.
+    pub(super) fn load_transactions(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+    ) -> Result<(), StoreError> {
+        let layout = self.transactions.learn_layout(local, context);
+        if layout.is_none_or(|it| it.shards == 1) || !context.stored.may_use(TRANSACTIONS) {
+            return Ok(());
+        }
+        let stored = match read_stored(local, context) {
+            Ok(stored) => stored,
+            Err(error) => {
+                self.transactions.is_unreadable = context.clients.has_transactions(local.shard());
+                return local.ignore_if_damaged(error);
+            }
+        };
+        for (slot, position, stored) in stored {
+            local.raise_clock(context, 0);
+            self.transactions.slots.mark_used(slot);
+            match stored {
+                Stored::Intent(intent) => self.resume_intent(slot, position, intent),
+                Stored::Decision(decision) => self.transactions.decisions.resume(slot, decision),
+            }
+        }
+        Ok(())
+    }
+
+    pub fn transaction_report(
+        &self,
+        local: &LocalCopy,
+        context: &Context<'_>,
+    ) -> TransactionReport {
+        let now_ms = local.record_time(context);
+        let times = || self.transactions.parts.intent_times();
+        TransactionReport {
+            in_doubt: times().count(),
+            oldest_ms: times().min().map_or(0, |ms| now_ms.saturating_sub(ms)),
+            lock_requests: self.log.locks().len(),
+        }
+    }
+
+    /// Returns the memory of the transactions, and of the requests that wait for them.
+    pub(super) fn transaction_bytes(&self) -> usize {
+        self.log.locks().bytes() + self.transactions.attempts.bytes()
+    }
+
+    /// Whether the limits allow one more transaction, part or waiting request. Records are admitted without regard to this
+    /// memory, because only records free it.
+    fn has_room_to_wait(&self, local: &LocalCopy) -> bool {
+        let state = &self.transactions;
+        let count = self.log.locks().len() + state.attempts.callers() + state.barriers.len();
+        let own = self.pending_bytes() + self.transaction_bytes();
+        let limit = local.settings().steps.pending_bytes;
+        count < LOCK_REQUESTS_MAX
+            && state.outbox.len() < OUTBOX_MAX
+            && pending_bytes::has_room(own, self.other_pending_bytes, limit)
+    }
+
+    /// Handles a message from the primary of another shard.
+    pub fn on_transaction_message(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        message: TransactionMessage,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        let state = &mut self.transactions;
+        let is_able = !state.is_unreadable && state.outbox.len() < OUTBOX_MAX;
+        let layout = state.learn_layout(local, context);
+        let Some(layout) = layout.filter(|_| is_able && self.serving) else {
+            return Ok(());
+        };
+        let (from, attempt) = (message.from, message.attempt);
+        if from.max(attempt.coordinator) >= layout.shards {
+            return Ok(());
+        }
+        local.raise_clock(context, message.time_ms);
+        let end = local.position();
+        let is_own = attempt.coordinator == layout.index(local.shard());
+        let result = match is_own {
+            true => self.on_participant_message(local, context, (from, attempt), message.kind, out),
+            false => self.on_coordinator_message(local, context, attempt, message.kind, out),
+        };
+        result.or_else(|error| local.ignore_if_damaged(error))?;
+        if local.position() > end {
+            self.replicate(local, context, out)?;
+        }
+        self.advance_transactions(local, context, out)
+    }
+
+    /// Does everything that has become possible: sends what is committed, decides attempts, and grants locks.
+    #[inline]
+    pub(super) fn advance_transactions(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        let state = &self.transactions;
+        let has_work = !state.outbox.is_empty()
+            || state.attempts.has_complete()
+            || self.log.locks().has_candidates();
+        match has_work && self.may_answer(local, context) {
+            true => self.work_off(local, context, out),
+            false => Ok(()),
+        }
+    }
+
+    fn work_off(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        let (end, mut postponed) = (local.position(), Vec::new());
+        loop {
+            let result = if let Some(outgoing) = self.transactions.next_committed(local) {
+                self.deliver(local, context, outgoing, out)
+            } else if self.transactions.attempts.has_complete() && self.may_log(local, context) {
+                self.decide_next(local, context, out)
+            } else if let Some(ticket) = self.log.locks_mut().next_turn() {
+                let granted = self.grant(local, context, ticket, out);
+                granted.map(|is_granted| postponed.extend((!is_granted).then_some(ticket)))
+            } else {
+                break;
+            };
+            // A damaged primary skips the step. Its request then ends at its deadline.
+            result.or_else(|error| local.ignore_if_damaged(error))?;
+        }
+        self.log.locks_mut().postpone(postponed);
+        match local.position() > end {
+            true => self.replicate(local, context, out),
+            false => Ok(()),
+        }
+    }
+
+    fn deliver(
+        &mut self,
+        local: &LocalCopy,
+        context: &Context<'_>,
+        outgoing: Outgoing,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        match outgoing {
+            Outgoing::Message { to, attempt, kind } => {
+                let state = &self.transactions;
+                state.send(local, context, (to, attempt), kind, out)
+            }
+            Outgoing::Vote(attempt, ticket) => self.vote(local, context, (attempt, ticket), out)?,
+            Outgoing::Read(read, ticket) => self.answer_read(local, context, read, ticket, out),
+        }
+        Ok(())
+    }
+
+    /// Gives a request its turn. Returns false if the request cannot go on yet.
+    fn grant(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        ticket: Ticket,
+        out: &mut Vec<Effect>,
+    ) -> Result<bool, StoreError> {
+        match self.transactions.owners[&ticket] {
+            Owner::Write(_) => self.grant_write(local, context, ticket, out),
+            Owner::Read(_) => self.grant_read(local, context, ticket, out),
+            Owner::Attempt(number) => self.grant_own_part(local, context, ticket, number, out),
+            Owner::Part(attempt) => self.grant_part(local, context, attempt, out),
+        }
+    }
+
+    /// Unlocks, and wakes the reads that waited for these locks. Returns the ticket's owner.
+    fn release(&mut self, local: &LocalCopy, ticket: Ticket) -> Option<Owner> {
+        self.log.locks_mut().release(ticket);
+        self.wake_barriers(local, ticket);
+        self.transactions.owners.remove(&ticket)
+    }
+
+    /// Returns the time of the next sweep, or `None` if no transaction is in progress.
+    pub(super) fn next_transaction_sweep(&self) -> Option<Instant> {
+        let state = &self.transactions;
+        let is_idle = self.log.locks().is_empty()
+            && state.attempts.callers() == 0
+            && state.decisions.is_empty()
+            && state.outbox.is_empty();
+        (!is_idle).then_some(state.next_sweep)
+    }
+
+    /// Ends requests at their deadlines, repeats unanswered messages, and deletes the decisions that are done.
+    pub(super) fn sweep_transactions(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        if self
+            .next_transaction_sweep()
+            .is_none_or(|at| context.now < at)
+        {
+            return Ok(());
+        }
+        self.transactions.next_sweep = context.now.next_beat(SWEEP_EVERY.min(local.interval()));
+        self.expire_waiting(local, context.now, out);
+        self.sweep_attempts(local, context, out);
+        self.ask_coordinators(local, context, out);
+        let forgotten = self.sweep_decisions(local, context, out);
+        forgotten.or_else(|error| local.ignore_if_damaged(error))?;
+        self.advance_transactions(local, context, out)
+    }
+
+    /// Refuses all waiting requests, because the primary steps down. The participants of its attempts will ask the next
+    /// primary, and learn that nothing was decided.
+    pub(super) fn abort_transactions(&mut self, local: &LocalCopy, out: &mut Vec<Effect>) {
+        let failure = local.not_primary();
+        self.refuse_waiting(local, |_| Some(failure.clone()), out);
+        std::mem::take(&mut self.transactions.attempts).refuse_all(&failure, out);
+    }
+}
+
+/// Returns the content of each slot, with the position of the record that wrote it.
+fn read_stored(
+    local: &LocalCopy,
+    context: &Context<'_>,
+) -> Result<Vec<(Slot, LogPosition, Stored)>, StoreError> {
+    let objects = local.committed_with_prefix(context, TRANSACTION_PREFIX)?;
+    let stored = objects.iter().map(|(key, object)| {
+        let (slot, stored) = (Slot::of_key(key)?, Stored::of_object(object)?);
+        Ok((slot, object.last.pair, stored))
+    });
+    let corrupt = |why: crate::codec::Malformed| {
+        StoreError::Corrupt(format!("shard {}: {why}", local.shard()))
+    };
+    stored.collect::<Result<_, _>>().map_err(corrupt)
+}
