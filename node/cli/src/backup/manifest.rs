@@ -15,6 +15,9 @@ const FORMAT: u32 = 1;
 /// The format of an incremental backup. The number differs so that a reader of format 1 does not mistake it for a full
 /// backup.
 const FORMAT_SINCE: u32 = 2;
+/// The format of any backup that has a namespace with the setting `transactions`. A reader of format 2 would ignore the
+/// common times, and could restore half a transaction.
+const FORMAT_TRANSACTIONS: u32 = 3;
 /// The field with the checksum of all other fields.
 const SHA256_FIELD: &str = "sha256";
 
@@ -69,6 +72,9 @@ pub struct SavedNamespace {
     pub shards: u32,
     /// The sites that may hold replicas. Empty means all sites.
     pub sites: Vec<String>,
+    /// Whether the namespace has the setting `transactions`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub transactions: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,6 +102,9 @@ pub struct SavedShard {
     /// if the namespace has transactions across shards, and several shards.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub common_ms: Option<u64>,
+    /// The newest epoch that began with a forced promotion, when the backup ended. Set only together with `common_ms`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forced_epoch: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,6 +122,7 @@ impl Manifest {
         let mut document =
             serde_json::to_value(self).expect("a manifest has only strings and numbers");
         document["format"] = match self.since {
+            _ if self.namespaces.iter().any(|it| it.transactions) => FORMAT_TRANSACTIONS,
             None => FORMAT,
             Some(_) => FORMAT_SINCE,
         }
@@ -130,10 +140,10 @@ impl Manifest {
         };
         let mut document: Value = serde_json::from_slice(bytes).map_err(|_| damaged())?;
         let format = document["format"].as_u64().ok_or_else(damaged)?;
-        if format > u64::from(FORMAT_SINCE) {
+        if format > u64::from(FORMAT_TRANSACTIONS) {
             return Err(BadBackup::new(
                 format!(
-                    "{} has format {format}, and this version reads up to {FORMAT_SINCE}",
+                    "{} has format {format}, and this version reads up to {FORMAT_TRANSACTIONS}",
                     path.display()
                 ),
                 "use the version that made the backup, or a later one",
@@ -257,9 +267,19 @@ mod tests {
             folder: "monday".to_string(),
             ..Predecessor::default()
         };
-        for (since, format) in [(None, 1), (Some(since), 2)] {
+        for (since, transactions, format) in [
+            (None, false, 1),
+            (Some(since.clone()), false, 2),
+            (None, true, 3),
+            (Some(since), true, 3),
+        ] {
+            let namespace = SavedNamespace {
+                transactions,
+                ..SavedNamespace::default()
+            };
             let manifest = Manifest {
                 since,
+                namespaces: vec![SavedNamespace::default(), namespace],
                 ..manifest()
             };
             let bytes = manifest.encode();
@@ -284,9 +304,9 @@ mod tests {
         assert!(why(&altered).contains("is damaged"));
         assert!(why(&text[..text.len() / 2]).contains("is damaged"));
         assert!(why("[1]").contains("is damaged"));
-        let newer = why(&text.replace("\"format\": 1", "\"format\": 3"));
+        let newer = why(&text.replace("\"format\": 1", "\"format\": 4"));
         assert!(
-            newer.contains("has format 3, and this version reads up to 2"),
+            newer.contains("has format 4, and this version reads up to 3"),
             "{newer}"
         );
         let outside = Manifest {

@@ -243,6 +243,15 @@ impl<'a> RestorePoint<'a> {
             let why = format!("no backup has the log of shard {} around it", saved.shard);
             return Err(unreachable_error(saved, &why, before));
         }
+        // A forced promotion may have removed parts of transactions from the log. The earlier backup's own forced epoch is
+        // not compared, because it also counts a promotion just after the shard was saved.
+        if has_next
+            && let (Some(older), Some(newer)) = (entries[next - 1], entries[next])
+            && newer.forced_epoch > Some(older.epoch)
+        {
+            let why = format!("shard {} had a forced promotion around it", saved.shard);
+            return Err(unreachable_error(saved, &why, before));
+        }
         let entries = &entries[..next + usize::from(has_next)];
         Ok(ShardSource {
             covered_until: (!has_next && next <= self.last).then_some(&*before.manifest.began),
@@ -491,6 +500,24 @@ mod tests {
         // All shards of a deleted namespace end at the same earlier time.
         let deleted = source_at(&chain, 3, 150).unwrap();
         assert_eq!(deleted.covered_until, Some("2027-02-01T02:00:00Z"));
+    }
+
+    #[test]
+    fn a_time_between_the_backups_around_a_forced_promotion_is_refused() {
+        let root = tempfile::tempdir().unwrap();
+        let mut chain = aligned_chain(root.path(), [70, 130, 190].map(Some));
+        for (dir, epoch) in chain.dirs.iter_mut().zip([1, 2, 3]) {
+            let shard = &mut dir.manifest.shards[0];
+            (shard.epoch, shard.forced_epoch) = (epoch, (epoch >= 2).then_some(2));
+        }
+        let why = source_at(&chain, 1, 90).unwrap_err();
+        assert!(why.contains("had a forced promotion"), "{why}");
+        assert!(why.contains("mo has it as of 2027-02-01T01:10"), "{why}");
+        // The later failover was not forced.
+        assert!(source_at(&chain, 1, 150).is_ok());
+        // The promotion came after the first backup had saved the shard, but before it read the tables.
+        chain.dirs[0].manifest.shards[0].forced_epoch = Some(2);
+        assert!(source_at(&chain, 1, 90).is_err());
     }
 
     #[test]

@@ -49,6 +49,7 @@ pub(super) fn read_manifest(path: &Path) -> Result<Manifest, BadBackup> {
             id: namespace.id.0,
             shards: namespace.shards,
             sites: namespace.settings.sites.clone(),
+            transactions: namespace.settings.transactions,
         }],
         shards: vec![shard],
         files: vec![shard_file, tables_file],

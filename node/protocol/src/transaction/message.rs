@@ -10,7 +10,7 @@
 //! | 2 | vote | position, outcome |
 //! | 3 | refuse | u8: the index of the `Refusal` |
 //! | 4 | ask | |
-//! | 5 | commit | request id, position |
+//! | 5 | commit | request id, position, flag *is doubtful* |
 //! | 6 | done | |
 //! | 7 | abort | u8: the index of the `Certainty` |
 //! | 8 | release | position |
@@ -51,6 +51,8 @@ pub enum Kind {
     Commit {
         request: RequestId,
         receipt: LogPosition,
+        /// Whether a forced promotion may have revived the decision, after another primary had aborted the attempt.
+        is_doubtful: bool,
     },
     /// To the coordinator: the part is applied.
     Done,
@@ -127,10 +129,15 @@ impl TransactionMessage {
             }
             Kind::Refuse(refusal) => out.extend([3, *refusal as u8]),
             Kind::Ask => out.push(4),
-            Kind::Commit { request, receipt } => {
+            Kind::Commit {
+                request,
+                receipt,
+                is_doubtful,
+            } => {
                 out.push(5);
                 out.put_request_id(*request);
                 out.put_log_position(*receipt);
+                out.push((*is_doubtful).into());
             }
             Kind::Done => out.push(6),
             Kind::Abort(certainty) => out.extend([7, *certainty as u8]),
@@ -178,6 +185,7 @@ fn decode_kind(reader: &mut Reader) -> Result<Kind, Malformed> {
         5 => Kind::Commit {
             request: reader.request_id()?,
             receipt: reader.log_position()?,
+            is_doubtful: reader.bool()?,
         },
         6 => Kind::Done,
         7 => Kind::Abort(match reader.u8()? {

@@ -139,8 +139,12 @@ fn the_bytes_of_messages_are_pinned() {
         (Kind::Refuse(Refusal::InConflict), "0304"),
         (Kind::Ask, "04"),
         (
-            Kind::Commit { request, receipt },
-            &*format!("05{REQUEST_HEX}0405"),
+            Kind::Commit {
+                request,
+                receipt,
+                is_doubtful: true,
+            },
+            &*format!("05{REQUEST_HEX}040501"),
         ),
         (Kind::Done, "06"),
         (Kind::Abort(Certainty::Known), "0700"),
@@ -232,7 +236,11 @@ fn message() -> impl Strategy<Value = TransactionMessage> {
             is_logged
         })),
         (pair(), outcome()).prop_map(|(receipt, outcome)| Kind::Vote { receipt, outcome }),
-        (id(), pair()).prop_map(|(request, receipt)| Kind::Commit { request, receipt }),
+        (id(), pair(), any::<bool>()).prop_map(|(request, receipt, is_doubtful)| Kind::Commit {
+            request,
+            receipt,
+            is_doubtful
+        }),
         pair().prop_map(|receipt| Kind::Release { receipt }),
     ];
     let fields = (any::<u32>(), attempt(), any::<u64>(), kind);

@@ -38,11 +38,11 @@ use understudy_proto::v1::distribution_client::DistributionClient;
 use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::v1::request_log_client::RequestLogClient;
 use understudy_proto::{ClusterId, NodeId, ProcessId, ShardId, v1};
-use understudy_protocol::features::Feature;
+use understudy_protocol::features::{Feature, FeatureLevel, TRANSACTIONS};
 use understudy_protocol::shard::effect::Lease;
 use understudy_protocol::shard::forwarding::after_retry;
 use understudy_protocol::store::{StoreError, Stored};
-use understudy_protocol::tables::{Namespace, NodeState};
+use understudy_protocol::tables::{Namespace, NodeState, ReplicationMode};
 use understudy_runtime::access::Access;
 use understudy_runtime::channels::{Channels, DedicatedChannels};
 use understudy_runtime::clock;
@@ -239,7 +239,7 @@ impl Node {
     }
 
     /// Returns whether the namespace allows transactions across shards, even if it began to just now. Returns `None` if this
-    /// node's tables say no, but may be stale.
+    /// node's tables say no, but may be stale. Does not wait for newer tables if the namespace cannot have transactions.
     pub(super) async fn has_transactions(&self, name: &str) -> Option<bool> {
         let is_set = || {
             let namespace = self.directory.read().namespace(name);
@@ -247,6 +247,11 @@ impl Node {
         };
         if is_set() {
             return Some(true);
+        }
+        let level = self.directory.read().settings().feature_level;
+        let namespace = self.directory.read().namespace(name);
+        if !namespace.is_some_and(|it| can_have_transactions(level, it.settings.mode, it.shards)) {
+            return Some(false);
         }
         let caught_up = self.catch_up_while(|| !is_set());
         let is_current = timeout(NAMESPACE_TIMEOUT, caught_up).await == Ok(true);
@@ -575,6 +580,11 @@ impl ForwardError {
     }
 }
 
+/// Whether the setting `transactions` is all that a namespace needs for transactions across shards.
+fn can_have_transactions(level: FeatureLevel, mode: ReplicationMode, shards: u32) -> bool {
+    level.has(TRANSACTIONS) && mode == ReplicationMode::InSync && shards > 1
+}
+
 /// Adds the setting that would allow the request to a `CROSS_SHARD` refusal.
 pub(super) fn with_setting(name: &str, mut failure: Failure) -> Failure {
     if failure.reason == Reason::CrossShard {
@@ -662,6 +672,16 @@ mod tests {
             let (answer, _) = calls(vec![refused()]).await;
             assert_eq!(answer.unwrap_err().reason, reason);
         }
+    }
+
+    #[test]
+    fn transactions_need_their_level_the_mode_in_sync_and_several_shards() {
+        let level = TRANSACTIONS.level();
+        let lower = FeatureLevel(level.0 - 1);
+        assert!(can_have_transactions(level, ReplicationMode::InSync, 2));
+        assert!(!can_have_transactions(lower, ReplicationMode::InSync, 2));
+        assert!(!can_have_transactions(level, ReplicationMode::Lazy, 2));
+        assert!(!can_have_transactions(level, ReplicationMode::InSync, 1));
     }
 
     #[tokio::test]

@@ -117,6 +117,7 @@ impl Inventory {
                 name: namespace.name.clone(),
                 id: namespace.id,
                 shards: policy.shards,
+                transactions: policy.transactions(),
                 sites: policy.sites,
             }
         });

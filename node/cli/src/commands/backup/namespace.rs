@@ -1,7 +1,8 @@
 //! Saves the shards of one namespace, and then appends their newer records, so that all end at one time.
 //!
 //! With transactions across shards, this follows the steps in `backup/alignment.rs`, or fails. Any other namespace gets
-//! its records up to the positions that its primaries report at one moment, as far as the logs still have them.
+//! its records up to the positions that its primaries report at one moment, as far as the logs still have them, and
+//! only within the epoch in which each shard was saved.
 
 use super::reading::{ATTEMPTS, BackupJob, RETRY_DELAY, ReadError, ShardFile, cannot_write};
 use crate::backup::{Clocks, PartWriter, SavedShard, Tail, common_time, is_still_raised};
@@ -214,7 +215,9 @@ impl<'j, 'a> NamespaceJob<'j, 'a> {
         until_ms: u64,
     ) -> Result<(), Obstacle> {
         let file = self.files.get_mut(&index).ok_or(Obstacle::Trimmed(index))?;
-        if file.saved.position() >= upto {
+        // The gaps of an unaligned shard are already noted. A later failover may have cut off writes, which would be a new gap.
+        let is_past_failover = !self.must_align && upto.epoch.0 > file.saved.epoch;
+        if file.saved.position() >= upto || is_past_failover {
             return Ok(());
         }
         let failed = |error: ReadError| match error {

@@ -20,6 +20,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 use understudy_client::proto::failure::Reason;
 use understudy_client::{Class, Client, Error, Parts, v1};
+use understudy_protocol::control::message;
+use understudy_protocol::tables::SavedTables;
 
 /// The maximum number of attempts to read a shard, or to align a namespace. A change of primary restarts both.
 pub(super) const ATTEMPTS: u32 = 10;
@@ -383,8 +385,9 @@ impl<'a> BackupJob<'a> {
     }
 
     async fn save_tables(&mut self) -> Result<(), CommandError> {
-        match self.try_tables().await {
-            Ok(None) => Ok(()),
+        let mut encoded = Vec::new();
+        match self.try_tables(&mut encoded).await {
+            Ok(None) => self.add_forced_epochs(&encoded),
             Ok(Some(why)) => Err(CommandError::new(
                 Exit::Failed,
                 "this backup could not be restored",
@@ -405,8 +408,27 @@ impl<'a> BackupJob<'a> {
         }
     }
 
-    /// Saves the tables. Returns `Some(reason)` if they are too large to be restored.
-    async fn try_tables(&mut self) -> Result<Option<String>, ReadError> {
+    /// Copies the forced epochs of the aligned shards from the tables to the manifest, where `--until` checks them.
+    fn add_forced_epochs(&mut self, encoded: &[u8]) -> Result<(), CommandError> {
+        let shards = &mut self.manifest.shards;
+        if shards.iter().all(|it| it.common_ms.is_none()) {
+            return Ok(());
+        }
+        let tables: SavedTables = message::decode(encoded).map_err(|why| {
+            let todo = "use the version that the managers run";
+            CommandError::new(Exit::Failed, "the tables cannot be read", why, todo)
+        })?;
+        let rows = tables.shards.iter();
+        let forced = rows.filter_map(|(shard, row)| row.forced.map(|epoch| (shard.0, epoch.0)));
+        let forced: HashMap<u64, u64> = forced.collect();
+        for shard in shards.iter_mut().filter(|it| it.common_ms.is_some()) {
+            shard.forced_epoch = forced.get(&shard.shard_id).copied();
+        }
+        Ok(())
+    }
+
+    /// Saves the tables, and also appends them to `encoded`. Returns `Some(reason)` if they are too large to be restored.
+    async fn try_tables(&mut self, encoded: &mut Vec<u8>) -> Result<Option<String>, ReadError> {
         let ids = self.manifest.namespaces.iter().map(|it| it.id).collect();
         let mut parts = self.client.cluster().read_tables(ids).await?;
         let mut file = self.dir.write("tables")?;
@@ -416,6 +438,7 @@ impl<'a> BackupJob<'a> {
             if !part.too_large.is_empty() {
                 return Ok(Some(part.too_large));
             }
+            encoded.extend_from_slice(&part.part);
             existing.get_or_insert(part.namespaces);
         }
         let existing = existing.ok_or(ReadError::Truncated)?;

@@ -8,8 +8,7 @@
 //! |---|---|
 //! | The record is in the primary's log | nothing to do |
 //! | It finishes a transaction across shards whose intent survived a forced promotion | nothing to do, because the intent is decided here |
-//! | It is an intent | it supplies the operations of its conflict, if that has none |
-//! | It is any other part of such a transaction, and changes objects | conflict, `cannot-be-told`, under every policy. The other parts may or may not be applied |
+//! | It is an intent or any other part of such a transaction, and changes objects | conflict, `cannot-be-told`, under every policy. The other parts may or may not be applied |
 //! | Its id has a dedup entry with the same content, outcome and effect (`reconcile/same_effect.rs`), unless the entry is from an earlier use of an idempotency key | nothing to do |
 //! | Its id has a different dedup entry | conflict, `outcome-conflict`. Under `Merge` it is discarded, if it has no conditions and a retry has made the same changes here |
 //! | The orphan is itself a conflict or a discard record | logged again as such. The reason becomes `may-have-run` if the next condition holds, because the operator may have applied it here |

@@ -157,7 +157,7 @@ fn a_lost_intent_becomes_a_conflict_that_has_operations_once_the_intent_returns(
 }
 
 #[test]
-fn an_intent_that_returns_before_the_commit_message_is_still_reported() {
+fn an_intent_that_returns_before_the_commit_message_keeps_its_operations() {
     let mut cluster = Cluster::new();
     cluster.lose_secondary(1);
     let (transfer, _) = cluster.begin_transfer();
@@ -165,20 +165,17 @@ fn an_intent_that_returns_before_the_commit_message_is_still_reported() {
     cluster.force_promotion(1);
     cluster.rejoin(1);
     cluster.settle();
-    assert_conflict(&cluster, 1, &transfer, &[]);
+    assert_conflict(&cluster, 1, &transfer, &[add("b1", 10)]);
 }
 
 #[test]
-fn the_orphaned_intent_of_an_aborted_attempt_is_no_conflict() {
+fn a_decision_from_before_a_forced_promotion_that_finds_no_intent_is_reported() {
     let mut cluster = Cluster::new();
-    cluster.lose_secondary(1);
-    cluster.begin_transfer();
-    cluster.run_until("vote 1>0");
-    cluster.fail_over(0);
-    cluster.force_promotion(1);
-    cluster.rejoin(1);
+    let (transfer, _) = cluster.begin_transfer();
+    cluster.run_until("done 1>0");
+    cluster.force_promotion(0);
     cluster.settle();
-    assert!(cluster.log(1).is_empty());
+    assert_conflict(&cluster, 1, &transfer, &[]);
 }
 
 #[test]

@@ -384,8 +384,6 @@ impl OrphanCheck<'_> {
             Some(object) => {
                 Conflict::of_object(&object).is_ok_and(|it| it.request().fingerprint == 0)
             }
-            // An intent alone does not show that its transaction was committed.
-            None if record.is_internal() => false,
             None => !entry.iter().any(|it| it.conflicts.contains(&position)),
         };
         if !is_needed {

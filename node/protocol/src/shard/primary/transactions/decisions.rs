@@ -31,10 +31,18 @@ struct Open {
 }
 
 impl Open {
-    fn commits(&self) -> impl Iterator<Item = ((u32, AttemptId), Kind)> {
+    fn commits(&self, local: &LocalCopy) -> impl Iterator<Item = ((u32, AttemptId), Kind)> {
         let (attempt, request) = (self.decision.attempt, self.decision.request);
         let writers = self.decision.writers.iter();
-        writers.map(move |&(to, receipt)| ((to, attempt), Kind::Commit { request, receipt }))
+        let is_doubtful = local.predates_forced_promotion(attempt.epoch);
+        writers.map(move |&(to, receipt)| {
+            let commit = Kind::Commit {
+                request,
+                receipt,
+                is_doubtful,
+            };
+            ((to, attempt), commit)
+        })
     }
 }
 
@@ -82,7 +90,7 @@ impl Primary {
             position: local.position(),
             retry: Retry::after_sending(context.now, local.interval(), 0),
         };
-        for (to, commit) in open.commits() {
+        for (to, commit) in open.commits(local) {
             state.send_committed(local, to, commit);
         }
         state.slots.mark_used(slot);
@@ -96,7 +104,7 @@ impl Primary {
             return;
         }
         let open = self.transactions.decisions.open.get(&attempt);
-        let commit = open.and_then(|open| open.commits().find(|(other, _)| *other == to));
+        let commit = open.and_then(|open| open.commits(local).find(|(other, _)| *other == to));
         let kind = match commit {
             Some((_, commit)) => commit,
             None if local.predates_forced_promotion(attempt.epoch) => {
@@ -114,12 +122,15 @@ impl Primary {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
+        if !self.may_answer(local, context) {
+            return Ok(());
+        }
         let mut repeated = Vec::new();
         for open in self.transactions.decisions.open.values_mut() {
             if local.is_settled(0, open.position)
                 && open.retry.take_due(context.now, local.interval(), 0)
             {
-                repeated.extend(open.commits());
+                repeated.extend(open.commits(local));
             }
         }
         for (to, commit) in repeated {

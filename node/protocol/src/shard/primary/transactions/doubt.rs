@@ -5,10 +5,11 @@
 //! |---|---|---|
 //! | a decision, perhaps | the coordinator has none for an attempt from before its promotion | has the part |
 //! | a finish record, perhaps | the coordinator has no decision for an intent from before the participant's promotion | has the part |
+//! | an abort, perhaps | `Commit` is of an attempt from before the coordinator's promotion, and finds no intent | has no operations |
 //! | an intent | `Commit` names a position that is not in the log | has no operations |
 //!
-//! If the lost records return as orphans, `reconcile/decide.rs` turns them into conflicts too. A returning
-//! intent supplies the operations that its conflict lacks.
+//! If the lost records return as orphans, `reconcile/decide.rs` turns them into conflicts too. So does a
+//! returning intent, which may be the only copy of an acknowledged part. It replaces a conflict without operations.
 
 use crate::dedup::Fate;
 use crate::record::RequestBody;

@@ -143,7 +143,7 @@ pub(super) fn are_all_done(are_all_done: bool) -> bool {
 }
 
 /// Returns the position of the intent to apply. `held` is that of the attempt's present intent.
-// in participant.rs: self.commit_part(local, context, attempt, (request, `receipt; self.transactions.parts.by_attempt.get(&attempt).and_then(|it| it.receipt)`),
+// in participant.rs: let commit = (request, `receipt; self.transactions.parts.by_attempt.get(&attempt).and_then(|it| it.receipt)`, is_doubtful);
 pub(super) fn intent_to_apply(named: LogPosition, held: Option<LogPosition>) -> LogPosition {
     held.filter(|_| Mutant::CommitAnyIntent.on())
         .unwrap_or(named)

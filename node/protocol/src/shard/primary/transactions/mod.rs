@@ -386,7 +386,8 @@ impl Primary {
         let is_idle = self.log.locks().is_empty()
             && state.attempts.callers() == 0
             && state.decisions.is_empty()
-            && state.outbox.is_empty();
+            && state.outbox.is_empty()
+            && !state.is_unreadable;
         (!is_idle).then_some(state.next_sweep)
     }
 
@@ -404,6 +405,9 @@ impl Primary {
             return Ok(());
         }
         self.transactions.next_sweep = context.now.next_beat(SWEEP_EVERY.min(local.interval()));
+        if std::mem::take(&mut self.transactions.is_unreadable) {
+            self.load_transactions(local, context)?;
+        }
         self.expire_waiting(local, context.now, out);
         self.sweep_attempts(local, context, out);
         self.ask_coordinators(local, context, out);

@@ -83,8 +83,13 @@ impl Primary {
     ) -> Result<(), StoreError> {
         match kind {
             Kind::Prepare(prepare) => self.on_prepare(local, context, attempt, prepare, out),
-            Kind::Commit { request, receipt } => {
-                let is_done = self.commit_part(local, context, attempt, (request, receipt), out)?;
+            Kind::Commit {
+                request,
+                receipt,
+                is_doubtful,
+            } => {
+                let commit = (request, receipt, is_doubtful);
+                let is_done = self.commit_part(local, context, attempt, commit, out)?;
                 if is_done {
                     let to = (attempt.coordinator, attempt);
                     self.transactions.send_committed(local, to, Kind::Done);
@@ -263,7 +268,7 @@ impl Primary {
         local: &mut LocalCopy,
         context: &Context<'_>,
         attempt: AttemptId,
-        (request, receipt): (RequestId, LogPosition),
+        (request, receipt, is_doubtful): (RequestId, LogPosition, bool),
         out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
         if receipt.epoch > self.epoch() || !self.may_log(local, context) {
@@ -272,7 +277,7 @@ impl Primary {
         let part = self.transactions.parts.by_attempt.get(&attempt);
         let part = part.filter(|part| part.receipt == Some(receipt));
         let Some(((slot, _), part)) = part.and_then(|part| Some((part.intent?, part))) else {
-            if !branch::contains(local.epoch_starts(), local.position(), receipt) {
+            if is_doubtful || !branch::contains(local.epoch_starts(), local.position(), receipt) {
                 self.report_lost_part(local, context, request, receipt, out)?;
             }
             return self.abort_part(local, context, attempt, Certainty::Known, out);
