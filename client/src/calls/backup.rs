@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::{Status, Streaming};
+use tonic::{Response, Status, Streaming};
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::v1::{self, backup_client::BackupClient};
 
@@ -57,6 +57,7 @@ impl Namespace {
             since: since.map(|(record, _)| record),
             since_checksum: since.map_or(0, |(_, checksum)| checksum),
             aligns_shards: true,
+            clocks: None,
         };
         let call = call.over(ConnectionUse::OneStream);
         let parts = any_server::call(shared, call, move |channel| {
@@ -92,8 +93,16 @@ impl Cluster {
         let call = Call::new(servers, shared.deadline(None), Idempotent::Repeatable).direct_only();
         let call = call.retry_until(Instant::now() + CLOCKS_RETRY_TIME);
         let clocks = any_server::call(shared, call, move |channel| {
-            let request = request.clone();
-            async move { stub(channel).raise_clocks(request).await }
+            let request = v1::ReadShardRequest {
+                clocks: Some(request.clone()),
+                ..v1::ReadShardRequest::default()
+            };
+            async move {
+                let mut parts = stub(channel).read_shard(request).await?.into_inner();
+                let clocks = parts.message().await?.and_then(|part| part.clocks);
+                let ended = || Status::unavailable("the response ended without the clocks");
+                clocks.map(Response::new).ok_or_else(ended)
+            }
         });
         clocks.await
     }

@@ -134,11 +134,18 @@ pub fn encode(shard: ShardId, message: Message) -> v1::PeerMessage {
             more: m.more,
             entries: m.entries.into_iter().map(encode_entry).collect(),
         }),
-        Message::Transaction(m) => Kind::Transaction(m.encode()),
+        Message::Transaction(m) => {
+            return v1::PeerMessage {
+                shard: shard.0,
+                kind: None,
+                transaction: m.encode(),
+            };
+        }
     };
     v1::PeerMessage {
         shard: shard.0,
         kind: Some(kind),
+        ..v1::PeerMessage::default()
     }
 }
 
@@ -203,6 +210,10 @@ fn encode_delta(m: DeltaChunk) -> v1::DeltaChunk {
 
 /// Decodes a message from the replica `from`.
 pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Message), Malformed> {
+    if message.kind.is_none() && !message.transaction.is_empty() {
+        let step = Box::new(TransactionMessage::decode(message.transaction)?);
+        return Ok((ShardId(message.shard), Message::Transaction(step)));
+    }
     let kind = message.kind.ok_or(Malformed("a message without a kind"))?;
     let decoded = match kind {
         Kind::Subscribe(m) => Message::Subscribe(Box::new(Subscribe {
@@ -300,7 +311,6 @@ pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Messag
             at: to_log_position(m.at),
             digest: m.digest,
         }),
-        Kind::Transaction(m) => Message::Transaction(Box::new(TransactionMessage::decode(m)?)),
         Kind::Part(_) => return Err(Malformed("a part in place of a message")),
         Kind::Scrubbed(m) => Message::Scrubbed(Scrubbed {
             epoch: Epoch(m.epoch),

@@ -95,7 +95,6 @@ pub const fn needs_of(call: Call) -> Needs {
         Call::UsageGet | Call::UsageGetSizes | Call::UsageGetLoadHistory => Cluster(Read),
         Call::BackupReadShard
         | Call::BackupReadOrphans
-        | Call::BackupRaiseClocks
         | Call::BackupPrepareRestore
         | Call::BackupRestoreShard => Cluster(Admin),
         Call::RaftCall | Call::RaftInstallSnapshot | Call::RaftForward => MANAGERS,

@@ -66,7 +66,11 @@ impl Splitter {
             self.0.insert(piece.shard, (encoded, packed));
         }
         let (shard, kind) = (piece.shard.0, Some(Kind::Part(part)));
-        Outgoing::Protobuf(Box::new(PeerMessage { shard, kind }))
+        Outgoing::Protobuf(Box::new(PeerMessage {
+            shard,
+            kind,
+            ..PeerMessage::default()
+        }))
     }
 }
 
@@ -127,7 +131,11 @@ mod tests {
             ..v1::Records::default()
         };
         let kind = Some(Kind::Records(records));
-        PeerMessage { shard, kind }
+        PeerMessage {
+            shard,
+            kind,
+            ..PeerMessage::default()
+        }
     }
 
     fn split(splitter: &mut Splitter, message: &PeerMessage, step: usize) -> Vec<PeerMessage> {

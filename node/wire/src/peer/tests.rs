@@ -78,6 +78,7 @@ fn a_malformed_delta_chunk_is_refused() {
         let message = v1::PeerMessage {
             shard: SHARD.0,
             kind: Some(Kind::Delta(delta)),
+            ..v1::PeerMessage::default()
         };
         decode(sender(), message)
     };

@@ -52,6 +52,13 @@ impl Backup for BackupServer {
         request: Request<ReadShardRequest>,
     ) -> Result<Response<Parts>, Status> {
         let req = request.into_inner();
+        if let Some(clocks) = req.clocks {
+            let part = ShardPart {
+                clocks: Some(raise_clocks(&self.node, clocks).await?),
+                ..ShardPart::default()
+            };
+            return Ok(Response::new(Box::pin(stream::iter([Ok(part)]))));
+        }
         let namespace = self.node.resolve_namespace(&req.namespace).await?;
         let shard = shard_at(&namespace, "shard", req.shard)?;
         if namespace.settings.transactions && namespace.shards > 1 && !req.aligns_shards {
@@ -73,33 +80,6 @@ impl Backup for BackupServer {
             database.save_orphans(COPY_CHUNK_BYTES_MAX, emit)
         });
         Ok(parts(receiver))
-    }
-
-    async fn raise_clocks(
-        &self,
-        request: Request<RaiseClocksRequest>,
-    ) -> Result<Response<RaiseClocksResponse>, Status> {
-        let req = request.into_inner();
-        let at_least_ms = req.at_least_ms;
-        understudy_wire::check_unix_ms("at_least_ms", at_least_ms)?;
-        let namespace = self.node.resolve_namespace(&req.namespace).await?;
-        if at_least_ms > 0 && !namespace.settings.transactions {
-            let why = "clocks are raised only in a namespace with transactions across shards";
-            return Err(Failure::no(Reason::NotAllowed, why).into());
-        }
-        if req.shards.len() > namespace.shards as usize {
-            let why = format!("the namespace has only {} shards", namespace.shards);
-            return Err(Failure::field("shards", why).into());
-        }
-        let mut calls = Vec::with_capacity(req.shards.len());
-        for index in req.shards {
-            let shard = shard_at(&namespace, "shards", index)?;
-            calls.push(raise_clock(&self.node, shard, at_least_ms));
-        }
-        let clocks = stream::iter(calls).buffer_unordered(CONCURRENT_CLOCKS);
-        let clocks: Vec<Option<ShardClock>> = clocks.collect().await;
-        let clocks = clocks.into_iter().flatten().collect();
-        Ok(Response::new(RaiseClocksResponse { clocks }))
     }
 
     async fn prepare_restore(
@@ -132,6 +112,32 @@ fn shard_at(namespace: &Namespace, field: &str, index: u32) -> Result<ShardId, F
         let why = format!("the namespace has {shards} shards, numbered from 0");
         Failure::field(field, why)
     })
+}
+
+async fn raise_clocks(
+    node: &Node,
+    req: RaiseClocksRequest,
+) -> Result<RaiseClocksResponse, Failure> {
+    let at_least_ms = req.at_least_ms;
+    understudy_wire::check_unix_ms("at_least_ms", at_least_ms)?;
+    let namespace = node.resolve_namespace(&req.namespace).await?;
+    if at_least_ms > 0 && !namespace.settings.transactions {
+        let why = "clocks are raised only in a namespace with transactions across shards";
+        return Err(Failure::no(Reason::NotAllowed, why));
+    }
+    if req.shards.len() > namespace.shards as usize {
+        let why = format!("the namespace has only {} shards", namespace.shards);
+        return Err(Failure::field("shards", why));
+    }
+    let mut calls = Vec::with_capacity(req.shards.len());
+    for index in req.shards {
+        let shard = shard_at(&namespace, "shards", index)?;
+        calls.push(raise_clock(node, shard, at_least_ms));
+    }
+    let clocks = stream::iter(calls).buffer_unordered(CONCURRENT_CLOCKS);
+    let clocks: Vec<Option<ShardClock>> = clocks.collect().await;
+    let clocks = clocks.into_iter().flatten().collect();
+    Ok(RaiseClocksResponse { clocks })
 }
 
 /// Returns `None` unless this node serves the shard as its primary.
