@@ -64,7 +64,7 @@ class HttpProxy:
         body = await reader.readexactly(int(headers.get(b"content-length", 0)))
         headers[b"connection"] = b"close"
         request = b"\r\n".join([start, *(b"%s: %s" % header for header in headers.items()), b"", body])
-        if not start.startswith(b"POST "):
+        if not start.startswith(b"POST ") or b"/transactions" not in start:
             return await self._send(request)
         key = json.loads(body)["ops"][0]["key"]
         key = key.encode() if isinstance(key, str) else base64.b64decode(key["base64"])
