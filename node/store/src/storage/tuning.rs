@@ -179,6 +179,13 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
         options.set_memtable_prefix_bloom_ratio(0.01);
     }
     options.set_block_based_table_factory(&table);
+    if family == Family::Objects {
+        // With each block's first and last key in the index, a scan reads no block that is outside its range. A page of a
+        // scan seeks in every shard, and a block with a large value would otherwise cost a megabyte each time.
+        let index = "block_based_table_factory={index_type=kBinarySearchWithFirstKey;index_shortening=kNoShortening}";
+        let indexed = options.get_options_from_string(index);
+        options = indexed.expect("RocksDB has these options");
+    }
     options.set_write_buffer_size(
         profile
             .memtable_bytes

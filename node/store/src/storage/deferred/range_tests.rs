@@ -307,3 +307,32 @@ fn no_gap_hides_an_object() {
         assert!(steps_with_gaps > 40);
     }
 }
+
+#[test]
+fn a_scan_reads_no_large_value_outside_its_range() {
+    let (_dir, database) = open_new();
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let value = Vec::from_iter((0..100_000).map(|_| rng.random::<u8>()));
+    let object = Object::plain(value.into(), some_object(&mut rng).last);
+    set_numbered(&database, (0..20).map(|it| 100 * it), Some(&object));
+    database.drain().unwrap();
+    assert!(database.flush(true).unwrap());
+
+    let bytes_read = |start: u32, end: u32, objects: usize| {
+        let range = ObjectRange {
+            start: numbered(start),
+            end: Some(numbered(end)),
+            ..ObjectRange::default()
+        };
+        set_perf_stats(PerfStatsLevel::EnableCount);
+        let mut context = PerfContext::default();
+        context.reset();
+        let scanned = database.scan(SHARD, &range, None, 10, usize::MAX).unwrap();
+        assert_eq!(scanned.result.items.len(), objects);
+        context.metric(PerfMetric::BlockReadByte)
+    };
+    for start in [101, 550, 1_290] {
+        assert!(bytes_read(start, start + 5, 0) < 10_000);
+    }
+    assert!((100_000..200_000).contains(&bytes_read(1_450, 1_550, 1)));
+}
