@@ -11,16 +11,12 @@ pub fn is_possible(route: &Route) -> bool {
 }
 
 /// Returns the warning for a namespace with transactions across shards.
-///
-/// Only the coordinator stores a transaction's outcome. If its promotion loses that outcome, a retry runs again, and a
-/// participant applies its part a second time, whether or not the old disk returns.
 pub fn warning(name: &str) -> String {
     let (name, namespace) = (quote(name), namespace_flag(name));
     format!(
         "warning: a forced promotion or recovery may leave transactions across shards half applied in namespace {name}. The parts that the cluster \
          can detect become conflicts: afterwards run `understudy conflicts list {namespace}`, and again when an old disk returns. Other \
-         parts leave no trace, so also check the data that spans shards, such as the total of all balances. Before you go on, make \
-         applications stop retrying older transactions, because a retry can then apply a part twice"
+         parts leave no trace, so also check the data that spans shards, such as the total of all balances"
     )
 }
 

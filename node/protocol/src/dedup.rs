@@ -16,7 +16,7 @@ pub struct DedupEntry {
     /// The positions of records with this request id that a failover orphaned and that became conflicts here, earliest
     /// first.
     pub conflicts: Vec<LogPosition>,
-    /// Always `InEffect` if there are no conflicts.
+    /// Without conflicts, `Unknown` for a part of a transaction across shards, and otherwise `InEffect`.
     pub fate: Fate,
 }
 
@@ -28,7 +28,7 @@ pub enum Fate {
     InConflict = 2,
     /// A failover cut the write off, and the policy or the operator has rejected it.
     Discarded = 3,
-    /// The operator wrote something else instead, or the decision was not recorded.
+    /// The operator wrote something else instead, the decision was not recorded, or another shard has the outcome.
     Unknown = 4,
 }
 
@@ -51,11 +51,26 @@ const FORMAT: u8 = 1;
 const FORMAT_WITH_CONFLICTS: u8 = 2;
 /// From feature level 16 on: the conflicts are followed by a fate other than `Unknown`.
 const FORMAT_WITH_FATE: u8 = 3;
+/// From feature level 16 on: like `FORMAT`, with the fate `Unknown`.
+const FORMAT_OF_PART: u8 = 4;
 
 impl DedupEntry {
+    /// Returns the entry of a participant that has applied its part of a transaction across shards. The entry only keeps
+    /// the part from running again, because the coordinator has the outcome.
+    pub fn of_part(position: LogPosition, fingerprint: u64) -> DedupEntry {
+        DedupEntry {
+            position,
+            fingerprint,
+            outcome: Outcome::Applied(Default::default()),
+            conflicts: Vec::new(),
+            fate: Fate::Unknown,
+        }
+    }
+
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(32);
         let format = match self.conflicts.is_empty() {
+            true if self.fate == Fate::Unknown => FORMAT_OF_PART,
             true => FORMAT,
             false if self.fate == Fate::Unknown => FORMAT_WITH_CONFLICTS,
             false => FORMAT_WITH_FATE,
@@ -80,7 +95,7 @@ impl DedupEntry {
         let mut reader = Reader::new(bytes);
         let format = reader.u8()?;
         let with_conflicts = match format {
-            FORMAT => false,
+            FORMAT | FORMAT_OF_PART => false,
             FORMAT_WITH_CONFLICTS | FORMAT_WITH_FATE => true,
             _ => return Err(Malformed("dedup entry of an unknown format")),
         };
@@ -89,7 +104,10 @@ impl DedupEntry {
             fingerprint: reader.u64()?,
             outcome: Outcome::decode(&mut reader)?,
             conflicts: Vec::new(),
-            fate: Fate::InEffect,
+            fate: match format {
+                FORMAT_OF_PART => Fate::Unknown,
+                _ => Fate::InEffect,
+            },
         };
         if with_conflicts {
             entry.conflicts = reader.list(Reader::log_position)?;

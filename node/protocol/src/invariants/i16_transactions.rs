@@ -273,7 +273,7 @@ impl Transactions {
             }
         }
         // An orphaned decision is logged again only if it changed nothing.
-        if body.is_part() && body.has_dedup_entry() && body.earlier.is_empty() {
+        if body.is_part() && body.finished_intent().is_none() && body.earlier.is_empty() {
             self.on_decided(record, body)?;
         }
         let written = body.changes.iter().filter(|it| it.is_write());

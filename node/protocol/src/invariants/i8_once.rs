@@ -108,7 +108,7 @@ impl NeverRun {
 }
 
 /// Checks that a request's record is the first with its id. A conflict must name the dedup entry that it replaces, and
-/// leaves the earlier record's effect alone. I16 checks finish records, whose id has its entry in another shard.
+/// leaves the earlier record's effect alone. I16 checks the finish records that have no entry.
 pub(super) fn takes_effect_once(
     copy: CopyId,
     shard: ShardId,

@@ -49,7 +49,7 @@ impl OpenAttempts {
     /// Counts an attempt as run. The replica must be the first to have this record.
     pub(super) fn on_formed(&mut self, copy: CopyId, shard: ShardId, record: &Record) -> Checked {
         match &record.body {
-            Body::Request(body) if body.earlier.is_empty() && body.has_dedup_entry() => {
+            Body::Request(body) if body.earlier.is_empty() && body.finished_intent().is_none() => {
                 self.close(copy, shard, body.id, body.fingerprint)
             }
             _ => Ok(()),

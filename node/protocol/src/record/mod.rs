@@ -68,6 +68,10 @@ impl Record {
     pub fn dedup(&self) -> Option<(RequestId, DedupEntry)> {
         match &self.body {
             Body::Request(body) if !body.has_dedup_entry() => None,
+            Body::Request(body) if body.finished_intent().is_some() => Some((
+                body.id,
+                DedupEntry::of_part(self.position, body.fingerprint),
+            )),
             Body::Request(body) => Some((
                 body.id,
                 DedupEntry {

@@ -43,7 +43,7 @@ use super::operation_values::OperationValues;
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::Outcome;
 use crate::request::{INTERNAL, Op, Precondition, decode_content, encode_content};
-use crate::transaction::{is_part, is_transaction_key};
+use crate::transaction::{is_finish_without_entry, is_part, is_transaction_key};
 use bytes::BufMut;
 use understudy_proto::{LogPosition, RequestId};
 
@@ -98,9 +98,9 @@ impl RequestBody {
         }
     }
 
-    /// A transaction across shards has its dedup entry only at its coordinator.
+    /// An internal request has no dedup entry. Nor does a finish record whose request id was not new in its shard.
     pub fn has_dedup_entry(&self) -> bool {
-        self.id.client != INTERNAL && self.finished_intent().is_none()
+        self.id.client != INTERNAL && !is_finish_without_entry(&self.preconditions)
     }
 
     /// Turns a part of a transaction into an ordinary request, as a conflict stores it.

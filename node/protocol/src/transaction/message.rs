@@ -81,8 +81,8 @@ pub enum Refusal {
     Overloaded,
     DiskFull,
     TooFewInSync,
-    /// An earlier attempt's part became a conflict, and the operator has not discarded it.
-    InConflict,
+    /// The request id is not new in this shard, so an earlier attempt's part may have been applied.
+    MayHaveRun,
 }
 
 /// How the coordinator knows that a participant has nothing to apply.
@@ -178,7 +178,7 @@ fn decode_kind(reader: &mut Reader) -> Result<Kind, Malformed> {
             1 => Refusal::Overloaded,
             2 => Refusal::DiskFull,
             3 => Refusal::TooFewInSync,
-            4 => Refusal::InConflict,
+            4 => Refusal::MayHaveRun,
             _ => return Err(Malformed("unknown refusal of a transaction")),
         }),
         4 => Kind::Ask,

@@ -16,8 +16,9 @@
 //! | finish | the client's | a participant's part, and the deletion of its intent | the intent is at its log position |
 //! | abort, forgetting | internal | deletions of an intent or of decisions | |
 //!
-//! A decision record has the outcome of the whole transaction, and the dedup entry. A finish record has the outcome of
-//! its part, and no dedup entry.
+//! A decision record has the outcome of the whole transaction, and so does its dedup entry. A finish record has the outcome
+//! of its part, and a dedup entry without an outcome. If the request id has got an entry or fallen below the floor since the
+//! intent, the finish record has no entry. Its last condition then follows the condition of a decision record.
 
 mod message;
 mod plan;
@@ -56,6 +57,11 @@ pub fn is_part(conditions: &[Precondition]) -> bool {
     conditions
         .last()
         .is_some_and(|last| is_transaction_key(last.key()))
+}
+
+/// Whether these are the conditions of a finish record that has no dedup entry.
+pub fn is_finish_without_entry(conditions: &[Precondition]) -> bool {
+    matches!(conditions, [.., before_last, _] if is_transaction_key(before_last.key()))
 }
 
 /// Whether any operation may change an object.

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use understudy_proto::{ClientId, Epoch, LogPosition, RequestId, Sequence};
 use understudy_protocol::codec::Malformed;
+use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::object::{LastWrite, Object, Value};
 use understudy_protocol::outcome::{OpResult, Outcome};
 use understudy_protocol::request::{Op, Precondition, Request};
@@ -102,6 +103,14 @@ fn the_bytes_of_intents_and_decisions_are_pinned() {
 }
 
 #[test]
+fn the_bytes_of_a_participants_dedup_entry_are_pinned() {
+    let entry = DedupEntry::of_part(LogPosition::new(4, 5), 0x1122_3344_5566_7788);
+    let expected = "04040511223344556677880100";
+    assert_eq!(hex(&entry.encode()), expected);
+    assert_eq!(DedupEntry::decode(unhex(expected)), Ok(entry));
+}
+
+#[test]
 fn the_keys_of_slots_and_of_the_decision_marker_are_pinned() {
     assert_eq!(hex(decision_marker().key()), "ffff70");
     assert_eq!(hex(&Slot(0x0102).key()), "ffff7000000102");
@@ -136,7 +145,7 @@ fn the_bytes_of_messages_are_pinned() {
         (Kind::Refuse(Refusal::Overloaded), "0301"),
         (Kind::Refuse(Refusal::DiskFull), "0302"),
         (Kind::Refuse(Refusal::TooFewInSync), "0303"),
-        (Kind::Refuse(Refusal::InConflict), "0304"),
+        (Kind::Refuse(Refusal::MayHaveRun), "0304"),
         (Kind::Ask, "04"),
         (
             Kind::Commit {

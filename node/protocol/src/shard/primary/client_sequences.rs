@@ -41,6 +41,15 @@ impl ClientSequences {
         Ok(may_have)
     }
 
+    pub fn may_have_entry(
+        &mut self,
+        local: &LocalCopy,
+        context: &Context<'_>,
+        id: RequestId,
+    ) -> Result<bool, StoreError> {
+        Ok(id.sequence <= self.load(local, context, id.client)?.newest)
+    }
+
     pub fn floor(
         &mut self,
         local: &LocalCopy,

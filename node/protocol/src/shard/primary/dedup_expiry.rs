@@ -155,6 +155,20 @@ impl DedupExpiry {
         }
     }
 
+    /// Whether a request id that another shard has admitted has no entry here, and cannot have had one.
+    pub fn is_new(
+        &mut self,
+        local: &LocalCopy,
+        context: &Context<'_>,
+        id: RequestId,
+    ) -> Result<bool, StoreError> {
+        if self.check_not_forgotten(local, context, id)?.is_err() {
+            return Ok(false);
+        }
+        let may_have = id.client.is_keyed() || self.sequences.may_have_entry(local, context, id)?;
+        Ok(!may_have || local.dedup(context, id)?.is_none())
+    }
+
     /// Invalidates the cached sequence numbers, because orphans of any clients were logged again.
     pub fn on_reconciled(&mut self) {
         self.sequences.clear();
@@ -185,6 +199,24 @@ impl DedupExpiry {
         id: RequestId,
         mark: Sequence,
     ) -> Result<Result<(), Failure>, StoreError> {
+        if let Err(failure) = self.check_not_forgotten(local, context, id)? {
+            return Ok(Err(failure));
+        }
+        if id.client.is_keyed() {
+            return Ok(self.keys.check_capacity(local, context));
+        }
+        self.track(id.client, 0, mark);
+        Ok(Ok(()))
+    }
+
+    /// Fails if the request may have had a dedup entry that is gone. An expired idempotency key may be used again.
+    #[inline(always)]
+    fn check_not_forgotten(
+        &mut self,
+        local: &LocalCopy,
+        context: &Context<'_>,
+        id: RequestId,
+    ) -> Result<Result<(), Failure>, StoreError> {
         if self.may_be_lost(local, context, id.client)? {
             let why = "this shard has lost outcomes on a damaged disk, so it cannot tell whether the request has run; it will not run now";
             return Ok(Err(
@@ -192,7 +224,7 @@ impl DedupExpiry {
             ));
         }
         if id.client.is_keyed() {
-            return Ok(self.keys.check_capacity(local, context));
+            return Ok(Ok(()));
         }
         let floor = self.sequences.floor(local, context, id.client)?;
         if id.sequence <= floor {
@@ -218,7 +250,6 @@ impl DedupExpiry {
             );
             return Ok(Err(failure));
         }
-        self.track(id.client, 0, mark);
         Ok(Ok(()))
     }
 

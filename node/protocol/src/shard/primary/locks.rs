@@ -149,10 +149,6 @@ impl Locks {
         (access == Access::Exclusive).then_some(ticket)
     }
 
-    pub fn contains(&self, ticket: Ticket) -> bool {
-        self.requests.contains_key(&ticket)
-    }
-
     /// Whether a new request would have to wait.
     pub fn would_wait(&self, wanted: &Wanted) -> bool {
         self.is_blocked(wanted, Ticket(u64::MAX))

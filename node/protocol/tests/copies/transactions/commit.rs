@@ -4,6 +4,7 @@ use super::cluster::{Cluster, Sent};
 use super::inspect::counter;
 use super::requests::{add, at_least, counters, get, request};
 use understudy_proto::failure::{Applied, Reason};
+use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::fence::{fence, has_outcome_of};
 use understudy_protocol::outcome::{FailedOp, OpResult, Outcome};
 use understudy_protocol::policy::ReplicationFormat;
@@ -43,7 +44,9 @@ fn a_transfer_takes_four_messages_and_four_records() {
     assert_eq!(cluster.answer(caller).pair, decision.position);
     assert!(has_outcome_of(decision, transfer.id) && decision.dedup().is_some());
     assert_eq!(finish.request_id(), Some(transfer.id));
-    assert!(!has_outcome_of(finish, transfer.id) && finish.dedup().is_none());
+    assert!(!has_outcome_of(finish, transfer.id));
+    let entry = DedupEntry::of_part(finish.position, transfer.fingerprint);
+    assert_eq!(finish.dedup(), Some((transfer.id, entry)));
 }
 
 #[test]

@@ -1,9 +1,13 @@
 //! Tests a failover of either side at each step of a transfer, and messages that arrive late or at a replaced primary.
 
 use super::cluster::Cluster;
+use super::inspect::role;
 use super::requests::{add, counters};
+use understudy_proto::RequestId;
 use understudy_proto::failure::{Applied, Reason};
+use understudy_protocol::fence::fence;
 use understudy_protocol::request::Request;
+use understudy_protocol::time::Duration;
 use understudy_protocol::transaction::{Certainty, Kind};
 
 /// Checks whether the transfer has happened, and that it has happened exactly once after a retry.
@@ -185,25 +189,55 @@ fn a_new_primary_keeps_the_slots_of_its_intents_and_decisions() {
 }
 
 #[test]
+fn a_delayed_prepare_of_an_applied_part_is_refused() {
+    let mut cluster = Cluster::new();
+    let (transfer, _) = cluster.begin_transfer();
+    let prepare = cluster.pass("prepare 0>1");
+    cluster.settle();
+    cluster.deliver(prepare);
+    assert_eq!(cluster.sent(), ["refuse 1>0"]);
+    assert_once_after_retry(&mut cluster, &transfer, true);
+    assert_eq!(cluster.log(1), ["intent", "finish"]);
+}
+
+#[test]
 fn an_intent_that_a_delayed_prepare_creates_again_is_not_applied() {
-    for is_forgotten in [false, true] {
+    for has_commit in [false, true] {
         let mut cluster = Cluster::new();
-        let (transfer, _) = cluster.begin_transfer();
+        cluster.clients.dedup_retention.age = Duration::from_millis(2_000);
+        let mut transfer = cluster.transfer("a0", "b1", 10);
+        transfer.id = RequestId::from_idempotency_key(b"transfer");
+        cluster.submit(&transfer);
         let prepare = cluster.pass("prepare 0>1");
         cluster.pass("vote 1>0");
         let commit = cluster.pass("commit 0>1");
-        match is_forgotten {
-            true => cluster.settle(),
-            false => cluster.in_flight.clear(),
-        }
+        cluster.settle();
+        // The participant forgets the key.
+        cluster.wait(10_000);
         cluster.deliver(prepare);
         assert_eq!(cluster.report(1).in_doubt, 1);
-        if !is_forgotten {
+        if has_commit {
             cluster.deliver(commit);
         }
-        assert_once_after_retry(&mut cluster, &transfer, true);
+        cluster.settle();
+        assert_eq!(cluster.balances(), [90, 110, 100]);
         assert_eq!(cluster.log(1), ["intent", "finish", "intent", "forget"]);
     }
+}
+
+#[test]
+fn a_fence_between_the_intent_and_the_finish_record_keeps_its_entry() {
+    let mut cluster = Cluster::new();
+    let (transfer, _) = cluster.begin_transfer();
+    let commit = cluster.run_until("commit 0>1");
+    cluster.submit_to(1, &fence(transfer.id));
+    cluster.deliver(commit);
+    assert_once_after_retry(&mut cluster, &transfer, true);
+    let finish = cluster
+        .records(1)
+        .into_iter()
+        .find(|it| role(it) == "finish");
+    assert_eq!(finish.unwrap().dedup(), None);
 }
 
 #[test]

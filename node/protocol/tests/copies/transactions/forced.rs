@@ -1,10 +1,11 @@
 //! Tests forced promotions that lose records of a transaction. No part may go missing without a conflict.
 
 use super::cluster::Cluster;
-use super::requests::{NAMESPACE, add, at_least, counters, get};
-use understudy_proto::Sequence;
+use super::requests::{NAMESPACE, add, at_least, counters, get, request};
 use understudy_proto::failure::{Applied, Reason};
+use understudy_proto::{RequestId, Sequence};
 use understudy_protocol::dedup::Fate;
+use understudy_protocol::fence::fence;
 use understudy_protocol::outcome::Outcome;
 use understudy_protocol::policy::ConflictPolicy;
 use understudy_protocol::record::conflict::{ConflictReason, ConflictRef, resolution};
@@ -103,6 +104,39 @@ fn an_orphaned_decision_is_a_conflict_even_if_the_participant_has_finished() {
 }
 
 #[test]
+fn a_retry_does_not_apply_a_part_again_after_the_coordinator_has_lost_the_outcome() {
+    for case in ["plain", "failover", "fence", "other order", "keyed"] {
+        let mut cluster = Cluster::new();
+        cluster.lose_secondary(0);
+        let mut transfer = cluster.transfer("a0", "b1", 10);
+        if case == "keyed" {
+            transfer.id = RequestId::from_idempotency_key(b"transfer");
+        }
+        cluster.submit(&transfer);
+        let commit = cluster.run_until("commit 0>1");
+        if case == "fence" {
+            cluster.submit_to(1, &fence(transfer.id));
+        }
+        cluster.deliver(commit);
+        cluster.settle();
+        cluster.force_promotion(0);
+        cluster.write(vec![add("b1", 1)]);
+        if case == "failover" {
+            cluster.fail_over(1);
+        }
+        if case == "other order" {
+            let ops = transfer.ops.iter().rev().cloned().collect();
+            transfer = request(transfer.id, ops, transfer.preconditions);
+        }
+        let retry = cluster.submit(&transfer);
+        cluster.settle();
+        let refused = (Reason::RequestExpired, Applied::Unknown);
+        assert_eq!(cluster.error(retry), refused, "{case}");
+        assert_eq!(cluster.balances(), [100, 111, 100], "{case}");
+    }
+}
+
+#[test]
 fn a_lost_finish_becomes_one_conflict_if_the_decision_is_gone() {
     let mut cluster = Cluster::new();
     let (transfer, _) = cluster.begin_transfer();
@@ -179,7 +213,7 @@ fn a_decision_from_before_a_forced_promotion_that_finds_no_intent_is_reported() 
 }
 
 #[test]
-fn a_retry_runs_only_after_the_conflict_of_its_part_is_discarded() {
+fn a_retry_does_not_run_once_its_part_has_become_a_conflict() {
     for is_taken in [false, true] {
         let mut cluster = Cluster::new();
         let (transfer, _) = cluster.begin_transfer();
@@ -194,11 +228,8 @@ fn a_retry_runs_only_after_the_conflict_of_its_part_is_discarded() {
         resolve(&mut cluster, 1, is_taken);
         let retry = cluster.submit(&transfer);
         cluster.settle();
-        match is_taken {
-            true => assert_eq!(cluster.error(retry), refused),
-            false => assert_eq!(cluster.outcome(retry), counters(&[90, 110])),
-        }
-        assert_eq!(cluster.balance("b1"), 110);
+        assert_eq!(cluster.error(retry), refused);
+        assert_eq!(cluster.balance("b1"), 100 + 10 * i64::from(is_taken));
     }
 }
 

@@ -100,7 +100,7 @@ fn apply(step: Step, locks: &mut Locks, model: &mut Model) {
         Step::Release(index) => {
             let (ticket, ..) = model.0.remove(index.index(model.0.len()));
             locks.release(ticket);
-            assert!(!locks.contains(ticket));
+            assert!(!locks.requests.contains_key(&ticket));
         }
         Step::Grant | Step::Postpone => {
             let at = model.next_turn();

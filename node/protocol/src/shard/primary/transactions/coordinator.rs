@@ -302,10 +302,25 @@ impl Primary {
                 self.begin_attempt(local, context, plan, attempt.callers, false, out);
                 return Ok(());
             }
+            // Without a lease, a successor may have run a retry, and have its outcome.
+            (_, Kind::Refuse(Refusal::MayHaveRun)) if !self.may_answer(local, context) => {}
             (Some((_, Progress::Asked)), Kind::Refuse(refusal)) => {
                 self.abandon(local, context, &mut attempt, out);
-                attempt.callers.refuse(&refused_by(from.0, refusal), out);
-                return Ok(());
+                let failure = refused_by(from.0, refusal);
+                let (Refusal::MayHaveRun, Callers::Writes(writes)) = (refusal, &attempt.callers)
+                else {
+                    attempt.callers.refuse(&failure, out);
+                    return Ok(());
+                };
+                // This shard may have got an entry for the id meanwhile, which gives a more exact response.
+                for write in writes {
+                    match self.admit(local, context, write, out) {
+                        Ok(true) => refuse(write.caller, failure.clone(), out),
+                        Ok(false) => {}
+                        Err(error) => result = Err(error),
+                    }
+                }
+                return result;
             }
             (Some((at, Progress::Locked(_))), Kind::Released { was_held: true }) => {
                 attempt.progress[at] = Progress::Released;
@@ -571,11 +586,11 @@ fn refused_by(index: u32, refusal: Refusal) -> Failure {
         }
         Refusal::DiskFull => (Reason::StorageFull, "is on a disk that is nearly full"),
         Refusal::TooFewInSync => (Reason::InSyncTooFew, "has too few copies in sync"),
-        Refusal::InConflict => {
+        Refusal::MayHaveRun => {
             let message = format!(
-                "after a forced promotion, a part of this transaction became a conflict in shard {index} of the namespace; the transaction may have run, and will not run again"
+                "shard {index} of the namespace has seen this request id before: the id was used for another request, or the outcome has expired or was lost in a forced promotion; the transaction may have run, and will not run again"
             );
-            return Failure::unknown(Reason::RequestExpired, message);
+            return Failure::no(Reason::RequestExpired, message).for_this_attempt(true);
         }
     };
     let message = format!("shard {index} of the namespace {why}; the transaction did not run");

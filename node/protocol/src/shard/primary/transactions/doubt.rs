@@ -11,7 +11,6 @@
 //! If the lost records return as orphans, `reconcile/decide.rs` turns them into conflicts too. So does a
 //! returning intent, which may be the only copy of an acknowledged part. It replaces a conflict without operations.
 
-use crate::dedup::Fate;
 use crate::record::RequestBody;
 use crate::record::conflict::{Conflict, ConflictReason, conflict_key};
 use crate::request::{Request, internal_request};
@@ -23,21 +22,6 @@ use crate::shard::primary::reconcile::log_conflict;
 use crate::store::StoreError;
 use crate::transaction::unevaluated;
 use understudy_proto::{LogPosition, RequestId};
-
-/// Whether a part of this request became a conflict here, which the operator has not discarded. A retry of the
-/// transaction must then not apply the part too (I8).
-pub fn is_in_conflict(
-    local: &LocalCopy,
-    context: &Context<'_>,
-    id: RequestId,
-) -> Result<bool, StoreError> {
-    match local.dedup(context, id)? {
-        Some((_, entry)) if !entry.conflicts.is_empty() => {
-            Ok(local.fate(context, id, &entry)? != Fate::Discarded)
-        }
-        _ => Ok(false),
-    }
-}
 
 impl Primary {
     /// Logs a part as a conflict, unless that has happened. `intent` is the position of the part's intent.

@@ -23,7 +23,7 @@
 //!   an attempt that logged nothing.
 //! - **A participant never drops an intent on its own.** A new primary locks the keys of all intents before it serves.
 //! - **`Commit` names the position of the intent.** A delayed `Prepare` can create an intent again after the first one
-//!   was applied. That intent has another position, and is aborted.
+//!   was applied and its dedup entry has expired. That intent has another position, and is aborted.
 //! - **A primary ignores questions about a later epoch than its own**, because it has been replaced.
 //!
 //! **Atomicity (I16).** An attempt is decided only by the primary of its epoch, and only once. The decision needs a
@@ -33,7 +33,9 @@
 //!
 //! **Once only (I8).** All attempts of a request have the same coordinator, whatever the order of the keys. The decision
 //! and the dedup entry are one record, and the step that logs it checks the dedup entry and the floor again. A fence or
-//! another attempt therefore aborts this one.
+//! another attempt therefore aborts this one. A forced promotion can lose the coordinator's entry. So a finish record has a
+//! dedup entry too, which expires like any other, and a participant refuses to write under an id that has an entry or may
+//! have had one. Two attempts of a part cannot both pass that check, because the first one holds its locks until its finish record.
 //!
 //! **Serial order (I16).** When the decision commits, every participant holds its locks, and the coordinator's part is
 //! ordered by its log. A request for a locked key waits, and a read also waits until the finish is committed. So every

@@ -1,6 +1,5 @@
 //! A shard's role as a participant: it locks its part, votes, and applies or drops the part as the coordinator says.
 
-use super::doubt::is_in_conflict;
 use super::retry::Retry;
 use super::{Outgoing, Owner};
 use crate::evaluate::{evaluate, perform};
@@ -19,7 +18,8 @@ use crate::shard::primary::pending_bytes::with_overhead;
 use crate::store::StoreError;
 use crate::time::Instant;
 use crate::transaction::{
-    AttemptId, Certainty, Intent, Kind, Prepare, Refusal, Slot, unevaluated, writes,
+    AttemptId, Certainty, Intent, Kind, Prepare, Refusal, Slot, decision_marker, unevaluated,
+    writes,
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -58,11 +58,10 @@ impl Parts {
         parts.filter_map(|part| Some(part.intent?.1))
     }
 
-    /// Returns the tickets of the intents that will change objects.
-    pub fn writing_tickets(&self) -> impl Iterator<Item = Ticket> {
-        let parts = self.by_attempt.values();
-        let writing = parts.filter(|part| part.intent.is_some() && writes(&part.request.ops));
-        writing.map(|part| part.ticket)
+    /// Whether the attempt has an intent that will change objects.
+    pub fn is_writing(&self, attempt: AttemptId) -> bool {
+        let part = self.by_attempt.get(&attempt);
+        part.is_some_and(|part| part.intent.is_some() && writes(&part.request.ops))
     }
 
     /// Whether a finish record is not visible to reads yet, although its keys are unlocked.
@@ -204,8 +203,10 @@ impl Primary {
                 key: slot.key(),
                 value: Intent::encode(attempt, time_ms, &part.request),
             };
-            let logged = match is_in_conflict(local, context, part.request.id)? {
-                true => Err(Refusal::InConflict),
+            let may_have_run = writes(&part.request.ops)
+                && !self.expiry.is_new(local, context, part.request.id)?;
+            let logged = match may_have_run {
+                true => Err(Refusal::MayHaveRun),
                 false => log_internal(local, context, log, vec![put], out)?
                     .map_err(|_| Refusal::DiskFull),
             };
@@ -284,6 +285,9 @@ impl Primary {
         };
         let (mut finish, key) = (part.request.clone(), slot.key());
         finish.ops.push(Op::Delete { key: key.clone() });
+        let is_new = self.expiry.is_new(local, context, request);
+        let is_new = is_new.or_else(|error| local.ignore_if_damaged(error).map(|()| false))?;
+        finish.preconditions.extend((!is_new).then(decision_marker));
         finish.preconditions.push(Precondition::WrittenAt {
             key,
             position: receipt,
@@ -307,6 +311,9 @@ impl Primary {
         let body = Body::Request(Box::new(body));
         self.transactions.parts.last_finish =
             self.log.append_own(local, context, body, written, out);
+        if is_new {
+            self.expiry.on_decided(request);
+        }
         self.remove_part(local, attempt);
         Ok(true)
     }

@@ -5,7 +5,7 @@
 //!
 //! - A read of one key waits for the intent that it met. Whatever it reads afterwards was the value at some time during
 //!   the read, so it need not queue behind the waiting writers.
-//! - A read without keys precedes a scan. It waits for all intents that it met.
+//! - A read without keys precedes a scan. It waits for all intents that it met, from the highest ticket down.
 //! - A read of several keys takes shared locks, because the values must be those of one moment.
 
 use super::{Outgoing, Owner};
@@ -23,8 +23,8 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_proto::failure::{Failure, Reason};
 
-/// The reads that wait for intents, by the ticket of the next intent. Each has the tickets of its further intents.
-pub type Barriers = BTreeMap<(Ticket, Caller), (Read, Vec<Ticket>)>;
+/// The reads that wait for an intent, by its ticket.
+pub type Barriers = BTreeMap<(Ticket, Caller), Read>;
 
 pub fn too_many_waiting() -> Failure {
     let why = "too many requests of this shard wait for transactions across shards; retry";
@@ -106,7 +106,7 @@ impl Primary {
             self.intent_on(key).is_some() || (is_finishing && local.has_uncommitted_write(key))
         };
         let meets_intent = || match keys {
-            [] => is_finishing || state.parts.writing_tickets().next().is_some(),
+            [] => is_finishing || self.writing_intent_before(Ticket(u64::MAX)).is_some(),
             keys => keys.iter().any(is_stale),
         };
         state.is_unreadable
@@ -137,11 +137,8 @@ impl Primary {
         }
         let intent = read.keys.first().and_then(|key| self.intent_on(key));
         match &read.keys[..] {
-            [] => {
-                let intents = self.transactions.parts.writing_tickets().collect();
-                self.await_intents(local, read, intents);
-            }
-            [_] if intent.is_some() => self.await_intents(local, read, Vec::from_iter(intent)),
+            [] => self.await_intent(local, read, self.writing_intent_before(Ticket(u64::MAX))),
+            [_] if intent.is_some() => self.await_intent(local, read, intent),
             keys if self.spans_shards(local, context, keys.iter()) => {
                 self.coordinate_read(local, context, read, out)
             }
@@ -156,27 +153,38 @@ impl Primary {
         self.advance_transactions(local, context, out)
     }
 
-    fn await_intents(&mut self, local: &LocalCopy, read: Read, mut intents: Vec<Ticket>) {
-        while let Some(next) = intents.pop() {
-            if self.log.locks().contains(next) {
-                let barriers = &mut self.transactions.barriers;
-                barriers.insert((next, read.caller), (read, intents));
-                return;
-            }
+    /// Returns the highest ticket below `ticket` whose intent will change objects.
+    fn writing_intent_before(&self, ticket: Ticket) -> Option<Ticket> {
+        let state = &self.transactions;
+        let mut owners = state.owners.range(..ticket).rev();
+        owners.find_map(|(ticket, owner)| match owner {
+            Owner::Part(attempt) => state.parts.is_writing(*attempt).then_some(*ticket),
+            _ => None,
+        })
+    }
+
+    /// Queues the read behind the intent. Without an intent, the read only waits for the commit.
+    fn await_intent(&mut self, local: &LocalCopy, read: Read, intent: Option<Ticket>) {
+        let state = &mut self.transactions;
+        match intent {
+            Some(ticket) => drop(state.barriers.insert((ticket, read.caller), read)),
+            None => state.after_commit(local, Outgoing::Read(read, None)),
         }
-        let outgoing = Outgoing::Read(read, None);
-        self.transactions.after_commit(local, outgoing);
     }
 
     pub(super) fn wake_barriers(&mut self, local: &LocalCopy, ticket: Ticket) {
         let of_ticket = (ticket, Caller(0))..=(ticket, Caller(u64::MAX));
-        loop {
-            let barriers = &mut self.transactions.barriers;
-            let next = barriers.range(of_ticket.clone()).next().map(|it| *it.0);
-            let Some((read, intents)) = next.and_then(|key| barriers.remove(&key)) else {
-                return;
-            };
-            self.await_intents(local, read, intents);
+        let barriers = self.transactions.barriers.range(of_ticket);
+        let woken = Vec::from_iter(barriers.map(|(key, _)| *key));
+        if woken.is_empty() {
+            return;
+        }
+        let next = self.writing_intent_before(ticket);
+        for key in woken {
+            let read = self.transactions.barriers.remove(&key);
+            let read = read.expect("the key was just found");
+            let next = next.filter(|_| read.keys.is_empty());
+            self.await_intent(local, read, next);
         }
     }
 
@@ -245,7 +253,7 @@ impl Primary {
             let refused = failure(read.deadline).map(|it| reads::refuse(read.clone(), it, out));
             refused.is_some()
         };
-        state.barriers.retain(|_, (read, _)| !is_refused(read));
+        state.barriers.retain(|_, read| !is_refused(read));
         state.outbox.retain(|(_, _, outgoing)| match outgoing {
             Outgoing::Read(read, ticket) if is_refused(read) => {
                 released.extend(*ticket);

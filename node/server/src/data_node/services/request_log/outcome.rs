@@ -156,7 +156,17 @@ async fn at_all_nodes(
         }
         response = query_all(node, query, true, until).await?;
     }
-    if response.found.iter().any(is_known) {
+    // A participant in a transaction reports `Expired`. The coordinator may have decided after it was searched, or may be
+    // among the unserved shards.
+    let has_only_expired = !response.found.is_empty() && !response.found.iter().any(is_known);
+    if query.namespace.has_transactions() && has_only_expired && complete(&response) {
+        let again = query_all(node, query, false, until).await?;
+        if !again.found.is_empty() {
+            response = again;
+        }
+    }
+    let may_be_known = query.namespace.has_transactions() && !complete(&response);
+    if may_be_known || response.found.iter().any(is_known) {
         // The request belongs to one shard, so `Expired` entries of other shards are irrelevant.
         response.found.retain(is_known);
     }
