@@ -4,7 +4,8 @@
 //! namespace's expected export (`NAMESPACE.jsonl`), and the id of a request that ran (`id`). From format 8 on, it also
 //! holds the id of a request that was waiting for consent when all processes were killed (`open`), and from
 //! format 11 on an idempotency key (`key`). From format 12 on, the export has an object with an expiry time. From
-//! format 16 on, `fates` has the keys of cut-off writes, each named after the outcome that a retry gets. The
+//! format 16 on, `fates` has the keys of cut-off writes, each named after the outcome that a retry gets, and
+//! `transfers` the keys of transfers across shards. The second transfer was in doubt when the processes were killed. The
 //! managers' Raft group knows its members by address, so the recording's ports must be free. `record.sh` records a new
 //! format.
 
@@ -146,6 +147,24 @@ async fn check_etcd(deleted: &str) {
     }
 }
 
+/// Checks that each recorded transfer of 10 is complete, and does not run again.
+fn check_transfers(endpoints: &str, keys: &str) {
+    let transfer = br#"{"op": "add", "key": "alice", "delta": -10}
+{"op": "add", "key": "bob", "delta": 10}"#;
+    for key in keys.lines() {
+        let retry = ["txn", "--idempotency-key", key, "-n", "bank", "-o", "json"];
+        let retry = ask(endpoints, &retry, transfer);
+        assert_eq!(retry.status, 0, "{}", retry.stderr);
+        let response: serde_json::Value = serde_json::from_str(&retry.stdout).unwrap();
+        assert_eq!(response["duplicate"], true, "{response}");
+    }
+    let moved = 10 * keys.lines().count();
+    for (account, expected) in [("alice", 100 - moved), ("bob", 100 + moved)] {
+        let balance = ask(endpoints, &["get", account, "-n", "bank"], b"");
+        assert_eq!(balance.stdout.trim(), expected.to_string(), "{account}");
+    }
+}
+
 /// The recorded ports are in the range of ephemeral ports, so any connection of this machine may hold one for a minute
 /// after it has closed.
 async fn wait_for_ports() {
@@ -266,6 +285,10 @@ async fn opens_whole(archive: &str) {
                 "{archive}: {response}"
             );
         }
+    }
+    if archive.starts_with("format-16/") {
+        let keys = fs::read_to_string(dir.path().join("transfers")).unwrap();
+        check_transfers(&endpoints, &keys);
     }
     if let Ok(open) = fs::read_to_string(dir.path().join("open")) {
         let cancel = ["request", open.trim(), "-n", "rollout", "--cancel"];

@@ -101,6 +101,45 @@ cut_off() {
     understudy cluster wait
 }
 
+# Two accounts whose shards are on different nodes, with one complete transfer.
+fill_bank() {
+    understudy namespace create bank --mode in_sync --transactions --shards 3 --copies 1 --min-in-sync 1
+    understudy cluster wait
+    understudy add alice 100 -n bank
+    understudy add bob 100 -n bank
+    transfer transfer-1 "$(primary_of alice 5)"
+}
+
+# Prints a column of `cluster nodes` for the primary of an account.
+primary_of() { # KEY COLUMN
+    local id
+    id=$(understudy get "$1" -n bank -o json | grep -oP '"node_id": \K\d+')
+    understudy cluster nodes | awk -v id="$id" -v column="$2" '$1 == id { print $column }'
+}
+
+transfer() { # IDEMPOTENCY_KEY ADDRESS
+    curl --fail --silent --show-error --max-time 5 "http://$2/v1/bank/transactions" -H "Idempotency-Key: $1" \
+        --json '{"ops": [{"op": "add", "key": "alice", "delta": -10}, {"op": "add", "key": "bob", "delta": 10}]}'
+    echo "$1" >>transfers
+}
+
+# Leaves an acknowledged transfer unfinished: the coordinator has its decision, and the frozen participant its intent.
+interrupt_transfer() {
+    local address coordinator participant
+    address=$(primary_of alice 5)
+    coordinator=$(<"data/$(primary_of alice 2)/LOCK")
+    participant=$(<"data/$(primary_of bob 2)/LOCK")
+    kill -STOP "$participant"
+    transfer transfer-2 "$address" &
+    sleep 0.2
+    kill -STOP "$coordinator"
+    kill -CONT "$participant"
+    sleep 0.2
+    kill -STOP "$participant"
+    kill -CONT "$coordinator"
+    wait $!
+}
+
 etcd() { # PATH BODY
     curl --fail --silent --show-error "http://127.0.0.1:42030/v3/$1" --data-binary @- <<<"$2"
 }
@@ -141,21 +180,23 @@ wait_for() { # WORDS COMMAND
     done
 }
 
-pack() { # NAME SIGNAL
+pack() { # NAME SIGNAL [LAST_STEP]
     local namespace
     for namespace in default strict notes rollout split; do
         understudy export -n "$namespace" >"$namespace.jsonl"
     done
+    "${3:-true}"
     end "$2"
     local waits=()
     [[ ! -e open ]] || waits=(open)
-    tar -czf "$to/$1.tar.gz" data id key fates deleted.json "${waits[@]}" ./*.jsonl
+    tar -czf "$to/$1.tar.gz" data id key fates transfers deleted.json "${waits[@]}" ./*.jsonl
 }
 
 start
 fill
 fill_etcd
 cut_off
+fill_bank
 subscribe
 pack clean -TERM
 start
@@ -163,4 +204,4 @@ for number in $(seq 1 50); do
     understudy put "late/$number" "$number" --copies 2
 done
 offer
-pack killed -KILL
+pack killed -KILL interrupt_transfer
