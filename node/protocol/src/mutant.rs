@@ -205,7 +205,7 @@ pub const VERSION_SUFFIX: &str = if cfg!(feature = "mutants") {
 
 impl Mutant {
     /// The mutants that the simulator triggers rarely, or never because other rules mask them. The scenario tests
-    /// (`node/protocol/scenarios`) or the test `cluster_control` must detect these.
+    /// (`node/protocol/scenarios`), or the tests `cluster_control` or `copies`, must detect these.
     pub const BY_STORY: &'static [Mutant] = &[
         Mutant::ApplyOverDeleted,
         // No replica becomes a secondary before all others have the records that its log no longer holds.
@@ -213,6 +213,8 @@ impl Mutant {
         Mutant::KeepAsking,
         // Simulated clients retry under the same id, so the request still executes only once.
         Mutant::RunAfterDeadline,
+        // A participant refuses a delayed `Prepare`, unless the dedup entry of its part has expired.
+        Mutant::CommitAnyIntent,
         // Hundreds of seeds may pass before one detects the following mutants.
         Mutant::NewLeaderDoesNotWait,
         Mutant::CompareOnlyOutcomes,
