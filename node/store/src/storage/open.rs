@@ -223,7 +223,10 @@ fn open_files(dir: &Path, options: &Options, lock: &File) -> Result<Database, Op
     let families = families(&memory, damage.is_none());
     let db = DB::open_cf_descriptors(&db_options, dir, families).map_err(|e| from_rocksdb(&e))?;
     let database = Database {
-        db: Rocks(db),
+        db: Rocks {
+            db,
+            log_ends: Default::default(),
+        },
         durability: Mutex::new(Durability::Unknown),
         journal_settings: journal::Settings {
             // A full file causes a flush. Its records, and the objects that follow from them, then fill about half of

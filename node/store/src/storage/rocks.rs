@@ -3,6 +3,7 @@
 use super::changes::{self, Change, Encoded, LogChange};
 use super::keys::{self, Family, KeyRange, StoreKey};
 use super::report::WriteFailure;
+use super::view::LogEnds;
 use crate::journal::Checkpoint;
 use rocksdb::{
     BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, LiveFile, ReadOptions, ReadTier,
@@ -12,13 +13,16 @@ use rustc_hash::FxHashSet;
 use std::ops::Deref;
 use understudy_proto::failure::Reason;
 
-pub(super) struct Rocks(pub DB);
+pub(super) struct Rocks {
+    pub db: DB,
+    pub log_ends: LogEnds,
+}
 
 impl Deref for Rocks {
     type Target = DB;
 
     fn deref(&self) -> &DB {
-        &self.0
+        &self.db
     }
 }
 

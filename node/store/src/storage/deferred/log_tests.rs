@@ -8,10 +8,11 @@ use crate::panics::Panics;
 use crate::storage::drainer::Drainer;
 use crate::storage::keys::{self, Family};
 use crate::storage::open::Database;
-use crate::storage::view::STATE_FAMILIES;
+use crate::storage::view::{ReadView, STATE_FAMILIES};
 use crate::storage::writer::WriteFailure;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use rocksdb::perf::{PerfContext, PerfStatsLevel, set_perf_stats};
 use std::sync::Arc;
 use understudy_proto::failure::Reason;
 use understudy_proto::{ShardId, Version};
@@ -300,8 +301,20 @@ impl World {
                 assert!(actual == expected, "the objects");
             }
             assert!(database.open_shard(shard) == self.model.open_shard(shard));
+            assert_end_is_last_record(&database.view(shard, STATE_FAMILIES));
             assert_eq!(database.log_damage(shard), None);
         }
+    }
+}
+
+/// Compares the cached end of the live log with its last record, which is always read.
+fn assert_end_is_last_record(view: &ReadView<'_>) {
+    let meta = view.meta().unwrap();
+    let last = view.last_record(meta.live.generation).unwrap();
+    let last = last.map_or(meta.live.base, |record| record.position);
+    // A log without its epoch starts has no position.
+    if !meta.live.epoch_starts.is_empty() {
+        assert_eq!(view.end(&meta).unwrap().version, last.version);
     }
 }
 
@@ -398,6 +411,7 @@ fn a_reader_that_races_with_drains_sees_the_objects_and_records_of_one_round() {
         let writing = scope.spawn(|| (KEPT + 1..4 * RING).for_each(round));
         while !writing.is_finished() {
             let view = database.view(SHARD, STATE_FAMILIES);
+            assert_end_is_last_record(&view);
             let end = view.last_record(0).unwrap().unwrap().position.version.0;
             let records = view.records(0, Version(0), usize::MAX).unwrap();
             let versions = records.iter().map(|it| it.position.version.0);
@@ -419,6 +433,22 @@ fn fill(database: &Database, count: u64) -> History {
     database.repair(&batch(1, changes)).unwrap();
     assert!(database.flush_all().unwrap());
     history
+}
+
+#[test]
+fn only_the_first_page_of_a_scan_reads_the_last_run() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
+    let history = fill(&database, 20);
+    let reads_blob = || {
+        set_perf_stats(PerfStatsLevel::EnableCount);
+        let mut context = PerfContext::default();
+        context.reset();
+        let scanned = database.scan(SHARD, &Default::default(), None, 1, 1);
+        assert_eq!(scanned.unwrap().position, history.position());
+        context.report(true).contains("blob_")
+    };
+    assert_eq!([reads_blob(), reads_blob()], [true, false]);
 }
 
 fn runs(database: &Database) -> usize {

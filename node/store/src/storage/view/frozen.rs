@@ -4,6 +4,7 @@
 //! *tables* here. A view lays these tables over a RocksDB snapshot. The log is read by version (`log`), and
 //! the other families by key.
 
+use super::log_ends::LogEnds;
 use super::order::Order;
 use super::stretch::Stretch;
 use crate::storage::decode::{corrupt, current, read_error};
@@ -154,6 +155,11 @@ impl<'a> ReadView<'a> {
         visit: Visit<'_>,
     ) -> Result<bool, StoreError> {
         self.walk(family, range, Order::Ascending, false, visit)
+    }
+
+    /// Returns the cache, and the sequence number of this view's snapshot.
+    pub(super) fn log_ends(&self) -> (&LogEnds, u64) {
+        (&self.db.log_ends, self.snapshot.sequence_number())
     }
 
     pub(super) fn overlay(&self) -> &Overlay {

@@ -15,11 +15,27 @@ use understudy_protocol::store::{Generation, Meta, PageBudget, StoreError};
 /// A callback for a version and its unverified record. Returns whether to continue.
 type Visit<'a> = &'a mut dyn FnMut(Version, &[u8]) -> Result<bool, StoreError>;
 
+/// The place of a log's last record.
+enum Last<'a> {
+    Deferred(Version, &'a [u8]),
+    /// In RocksDB, if it has any of these versions.
+    Among(Versions),
+}
+
 impl ReadView<'_> {
     /// Returns the log position of the last record. Its epoch is the last one that started at or before it.
     pub fn end(&self, meta: &Meta) -> Result<LogPosition, StoreError> {
         let generation = meta.live.generation;
-        let Some(version) = self.last(generation, |version, _| Ok(version))? else {
+        let last = match self.last_deferred(generation) {
+            Last::Deferred(version, _) => Some(version),
+            Last::Among(versions) => {
+                let (log_ends, sequence) = self.log_ends();
+                let search =
+                    |versions| self.last_stored(generation, versions, |version, _| Ok(version));
+                log_ends.get(sequence, (self.shard(), generation), versions, search)?
+            }
+        };
+        let Some(version) = last else {
             return Ok(meta.live.base);
         };
         let mut starts = meta.live.epoch_starts.iter().rev();
@@ -125,13 +141,30 @@ impl ReadView<'_> {
         generation: Generation,
         read: impl Fn(Version, &[u8]) -> Result<T, StoreError>,
     ) -> Result<Option<T>, StoreError> {
+        match self.last_deferred(generation) {
+            Last::Deferred(version, bytes) => read(version, bytes).map(Some),
+            Last::Among(versions) => self.last_stored(generation, versions, read),
+        }
+    }
+
+    fn last_deferred(&self, generation: Generation) -> Last<'_> {
         let mut versions = ALL_VERSIONS;
         for logs in self.overlay().logs() {
             if let Some((version, bytes)) = logs.records(generation, versions.clone()).next_back() {
-                return read(Version(*version), bytes).map(Some);
+                return Last::Deferred(Version(*version), bytes);
             }
             versions = logs.kept(generation, &versions);
         }
+        Last::Among(versions)
+    }
+
+    /// Applies `read` to the last record in RocksDB that has one of these versions.
+    fn last_stored<T>(
+        &self,
+        generation: Generation,
+        mut versions: Versions,
+        read: impl Fn(Version, &[u8]) -> Result<T, StoreError>,
+    ) -> Result<Option<T>, StoreError> {
         if versions.is_empty() {
             return Ok(None);
         }
