@@ -141,6 +141,16 @@ mod tests {
         assert!(sum.failed > 0 && sum.read_only > 0, "{sum:?}");
     }
 
+    /// In the first seed, one step renews a lease, votes and hands the shard over. In the second, a compaction removes the
+    /// outcome of a probe before its retry.
+    #[test]
+    fn a_brief_lease_and_a_compacted_outcome_are_no_violations() {
+        for seed in [FIRST_SEED + 2_502, FIRST_SEED + 2_891] {
+            let report = seeds::run(seed, TraceMode::Nothing);
+            assert_eq!(report.result, SeedResult::Clean, "seed {seed}");
+        }
+    }
+
     #[test]
     fn a_seed_with_transactions_replays() {
         let hash = || seeds::run(FIRST_SEED + 1, TraceMode::Hash).hash;
