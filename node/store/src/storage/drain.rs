@@ -87,8 +87,10 @@ impl Draining<'_> {
         }
     }
 
+    /// The caller holds the lock `writing`.
     fn write_probe(&self) -> Result<(), WriteFailure> {
-        self.write_chunk(WriteBatch::default(), None)
+        let write = || self.write_chunk(WriteBatch::default(), None);
+        self.db.log_ends.probe(write)
     }
 
     pub(super) fn write_chunk(

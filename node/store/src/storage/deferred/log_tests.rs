@@ -369,6 +369,10 @@ fn run(seed: u64, first_level: u32) {
             10..15 => continue,
             _ => {}
         }
+        // Only a store with a journal probes in this way.
+        if first_level == FeatureLevel::KNOWN.0 {
+            database.draining().probe_rocksdb().unwrap();
+        }
         world.compare(&database);
     }
 }
@@ -402,6 +406,7 @@ fn a_reader_that_races_with_drains_sees_the_objects_and_records_of_one_round() {
         changes.extend(history.run(vec![Op::Delete { key }], vec![]));
         changes.push(trim((2 * step + 1).saturating_sub(KEPT)));
         database.repair(&batch(1, changes)).unwrap();
+        database.draining().probe_rocksdb().unwrap();
         if step.is_multiple_of(17) {
             database.deferred.drain.request(|work| work.drain = true);
         }
@@ -441,6 +446,8 @@ fn only_the_first_page_of_a_scan_reads_the_last_run() {
     let database = open(dir.path());
     let history = fill(&database, 20);
     let reads_blob = || {
+        // A node probes its disk with every heartbeat.
+        database.draining().probe_rocksdb().unwrap();
         set_perf_stats(PerfStatsLevel::EnableCount);
         let mut context = PerfContext::default();
         context.reset();

@@ -24,6 +24,8 @@ pub(in crate::storage) struct ReadView<'a> {
     db: &'a Rocks,
     deferred: &'a Deferred,
     snapshot: Snapshot<'a>,
+    /// Identifies the logs in the snapshot (`log_ends`).
+    state: Option<u64>,
     shard: ShardId,
     overlay: Overlay,
 }
@@ -35,12 +37,13 @@ impl<'a> ReadView<'a> {
         shard: ShardId,
         families: &[Family],
     ) -> ReadView<'a> {
-        let snapshot = || db.snapshot();
-        let (overlay, snapshot) = deferred.overlay_with(shard, families, snapshot);
+        let snapshot = || db.log_ends.snapshot(db);
+        let (overlay, (snapshot, state)) = deferred.overlay_with(shard, families, snapshot);
         ReadView {
             db,
             deferred,
             snapshot,
+            state,
             shard,
             overlay,
         }
@@ -157,9 +160,9 @@ impl<'a> ReadView<'a> {
         self.walk(family, range, Order::Ascending, false, visit)
     }
 
-    /// Returns the cache, and the sequence number of this view's snapshot.
-    pub(super) fn log_ends(&self) -> (&LogEnds, u64) {
-        (&self.db.log_ends, self.snapshot.sequence_number())
+    /// Returns the cache, and the state of this view's snapshot.
+    pub(super) fn log_ends(&self) -> (&LogEnds, Option<u64>) {
+        (&self.db.log_ends, self.state)
     }
 
     pub(super) fn overlay(&self) -> &Overlay {

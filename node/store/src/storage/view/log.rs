@@ -29,10 +29,10 @@ impl ReadView<'_> {
         let last = match self.last_deferred(generation) {
             Last::Deferred(version, _) => Some(version),
             Last::Among(versions) => {
-                let (log_ends, sequence) = self.log_ends();
+                let (log_ends, state) = self.log_ends();
                 let search =
                     |versions| self.last_stored(generation, versions, |version, _| Ok(version));
-                log_ends.get(sequence, (self.shard(), generation), versions, search)?
+                log_ends.get(state, (self.shard(), generation), versions, search)?
             }
         };
         let Some(version) = last else {
