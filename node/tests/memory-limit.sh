@@ -47,6 +47,9 @@ metric() { admin "$1" metrics | awk -v name="understudy_$2" '$1 == name { printf
 status_mib() { awk -v name="$2:" '$1 == name { print int($2 / 1024) }' "/proc/${pids[$1]}/status" 2>/dev/null; }
 is_complete() { [[ $(understudy cluster status) == *' 0 without a primary'*' 0 short'* ]]; }
 
+# A backup reports a gap while a failover's writes may still return.
+has_no_open_cut() { [[ $(understudy cluster status -o json) == *'"open_cuts": 0,'* ]]; }
+
 # Checks that all nodes run, and records the peak of their anonymous memory.
 sample() {
     local node used
@@ -173,6 +176,7 @@ kill -9 "${pids[1]}"
 wait "${pids[1]}" 2>/dev/null || true
 start_node 1
 wait_until is_complete
+wait_until has_no_open_cut
 expected=$(for writer in $(seq "$writers"); do objects "$writer"; done | checksum)
 understudy backup create "$dir/backup" >"$dir/backup.log" 2>&1 &
 wait_for_job $! "the backup failed"
