@@ -17,7 +17,7 @@
 //! | abort, forgetting | internal | deletions of an intent or of decisions | |
 //!
 //! A decision record has the outcome of the whole transaction, and so does its dedup entry. A finish record has the outcome
-//! of its part, and a dedup entry without an outcome. If the request id has got an entry or fallen below the floor since the
+//! of its part, and a dedup entry without an outcome. If the request id gained an entry or fell below the floor after the
 //! intent, the finish record has no entry. Its last condition then follows the condition of a decision record.
 
 mod message;

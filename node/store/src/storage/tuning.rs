@@ -180,7 +180,7 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
     }
     options.set_block_based_table_factory(&table);
     if family == Family::Objects {
-        // With each block's first and last key in the index, a scan reads no block that is outside its range. A page of a
+        // With each block's first and last key in the index, an ascending scan reads no block outside its range. A page of a
         // scan seeks in every shard, and a block with a large value would otherwise cost a megabyte each time.
         let index = "block_based_table_factory={index_type=kBinarySearchWithFirstKey;index_shortening=kNoShortening}";
         let indexed = options.get_options_from_string(index);

@@ -312,7 +312,7 @@ impl Primary {
                     attempt.callers.refuse(&failure, out);
                     return Ok(());
                 };
-                // This shard may have got an entry for the id meanwhile, which gives a more exact response.
+                // This shard may have stored an entry for the id meanwhile, which gives a more exact response.
                 for write in writes {
                     match self.admit(local, context, write, out) {
                         Ok(true) => refuse(write.caller, failure.clone(), out),
