@@ -9,7 +9,8 @@
 //! if the request is applied, and an operation uses the object. Such an object is blanked only after the used objects have
 //! exceeded the size of a record. Each of them counts in full towards that size, so the request is not applied.
 
-use super::{WorkingObject, holds, size_of};
+use super::size::size_of;
+use super::working_object::{WorkingObject, holds};
 use crate::object::Value;
 use crate::request::{Op, Request};
 use crate::ttl;

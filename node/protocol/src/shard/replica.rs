@@ -3,29 +3,30 @@
 //!
 //! This file passes each input to the current role, and handles the changes of role. The role follows the newest
 //! assignment: primary, follower or idle. The type `Secondary` implements both kinds of follower, secondaries and
-//! joining replicas.
+//! joining replicas. `read_routing` handles reads in every role.
 //!
 //! State that must be durable is emitted as a numbered write *batch*. Actions that depend on a batch wait for the input
 //! `Persisted`. After a failed read, the replica is *broken* until it is reopened from disk, and *damaged* until a
 //! snapshot replaces its contents.
 
-use super::branch;
+mod read_routing;
+
 use super::local::{AssignedRole, LocalCopy, Settings};
 use super::message::{Message, Reject};
-use super::primary::{Load, Primary, StepDown, deletions_pending};
-use super::reads::{self, WaitingReads};
+use super::primary::{Load, Primary, StepDown};
+use super::reads::WaitingReads;
 use super::role::Role;
 use super::secondary::Secondary;
 use crate::assignment::Assignment;
 use crate::shard::effect::{
-    AssignmentRequest, Caller, Context, Effect, Freshness, Input, Read, ScrubPage, Seal,
-    SealedCopy, SubscriberCall, Write,
+    AssignmentRequest, Caller, Context, Effect, Input, ScrubPage, Seal, SealedCopy, SubscriberCall,
+    Write,
 };
 use crate::store::{Saved, StoreError};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
 use understudy_proto::failure::Failure;
-use understudy_proto::{Epoch, LogPosition, NodeId, ProcessId, Revision, ShardId};
+use understudy_proto::{Epoch, NodeId, ProcessId, Revision, ShardId};
 
 /// One replica of one shard.
 #[derive(Debug)]
@@ -558,113 +559,6 @@ impl Replica {
                 epoch: assignment.epoch,
             }));
             self.next_request = context.now + self.local.interval();
-        }
-    }
-
-    // ---- reads, in any role
-
-    /// Passes a read to the primary's transactions if it depends on them, and otherwise serves or queues it.
-    ///
-    /// In a namespace with transactions across shards, only the primary serves session reads and bounded reads. A
-    /// participant applies its part after the client has the response, so no other replica knows what the read must see.
-    fn route_read(
-        &mut self,
-        context: &Context<'_>,
-        mut read: Read,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        let has_transactions = context.clients.has_transactions(self.local.shard());
-        let local = &mut self.local;
-        match &mut self.role {
-            Role::Primary(primary) => {
-                let in_log = |at: &_| branch::contains(local.epoch_starts(), local.position(), *at);
-                let may_be_served = match &read.freshness {
-                    Freshness::Session(tokens) => tokens.iter().all(in_log),
-                    _ => true,
-                };
-                // Deleting due objects takes a commit, during which a transaction could lock a key.
-                let may_delete = has_transactions && read.freshness == Freshness::Unexpired;
-                let has_keys = !read.keys.is_empty();
-                let must_defer = primary.must_defer_read(local, context, &read.keys);
-                if may_be_served && (must_defer || (may_delete && has_keys)) {
-                    return primary.defer_read(local, context, read, out);
-                }
-                if may_be_served && has_transactions {
-                    read.freshness = Freshness::PrimaryAt(LogPosition::ZERO);
-                } else if has_transactions {
-                    // The read must not wait, and then be served by this replica as a follower.
-                    read.deadline = context.now;
-                }
-            }
-            _ if has_transactions => {
-                reads::refuse(read, local.refusal(), out);
-                return Ok(());
-            }
-            Role::Idle | Role::Secondary(_) => {}
-        }
-        let prepared = self.expire_before_read(context, &mut read, out);
-        match prepared {
-            Ok(false) => reads::refuse(read, deletions_pending(), out),
-            _ => self.on_read(context, read, out),
-        }
-        prepared.map(drop)
-    }
-
-    /// Lets a primary delete the due objects of an `Unexpired` read, and makes the read wait for that record. Returns
-    /// false if the read must be retried.
-    fn expire_before_read(
-        &mut self,
-        context: &Context<'_>,
-        read: &mut Read,
-        out: &mut Vec<Effect>,
-    ) -> Result<bool, StoreError> {
-        let (Role::Primary(primary), Freshness::Unexpired) = (&mut self.role, &read.freshness)
-        else {
-            return Ok(true);
-        };
-        let prepared = primary.prepare_read(&mut self.local, context, &read.keys, out);
-        let position = prepared.or_else(|error| {
-            self.local
-                .ignore_if_damaged(error)
-                .map(|()| Some(LogPosition::ZERO))
-        })?;
-        read.freshness = Freshness::PrimaryAt(position.unwrap_or_default());
-        Ok(position.is_some())
-    }
-
-    fn on_read(&mut self, context: &Context<'_>, read: Read, out: &mut Vec<Effect>) {
-        if let Err(failure) = self.role.check_readable(&self.local) {
-            return reads::refuse(read, failure, out);
-        }
-        let read_view = self.role.read_view(&self.local, context);
-        let is_bounded = matches!(read.freshness, Freshness::Bounded(_));
-        let queued_before = self.reads.len();
-        self.reads
-            .on_read(&self.local, context, &read_view, read, out);
-        // If a bounded-staleness read had to wait, ask the primary to confirm how fresh this replica is.
-        if let Role::Secondary(secondary) = &mut self.role
-            && is_bounded
-            && self.reads.len() > queued_before
-        {
-            secondary.request_freshness(&self.local, context, out);
-        }
-    }
-
-    /// Serves the waiting reads that the last step has unblocked.
-    fn serve_reads(&mut self, context: &Context<'_>, out: &mut Vec<Effect>) {
-        if let Some(end) = self.role.visible_end(&self.local) {
-            self.local.advance_freshness(end);
-        }
-        if self.reads.len() == 0 {
-            return;
-        }
-        match self.role.check_readable(&self.local) {
-            Ok(()) => {
-                let read_view = self.role.read_view(&self.local, context);
-                self.reads
-                    .serve_ready(&self.local, context, &read_view, out);
-            }
-            Err(failure) => self.reads.refuse_all(&failure, out),
         }
     }
 }

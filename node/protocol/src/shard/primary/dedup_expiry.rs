@@ -5,7 +5,8 @@
 //! than the namespace keeps (lowest numbers first), if it is older than the namespace's age limit, or if the client's
 //! session has ended. The client's *floor* rises to the last expired number: at or below it, a request without an entry
 //! is rejected as expired and never runs. Idempotency keys have no floor, and `key_expiry.rs` handles their entries.
-//! A compaction also expires the entries of certain clients (`compaction.rs`).
+//! A compaction also expires the entries of certain clients (`compaction.rs`). `admission` checks new requests against
+//! the entries and floors.
 //!
 //! An entry does not expire while it is not yet visible to readers, or if it was logged after the oldest *open cut*
 //! (the divergence point of a failover whose orphans may still return). Orphans are reconciled against these entries.
@@ -14,8 +15,12 @@
 //! expiry. It must never be too high, because recent outcomes would then expire. So a request is counted when its entry
 //! is logged. Rejected writes and reads leave no entry, and are not counted.
 
+mod admission;
+
+pub use admission::may_have_run;
+
 use super::client_sequences::ClientSequences;
-use super::key_expiry::{KeyExpiry, has_lost_keys};
+use super::key_expiry::KeyExpiry;
 use crate::dedup::DedupEntry;
 use crate::lost_outcomes::LostOutcomes;
 use crate::policy::{CompactionRule, DedupRetention};
@@ -28,7 +33,6 @@ use crate::shard::local::LocalCopy;
 use crate::store::StoreError;
 use crate::time::{Duration, Instant};
 use std::collections::{BTreeMap, VecDeque};
-use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{ClientId, LogPosition, RequestId, Revision, Sequence, Version};
 
 /// The bytes of entries scanned per heartbeat interval. The resulting record is not much larger.
@@ -140,34 +144,7 @@ impl DedupExpiry {
         }
     }
 
-    // ---- new requests
-
-    /// Returns a request's dedup entry, with the number of the batch that writes it.
-    pub fn entry(
-        &mut self,
-        local: &LocalCopy,
-        context: &Context<'_>,
-        id: RequestId,
-    ) -> Result<Option<(u64, DedupEntry)>, StoreError> {
-        match id.client.is_keyed() || self.sequences.observe(local, context, id)? {
-            true => local.dedup(context, id),
-            false => Ok(None),
-        }
-    }
-
-    /// Whether a request id that another shard has admitted has no entry here, and cannot have had one.
-    pub fn is_new(
-        &mut self,
-        local: &LocalCopy,
-        context: &Context<'_>,
-        id: RequestId,
-    ) -> Result<bool, StoreError> {
-        if self.check_not_forgotten(local, context, id)?.is_err() {
-            return Ok(false);
-        }
-        let may_have = id.client.is_keyed() || self.sequences.may_have_entry(local, context, id)?;
-        Ok(!may_have || local.dedup(context, id)?.is_none())
-    }
+    // ---- counts and cached state
 
     /// Invalidates the cached sequence numbers, because orphans of any clients were logged again.
     pub fn on_reconciled(&mut self) {
@@ -188,91 +165,6 @@ impl DedupExpiry {
             true => self.keys.on_entry(client),
             false => self.track(client, 1, Sequence(0)),
         }
-    }
-
-    /// Checks that a request without a dedup entry may run. It may not if it could have run before and its entry
-    /// expired. Also records the client's mark.
-    pub fn check(
-        &mut self,
-        local: &LocalCopy,
-        context: &Context<'_>,
-        id: RequestId,
-        mark: Sequence,
-    ) -> Result<Result<(), Failure>, StoreError> {
-        if let Err(failure) = self.check_not_forgotten(local, context, id)? {
-            return Ok(Err(failure));
-        }
-        if id.client.is_keyed() {
-            return Ok(self.keys.check_capacity(local, context));
-        }
-        self.track(id.client, 0, mark);
-        Ok(Ok(()))
-    }
-
-    /// Fails if the request may have had a dedup entry that is gone. An expired idempotency key may be used again.
-    #[inline(always)]
-    fn check_not_forgotten(
-        &mut self,
-        local: &LocalCopy,
-        context: &Context<'_>,
-        id: RequestId,
-    ) -> Result<Result<(), Failure>, StoreError> {
-        if self.may_be_lost(local, context, id.client)? {
-            let why = "this shard has lost outcomes on a damaged disk, so it cannot tell whether the request has run; it will not run now";
-            return Ok(Err(
-                Failure::no(Reason::RequestExpired, why).for_this_attempt(true)
-            ));
-        }
-        if id.client.is_keyed() {
-            return Ok(Ok(()));
-        }
-        let floor = self.sequences.floor(local, context, id.client)?;
-        if id.sequence <= floor {
-            let failure = Failure::unknown(
-                Reason::RequestExpired,
-                "the outcome for this sequence number has expired; the request will not run again",
-            );
-            return Ok(Err(failure.with("floor", floor.to_string())));
-        }
-        let expired_at = self.shard_state(local, context)?.sessions;
-        if expired_at > Revision::ZERO && context.clients.revision() < expired_at {
-            let failure = Failure::no(
-                Reason::Starting,
-                "this node's session table is older than the one by which the shard expired sessions; retry",
-            );
-            return Ok(Err(failure));
-        }
-        let ended = || context.clients.session(id.client) == ClientSession::Ended;
-        if expired_at > Revision::ZERO && ended() {
-            let failure = Failure::unknown(
-                Reason::RequestExpired,
-                "the session of this client id ended; use another id",
-            );
-            return Ok(Err(failure));
-        }
-        Ok(Ok(()))
-    }
-
-    fn may_be_lost(
-        &mut self,
-        local: &LocalCopy,
-        context: &Context<'_>,
-        client: ClientId,
-    ) -> Result<bool, StoreError> {
-        let lost = match self.lost {
-            Some(lost) => lost,
-            None => *self.lost.insert(local.lost_outcomes(context)?),
-        };
-        let Some(lost) = lost else {
-            return Ok(false);
-        };
-        if client.is_keyed() {
-            self.have_lost_keys_expired =
-                self.have_lost_keys_expired || !has_lost_keys(local, context)?;
-            return Ok(!self.have_lost_keys_expired);
-        }
-        Ok(lost.may_include_session(client)
-            && !context.clients.is_registered_after(client, self.began_at))
     }
 
     fn shard_state(
@@ -645,28 +537,6 @@ impl ClientScan {
 pub(super) fn expirable_upto(local: &LocalCopy) -> LogPosition {
     let cut = local.assignment().oldest_open_cut;
     cut.map_or(local.visible(), |cut| cut.min(local.visible()))
-}
-
-/// Whether an orphan without a dedup entry may have run on this branch after the divergence point, with its entry
-/// expiring since.
-pub fn may_have_run(
-    local: &LocalCopy,
-    context: &Context<'_>,
-    client: ClientId,
-    diverged_at: LogPosition,
-) -> Result<bool, StoreError> {
-    let state = local.dedup(context, client_state_id(client))?;
-    let own = state.map_or(LogPosition::ZERO, |(_, entry)| {
-        ClientState::from_entry(&entry).removed
-    });
-    let shard = shard_state(local, context)?;
-    // A client whose session is known to be open was never removed completely, so its own state is sufficient.
-    let is_open = !client.is_keyed()
-        && context.clients.session(client) == ClientSession::Open
-        && context.clients.revision() >= shard.sessions;
-    let removed = if is_open { own } else { own.max(shard.removed) };
-    let lost = local.lost_outcomes(context)?;
-    Ok(diverged_at < removed || lost.is_some_and(|it| diverged_at < it.before))
 }
 
 fn shard_state(local: &LocalCopy, context: &Context<'_>) -> Result<ShardState, StoreError> {

@@ -117,7 +117,7 @@ pub fn requests_to_withdraw(
 }
 
 /// Runs after a changed or deleted object was added to a delta.
-// in delta.rs: `chunk.objects.push((key.clone(), object)); &mut chunk.objects`;
+// in delta/scan.rs: `chunk.objects.push((key.clone(), object)); &mut chunk.objects`;
 pub fn on_delta_object(_: (), objects: &mut Vec<(Bytes, Option<Object>)>) {
     if Mutant::DeltaKeepsDeleted.on() {
         objects.pop_if(|(_, object)| object.is_none());
