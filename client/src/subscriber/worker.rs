@@ -12,8 +12,12 @@
 //!   `consent`).
 //! - `Say` is a message to the server, and `Has` the position from which the subscriber resumes.
 
+mod check;
 mod consent;
 mod large_files;
+mod progress;
+
+pub use check::{Check, Verdict};
 
 use super::cache::Opened;
 use super::cached_object::Kept;
@@ -26,52 +30,14 @@ use super::store::Store;
 use super::values::Values;
 use crate::object::{pair, wire_pair};
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::sync::{mpsc, oneshot, watch};
 use understudy_proto::limits::REFUSAL_BYTES_MAX;
 use understudy_proto::scope::Scope;
 use understudy_proto::v1::subscribe_request::{Has, Kind as Say};
 use understudy_proto::v1::subscribe_response::{Begun, FilePart, Offer, Settled, Update};
 use understudy_proto::{LogPosition, v1};
-
-/// The result of an application's check of a state.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// The state is usable.
-    Good,
-    /// The application cannot use the state. The last good state stays in use, and the next state is still checked.
-    Refused(String),
-    /// A local problem, such as a full disk, prevented the check. It is retried every few seconds. An open update is
-    /// declined, so that other subscribers do not have to wait.
-    Hindered(String),
-}
-
-impl From<Result<(), String>> for Verdict {
-    fn from(verdict: Result<(), String>) -> Verdict {
-        match verdict {
-            Ok(()) => Verdict::Good,
-            Err(why) => Verdict::Refused(why),
-        }
-    }
-}
-
-impl Verdict {
-    /// Returns the reason as an error if the state cannot be used now.
-    fn into_result(self) -> Result<(), String> {
-        match self {
-            Verdict::Good => Ok(()),
-            Verdict::Refused(why) | Verdict::Hindered(why) => Err(why),
-        }
-    }
-}
-
-/// The application's check of a state.
-pub type Check = Box<dyn Fn(&Values) -> Verdict + Send>;
-
-/// How often to record in the cache that the state is still current.
-const FRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reason why the keeper abandons a stream.
 #[derive(Debug, PartialEq, Eq)]
@@ -338,8 +304,6 @@ impl Keeper {
         Ok(())
     }
 
-    // ---- the state machine's actions
-
     fn run_actions(&mut self, mut next: Option<Action<Kept>>) -> Result<(), String> {
         while let Some(action) = next {
             next = match action {
@@ -373,109 +337,12 @@ impl Keeper {
         Ok(())
     }
 
-    fn run_check(&self, values: &Values) -> Verdict {
-        let Some(check) = &self.check else {
-            return Verdict::Good;
-        };
-        let verdict = catch_unwind(AssertUnwindSafe(|| check(values)));
-        let panicked = |_| Verdict::Refused("the application's check panicked".to_string());
-        match verdict.unwrap_or_else(panicked) {
-            Verdict::Good => Verdict::Good,
-            Verdict::Refused(why) => Verdict::Refused(one_line(&why)),
-            Verdict::Hindered(why) => Verdict::Hindered(one_line(&why)),
-        }
-    }
-
-    /// Repeats the check of the newest state if a local problem prevented it. Writes nothing while the problem lasts,
-    /// because the disk may be full.
-    fn recheck(&mut self) -> Result<(), String> {
-        // Only a state that is stored but not shown is checked again. If the state could not be stored either, the
-        // server sends it again.
-        let awaits_check = !self.machine.is_coming() && !self.machine.shows_newest();
-        if !self.check_blocked || !awaits_check {
-            return Ok(());
-        }
-        let newest = self.machine.saved().newest.clone();
-        let verdict = self.run_check(&Values::new(newest, self.scope.clone()));
-        if matches!(verdict, Verdict::Hindered(_)) {
-            return Ok(());
-        }
-        self.check_blocked = false;
-        if self.machine.try_again().is_some() {
-            let next = self.machine.checked(verdict.into_result());
-            self.run_actions(Some(next))?;
-        }
-        self.publish_status(false);
-        Ok(())
-    }
-
     fn show(&self, state: State<Kept>) {
         let values = Values::new(state, self.scope.clone());
         self.status.send_modify(|status| {
             status.values = Some(values);
             status.generation += 1;
         });
-    }
-
-    // ---- status
-
-    fn on_progress(&mut self, through: LogPosition, fresh: Option<Instant>) {
-        // The local state is not current while a newer one is partly received or held back (`is_coming`).
-        let fresh = fresh.filter(|_| !self.machine.is_coming());
-        // `passed` advances the machine's position, because nothing has changed up to `through`.
-        self.machine.passed(through);
-        if let (Some(relaying), Some(fresh)) = (&self.relaying, fresh) {
-            relaying.fresh(fresh);
-        }
-        if let Some(fresh) = fresh.filter(|_| self.machine.shows_newest()) {
-            let fresh = Some(FreshAt::new(fresh));
-            self.status.send_modify(|status| status.fresh = fresh);
-        }
-        self.publish_status(false);
-        // A relay records every position, so that it is not behind its subscribers after a restart.
-        let is_due =
-            |recorded: Instant| self.relaying.is_some() || recorded.elapsed() >= FRESH_INTERVAL;
-        if self.fresh_recorded.is_none_or(is_due) {
-            self.record_fresh();
-        }
-    }
-
-    /// Publishes the machine's state to the handle, the next report and the relay.
-    fn publish_status(&self, is_forked: bool) {
-        let machine = &self.machine;
-        let has_state = machine.saved().scope.is_some();
-        if let Some(relaying) = self.relaying.as_ref().filter(|_| has_state) {
-            // `has` notifies the relay of the cache's contents.
-            relaying.has(machine.saved(), is_forked);
-        }
-        let (newest, reason) = (machine.saved().newest.at, machine.rejected());
-        let reason = reason.map(str::to_string);
-        let (rejected, hindered) = match self.check_blocked {
-            true => (None, reason),
-            false => (reason, None),
-        };
-        let shown_at = machine.shown().map(|state| state.at);
-        self.status.send_if_modified(|status| {
-            if let (Some(values), Some(at)) = (&mut status.values, shown_at) {
-                values.set_version(at);
-            }
-            let changed = status.newest != newest
-                || (&status.rejected, &status.check_error) != (&rejected, &hindered);
-            status.newest = newest;
-            (status.rejected, status.check_error) = (rejected, hindered);
-            changed
-        });
-    }
-
-    /// Records the state's freshness in the cache, so that its age is known after a restart.
-    fn record_fresh(&mut self) {
-        let fresh = self.status.borrow().fresh;
-        if let (Some(fresh), true) = (fresh, self.machine.shows_newest()) {
-            self.fresh_recorded = Some(Instant::now());
-            let at = self.machine.saved().newest.at;
-            // If this fails, the state only appears older than it is.
-            let _ = self.store.record_fresh(fresh.unix_ms, at);
-        }
     }
 
     fn rewrite_if_needed(&mut self) -> Result<(), String> {
