@@ -117,7 +117,7 @@ pub enum Error {
     /// The request is not allowed in the cluster's current state, or is not implemented. Nothing changed.
     #[error("refused: {0}")]
     Refused(Failure),
-    /// A failover cut off the branch of the caller's token or cursor (metadata `cut`).
+    /// A failover abandoned the branch of the caller's token or cursor (metadata `cut`).
     #[error("forked: {0}")]
     Forked(Failure),
     /// The requested revision or version is no longer retained (metadata `first`).

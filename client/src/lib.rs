@@ -10,7 +10,7 @@
 //! let shop = client.namespace("shop");
 //!
 //! // A write carries a request id, and is retried under that id until its deadline: at the primary, then at the
-//! // other cached copies in order, then wherever the managers point. The write runs only once.
+//! // other cached replicas in order, then wherever the managers point. The write runs only once.
 //! let written = shop.put("apple", "3 baskets").await?;
 //! println!("{} at {} (again: {})", written.request_id, written.pair, written.duplicate);
 //!

@@ -55,7 +55,7 @@ impl Namespace {
     }
 
     /// Resets the session's tokens for all shards of the namespace, to recover from [`Error::Forked`]. Later reads at
-    /// level `Session` no longer require the writes that were cut off, and otherwise keep their guarantees.
+    /// level `Session` no longer require the orphaned writes, and otherwise keep their guarantees.
     pub fn forget_tokens(&self) {
         self.tokens.forget();
     }

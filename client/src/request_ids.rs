@@ -1,24 +1,24 @@
-//! Allocates a session's request ids, and tracks which requests have been answered. This module does no I/O.
+//! Allocates a session's request ids, and tracks which requests have a response. This module does no I/O.
 //!
 //! Sequence numbers rise from 1 and are never reused. Responses arrive in any order. The client sends `answered_upto`,
-//! the largest n for which all requests up to n are answered, so that servers can drop exactly those dedup entries.
+//! the largest n for which all requests up to n have a response, so that servers can drop exactly those dedup entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::limits::DEDUP_ENTRIES_PER_CLIENT;
 use understudy_proto::{ClientId, RequestId, Sequence};
 
-/// The set of a client's sequence numbers that have been answered.
+/// The set of a client's sequence numbers whose requests have a response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
-    /// All numbers up to this one are answered.
+    /// All numbers up to this one have a response.
     upto: u64,
-    /// Answered ranges above `upto`, as first -> last. No range is adjacent to another or to `upto`. There is one entry
-    /// per gap, not per response, so a request that is never answered costs one entry.
+    /// The marked ranges above `upto`, as first -> last. No range is adjacent to another or to `upto`. There is one
+    /// entry per gap, not per response, so a request that never gets a response costs one entry.
     beyond: BTreeMap<u64, u64>,
 }
 
 impl Marks {
-    /// The largest n such that all numbers up to n are answered.
+    /// The largest n such that all numbers up to n have a response.
     pub fn upto(&self) -> u64 {
         self.upto
     }
@@ -28,9 +28,9 @@ impl Marks {
         number <= self.upto || range.is_some_and(|(_, last)| number <= *last)
     }
 
-    /// Marks a number as answered. This is idempotent.
+    /// Records that a number has a response. This is idempotent.
     pub fn answer(&mut self, number: u64) {
-        // Fast path: the oldest open request is answered.
+        // Fast path: the oldest open request gets its response.
         if self.upto.checked_add(1) == Some(number) {
             let next = self
                 .beyond
@@ -85,7 +85,7 @@ pub struct RequestIds {
     resumed: bool,
     /// Numbers that the caller got in advance, and under which no finished write can have run.
     reserved: BTreeMap<u64, Reserved>,
-    /// Unanswered numbers whose calls ended with an unknown outcome; at most `UNKNOWN_SPAN_MAX`.
+    /// Open numbers whose calls ended with an unknown outcome; at most `UNKNOWN_SPAN_MAX`.
     unknown: BTreeSet<u64>,
 }
 
@@ -102,7 +102,7 @@ impl RequestIds {
         }
     }
 
-    /// Resumes an existing client id. Numbers below `next` are in use, and are not marked as answered.
+    /// Resumes an existing client id. Numbers below `next` are in use, and do not count as having a response.
     pub fn resume(client: ClientId, next: u64) -> RequestIds {
         RequestIds {
             client,
@@ -187,7 +187,7 @@ impl RequestIds {
         self.next = self.next.max(sequence.0.saturating_add(1));
     }
 
-    /// Marks a request as answered: the caller no longer needs its outcome.
+    /// Records that a request has its response: the caller no longer needs its outcome.
     pub fn answer(&mut self, id: RequestId) {
         if id.client == self.client {
             self.marks.answer(id.sequence.0);

@@ -118,7 +118,7 @@ impl Session {
     }
 
     /// Reserves a request id for a write and its retries after *outcome unknown*. The servers keep the outcome until a
-    /// write under this id is answered or [`Session::forget`] is called.
+    /// write under this id gets a response or [`Session::forget`] is called.
     ///
     /// The session assumes that only its own writes use the id. Errors are definite until one of those writes may have
     /// run.
@@ -151,7 +151,7 @@ impl Session {
         self.ids().answer(id);
     }
 
-    /// Returns the sequence number up to which all requests are answered. Each write sends it to the servers.
+    /// Returns the sequence number up to which all requests have a response. Each write sends it to the servers.
     pub fn answered_upto(&self) -> u64 {
         self.ids().answered_upto()
     }

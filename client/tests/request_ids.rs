@@ -1,4 +1,4 @@
-//! Tests request ids, and compares `Marks` (the record of answered requests) with a plain set over many response
+//! Tests request ids, and compares `Marks` (the requests that have a response) with a plain set over many response
 //! orders.
 
 use std::collections::BTreeSet;

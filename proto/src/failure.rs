@@ -273,8 +273,8 @@ reasons! {
     /// - What to do: Check the disk and the kernel log. If the shard has a healthy replica, the damaged one is [rebuilt
     ///   automatically](../operate/repair/disks.md#a-damaged-store).
     StorageCorrupt = "STORAGE_CORRUPT", Internal, TryElsewhere;
-    /// The shard no longer keeps the outcome of this request, or the client id has expired. In rare cases, a failover cut
-    /// off the write and [its fate is unknown](conflicts.md#what-a-retry-reports), a [damaged
+    /// The shard no longer keeps the outcome of this request, or the client id has expired. In rare cases, a failover
+    /// orphaned the write and [its fate is unknown](conflicts.md#what-a-retry-reports), a [damaged
     /// replica](../operate/repair/disks.md#when-the-only-replica-is-damaged) may have lost the outcome, or an [outcome lookup](cli/request.md)
     /// blocked the request id before the write returned from a failed primary as a [conflict](cli/conflicts.md).
     ///

@@ -283,7 +283,7 @@ impl FromStr for LogPosition {
     }
 }
 
-/// Identifies a copy (replica) by node and store, so that a node with a new store has a different copy.
+/// Identifies a replica by node and store, so that a node with a new store has a different replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct CopyId {
     pub node: NodeId,

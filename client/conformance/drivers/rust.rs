@@ -164,7 +164,7 @@ impl Driver {
             match log.next().await {
                 Ok(Some(LogEvent::Record(record))) => {
                     followed.push(object::pair(record.pair));
-                    // These records list the changes that a cut-off write would have made.
+                    // These records list the changes that an orphan would have made.
                     if matches!(record.kind(), Kind::Conflict | Kind::Discarded) {
                         continue;
                     }

@@ -156,7 +156,7 @@ class Cluster:
         return found[0]
 
     async def wait_until_healthy(self) -> None:
-        """Waits until all replicas are up, and all cut-off writes have been resubmitted."""
+        """Waits until all replicas are up, and all orphans have been resubmitted."""
         await eventually("the cluster is healthy", self._is_healthy)
 
     async def _is_healthy(self) -> bool:

@@ -21,7 +21,7 @@ def tell(what, seconds):
 
 
 def wait(what, is_done, since):
-    """Tells how long it took, and gives what `is_done` gave. A server that does not answer is not done."""
+    """Prints the time waited, and returns the result of `is_done`. No response counts as not done."""
     why = ""
     while time.monotonic() < since + PATIENCE:
         try:

@@ -21,7 +21,7 @@ initdb=$(command -v initdb || printf '%s\n' /usr/lib/postgresql/*/bin/initdb | s
 
 folder=$(mktemp -d -t understudy-patroni-XXXXXX)
 trap 'rm -rf "$folder/venv"; rmdir --ignore-fail-on-non-empty "$folder"' EXIT
-# PostgreSQL does not run as root. Then Patroni runs as nobody, who has to reach the folder, and Python.
+# PostgreSQL does not run as root. Then Patroni runs as the user nobody, which needs access to the directory and to Python.
 chmod 755 "$folder"
 python=/usr/bin/python3
 [[ -x $python ]] || python=python3

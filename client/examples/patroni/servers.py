@@ -61,7 +61,7 @@ class Understudy:
         raise RuntimeError("understudy dev ended")
 
     def primary(self):
-        """Its address, if all nodes answer and name the same one."""
+        """Returns the address, if all nodes respond and name the same one."""
         told = [ask(f"{node}/v3/maintenance/status", b"{}") for node in self.nodes]
         leaders = {status.get("leader") for status in told}
         found = [node for node, status in zip(self.nodes, told) if {status["header"]["member_id"]} == leaders]

@@ -17,7 +17,7 @@ from example import PACKAGE, Cluster, to_bytes, uuid7
 
 KEEP_MS = 60_000  # so long it is still asked when nothing is heard of it
 REPORT_SECONDS = 5.0  # a server lets go who says nothing for 30 s
-SILENCE_SECONDS = 15.0  # each report is answered
+SILENCE_SECONDS = 15.0  # the server responds to each report
 
 
 def check(settings):
@@ -81,7 +81,7 @@ class Subscriber:
                 getattr(self, "on_" + kind)(getattr(message, kind))
 
     def requests(self):
-        """What is said: answers at once, and those that wait for their outcome again with each report."""
+        """Yields each answer at once, and repeats it with each report until its outcome arrives."""
         report_at = time.monotonic() + REPORT_SECONDS
         while True:
             try:

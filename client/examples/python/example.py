@@ -78,7 +78,7 @@ class Cluster:
         self.sequence = 0
 
     def _reflect(self):
-        """A pool that asks the first server that answers for descriptors, and remembers them."""
+        """A pool that fetches descriptors from the first server that responds, and caches them."""
         end = time.monotonic() + DEADLINE_SECONDS
         while True:
             for channel in self.channels:
@@ -104,7 +104,7 @@ class Cluster:
         return {"client_id": self.client_id, "sequence": self.sequence}
 
     def call(self, service, method, request):
-        """Asks one server after the other until one answers. A request with an id runs once, however often it is sent."""
+        """Calls the servers in turn until one responds. A request with an id runs once, however often it is sent."""
         described = self.pool.FindServiceByName(f"{PACKAGE}.{service}").methods_by_name[method]
         question = message_factory.GetMessageClass(described.input_type)(**request)
         answer = message_factory.GetMessageClass(described.output_type)
@@ -160,7 +160,7 @@ class Cluster:
         return self.call("Cluster", "CreateNamespace", request)
 
     def put(self, key, value, request_id=None, copies=0):
-        """Durable on its primary before it is answered; `copies`: on so many secondaries, too."""
+        """Returns when the write is durable on the primary and on `copies` secondaries."""
         return self.execute([{"put": {"key": key, "value": value}}], [], request_id, copies)
 
     def execute(self, ops, preconditions=(), request_id=None, copies=0):
@@ -239,7 +239,7 @@ def reads_error_info(cluster):
 def survives_a_failover(cluster):
     """Says where the primary is, and goes on when somebody has killed it and says so."""
     request_id = cluster.next_request_id()
-    # On a secondary too before it is answered, so that whoever follows the primary has it.
+    # The response waits for a secondary, so that the next primary has the write.
     before = cluster.put(b"{trip}seat", b"12A", request_id, copies=1)
     check(before.copies_durable >= 1, "put, on a second copy too")
     address = cluster.address_of(before.primary_node)

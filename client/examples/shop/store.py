@@ -12,9 +12,9 @@ from understudy_client import Client, Object
 NAMESPACES = {
     # A failover must not undo a logout.
     "sessions": "--mode in_sync --shards 3",
-    # Additions commute, so a cut-off addition is merged instead of becoming a conflict.
+    # Additions commute, so an orphaned addition is merged instead of becoming a conflict.
     "carts": "--mode lazy --cut-off merge --shards 3",
-    # No operator should decide about a rate limit, so a cut-off write is discarded.
+    # No operator should decide about a rate limit, so an orphan is discarded.
     "limits": "--mode lazy --cut-off discard --shards 3",
     # A payment changes the stock and an account in one transaction, which needs them in one shard.
     "orders": "--mode in_sync --shards 1",

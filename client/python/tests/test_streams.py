@@ -1,4 +1,4 @@
-"""Watches and followers through broken streams, cut-off records and compaction, against scripted nodes."""
+"""Watches and followers through broken streams, orphaned records and compaction, against scripted nodes."""
 
 import asyncio
 import subprocess

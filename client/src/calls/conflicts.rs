@@ -1,4 +1,4 @@
-//! Lists and reads conflicts: writes that a failover cut off, and that the operator has to decide on.
+//! Lists and reads conflicts: orphans that the operator has to decide on.
 //!
 //! A conflict is resolved by a [`crate::Decision`], or by an ordinary write with [`crate::Write::resolve`].
 
@@ -27,7 +27,7 @@ const ATTEMPT_MIN: Duration = Duration::from_secs(5);
 pub struct ConflictId {
     /// The shard's index inside the namespace.
     pub shard: u32,
-    /// The request that was cut off.
+    /// The orphaned request.
     pub request_id: RequestId,
     /// The log position that the request's record had on the old primary, before the failover cut it off.
     pub cut_off: LogPosition,
@@ -109,7 +109,7 @@ pub struct Conflicts {
 }
 
 impl Namespace {
-    /// Lists the conflicts of this namespace: writes that a failover cut off, and that the operator has to decide on.
+    /// Lists the conflicts of this namespace: orphans that the operator has to decide on.
     pub fn conflicts(&self) -> Conflicts {
         Conflicts::new(self.clone())
     }
@@ -186,7 +186,7 @@ fn summary(wire: v1::list_conflicts_response::Conflict) -> Result<ConflictSummar
     })
 }
 
-/// Both sides of a conflict: the request that was cut off, and the current state of its objects.
+/// Both sides of a conflict: the orphaned request, and the current state of its objects.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Conflict {
     pub id: ConflictId,
@@ -236,13 +236,14 @@ impl Conflict {
         self.cut_off.outcome.clone()?.try_into().ok()
     }
 
-    /// Returns the conflict that the cut-off request resolved, if that request was itself a decision.
+    /// Returns the conflict that the orphaned request resolved, if that request was itself a decision.
     pub fn decided(&self) -> Option<ConflictId> {
         ConflictId::from_wire(self.id.shard, self.cut_off.resolves.as_ref()?)
     }
 
-    /// Returns the cut-off operations, to be applied again to the current objects. If they resolve the conflict, the primary
-    /// uses the expiry times that the write recorded, and refuses with `NOT_ALLOWED` if one of those has passed.
+    /// Returns the orphaned operations, to be applied again to the current objects. If they resolve the conflict, the
+    /// primary uses the expiry times that the write recorded, and refuses with `NOT_ALLOWED` if one of those has
+    /// passed.
     ///
     /// Returns `None` if the request changed nothing or was a decision. In the latter case the conflict that it
     /// [decided](Conflict::decided) is open again or was resolved differently, and taking both would apply one write

@@ -100,7 +100,7 @@ impl DeleteBatches {
             .page_size(OPS_PER_REQUEST_MAX as u32)
     }
 
-    /// Deletes the emptied prefix as a whole, so that no write that a failover cut off brings a key back. Returns the number of
+    /// Deletes the emptied prefix as a whole, so that no orphan brings a key back. Returns the number of
     /// objects that were created just before.
     async fn record_prefix(&self, shard: u32) -> Result<u64, Error> {
         let rest = self.scan(shard).page_size(1).next_page().await?;

@@ -37,7 +37,7 @@ pub struct AcquireLock {
 
 impl Namespace {
     /// Acquires the lock that is stored in the object `key`, and renews it in the background. The lock is neither fair nor
-    /// reentrant. A namespace in mode `lazy` is refused, because a lazy failover can cut off an acquisition.
+    /// reentrant. A namespace in mode `lazy` is refused, because a lazy failover can orphan an acquisition.
     pub fn lock(&self, key: impl Into<Bytes>) -> AcquireLock {
         AcquireLock {
             namespace: self.clone(),

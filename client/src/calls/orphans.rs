@@ -20,7 +20,7 @@ pub struct Orphans {
 }
 
 impl Namespace {
-    /// Lists the records that failovers cut off in this namespace.
+    /// Lists the orphans of this namespace.
     pub fn orphans(&self) -> Orphans {
         Orphans::new(self.clone())
     }

@@ -50,7 +50,7 @@ pub struct Explained {
 }
 
 impl Explained {
-    /// Whether a failover cut off the write in this trace, so that it is now a conflict that waits for a decision.
+    /// Whether a failover orphaned the write in this trace, so that it is now a conflict that waits for a decision.
     pub fn is_in_conflict(&self, trace: &Trace) -> bool {
         trace.place == v1::get_outcome_response::found::Where::Log
             && self.conflict_shards.contains(&trace.shard)

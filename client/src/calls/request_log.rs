@@ -1,8 +1,9 @@
 //! Reads a shard's deduplicated request log.
 //!
 //! `Follow` returns each record once, and resumes at its cursor if the stream breaks. No record is skipped silently: a
-//! start that was compacted is reported as a `Gap`, and a cursor on a branch that a failover cut off as `Error::Forked`
-//! ([`Follow::cut_of`] says where to resume). Filters run on the server, and `Progress` reports how far it has scanned.
+//! start that was compacted is reported as a `Gap`, and a cursor on a branch that a failover abandoned as
+//! `Error::Forked` ([`Follow::cut_of`] says where to resume). Filters run on the server, and `Progress` reports how far
+//! it has scanned.
 
 use crate::check;
 use crate::error::Error;

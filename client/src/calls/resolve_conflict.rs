@@ -1,8 +1,8 @@
-//! Resolves a conflict of any size, by a *decision*: keep the current objects, take the cut-off operations, or run
+//! Resolves a conflict of any size, by a *decision*: keep the current objects, take the orphaned operations, or run
 //! others.
 //!
 //! The operations of a decision and the removal of the conflict are always one record. Otherwise a failover could keep
-//! one part and cut off the other, and a part that is applied again later could overwrite the result of another
+//! one part and orphan the other, and a part that is applied again later could overwrite the result of another
 //! decision.
 //!
 //! The record also holds one condition for each object of the conflict, which tests that the object is unchanged. If
@@ -42,7 +42,7 @@ impl Namespace {
         self.overrule(conflict, Vec::new(), Vec::new())
     }
 
-    /// Runs the operations that were cut off, and removes the conflict. Returns `None` if there is [nothing to
+    /// Runs the orphaned operations, and removes the conflict. Returns `None` if there is [nothing to
     /// take](Conflict::cut_off_ops).
     pub fn take<'a>(&self, conflict: &'a Conflict) -> Option<Decision<'a>> {
         Some(self.overrule(conflict, conflict.cut_off_ops()?, Vec::new()))

@@ -34,11 +34,11 @@ use understudy_proto::{LogPosition, SubscriberId};
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between reports. It is jittered by 20%, because thousands of subscribers may start at once.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
-/// The shorter interval for a node whose copy is stale or of unknown age.
+/// The shorter interval for a node whose replica is stale or of unknown age.
 const REPORT_SOON: Duration = Duration::from_secs(1);
 /// A server responds to each report. After this time without a byte, the subscriber switches servers.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
-/// A server whose copy is at least this stale, and stays so for this long, counts as partitioned from the cluster.
+/// A server whose data is at least this stale, and stays so for this long, counts as partitioned from the cluster.
 const STALE: Duration = Duration::from_secs(30);
 /// The maximum number of advertised addresses to remember.
 const LEARNED_MAX: usize = 16;
@@ -369,7 +369,7 @@ impl StreamTask {
     }
 }
 
-/// Returns the staleness of the server's copy, which is `Duration::MAX` if the server does not know it. `None` for
+/// Returns the staleness of the server's data, which is `Duration::MAX` if the server does not know it. `None` for
 /// other kinds of messages.
 fn staleness(message: &SubscribeResponse) -> Option<Duration> {
     match &message.kind {

@@ -14,13 +14,13 @@ import { type Attempt, isAddress, type Transport } from "./transport.js";
 
 /** The settings of a new namespace. The defaults are the server's. */
 export interface NamespaceOptions {
-  /** `in_sync` acknowledges a write when all up-to-date copies have it, and `lazy` when the primary has it. The default is `lazy`. */
+  /** `in_sync` acknowledges a write when all in-sync replicas have it, and `lazy` when the primary has it. The default is `lazy`. */
   mode?: "lazy" | "in_sync" | undefined;
   /** The number of shards, which never changes. The default is 16. */
   shards?: number | undefined;
-  /** The number of copies of each shard, including the primary. The default is 3. */
+  /** The number of replicas of each shard, including the primary. The default is 3. */
   copies?: number | undefined;
-  /** In the mode `in_sync`, the number of up-to-date copies below which a shard refuses writes. The default is 2. */
+  /** In the mode `in_sync`, the number of in-sync replicas below which a shard refuses writes. The default is 2. */
   minInSync?: number | undefined;
   /** Allows transactions across shards. It needs the mode `in_sync`. */
   transactions?: boolean | undefined;

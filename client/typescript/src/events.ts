@@ -44,7 +44,7 @@ export interface ChangeEvent extends Resumable {
   readonly changes: readonly ObjectChange[];
   /** True if the objects were deleted because their time to live was over. */
   readonly expired: boolean;
-  /** True if a cut-off write was merged into objects that had changed since. Only a follower sets it. */
+  /** True if an orphan was merged into objects that had changed since. Only a follower sets it. */
   readonly merged: boolean;
   /** True if the change is this shard's part of a transaction across shards. */
   readonly acrossShards: boolean;
@@ -58,7 +58,7 @@ export interface GapEvent extends Resumable {
   readonly shard: number;
 }
 
-/** A failover has cut off this shard's changes after the position `after`. The application has to undo them. */
+/** A failover has orphaned this shard's changes after the position `after`. The application has to undo them. */
 export interface UndoEvent extends Resumable {
   readonly kind: "undo";
   readonly shard: number;
@@ -72,7 +72,7 @@ export interface ProgressEvent extends Resumable {
 
 /** Converts a record of a log. Returns `undefined` if the record has changed no key with the prefix. */
 export function decodeRecord(shard: number, record: wire.LogRecord, prefix: Buffer): Omit<ChangeEvent, "cursor"> | undefined {
-  // These two kinds list the changes of a write that was cut off and has not been applied.
+  // These two kinds list the changes of an orphan that has not been applied.
   if (record.kind === wire.LogRecord_Kind.CONFLICT || record.kind === wire.LogRecord_Kind.DISCARDED) return undefined;
   const changes = decodeChanges(record.changes, prefix);
   if (changes.length === 0) return undefined;

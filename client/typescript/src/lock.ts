@@ -29,7 +29,7 @@ function startStopwatch(): Stopwatch {
 }
 
 export interface Taken extends Written {
-  /** False in a namespace of the mode `lazy`, where a failover can cut off the write. */
+  /** False in a namespace of the mode `lazy`, where a failover can orphan the write. */
   readonly isInSync: boolean;
 }
 

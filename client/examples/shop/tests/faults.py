@@ -54,7 +54,7 @@ def shards(cluster):
 
 
 def wait_for_recovery(cluster):
-    """Waits until every shard has all its replicas, and every cut-off write has come back."""
+    """Waits until every shard has all its replicas, and every orphan has come back."""
 
     def has_recovered():
         status = cluster.command("cluster status")

@@ -72,4 +72,4 @@ class OutcomeExpired(OutcomeUnknown):
 
 
 class InConflict(OutcomeUnknown):
-    """A failover cut off the write, and the operator has to decide whether it takes effect."""
+    """A failover orphaned the write, and the operator has to decide whether it takes effect."""

@@ -48,7 +48,7 @@ class Change:
     expired: bool = False
     """True if the objects were deleted because their time to live was over."""
     merged: bool = False
-    """True if a cut-off write was merged into objects that had changed since. Only a follower sets it."""
+    """True if an orphan was merged into objects that had changed since. Only a follower sets it."""
     across_shards: bool = False
     """True if the change is this shard's part of a transaction across shards."""
     transaction_id: str | None = None
@@ -57,7 +57,7 @@ class Change:
 
 @dataclass(frozen=True)
 class Undo:
-    """A failover has cut off the shard's changes after the position `after`. The reader has to undo them."""
+    """A failover has orphaned the shard's changes after the position `after`. The reader has to undo them."""
 
     shard: int
     after: Position

@@ -25,7 +25,7 @@ C = TypeVar("C", bound=Cursor)
 FOLLOWED_SHARDS_MAX = 128
 # A watch gets a message every second. A message that is due may take this long, plus the attempt timeout.
 SILENCE_SECONDS = 3
-# These records list the changes that a cut-off write would have made.
+# These records list the changes that an orphan would have made.
 WITHOUT_EFFECT = (LogRecord.KIND_CONFLICT, LogRecord.KIND_DISCARDED)
 
 

@@ -51,7 +51,7 @@ class Write(Request):
 
     @property
     def is_in_sync(self) -> bool:
-        """Whether the response says that no failover can cut off the write."""
+        """Whether the response says that no failover can orphan the write."""
         return bool(self._response.level == _LEVEL_IN_SYNC)
 
     def send(self, deadline: float) -> Plan[Written]:

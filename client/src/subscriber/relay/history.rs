@@ -62,7 +62,7 @@ impl History {
     }
 
     /// Whether the position is known to precede or equal one of the relay's states. An epoch has one primary, so a position implies all
-    /// earlier positions of its epoch. A later position may belong to a branch that was cut off.
+    /// earlier positions of its epoch. A later position may belong to an abandoned branch.
     pub fn is_in_log(&self, at: LogPosition) -> bool {
         let last = self.epochs.get(&at.epoch);
         at == LogPosition::ZERO || last.is_some_and(|last| at.version <= *last)
