@@ -53,7 +53,7 @@ features! {
     Operations,
     /// The etcd namespace may hold range tombstones and the remaining times of leases, and compaction trims its log.
     EtcdAtScale,
-/// Dedup entries store what became of a write that a failover cut off.
+/// Dedup entries store the fate of an orphan.
 Fates,
 }
 

@@ -847,7 +847,7 @@ fn the_bytes_of_a_conflict_are_pinned() {
         "ffff63",                           // conflicts
         "0123456789ab7def8123456789abcdef", // client
         "000000000000012c",                 // sequence
-        "00000000000000010000000000000002", // the cut-off record's log position
+        "00000000000000010000000000000002", // the orphan's log position
         "00",                               // absent before
         "0100",                             // one component, the plain value
         "0300",                             // set from absent, data

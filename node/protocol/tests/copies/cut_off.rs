@@ -1,4 +1,4 @@
-//! Tests every pair of a cut-off write and a later request under every policy. The result must be that of running the writes
+//! Tests every pair of an orphan and a later request under every policy. The result must be that of running the writes
 //! that are reported as in effect in the order of their acknowledgement.
 
 mod failover;

@@ -87,7 +87,7 @@ pub fn check_reapplied(
     let checked = match &reapplied.merged {
         None if first.merged.is_some() => Err("it is no longer marked as merged"),
         None => fork.check_unchanged(first, reapplied),
-        // A merged record that was cut off may be reapplied to unchanged objects.
+        // A merged record that was orphaned may be reapplied to unchanged objects.
         merged if *merged == first.merged && fork.check_unchanged(first, reapplied).is_ok() => {
             Ok(())
         }

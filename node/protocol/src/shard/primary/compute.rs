@@ -91,7 +91,7 @@ pub fn compute(
         && call.input.len() <= KEY_BYTES_MAX
         && log.later_writes().is_kept()
     {
-        // Cut-off writes may have created further objects with this prefix.
+        // Orphans may have created further objects with this prefix.
         preconditions.push(prefix_marker(&call.input));
     }
     request.preconditions = preconditions;

@@ -167,7 +167,7 @@ fn check_and_log(
         .map_err(|failure| qualify_refusal(local, is_first, failure))?;
     // A function call that changes nothing needs no record if this is its first attempt. After a retry, another attempt
     // could still execute and get a different result, so the outcome must be logged.
-    // A deletion that found nothing is logged too while cut-off writes may return, and then has a reserved condition.
+    // A deletion that found nothing is logged too while orphans may return, and then has a reserved condition.
     let is_marked = || write.request.keys().any(|key| is_reserved(key));
     let needs_no_record = write.request.ops.is_empty() && is_first && !is_marked();
     if needs_no_record && let Some(result) = call_result {

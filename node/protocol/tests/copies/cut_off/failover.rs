@@ -95,7 +95,7 @@ pub fn send(to: &mut Process, number: u64, acts: &[Act]) -> Result<WriteResponse
 }
 
 impl Failover {
-    /// Replicates one request. Later requests to `old` are cut off.
+    /// Replicates one request. Later requests to `old` become orphans.
     pub fn after(policy: ConflictPolicy, shared: &[Act]) -> Failover {
         let [old, new] = [1, 2].map(|node| {
             let mut it = Process::new(process(node, 1));

@@ -1,5 +1,5 @@
 //! Reports the parts whose fate a forced promotion has made uncertain. Each becomes a conflict, which the operator takes or
-//! discards like any other cut-off write. The keys are unlocked meanwhile.
+//! discards like any other orphan. The keys are unlocked meanwhile.
 //!
 //! | the promotion lost | the sign | the conflict |
 //! |---|---|---|
