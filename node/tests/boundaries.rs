@@ -15,7 +15,7 @@ const LAYERS: &[(&str, &str, &str)] = &[
     ("protocol", "proto", HEAVY),
     ("forecast", "proto protocol", HEAVY),
     ("client", "proto", HEAVY),
-    ("jepsen", "proto protocol forecast client etcd checker", HEAVY),
+    ("jepsen", "proto protocol forecast client etcd checker devcluster", HEAVY),
     // The checker judges the histories of any system.
     ("checker", "", HEAVY),
     ("etcd", "proto protocol", "tokio rocksdb openraft"),
@@ -82,7 +82,13 @@ fn is_allowed(package: &str, dependency: &Dependency) -> bool {
             let needs_network = enables("grpc")
                 || enables("subscriber")
                 || (name == "client" && dependency.uses_default_features);
-            contains(internal, name) && !enables("mutants") && !(needs_network && *banned == HEAVY)
+            // `devcluster` always needs the network, and its default feature `bench` needs RocksDB.
+            let is_heavy = needs_network
+                || (name == "devcluster"
+                    && (!dependency.optional
+                        || dependency.uses_default_features
+                        || enables("bench")));
+            contains(internal, name) && !enables("mutants") && !(is_heavy && *banned == HEAVY)
         }
         None if package == "protocol" => contains(PROTOCOL_CRATES, &dependency.name),
         None => dependency.optional || !contains(banned, &dependency.name),

@@ -9,7 +9,7 @@ use crate::runner::{Paths, VALUE_BYTES, run};
 use crate::subjects::CLIENTS;
 use crate::understudy::{Mode, Op, Understudy};
 use crate::usage::dir_bytes;
-use crate::{etcd::Etcd, redis::Redis, rows::median};
+use crate::{etcd::Etcd, redis::Redis};
 use anyhow::Context;
 use futures::stream::{StreamExt, TryStreamExt, iter};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -20,6 +20,7 @@ use std::time::Duration;
 use understudy_client::proto::limits::SHARDS_PER_NAMESPACE_MAX;
 use understudy_client::{Client, Settings};
 use understudy_devcluster::measure::procfs;
+use understudy_devcluster::measure::statistics::median;
 use understudy_jepsen::say;
 
 /// The namespace of the baseline load. It has the default number of shards.

@@ -8,7 +8,6 @@ use crate::load::{
     self, Dataset, Latencies, Measured, Paced, Timing, Window, Worker, background, fill, key,
     workers,
 };
-use crate::rows::median;
 use crate::runner::{VALUE_BYTES, run};
 use crate::subjects::CLIENTS;
 use crate::usage::Usage;
@@ -22,6 +21,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep, sleep_until, timeout};
 use tonic::transport::Channel;
+use understudy_devcluster::measure::statistics::median;
 use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
 use understudy_etcd::messages::etcdserverpb::lease_client::LeaseClient;
 use understudy_etcd::messages::etcdserverpb::request_op::Request;

@@ -4,7 +4,6 @@
 
 use crate::etcd_loads::{PAGE_KEYS, Target, put_keys};
 use crate::load::{Dataset, Measured, key};
-use crate::rows::median;
 use crate::runner::VALUE_BYTES;
 use crate::thread_times::ThreadTimes;
 use anyhow::{Context, bail, ensure};
@@ -13,6 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tonic::transport::Channel;
 use understudy_devcluster::measure::procfs;
+use understudy_devcluster::measure::statistics::median;
 use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
 use understudy_etcd::messages::etcdserverpb::range_request::{SortOrder, SortTarget};
 use understudy_etcd::messages::etcdserverpb::request_op::Request;

@@ -9,6 +9,7 @@
 //! ```
 //!
 //! `subjects` lists the measurements, each a system with a load, and `rows` says which of them are compared. `rounds` repeats them.
+//! `results` computes and formats the `figures` of each row.
 //! `runner` starts the systems and runs the workload of `load`. `understudy`, `redis` (with `resp`), `etcd` and `minimal` adapt one system
 //! each. The etcd client (`etcd_clients`) also runs against Understudy, with the loads of `etcd_loads`, `etcd_ranges` and `etcd_watches`.
 //! `payments` defines the payment, which `http_payer`, `redis` and `postgres` (with `postgres_wire`) send. `transfers` defines the
@@ -23,6 +24,7 @@ mod etcd_clients;
 mod etcd_loads;
 mod etcd_ranges;
 mod etcd_watches;
+mod figures;
 mod growth;
 mod http_payer;
 mod load;
@@ -33,6 +35,7 @@ mod postgres;
 mod postgres_wire;
 mod redis;
 mod resp;
+mod results;
 mod rounds;
 mod rows;
 mod runner;
@@ -49,8 +52,9 @@ use anyhow::{Context, ensure};
 use at_rest::{IdleBench, Sizes};
 use clap::{Args, Parser, Subcommand};
 use load::Timing;
+use results::RowResult;
 use rounds::Comparison;
-use rows::{ROWS, Row, RowResult};
+use rows::{ROWS, Row};
 use runner::{Paths, Runner};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -268,7 +272,7 @@ impl Compare {
                 say!(
                     "{}\n\n{}",
                     programs.join("\n"),
-                    rows::table(&rows).trim_end()
+                    results::table(&rows).trim_end()
                 );
                 say!(
                     "Rounds kept: {kept_rounds}. Rounds discarded for more than {steal_max} % steal: {discarded_rounds}."

@@ -12,7 +12,6 @@ mod watches;
 
 use crate::load::Timing;
 use crate::loaded;
-use crate::rows::median;
 use crate::runner::{Paths, VALUE_BYTES};
 use crate::understudy::{Mode, TIMEOUT, Understudy};
 use anyhow::{Context, ensure};
@@ -21,6 +20,7 @@ use serde::Serialize;
 use std::time::{Duration, Instant};
 use understudy_client::{Namespace, Settings, Write, Written};
 use understudy_devcluster::measure::procfs;
+use understudy_devcluster::measure::statistics::median;
 use understudy_jepsen::{note, say};
 
 /// A lazy namespace with three replicas and the default number of shards.

@@ -1,4 +1,7 @@
 //! The measured load: clients that read and write small objects in equal shares, and their throughput and latencies.
+//!
+//! The open loop has random arrivals and many requests in flight per client, so it cannot use the measuring kit's
+//! timetable, which has a fixed interval and one request in flight per worker.
 
 use super::cluster::Cluster;
 use super::processors::CpuTime;
@@ -6,11 +9,13 @@ use crate::rng::{Purpose, SeededRng};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep_until;
 use understudy_client::Namespace;
+use understudy_devcluster::measure::load::{Timing, Window, micros_each};
+use understudy_devcluster::measure::statistics::upper_median;
 
 pub const VALUE_BYTES: usize = 256;
 const OBJECTS: u64 = 10_000;
@@ -21,7 +26,7 @@ const IN_FLIGHT_MAX: usize = 500;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Pace {
-    /// Each client sends its next request when the last one is answered.
+    /// Each client sends its next request when the previous response arrives.
     Closed,
     /// The clients together send this many requests per second at random times, without waiting for responses.
     Open(f64),
@@ -61,9 +66,7 @@ struct Worker {
     namespace: Namespace,
     rng: SeededRng,
     times: Arc<Mutex<Times>>,
-    /// The start of the measurement window, which ends at `to`.
-    from: Instant,
-    to: Instant,
+    window: Window,
 }
 
 impl Clients {
@@ -81,16 +84,17 @@ impl Clients {
 
     pub async fn run(&self, pace: Pace, length: Duration, seed: u64) -> anyhow::Result<Sample> {
         let times = Arc::new(Mutex::new(Times::default()));
-        let from = Instant::now() + WARM_UP;
-        let to = from + length;
+        let window = Window::open(Timing {
+            warm_up: WARM_UP,
+            measured: length,
+        });
         let workers = (0..)
             .zip(&self.namespaces)
             .map(|(number, namespace)| Worker {
                 namespace: namespace.clone(),
                 rng: SeededRng::new(seed, Purpose::LiveWorkers, number),
                 times: times.clone(),
-                from,
-                to,
+                window,
             });
         let workers: Vec<Worker> = workers.collect();
         let clients = workers.len() as f64;
@@ -98,21 +102,21 @@ impl Clients {
             Pace::Closed => workers.into_iter().map(Worker::closed_loop).collect(),
             Pace::Open(per_second) => open_loop(workers, 1e3 * clients / per_second),
         });
-        sleep_until(from).await;
+        sleep_until(window.from.into()).await;
         let before = CpuTime::now(&self.servers)?;
-        sleep_until(to).await;
+        sleep_until(window.to.into()).await;
         let used = CpuTime::now(&self.servers)?.since(before);
         let mut tasks: JoinSet<()> = tasks.await?;
         while let Some(result) = tasks.join_next().await {
             result?;
         }
-        let mut times = times.lock().unwrap_or_else(PoisonError::into_inner);
+        let times = times.lock().unwrap_or_else(PoisonError::into_inner);
         times.sample(length, used)
     }
 }
 
 impl Times {
-    fn sample(&mut self, length: Duration, used: CpuTime) -> anyhow::Result<Sample> {
+    fn sample(&self, length: Duration, used: CpuTime) -> anyhow::Result<Sample> {
         let (answered, failed) = (self.answered, self.failed);
         anyhow::ensure!(
             answered > 0 && failed * 100 <= answered,
@@ -121,36 +125,24 @@ impl Times {
         );
         let all = self.reads.iter().chain(&self.updates);
         let count = (self.reads.len() + self.updates.len()).max(1);
-        let mean_us = |used: Duration| used.as_secs_f64() * 1e6 / answered as f64;
+        let mean_us = |used| micros_each(used, answered);
         Ok(Sample {
             per_second: answered as f64 / length.as_secs_f64(),
             mean_ms: all.sum::<f64>() / count as f64,
             client_us: mean_us(used.clients),
             network_us: mean_us(used.network),
             server_us: mean_us(used.servers),
-            read_ms: median(&mut self.reads),
-            update_ms: median(&mut self.updates),
+            read_ms: upper_median(self.reads.iter().copied()),
+            update_ms: upper_median(self.updates.iter().copied()),
         })
     }
 }
 
-fn median(times: &mut [f64]) -> f64 {
-    times.sort_by(f64::total_cmp);
-    times.get(times.len() / 2).copied().unwrap_or_default()
-}
-
 impl Worker {
     async fn closed_loop(mut self) {
-        while Instant::now() < self.to {
+        while Instant::now() < self.window.to {
             let (key, writes) = self.next_request();
-            request(
-                &self.namespace,
-                key,
-                writes,
-                &self.times,
-                (self.from, self.to),
-            )
-            .await;
+            request(&self.namespace, key, writes, &self.times, self.window).await;
         }
     }
 
@@ -174,13 +166,13 @@ fn open_loop(mut workers: Vec<Worker>, every_ms: f64) -> JoinSet<()> {
     let mut in_flight = JoinSet::new();
     while let Some(Reverse((at, number))) = due.pop() {
         let worker = &mut workers[number];
-        if at >= worker.to {
+        if at >= worker.window.to {
             break;
         }
         std::thread::sleep(at.saturating_duration_since(Instant::now()));
         let (key, writes) = worker.next_request();
         let (namespace, times) = (worker.namespace.clone(), worker.times.clone());
-        let window = (worker.from, worker.to);
+        let window = worker.window;
         due.push(Reverse((at + pause(worker), number)));
         let Ok(permit) = permits[number].clone().try_acquire_owned() else {
             // Waiting for a permit would add latency that no measurement shows.
@@ -203,7 +195,7 @@ async fn request(
     key: String,
     writes: bool,
     times: &Mutex<Times>,
-    window: (Instant, Instant),
+    window: Window,
 ) {
     let began = Instant::now();
     let result = match writes {
@@ -215,9 +207,8 @@ async fn request(
         return record_failure(times, error.to_string());
     }
     let mut times = times.lock().unwrap_or_else(PoisonError::into_inner);
-    let (from, to) = window;
-    times.answered += u64::from(ended >= from && ended < to);
-    if began >= from && began < to {
+    times.answered += u64::from(window.contains(ended));
+    if window.contains(began) {
         match writes {
             true => times.updates.push(took),
             false => times.reads.push(took),

@@ -9,6 +9,7 @@ use super::{NODES, cluster_options, load, print_json, start};
 use crate::local_cluster::TemporaryCluster;
 use crate::local_cluster::ready::wait_healthy;
 use crate::measure::procfs;
+use crate::measure::statistics::upper_median;
 use crate::measure::temp_dir;
 use crate::terminal::{note, report};
 use anyhow::Context;
@@ -80,14 +81,14 @@ pub async fn run(args: &BackupArgs) -> anyhow::Result<()> {
     }
     let median_of = |name: &str| {
         let named = measured.iter().filter(|it| it.name.starts_with(name));
-        median(named.map(|it| it.per_second).collect())
+        upper_median(named.map(|it| it.per_second))
     };
     let (without_per_second, beside_per_second) = (median_of(WITHOUT), median_of(DURING));
     let cost = BackupCost {
         objects: args.objects,
         value_size: workload.value_size,
         backup_bytes: newest.bytes,
-        backup_seconds: median(backups.iter().map(|backups| backups.seconds).collect()),
+        backup_seconds: upper_median(backups.iter().map(|backups| backups.seconds)),
         without_per_second,
         beside_per_second,
         fewer_percent: 100.0 * (1.0 - beside_per_second / without_per_second.max(1.0)),
@@ -234,11 +235,6 @@ async fn restore(args: &BackupArgs, backup: &Path) -> anyhow::Result<f64> {
         args.objects
     );
     Ok(seconds)
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
 fn print(args: &BackupArgs, cost: &BackupCost) -> anyhow::Result<()> {

@@ -1,12 +1,13 @@
-//! The measuring kit of `understudy bench` and of the comparison with Redis and etcd (`jepsen/examples/peers`).
+//! The measuring kit of `understudy bench`, of the comparison with Redis and etcd (`jepsen/examples/peers`), and of
+//! `understudy-jepsen fidelity`.
 //!
-//! Both start their Understudy clusters with `local_cluster`. This module must not need RocksDB, because the comparison is built
-//! without it.
+//! This module must not need RocksDB, because `understudy-jepsen` is built without it.
 
 pub mod echo;
 pub mod load;
 pub mod metrics;
 pub mod procfs;
+pub mod statistics;
 
 use anyhow::Context;
 use std::path::Path;
