@@ -7,18 +7,16 @@ use super::failover_plan::gap;
 use super::links;
 use super::plan::LENGTH_MIN_MS;
 use super::{
-    AppliedFault, FaultKind, FaultOutcome, FaultSelection, PacketFault, Partition, PlannedFault,
-    Target, cuts_power, name_in,
+    AppliedFault, FaultKind, FaultOutcome, FaultSelection, PlannedFault, Target, cuts_power,
+    name_in,
 };
 use crate::live::clock::ClockWatch;
 use crate::live::disk::{DiskLock, FrozenDisk};
 use crate::live::machines::Machines;
-use crate::live::network::Rule;
 use crate::live::pace::Pace;
 use crate::live::recorder::Recorder;
 use crate::live::system::{Change, ChangeError, Role, System};
 use crate::rng::{Purpose, SeededRng};
-use anyhow::Context;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +24,8 @@ use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// The interval between transfers during the `transfer` fault.
-const TRANSFER_INTERVAL: Duration = Duration::from_millis(1_200);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LENGTH_MIN: Duration = Duration::from_millis(LENGTH_MIN_MS);
-/// The timeout for a drained node to hand over its shards.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for retrying a change that the system refuses.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const RUN_OVER: &str = "the run was over";
@@ -322,125 +316,6 @@ impl FaultInjector {
         }
     }
 
-    async fn partition(
-        &self,
-        partition: Partition,
-        rng: &mut SeededRng,
-    ) -> anyhow::Result<StartedFault> {
-        let Some(network) = self.machines.network() else {
-            return Ok(StartedFault::skipped(
-                "the processes share the machine's network",
-            ));
-        };
-        let primaries = match partition {
-            Partition::Primary => match self.system.holders(Role::Primary).await {
-                Ok(primaries) => primaries,
-                Err(error) => {
-                    return Ok(StartedFault::skipped(format!(
-                        "cannot find the primaries: {error:#}"
-                    )));
-                }
-            },
-            _ => Vec::new(),
-        };
-        if self.is_over() {
-            return Ok(StartedFault::skipped(RUN_OVER));
-        }
-        let groups = self.machines.groups().into_iter();
-        let groups: Vec<Vec<usize>> = groups.map(|group| self.machines.in_group(group)).collect();
-        let (links, named) = match links::partition(partition, &groups, &primaries, rng) {
-            Ok(cut) => cut,
-            Err(why) => return Ok(StartedFault::skipped(why)),
-        };
-        let description = format!("{} ({} links)", self.machines.names(&named), links.len());
-        let rule = Rule {
-            cut: true,
-            ..Rule::default()
-        };
-        let id = network.install(links, rule);
-        Ok(StartedFault {
-            description,
-            started_at: Instant::now(),
-            isolated: matches!(partition, Partition::One | Partition::Primary).then(|| named[0]),
-            outcome: FaultOutcome::Installed,
-            undo: vec![Undo::RemoveRule(id)],
-        })
-    }
-
-    /// Installs a packet fault on all links, or on all links of one member. Links to the clients are included.
-    fn packets(&self, fault: PacketFault, rng: &mut SeededRng) -> StartedFault {
-        let Some(network) = self.machines.network() else {
-            return StartedFault::skipped("the processes share the machine's network");
-        };
-        let count = self.machines.members().len();
-        let ends = 0..=count;
-        let target = rng.permille(400).then(|| rng.index(count));
-        let affects = |from: usize, to: usize| {
-            from != to && target.is_none_or(|one| from == one || to == one)
-        };
-        let links = ends.clone().flat_map(|from| {
-            let to = ends.clone().filter(move |to| affects(from, *to));
-            to.map(move |to| (from, to))
-        });
-        let (rule, how) = links::packet_rule(fault, rng);
-        let targets = target.map_or("everywhere".to_string(), |one| self.machines.names(&[one]));
-        let id = network.install(links.collect(), rule);
-        StartedFault {
-            description: format!("{targets}, {how}"),
-            started_at: Instant::now(),
-            isolated: None,
-            outcome: FaultOutcome::Installed,
-            undo: vec![Undo::RemoveRule(id)],
-        }
-    }
-
-    async fn kill_or_pause(
-        &self,
-        target: Target,
-        rng: &mut SeededRng,
-        kill: bool,
-    ) -> anyhow::Result<StartedFault> {
-        let targets = match self.targets(target, rng).await {
-            Ok(targets) => targets,
-            Err(why) => return Ok(StartedFault::skipped(why)),
-        };
-        if self.is_over() {
-            return Ok(StartedFault::skipped(RUN_OVER));
-        }
-        let (mut affected, mut undo) = (Vec::new(), Vec::new());
-        for member in targets.iter().copied() {
-            let process = self.machines.process(member);
-            let applied = match kill {
-                true => process.kill().await?,
-                false => process.pause().await?,
-            };
-            if applied {
-                affected.push(member);
-                undo.push(match kill {
-                    true => Undo::Restart(member),
-                    false => Undo::Resume(member),
-                });
-            }
-        }
-        if affected.is_empty() {
-            let names = self.machines.names(&targets);
-            return Ok(StartedFault::skipped(format!("{names}: {TARGET_BUSY}")));
-        }
-        let outcome = match affected.len() == targets.len() {
-            true => FaultOutcome::Installed,
-            false => FaultOutcome::Indeterminate(
-                "another fault already affected some targets".to_string(),
-            ),
-        };
-        Ok(StartedFault {
-            description: self.machines.names(&affected),
-            started_at: Instant::now(),
-            isolated: (affected.len() == 1).then(|| affected[0]),
-            outcome,
-            undo,
-        })
-    }
-
     pub(super) async fn targets(
         &self,
         target: Target,
@@ -470,81 +345,6 @@ impl FaultInjector {
                 }
             }
         })
-    }
-
-    async fn transfers(&mut self, rng: &mut SeededRng, length: Duration) -> StartedFault {
-        let started_at = Instant::now();
-        let until = started_at + length;
-        let (mut done, mut unknown, mut refused) = (Vec::new(), Vec::new(), Vec::new());
-        while Instant::now() < until && !self.is_over() {
-            let pick = rng.next_u64();
-            match self.system.change(Change::Transfer { pick }).await {
-                Ok(description) => done.push(description),
-                Err(ChangeError::Unknown(why)) => unknown.push(why),
-                Err(ChangeError::Refused(why)) => refused.push(why),
-            }
-            self.sleep_until(Instant::now() + TRANSFER_INTERVAL).await;
-        }
-        let description = format!(
-            "{} done, {} unknown, {} refused",
-            done.len(),
-            unknown.len(),
-            refused.len()
-        );
-        let outcome = match (done.first(), unknown.pop()) {
-            (Some(_), _) => FaultOutcome::Installed,
-            (None, Some(why)) => FaultOutcome::Indeterminate(why),
-            (None, None) => FaultOutcome::Skipped(refused.pop().unwrap_or_default()),
-        };
-        StartedFault {
-            description,
-            started_at,
-            isolated: None,
-            outcome,
-            undo: Vec::new(),
-        }
-    }
-
-    async fn drain(&self, rng: &mut SeededRng) -> anyhow::Result<StartedFault> {
-        let member = match self.targets(Target::Holder(Role::Primary), rng).await {
-            Ok(members) => members[0],
-            Err(why) => return Ok(StartedFault::skipped(why)),
-        };
-        if self.is_over() {
-            return Ok(StartedFault::skipped(RUN_OVER));
-        }
-        let change = Change::Drain {
-            member,
-            undo: false,
-        };
-        let (description, outcome) = match self.system.change(change).await {
-            Ok(description) => (description, self.wait_until_drained(member).await),
-            Err(ChangeError::Unknown(why)) => (String::new(), FaultOutcome::Indeterminate(why)),
-            Err(ChangeError::Refused(why)) => return Ok(StartedFault::skipped(why)),
-        };
-        Ok(StartedFault {
-            description: format!("{} {description}", self.machines.names(&[member])),
-            started_at: Instant::now(),
-            isolated: None,
-            outcome,
-            undo: vec![Undo::Undrain(member)],
-        })
-    }
-
-    /// Waits until the member is primary of no shard. The managers' response means only that the drain has begun.
-    async fn wait_until_drained(&self, member: usize) -> FaultOutcome {
-        let until = Instant::now() + DRAIN_TIMEOUT;
-        loop {
-            let why = match self.system.holders(Role::Primary).await {
-                Ok(holders) if !holders.contains(&member) => return FaultOutcome::Installed,
-                Ok(_) => "the node is still a primary".to_string(),
-                Err(error) => format!("cannot find the primaries: {error:#}"),
-            };
-            if Instant::now() >= until || self.is_over() {
-                return FaultOutcome::Indeterminate(why);
-            }
-            sleep(POLL_INTERVAL).await;
-        }
     }
 
     async fn heal(&self, started: &mut StartedFault) -> anyhow::Result<()> {
@@ -604,11 +404,6 @@ impl FaultInjector {
             }
         }
         Ok(())
-    }
-
-    async fn undrain(&self, member: usize) -> anyhow::Result<()> {
-        let change = Change::Drain { member, undo: true };
-        self.retry_change(change).await.context("undoing a drain")
     }
 
     /// Retries a change until it succeeds. The managers may be down, and a half-healed fault would be blamed on the

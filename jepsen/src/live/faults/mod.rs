@@ -10,11 +10,14 @@ mod addresses;
 mod apply;
 mod bandwidth;
 mod failover_plan;
+mod hand_over;
 mod hardware;
 mod links;
 mod members;
+mod network;
 mod plan;
 mod power;
+mod processes;
 mod upgrade;
 
 pub use apply::Nemesis;

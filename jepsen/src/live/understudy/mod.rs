@@ -5,10 +5,12 @@
 //! queue behind a worker's.
 
 mod backups;
+mod changes;
 mod clients;
 pub mod command_line;
 mod distribution;
 mod expiry;
+mod health;
 mod identities;
 mod inspect;
 mod large_values;
@@ -28,13 +30,10 @@ use futures::future::BoxFuture;
 use identities::Identities;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
-use understudy_client::proto::failure::Applied;
-use understudy_client::tls::Tls;
-use understudy_client::v1::cluster_client::ClusterClient;
-use understudy_client::v1::{NamespacePolicy, StatusRequest, namespace_policy};
+use tokio::time::{Instant, sleep};
+use understudy_client::v1::{NamespacePolicy, namespace_policy};
 use understudy_client::{ReadLevel, Settings};
 
 pub const MANAGERS: &str = "managers";
@@ -251,64 +250,6 @@ impl Understudy {
         }
     }
 
-    /// Returns the leader and the epochs of all shards if the cluster is healthy, otherwise the problem.
-    async fn check_health(&self) -> Result<String, String> {
-        let client = self.admin_client().map_err(|error| error.to_string())?;
-        let status = client.cluster().status().await;
-        let status = status.map_err(|error| error.to_string())?;
-        let nodes = self.plan.nodes as u32;
-        let healthy = status.nodes_up >= nodes
-            && status.managers.len() == self.plan.managers
-            && status.shards_total > 0
-            && status.shards_without_primary == 0
-            && status.shards_short_of_copies == 0
-            && status.open_cuts == 0
-            && status.orphans == Some(0);
-        match healthy {
-            true => self.check_managers_agree(status.leader).await,
-            false => Err(format!(
-                "{} of {} managers are there, {} of {nodes} nodes are up; of {} shards {} lack a primary and {} lack copies; {} open cuts, {} orphans",
-                status.managers.len(),
-                self.plan.managers,
-                status.nodes_up,
-                status.shards_total,
-                status.shards_without_primary,
-                status.shards_short_of_copies,
-                status.open_cuts,
-                status
-                    .orphans
-                    .map_or("unknown".to_string(), |orphans| orphans.to_string()),
-            )),
-        }
-    }
-
-    /// Checks that every manager responds and follows `leader`, then returns the health fingerprint.
-    async fn check_managers_agree(&self, leader: u64) -> Result<String, String> {
-        let client = self.admin_client().map_err(|error| error.to_string())?;
-        let hosts = self.hosts.get().map_or(&[][..], Vec::as_slice);
-        let identities = self.identities().map_err(|error| error.to_string())?;
-        let admin = identities.map(|certs| &certs.admin);
-        for (number, host) in (1..).zip(&hosts[..self.plan.managers]) {
-            let response = timeout(ADMIN_TIMEOUT, leader_of(host, admin)).await;
-            match response {
-                Err(_) => return Err(format!("manager-{number} does not answer")),
-                Ok(Err(why)) => return Err(format!("manager-{number}: {why}")),
-                Ok(Ok(known)) if known != leader => {
-                    return Err(format!("manager-{number} follows {known}, not {leader}"));
-                }
-                Ok(Ok(_)) => {}
-            }
-        }
-        let shards = client.cluster().shards(Some(self.namespace())).await;
-        let shards = shards.map_err(|error| error.to_string())?.shards;
-        let mut epochs: Vec<String> = shards
-            .iter()
-            .map(|shard| format!("{}: {}", shard.index, shard.epoch))
-            .collect();
-        epochs.sort();
-        Ok(format!("leader {leader}, epochs {}", epochs.join(", ")))
-    }
-
     async fn client_of(&self, number: usize, level: ReadLevel) -> anyhow::Result<Box<dyn Client>> {
         if self.plan.etcd {
             let hosts = self.hosts.get().context("the cluster was not prepared")?;
@@ -342,123 +283,6 @@ impl Understudy {
             self.logs.clone(),
         ))
     }
-
-    async fn transfer(&self, pick: u64) -> Result<String, ChangeError> {
-        let to_refusal = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
-        let shard = (pick % u64::from(self.plan.shards)) as u32;
-        let cluster = self.admin_client().map_err(to_refusal)?.cluster();
-        match cluster.transfer(self.namespace(), shard, None).await {
-            Ok(moved) => Ok(format!(
-                "shard {shard} is with node {} in epoch {}",
-                moved.primary, moved.epoch
-            )),
-            Err(error) => Err(change_error(error)),
-        }
-    }
-
-    async fn drain(&self, member: usize, undo: bool) -> Result<String, ChangeError> {
-        let to_refusal = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
-        let ids = self.node_ids().await.map_err(to_refusal)?;
-        let id = ids.iter().find(|(_, known)| *known == member);
-        let Some((id, _)) = id else {
-            return Err(ChangeError::Refused(
-                "the managers do not know the node".to_string(),
-            ));
-        };
-        let cluster = self.admin_client().map_err(to_refusal)?.cluster();
-        match cluster.drain_node(*id, undo).await {
-            Ok(_) if undo => Ok(format!("node {id} is used again")),
-            Ok(_) => Ok(format!("node {id} is draining")),
-            Err(error) => Err(change_error(error)),
-        }
-    }
-}
-
-impl Understudy {
-    fn not_upgraded(&self) -> MutexGuard<'_, BTreeSet<usize>> {
-        self.not_upgraded
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn upgrade(&self, member: usize) -> Result<String, ChangeError> {
-        match self.not_upgraded().remove(&member) {
-            true => Ok("it starts with the version under test".to_string()),
-            false => Err(ChangeError::Refused(
-                "it runs the version under test".to_string(),
-            )),
-        }
-    }
-
-    fn manager_id(&self, member: usize) -> Option<u64> {
-        let managers = self.managers.lock().unwrap_or_else(PoisonError::into_inner);
-        managers.ids.get(member).copied()
-    }
-
-    async fn leave(&self, member: usize) -> Result<String, ChangeError> {
-        let to_refusal = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
-        let id = self.manager_id(member);
-        let id =
-            id.ok_or_else(|| ChangeError::Refused("the member is not a manager".to_string()))?;
-        if self.plan.managers < 3 {
-            return Err(ChangeError::Refused(
-                "replacing a manager needs three managers".to_string(),
-            ));
-        }
-        let removed = self
-            .admin_client()
-            .map_err(to_refusal)?
-            .cluster()
-            .remove_manager(id)
-            .await;
-        removed.map_err(change_error)?;
-        let mut managers = self.managers.lock().unwrap_or_else(PoisonError::into_inner);
-        managers.newest += 1;
-        managers.ids[member] = managers.newest;
-        Ok(format!("manager {id} is removed"))
-    }
-
-    async fn join(&self, member: usize) -> Result<String, ChangeError> {
-        let to_refusal = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
-        let hosts = self.hosts.get().map_or(&[][..], Vec::as_slice);
-        let (Some(id), Some(host)) = (self.manager_id(member), hosts.get(member)) else {
-            return Err(ChangeError::Refused(
-                "the member is not a manager".to_string(),
-            ));
-        };
-        let public = format!("{}:{}", host.address, host.port);
-        let cluster = self.admin_client().map_err(to_refusal)?.cluster();
-        let added = cluster
-            .add_manager(id, &internal_address_of(host), &public)
-            .await;
-        added.map_err(change_error)?;
-        Ok(format!("manager {id} is added"))
-    }
-}
-
-fn change_error(error: understudy_client::Error) -> ChangeError {
-    match error.applied() {
-        Applied::Unknown => ChangeError::Unknown(error.to_string()),
-        _ => ChangeError::Refused(error.to_string()),
-    }
-}
-
-/// Asks one manager directly for its leader. The client library would fail over to another manager.
-async fn leader_of(host: &Host, tls: Option<&Tls>) -> Result<u64, String> {
-    let url = format!("http://{}:{}", host.address, host.port);
-    let mut stub = match tls {
-        Some(tls) => {
-            let endpoint = url.try_into().map_err(|_| "invalid address")?;
-            ClusterClient::new(tls.channel(&endpoint))
-        }
-        None => {
-            let stub = ClusterClient::connect(url).await;
-            stub.map_err(|error| error.to_string())?
-        }
-    };
-    let status = stub.status(StatusRequest { stale: true }).await;
-    let status = status.map_err(|error| error.to_string())?;
-    Ok(status.into_inner().leader)
 }
 
 fn internal_address_of(host: &Host) -> String {

@@ -1,45 +1,16 @@
-//! Executes a fault plan: starts each fault and undoes it when its time is over. Faults may overlap. An impossible
-//! fault is skipped, which the trace shows.
+//! Executes a fault plan: starts each fault and schedules its end. Faults may overlap. An impossible fault is skipped,
+//! which the trace shows.
 
-use super::forced_promotion::ForcedPromotion;
-use super::{Fault, FaultKind};
+use super::{Fault, FaultKind, Undo};
 use crate::sim::event::Event;
 use crate::sim::network::{Endpoint, Noise};
 use crate::sim::setup::RECREATED;
 use crate::sim::simulation::Simulation;
 use understudy_proto::{CopyId, ShardId};
-use understudy_protocol::tables::{Command, ShardRow};
+use understudy_protocol::tables::Command;
 
 /// A partition long enough for a replica to miss some records.
 const GAP_US: u64 = 200_000;
-
-/// The action that ends a fault.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Undo {
-    StartNodes(Vec<usize>),
-    StartManager(usize),
-    ResumeNode(usize),
-    ResumeManager(usize),
-    Reconnect(Vec<(Endpoint, Endpoint)>),
-    /// Reconnects the first links. The second links then lose this permille of their packets until the cluster heals.
-    ReconnectLossy(Vec<(Endpoint, Endpoint)>, Vec<(Endpoint, Endpoint)>, u32),
-    /// Reconnects the links and makes this manager the leader.
-    ReconnectAndElect(Vec<(Endpoint, Endpoint)>, usize),
-    RemoveNoise(Noise),
-    RemoveLoss(Vec<(Endpoint, Endpoint)>),
-    Undrain(usize),
-    Unhang(usize),
-    StartOldMachine(usize),
-    FreeSpace(usize),
-    SpeedUp(Endpoint, Endpoint, u64),
-    Reopen(usize),
-    All(Vec<Undo>),
-    /// Reconnects the links. Then the shard's other replicas crash, and the operator forces the promotion of the
-    /// remaining one.
-    ReconnectAndForce(Vec<(Endpoint, Endpoint)>, ForcedPromotion),
-    /// Starts the nodes, with empty disks if the fault loses their stores.
-    StartOrLose(Vec<usize>, ForcedPromotion),
-}
 
 impl Simulation {
     /// Starts a planned fault, unless the cluster has healed or the run has switched to an alternative future with its
@@ -79,20 +50,6 @@ impl Simulation {
                 self.expected.clear();
                 self.env
                     .note(format_args!("FAULT {number} leaves nothing to undo"));
-            }
-        }
-    }
-
-    pub(in crate::sim) fn end_fault(&mut self, number: usize) {
-        if let Some(undo) = self.undos.remove(&number) {
-            self.env.note(format_args!("FAULT {number} ENDS"));
-            let promotion = match &undo {
-                Undo::ReconnectAndForce(_, forcing) => Some(forcing.clone()),
-                _ => None,
-            };
-            self.finish_fault(number, undo);
-            if let Some(forcing) = promotion {
-                self.crash_others(number, forcing);
             }
         }
     }
@@ -382,78 +339,6 @@ impl Simulation {
         }
     }
 
-    fn finish_fault(&mut self, number: usize, undo: Undo) {
-        self.check_failover(number);
-        self.disturbances.on_fault_end(&undo, self.env.now_us());
-        self.undo(undo);
-    }
-
-    fn undo(&mut self, undo: Undo) {
-        match undo {
-            Undo::All(undos) => undos.into_iter().for_each(|undo| self.undo(undo)),
-            Undo::StartNodes(nodes) => {
-                for node in nodes {
-                    self.hosts[node].held_down -= 1;
-                    self.hosts[node].start(&mut self.env);
-                }
-            }
-            Undo::StartManager(manager) => self.managers.restart(manager, &mut self.env),
-            Undo::ResumeNode(node) => self.hosts[node].resume(&mut self.env),
-            Undo::ResumeManager(manager) => self.managers.resume(manager, &mut self.env),
-            Undo::ReconnectLossy(pairs, links, loss_permille) => {
-                self.undo(Undo::Reconnect(pairs));
-                for (one, other) in links {
-                    let loss = Some(loss_permille);
-                    self.env.network.set_flaky(one, other, loss);
-                }
-            }
-            Undo::ReconnectAndElect(pairs, manager) => {
-                self.undo(Undo::Reconnect(pairs));
-                self.managers.make_leader(manager, &mut self.env);
-            }
-            Undo::StartOrLose(nodes, forcing) => {
-                self.destroy_stores(&nodes, &forcing);
-                self.undo(Undo::StartNodes(nodes));
-            }
-            Undo::Reconnect(pairs) | Undo::ReconnectAndForce(pairs, _) => {
-                for (from, to) in pairs {
-                    self.env.network.reconnect(from, to);
-                }
-            }
-            Undo::RemoveLoss(pairs) => {
-                for (one, other) in pairs {
-                    self.env.network.set_flaky(one, other, None);
-                }
-            }
-            Undo::Undrain(node) => self.drain(node, false),
-            Undo::RemoveNoise(noise) => self.env.network.remove_noise(noise),
-            Undo::StartOldMachine(node) => {
-                if self.may_lose_store(node) {
-                    self.hosts[node].start_old_machine(&mut self.env);
-                }
-            }
-            Undo::FreeSpace(node) => self.hosts[node].free_space(),
-            Undo::SpeedUp(from, to, delay_us) => self.env.network.speed_up(from, to, delay_us),
-            Undo::Unhang(node) => self.hosts[node].unhang(&mut self.env),
-            Undo::Reopen(node) => self.hosts[node].reopen(&mut self.env),
-        }
-    }
-
-    /// Ends all faults and repairs the network.
-    pub(in crate::sim) fn heal(&mut self) {
-        self.env.note(format_args!("HEAL"));
-        for (number, undo) in std::mem::take(&mut self.undos) {
-            self.finish_fault(number, undo);
-        }
-        self.env.network.heal();
-        for host in &mut self.hosts {
-            host.disk.slow_us = 0;
-            host.process.iter_mut().for_each(|process| process.heal());
-        }
-        self.end_slow_phase();
-        self.healed = true;
-    }
-
     pub(in crate::sim) fn shard(&self, number: u32) -> ShardId {
         ShardId(self.layout.first_shard.0 + u64::from(number))
     }
@@ -463,67 +348,7 @@ impl Simulation {
         self.env.hosts.get(&row.primary?.node).copied()
     }
 
-    /// Returns whether the node's store may be destroyed. A shard's last complete replica never is, because the cluster
-    /// could not converge without the operator.
-    pub(in crate::sim) fn may_lose_store(&self, node: usize) -> bool {
-        // With the primary and its last witness gone, no process could confirm that the primary's lease has ended.
-        let has_witness = |row: &ShardRow| {
-            let mut witnesses = row.witnesses.iter();
-            row.witnesses.is_empty() || witnesses.any(|copy| self.is_elsewhere(*copy, node))
-        };
-        // A damaged replica remains a candidate in the tables until its report arrives.
-        let has_intact_candidate = |shard, row: &ShardRow| {
-            let mut others = row
-                .candidates()
-                .filter(|copy| self.is_elsewhere(*copy, node));
-            others.any(|copy| {
-                let process = self.hosts[self.env.hosts[&copy.node]].process.as_ref();
-                process.is_none_or(|it| !it.is_damaged(shard))
-            })
-        };
-        let mut rows = self.managers.tables().shards().iter();
-        rows.all(|(shard, row)| has_witness(row) && has_intact_candidate(*shard, row))
-            && self.others_can_lead(node)
-    }
-
-    fn is_elsewhere(&self, copy: CopyId, node: usize) -> bool {
-        let host = self.env.hosts.get(&copy.node);
-        host.is_some_and(|host| *host != node && self.hosts[*host].store == copy.store)
-    }
-
-    /// Returns whether every shard has a replica on another node that may be promoted.
-    pub(in crate::sim) fn others_can_lead(&self, node: usize) -> bool {
-        // With a minimum of one, the in-sync set may be about to shrink to the lost replica, and then none could be
-        // promoted.
-        let min_is_one = |row: &ShardRow| row.min_in_sync == Some(1);
-        let host_of = |copy: CopyId| self.env.hosts.get(&copy.node).copied();
-        let process = self.hosts[node].process.as_ref();
-        self.managers.tables().shards().iter().all(|(shard, row)| {
-            let is_safe = !min_is_one(row) && !Simulation::promotion_needs(row, host_of, node);
-            // The node's last heartbeat may still be in flight, and the managers would grant its request to demote a
-            // replica.
-            let not_demoted =
-                |copy: &CopyId| process.is_none_or(|it| !it.is_demoting(*shard, *copy));
-            let mut candidates = row.candidates().filter(not_demoted);
-            is_safe && candidates.any(|copy| self.is_elsewhere(copy, node))
-        })
-    }
-
-    /// Cancels all drains. A command can be lost with a leader, so this is repeated until the tables show the result.
-    pub(in crate::sim) fn undrain_all(&mut self) {
-        let drained: Vec<usize> = (0..self.hosts.len())
-            .filter(|node| {
-                let copy = self.env.copy_at(*node);
-                let entry = copy.and_then(|copy| self.managers.tables().node(copy.node));
-                entry.is_some_and(|entry| entry.drain)
-            })
-            .collect();
-        for node in drained {
-            self.drain(node, false);
-        }
-    }
-
-    fn drain(&mut self, node: usize, drain: bool) {
+    pub(super) fn drain(&mut self, node: usize, drain: bool) {
         if let Some(copy) = self.env.copy_at(node) {
             let node = copy.node;
             self.managers
@@ -552,61 +377,5 @@ impl Simulation {
         self.hosts[node].pause();
         self.repeat_exit_report(node, false);
         Some(Undo::ResumeNode(node))
-    }
-
-    fn make_lossy(&mut self, links: Vec<(Endpoint, Endpoint)>, permille: u32) -> Option<Undo> {
-        for (from, to) in &links {
-            self.env.network.set_flaky(*from, *to, Some(permille));
-        }
-        Some(Undo::RemoveLoss(links))
-    }
-
-    fn endpoints(&self) -> Vec<Endpoint> {
-        let nodes = (0..self.hosts.len()).map(Endpoint::Node);
-        let managers = (0..self.managers.count()).map(Endpoint::Manager);
-        let clients = (0..self.clients.len()).map(Endpoint::Client);
-        nodes.chain(managers).chain(clients).collect()
-    }
-
-    fn isolate(&mut self, endpoint: Endpoint) -> Option<Undo> {
-        let others = self
-            .endpoints()
-            .into_iter()
-            .filter(|other| *other != endpoint);
-        let pairs = others.map(|other| (endpoint, other)).collect();
-        self.partition(pairs)
-    }
-
-    fn halve(&mut self, first: &[usize]) -> Option<Undo> {
-        let second = (0..self.hosts.len()).filter(|node| !first.contains(node));
-        let mut pairs = Vec::new();
-        for node in second {
-            for other in self.endpoints() {
-                let together = matches!(other, Endpoint::Node(n) if !first.contains(&n));
-                if !together {
-                    pairs.push((Endpoint::Node(node), other));
-                }
-            }
-        }
-        self.partition(pairs)
-    }
-
-    pub(in crate::sim) fn partition(&mut self, pairs: Vec<(Endpoint, Endpoint)>) -> Option<Undo> {
-        self.partition_one_way(
-            pairs
-                .into_iter()
-                .flat_map(|(one, other)| [(one, other), (other, one)])
-                .collect(),
-        )
-    }
-
-    pub(in crate::sim) fn partition_one_way(
-        &mut self,
-        pairs: Vec<(Endpoint, Endpoint)>,
-    ) -> Option<Undo> {
-        for (from, to) in &pairs {
-            self.env.network.disconnect(*from, *to);
-        }
-        (!pairs.is_empty()).then_some(Undo::Reconnect(pairs))
     }
 }

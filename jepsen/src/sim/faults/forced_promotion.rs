@@ -3,7 +3,7 @@
 //!
 //! The operator declares the old primary's process stopped only if it really is.
 
-use super::apply::Undo;
+use super::undo::Undo;
 use crate::rng::{Purpose, SeededRng};
 use crate::sim::event::Event;
 use crate::sim::network::Endpoint;

@@ -2,18 +2,22 @@
 //! cluster.
 //!
 //! A plan names nodes, managers and shards only by index. `apply` executes it, and skips a fault that is impossible
-//! when it is due, for example because the node is already down. `forced_promotion` models the operator's actions.
+//! when it is due, for example because the node is already down. `undo` ends the faults.
+//! `forced_promotion` models the operator's actions.
 
 mod apply;
 mod follow_up;
 mod forced_promotion;
+mod links;
 mod lost_stores;
 mod plan;
+mod survivors;
+mod undo;
 
-pub use apply::Undo;
 pub use follow_up::{FollowUpState, FollowUps, Moment, Trigger};
 pub use forced_promotion::ForcedPromotion;
 pub use plan::{ClusterSize, FaultMix, FaultPlan};
+pub use undo::Undo;
 
 use serde::{Deserialize, Serialize};
 

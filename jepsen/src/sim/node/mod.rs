@@ -14,6 +14,7 @@ mod running;
 mod scrub;
 mod seals;
 mod start_check;
+mod step;
 mod transactions;
 
 pub use host::Host;

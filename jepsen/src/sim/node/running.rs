@@ -1,36 +1,34 @@
-//! A registered process of a simulated node. Like the data threads of a real node, it feeds inputs to the replicas and
-//! executes their effects. It also runs the node's side of heartbeats and leases. Client calls are in `calls`, and the
-//! managers' requests to replicas in `seals`.
+//! A registered process of a simulated node. Like the data threads of a real node, it feeds inputs to the replicas. It
+//! also runs the node's side of heartbeats and leases. `step` executes the replicas' effects. Client calls are in
+//! `calls`, and the managers' requests to replicas in `seals`.
 
 use super::calls::PendingCall;
 use super::damage::Damage;
 use super::leave::Shutdown;
 use super::links::Links;
-use super::platform::{Leases, Platform, context};
+use super::platform::Platform;
 use super::scrub::{PAGE_BYTES, Scrubs};
 use super::start_check::check_at_start;
 use crate::sim::env::Env;
 use crate::sim::event::Packet;
-use crate::sim::faults::Moment;
 use crate::sim::network::Endpoint;
 use crate::sim::setup::{Cluster, compaction_rule};
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{ClientId, Epoch, LogPosition, ProcessId, Revision, ShardId};
-use understudy_protocol::control::message::{AssignmentRequest, HeartbeatResponse};
+use understudy_proto::{ClientId, Epoch, ProcessId, Revision, ShardId};
+use understudy_protocol::control::message::HeartbeatResponse;
 use understudy_protocol::control::{Arrival, HeartbeatFollowUp, NodeControl};
-use understudy_protocol::copies::{Copies, Notice, StepOutput};
-use understudy_protocol::invariants::{Commit, Violation};
+use understudy_protocol::copies::Copies;
 use understudy_protocol::pace::CopyPace;
-use understudy_protocol::shard::effect::{self, Caller, Effect, Input};
+use understudy_protocol::shard::Settings;
+use understudy_protocol::shard::effect::{self, Caller, Input};
 use understudy_protocol::shard::message::Message;
-use understudy_protocol::shard::{Replica, Settings};
-use understudy_protocol::store::{Batch, StoreError};
+use understudy_protocol::store::StoreError;
 use understudy_protocol::tables::ShardRow;
 use understudy_protocol::testing::KnownClients;
 use understudy_protocol::time::{Duration, Instant};
 
 /// The heartbeat interval.
-const INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub struct Running {
@@ -48,11 +46,11 @@ pub struct Running {
     pub served_as: (Option<Epoch>, bool),
     pub failed: bool,
     pub began_us: u64,
-    scrubs: Scrubs,
+    pub(super) scrubs: Scrubs,
     /// For each shard served as primary, the epoch and the time at which serving began.
     pub serving: BTreeMap<ShardId, (Epoch, u64)>,
     /// The size of each in-sync set at the last commit.
-    committed_with: BTreeMap<ShardId, usize>,
+    pub(super) committed_with: BTreeMap<ShardId, usize>,
     pub damage: Damage,
     pub shutdown: Shutdown,
 }
@@ -191,7 +189,7 @@ impl Running {
         }
     }
 
-    fn record_damage(&mut self, shard: ShardId, platform: &Platform) {
+    pub(super) fn record_damage(&mut self, shard: ShardId, platform: &Platform) {
         if let Some(copy) = self.copies.get(shard) {
             self.damage
                 .on_broken(shard, copy, platform.now(), platform.env.now_us());
@@ -354,232 +352,6 @@ impl Running {
             self.step(shard, Input::Assignment(Box::new(assignment)), platform);
         }
         self.control.on_tables_applied(revision, false);
-    }
-
-    /// Steps a replica and checks the result. Returns false if the process has no replica of the shard.
-    pub fn step(&mut self, shard: ShardId, input: Input, platform: &mut Platform) -> bool {
-        let state = |copies: &Copies| {
-            let copy = copies.get(shard)?;
-            Some((
-                copy.report().serving,
-                copy.primary_epoch(),
-                copy.committed(),
-            ))
-        };
-        let Some((old_serving, old_claim, committed)) = state(&self.copies) else {
-            return false;
-        };
-        let now = platform.now();
-        if platform
-            .disk
-            .makes_progress(platform.env.now_us(), INTERVAL.0 * 2)
-        {
-            self.control.on_progress(now);
-        }
-        let is_idle_tick = matches!(input, Input::Tick) && {
-            let next_tick = self.copies.get(shard).and_then(Replica::next_tick);
-            next_tick.is_none_or(|at| at > now)
-        };
-        let held_epoch = old_claim.filter(|epoch| self.has_lease(shard, *epoch, now));
-        let grants_lease = matches!(
-            &input,
-            Input::Message { message: Message::Ack(ack), .. }
-                if ack.beacon.is_some_and(|answer| now < answer.sent + answer.lease)
-        );
-        platform
-            .disk
-            .store
-            .fail_reads(self.damage.read_error(shard));
-        let leases = Leases(&self.control);
-        let context = context(platform, &leases, &self.clients, &self.links);
-        let mut out = StepOutput::default();
-        self.copies.step(&context, shard, input, &mut out);
-        platform.disk.store.fail_reads(None);
-        if is_idle_tick && !(out.effects.is_empty() && out.notices.is_empty()) {
-            platform.env.check(Err(Violation {
-                invariant: "TICKS",
-                what: format!(
-                    "shard {shard}: {} needed a tick that it did not want",
-                    self.id
-                ),
-            }));
-        }
-        self.damage.drop_differences(shard, &mut out.effects);
-        let copy = self
-            .copies
-            .get(shard)
-            .expect("the replica was just stepped");
-        self.damage.on_step(shard, copy);
-        let serving = copy.report().serving;
-        let new_claim = state(&self.copies).and_then(|(_, claim, _)| claim);
-        self.check_commit(shard, old_claim.or(new_claim), committed, platform);
-        let served = serving.or(old_serving);
-        // The lease may hold before or after the step, because the step itself can end the primary role.
-        // A witness's acknowledgement can both renew the lease and complete a hand-over, and the lease then holds only in between.
-        let held_in_between = grants_lease && old_serving.is_some() && serving.is_none();
-        let has_lease = held_in_between
-            || served.is_some_and(|epoch| {
-                held_epoch == Some(epoch) || self.has_lease(shard, epoch, now)
-            });
-        self.served_as = (served, has_lease);
-        self.notify_control(out.notices, platform);
-        if serving != self.serving.get(&shard).map(|(epoch, _)| *epoch) {
-            self.serving.remove(&shard);
-            let since = |epoch| (epoch, platform.env.now_us());
-            self.serving
-                .extend(serving.map(|epoch| (shard, since(epoch))));
-        }
-        if let Some(epoch) = serving {
-            let checked = platform.env.invariants.on_serving(self.id, shard, epoch);
-            platform.env.check(checked);
-        }
-        for effect in out.effects {
-            self.apply_effect(shard, effect, platform);
-        }
-        if old_serving.is_some() && serving.is_none() && platform.env.world.dense {
-            self.probe_read(shard, platform);
-        }
-        true
-    }
-
-    /// Checks the new commit point if the primary of an `in_sync` shard has advanced it.
-    fn check_commit(
-        &mut self,
-        shard: ShardId,
-        epoch: Option<Epoch>,
-        before: Option<LogPosition>,
-        platform: &mut Platform,
-    ) {
-        let Some(copy) = self.copies.get(shard) else {
-            return;
-        };
-        let set = copy
-            .assignment()
-            .and_then(|assignment| assignment.in_sync.clone());
-        if let (Some(epoch), Some(set), Some(before), Some(position)) =
-            (epoch, set, before, copy.committed())
-            && position != before
-        {
-            let old_size = self.committed_with.insert(shard, set.members.len());
-            let moment = match old_size.is_some_and(|members| members > set.members.len()) {
-                true => Moment::CommitsWithFewer,
-                false => Moment::Acknowledged,
-            };
-            let node = Some(platform.node);
-            platform.env.trigger(moment, Some(shard), node);
-            let commit = Commit {
-                copy: self.id.copy(),
-                epoch,
-                position,
-                set,
-            };
-            let checked = platform.env.invariants.on_committed(shard, &commit);
-            platform.env.check(checked);
-        }
-    }
-
-    fn notify_control(&mut self, notices: Vec<Notice>, platform: &mut Platform) {
-        for notice in notices {
-            if let Notice::Request(
-                AssignmentRequest::Complete { shard, copy, .. }
-                | AssignmentRequest::AddInSync { shard, copy, .. },
-            ) = notice
-            {
-                let node = platform.env.hosts.get(&copy.node).copied();
-                platform.env.trigger(Moment::Asked, Some(shard), node);
-            }
-            notice.apply_to(&mut self.control);
-        }
-    }
-
-    fn apply_effect(&mut self, shard: ShardId, effect: Effect, platform: &mut Platform) {
-        match effect {
-            Effect::Persist(batch) => self.write(batch, platform),
-            Effect::Send { to, mut message } => {
-                if let Message::Subscribe(subscribe) = &mut message {
-                    self.damage.on_subscribe(shard, subscribe);
-                }
-                if let Message::Submit(submit) = &message {
-                    let positions: Vec<_> =
-                        submit.orphans.iter().map(|o| o.record.position).collect();
-                    let (copy, epoch) = (self.id.copy(), submit.epoch);
-                    let checked = platform
-                        .env
-                        .invariants
-                        .on_submit(copy, shard, epoch, &positions);
-                    platform.env.check(checked);
-                }
-                if matches!(&message, Message::Subscribe(it) if it.copying.is_some()) {
-                    let node = Some(platform.node);
-                    platform.env.trigger(Moment::Stages, Some(shard), node);
-                }
-                if let Message::Records(records) = &message {
-                    platform.env.count_formats(records);
-                }
-                self.links.send(to, shard, message, platform);
-            }
-            Effect::SendToShard { shard: to, message } => {
-                self.send_to_shard(shard, to, message, platform);
-            }
-            Effect::Reply { caller, answer } => self.reply(caller, answer, platform),
-            Effect::Sealed { caller, answer } => self.on_sealed(caller, answer, platform),
-            Effect::Request(_) | Effect::Withdraw(_) => {
-                unreachable!("assignment requests are returned as notices")
-            }
-            Effect::Read {
-                caller,
-                answer,
-                as_primary,
-            } => self.on_read_answer(caller, answer, as_primary, platform),
-            Effect::Expired(_) => {}
-            Effect::Dropped {
-                pair: position,
-                request,
-            } => platform.env.note(format_args!(
-                "{} s{shard} drops {position} ({request})",
-                self.id
-            )),
-            Effect::Reconciled(_) => {}
-            Effect::SubscriberResponse { caller, answer } => {
-                self.on_subscriber_answered(caller, answer, platform);
-            }
-            // Simulated disks never alter an object, so re-executing an operation on the same state must give the same
-            // result.
-            Effect::Differs {
-                pair: position,
-                difference: what,
-            } => platform.env.check(Err(Violation {
-                invariant: "FORWARD",
-                what: format!("shard {shard}: {} at {position}: {what:?}", self.id),
-            })),
-            Effect::Scrubbed { caller, answer } => {
-                let (checked, same) = self.scrubs.on_answer(caller, answer);
-                platform.env.pages_matched += same;
-                platform.env.check(checked);
-            }
-            Effect::Broken(error) => {
-                let checked = self.damage.check_broken(self.id, shard, &error);
-                platform.env.check(checked);
-                self.record_damage(shard, platform);
-                platform
-                    .env
-                    .note(format_args!("{} s{shard} BROKEN {error}", self.id));
-                platform.env.failed_replicas += 1;
-            }
-        }
-    }
-
-    fn write(&mut self, batch: Batch, platform: &mut Platform) {
-        self.observe_records(&batch, platform);
-        let checked = platform.env.invariants.on_formed(self.id.copy(), &batch);
-        platform.env.check(checked);
-        platform.env.record_conflicts(&batch);
-        if let Err(reason) = platform.disk.write(batch) {
-            platform
-                .env
-                .note(format_args!("{} the disk refuses: {reason}", self.id));
-            self.failed = true;
-        }
     }
 }
 

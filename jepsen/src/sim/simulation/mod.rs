@@ -11,34 +11,27 @@
 //! and at the end. The same seed gives the same events in the same order. A run can switch to an alternative *future*,
 //! which continues with other random choices from a given time.
 
+mod dispatch;
+mod initial_state;
+
 use super::checks::{Disturbances, ExpectedFailover};
 use super::client::{Client, ClusterLayout};
-use super::distribution::{self, Distribution};
+use super::distribution::Distribution;
 use super::env::Env;
-use super::event::{CallResult, Event, Packet, Wake};
-use super::faults::{
-    ClusterSize, Fault, FaultKind, FaultPlan, FollowUpState, ForcedPromotion, Undo,
-};
+use super::event::{Event, Wake};
+use super::faults::{FaultPlan, FollowUpState, ForcedPromotion, Undo};
 use super::future::Future;
 use super::history::History;
 use super::managers::Managers;
 use super::network::Endpoint;
 use super::node::Host;
-use super::programs::Programs;
-use super::releases::Releases;
 use super::seed_report::{SeedReport, SeedResult, Statistics};
 use super::timeout::{CONVERGE_US, ConvergenceTimeout};
-use super::trace::{Trace, TraceMode};
-use super::upgrade::log_at_level;
 use super::workload::{Operation, Step};
-use super::world::World;
-use crate::rng::{Purpose, SeededRng};
+use crate::rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{ClusterId, CopyId, ShardId};
-use understudy_protocol::features::FeatureLevel;
+use understudy_proto::{CopyId, ShardId};
 use understudy_protocol::invariants::TransactionCounts;
-use understudy_protocol::shard::message::Message;
-use understudy_protocol::tables::Command;
 
 /// The time that the cluster gets to start before faults begin.
 pub(super) const START_US: u64 = 2_500_000;
@@ -87,118 +80,6 @@ pub struct Simulation {
 }
 
 impl Simulation {
-    pub fn new(seed: u64, future: Option<Future>, mode: TraceMode) -> Simulation {
-        let world = World::draw(seed);
-        let (cluster, faults_us) = (world.cluster.clone(), world.faults_us);
-        let (nodes, managers, shards) = (cluster.nodes, cluster.managers, cluster.shards);
-        let mut plan = FaultPlan::draw(
-            seed,
-            &world.faults,
-            ClusterSize {
-                nodes,
-                managers,
-                shards,
-                phase_us: faults_us,
-            },
-        );
-        let has_transactions = world.transactions.is_some();
-        let layout = ClusterLayout {
-            has_transactions,
-            first_shard: ShardId(1),
-            shards,
-            managers,
-            nodes,
-        };
-        let mut setup = cluster.commands(has_transactions);
-        let mut env = Env::new(world, Trace::new(mode));
-        for number in 0..shards {
-            let shard = ShardId(layout.first_shard.0 + u64::from(number));
-            let half = usize::from(number >= shards / 2);
-            let policy = cluster.conflicts[half];
-            env.policies.insert(shard, policy);
-            env.replication_formats.insert(shard, cluster.formats[half]);
-            env.invariants.set_policy(shard, policy);
-        }
-        if env.world.former.is_some() {
-            let cluster = ClusterId(1);
-            // `Found` founds the cluster, which gives the cluster its id.
-            setup.insert(0, Command::Found { cluster });
-        }
-        let has_distribution = distribution::is_enabled(seed) && !has_transactions;
-        let distribution = (has_distribution && !env.world.dense).then(|| {
-            // The distribution's shard comes after all others.
-            let shard = ShardId(layout.first_shard.0 + u64::from(shards));
-            env.distribution = Some(shard);
-            env.releases.get_or_insert(Releases::newest());
-            let copies = cluster.copies;
-            setup.push(distribution::command(copies, copies.min(2) as u32));
-            if plan.faults.len() > 1 {
-                // A plan with a single fault gets no more, so that its effect can be checked in isolation.
-                let faults = distribution::faults(seed, shards, faults_us);
-                plan.faults.extend(faults);
-                plan.faults.sort_by_key(|fault| fault.at_us);
-            }
-            Distribution::new(seed, shard, nodes)
-        });
-        if let Some(expiry) = env.world.expiry.as_ref().filter(|_| plan.faults.len() > 1) {
-            plan.faults.extend(expiry.faults(shards));
-            plan.faults.sort_by_key(|fault| fault.at_us);
-        }
-        if env.world.recreations > 0 {
-            setup.push(cluster.recreated_namespace());
-            for number in 0..env.world.recreations {
-                let part_us = faults_us / u64::from(env.world.recreations);
-                plan.faults.push(Fault {
-                    at_us: part_us * u64::from(number) + part_us / 2,
-                    lasts_us: 0,
-                    what: FaultKind::MadeAgain,
-                });
-            }
-            plan.faults.sort_by_key(|fault| fault.at_us);
-        }
-        plan.faults.extend(env.world.mode_changes.iter().cloned());
-        let initial_log = env.world.programs.as_ref().map(Programs::initial_log);
-        let mut initial_log = initial_log.unwrap_or_default();
-        if let Some(upgrade) = &env.world.upgrade {
-            initial_log.extend(upgrade.initial_log());
-            plan.faults.extend(upgrade.steps.iter().cloned());
-        }
-        if has_transactions {
-            // The namespace is created before the leader could raise the level.
-            initial_log.extend(log_at_level(FeatureLevel::KNOWN, false));
-        }
-        let election_timeout_max = cluster.election_timeout_max;
-        let clients = (0..cluster.clients).map(|number| Client::new(&env.world, number, layout));
-        Simulation {
-            clients: clients.collect(),
-            env,
-            hosts: (0..nodes)
-                .map(|number| Host::new(seed, number, managers))
-                .collect(),
-            managers: Managers::new(seed, managers, initial_log, setup, election_timeout_max),
-            history: History::default(),
-            plan,
-            undos: BTreeMap::new(),
-            layout,
-            copies: cluster.copies,
-            events: 0,
-            faults_done: 0,
-            disturbances: Disturbances::default(),
-            expected: BTreeMap::new(),
-            forced_promotions: BTreeMap::new(),
-            unmanaged_acks: 0,
-            lease_refusals: 0,
-            agent_rng: SeededRng::new(seed, Purpose::Agents, 1),
-            follow_ups: FollowUpState::new(seed),
-            declared_lost: BTreeSet::new(),
-            healed: false,
-            first_fault: 0,
-            future,
-            faults_until_us: START_US + faults_us,
-            distribution,
-        }
-    }
-
     /// Returns all shards, including the distribution's if there is one.
     pub(super) fn all_shards(&self) -> impl Iterator<Item = ShardId> + use<> {
         let first = self.layout.first_shard.0;
@@ -471,148 +352,5 @@ impl Simulation {
             .find(is_in_shard)
             .expect("some number hashes to every shard")
             .to_string()
-    }
-
-    fn on_event(&mut self, event: Event) {
-        if self.defer_if_paused(&event) {
-            return;
-        }
-        match event {
-            Event::Deliver { from, to, packet } => self.deliver(from, to, *packet),
-            Event::Node { node, run, what } => self.hosts[node].on_event(run, what, &mut self.env),
-            Event::StartNode { node } => self.hosts[node].start(&mut self.env),
-            Event::Raft => self.managers.on_raft(&mut self.env),
-            Event::Commit { manager, term } => {
-                self.managers.on_commit(manager, term, &mut self.env);
-            }
-            Event::ManagerTick { manager, run } => {
-                self.managers.on_tick(manager, run, &mut self.env);
-            }
-            Event::FormerTick => self.managers.on_former_tick(&mut self.env),
-            Event::Client { client, wake } => {
-                self.clients[client].on_wake(wake, &mut self.env, &mut self.history);
-            }
-            Event::FaultBegins { fault } => self.on_fault_due(fault),
-            Event::FaultEnds { fault } => self.end_fault(fault),
-            Event::AgentReports { node, report, more } => self.send_exit_report(node, report, more),
-            Event::ConsiderForcing { fault } => self.consider_forcing(fault),
-            Event::Program { number } => self.start_program(number),
-            Event::Distribution(event) => {
-                if let Some(distribution) = &mut self.distribution {
-                    distribution.on_event(event, &mut self.env);
-                }
-            }
-        }
-    }
-
-    /// Queues an event for a paused process, and returns whether it did.
-    fn defer_if_paused(&mut self, event: &Event) -> bool {
-        let (node, manager) = match event {
-            // The agent is a separate process, which is not paused.
-            Event::Deliver { packet, .. } if matches!(**packet, Packet::Restart(_)) => {
-                return false;
-            }
-            Event::Deliver {
-                to: Endpoint::Node(node),
-                ..
-            }
-            | Event::Node { node, .. } => (Some(*node), None),
-            Event::Deliver {
-                to: Endpoint::Manager(manager),
-                ..
-            }
-            | Event::ManagerTick { manager, .. }
-            | Event::Commit { manager, .. } => (None, Some(*manager)),
-            _ => return false,
-        };
-        if let Some(node) = node
-            && self.hosts[node].is_paused()
-        {
-            self.hosts[node].defer(event.clone());
-            return true;
-        }
-        manager.is_some_and(|manager| self.managers.defer_if_paused(manager, event))
-    }
-
-    fn deliver(&mut self, from: Endpoint, to: Endpoint, packet: Packet) {
-        if matches!(from, Endpoint::Node(node) if !self.hosts[node].has_power) {
-            return self
-                .env
-                .note(format_args!("{from} -> {to} LOST {}", packet.brief()));
-        }
-        self.env
-            .note(format_args!("{from} -> {to} {}", packet.brief()));
-        let may_grant = matches!(packet, Packet::HeartbeatResponse(_) | Packet::Rows { .. });
-        let witnessed = match &packet {
-            Packet::Shard {
-                shard,
-                message: Message::Ack(ack),
-            } => ack.beacon.map(|_| *shard),
-            _ => None,
-        };
-        if let Packet::Answered {
-            answer: Ok(CallResult::Written(_)),
-            ..
-        } = &packet
-        {
-            let lease = self.managers.tables().settings().lease_longest;
-            let leaderless_us = self
-                .env
-                .now_us()
-                .saturating_sub(self.managers.last_quorum_us());
-            self.unmanaged_acks += u64::from(leaderless_us > lease.0 * 2);
-        }
-        match to {
-            Endpoint::Node(node) if matches!(packet, Packet::Restart(_)) => {
-                self.on_restart_request(node, packet);
-            }
-            Endpoint::Node(node) => {
-                let from = match from {
-                    Endpoint::Former(index) => Endpoint::Manager(index),
-                    from => from,
-                };
-                self.hosts[node].on_packet(from, packet, &mut self.env);
-            }
-            Endpoint::Former(index) => {
-                if let Endpoint::Node(node) = from {
-                    let version = self.hosts[node].disk.tables_version;
-                    self.managers
-                        .on_former_packet(index, version, packet, &mut self.env);
-                }
-            }
-            Endpoint::Manager(manager) => {
-                self.managers
-                    .on_packet(manager, from, packet, &mut self.env);
-            }
-            Endpoint::Client(client) => self.deliver_to_client(client, packet),
-            Endpoint::Subscriber(_) | Endpoint::Publisher(_) | Endpoint::Relay(_) => {
-                if let Some(distribution) = &mut self.distribution {
-                    distribution.on_packet(from, to, packet, &mut self.env);
-                }
-            }
-        }
-        if may_grant {
-            self.check_holders();
-        }
-        if let Some(shard) = witnessed {
-            self.check_holders_of(shard);
-        }
-    }
-
-    fn deliver_to_client(&mut self, client: usize, packet: Packet) {
-        let client = &mut self.clients[client];
-        match packet {
-            Packet::Answered { call, answer } => {
-                client.on_answered(call, answer, &mut self.env, &mut self.history);
-            }
-            Packet::Located {
-                call,
-                shard,
-                copies,
-            } => {
-                client.on_located(call, shard, copies, &mut self.env);
-            }
-            _ => {}
-        }
     }
 }

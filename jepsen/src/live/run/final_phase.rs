@@ -1,0 +1,146 @@
+//! The end of a run: heals the machines, waits until the system has recovered, and runs the final operations.
+
+use super::{POLL_INTERVAL, RunResult};
+use crate::live::faults::{self, AppliedFault, FaultOutcome};
+use crate::live::final_operations::{FINAL_WRITE_TIMEOUT, FinalOperations};
+use crate::live::lane::Lane;
+use crate::live::machines::Machines;
+use crate::live::recorder::Recorder;
+use crate::live::system::System;
+use crate::live::workload::Workload;
+use crate::note;
+use anyhow::Context;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The system counts as recovered once it has been healthy for this long without a change of leader or primary. Longer
+/// than a lease, its grace period and an election, so that no failover is pending during the final reads.
+const HEALTHY_FOR: Duration = Duration::from_secs(3);
+/// The minimum settle time after a partition, for a system that states a failover time. An old primary may look healthy
+/// until it is demoted, which takes Redis Sentinel about 10 s whatever its timeout.
+const SETTLE_AFTER_PARTITION: Duration = Duration::from_secs(15);
+/// The recovery may take at least this many failover times. TCP's backoff after a partition can take two of them.
+const HEAL_FAILOVERS: u32 = 6;
+
+/// The phase after the workload: healing, waiting for recovery, final operations and inspection.
+pub(super) struct FinalPhase<'a> {
+    pub system: &'a dyn System,
+    pub workload: &'a dyn Workload,
+    pub history: PathBuf,
+    /// The members that listened before the faults. Empty if only the system decides whether it is healthy.
+    pub listening: Vec<usize>,
+    pub recovery: Recovery,
+}
+
+/// The times of the final phase.
+pub(in crate::live) struct Recovery {
+    pub timeout: Duration,
+    /// The system must be healthy and unchanged for this long before the final operations.
+    pub settle: Duration,
+    pub write_timeout: Duration,
+}
+
+impl Recovery {
+    pub fn new(timeout: Duration, failover: Option<Duration>, faults: &[AppliedFault]) -> Recovery {
+        let is_partition = |fault: &AppliedFault| {
+            matches!(fault.kind, faults::FaultKind::Partition(_))
+                && fault.outcome == FaultOutcome::Installed
+        };
+        let settle = match failover {
+            Some(failover) if faults.iter().any(is_partition) => {
+                failover.max(SETTLE_AFTER_PARTITION)
+            }
+            Some(failover) if !faults.is_empty() => failover.max(HEALTHY_FOR),
+            _ => HEALTHY_FOR,
+        };
+        let failover = failover.unwrap_or_default();
+        Recovery {
+            timeout: timeout.max(failover * HEAL_FAILOVERS),
+            settle,
+            // The final write may need one more failover, but must not take longer than the recovery may.
+            write_timeout: timeout.min(FINAL_WRITE_TIMEOUT).max(failover * 2),
+        }
+    }
+}
+
+impl FinalPhase<'_> {
+    pub async fn finish(
+        &self,
+        machines: &Machines,
+        recorder: &Recorder,
+        lane: &mut Lane,
+        result: &mut RunResult,
+    ) -> anyhow::Result<()> {
+        machines.heal().await?;
+        note!(
+            "waiting until the system has been healthy for {:?}",
+            self.recovery.settle
+        );
+        recorder.nemesis("healed", "everything runs and is joined")?;
+        let last_ns = result.faults.iter().map(|fault| fault.ended_ns).max();
+        let healed = self.wait_until_healthy(machines).await.map(|since| {
+            let healthy_ns = since.duration_since(recorder.began().into()).as_nanos() as i64;
+            let since_ns = healthy_ns - last_ns.unwrap_or(healthy_ns);
+            Duration::from_nanos(since_ns.max(0).unsigned_abs())
+        });
+        let problem = healed.as_ref().err().map_or("", String::as_str);
+        recorder.nemesis("whole", problem)?;
+        result.healed = Some(healed);
+        let operations = FinalOperations {
+            system: self.system,
+            workload: self.workload,
+            lane,
+            recorder,
+            history: self.history.clone(),
+        };
+        let state = operations.run(self.recovery.write_timeout).await;
+        let inspected = self.system.inspect().await.context("the final inspection");
+        // Keep the findings of each step even if the other one failed.
+        result.inspected = inspected.as_ref().map_or(Vec::new(), Vec::clone);
+        result.last = Some(state?.map(|state| {
+            result.found.extend(state.durability);
+            result.failovers.remarks.extend(state.disagreement);
+            state.reads
+        }));
+        inspected.map(|_| ())
+    }
+
+    /// Waits until the system has been healthy and unchanged for the settle time, and returns the start of that period.
+    async fn wait_until_healthy(&self, machines: &Machines) -> Result<Instant, String> {
+        let began = Instant::now();
+        let mut healthy: Option<(Instant, String)> = None;
+        loop {
+            let polled_at = Instant::now();
+            let state = self.system.healthy().await;
+            let state = machines.check_listening(&self.listening).and(state);
+            let problem = match (state, &healthy) {
+                (Ok(state), Some((since, before))) if state == *before => {
+                    if since.elapsed() >= self.recovery.settle {
+                        return Ok(*since);
+                    }
+                    String::new()
+                }
+                (Ok(state), before) => {
+                    let problem = match before {
+                        Some((_, before)) => format!("{before} became {state}"),
+                        None => String::new(),
+                    };
+                    healthy = Some((polled_at, state));
+                    problem
+                }
+                (Err(problem), _) => {
+                    healthy = None;
+                    problem
+                }
+            };
+            if began.elapsed() >= self.recovery.timeout && !problem.is_empty() {
+                let limit = self.recovery.timeout;
+                return Err(format!(
+                    "not whole {limit:?} after the last fault: {problem}"
+                ));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
