@@ -400,7 +400,7 @@ mod tests {
     #[test]
     fn a_request_missing_from_a_final_read_is_found() {
         assert_eq!(then_seen(&["[1 4]", "[4]"]), ["missing"]);
-        // Each copy has a final read.
+        // Each replica has a final read.
         let copies = ["[:a [1]]", "[:a [1 4]]", "[:b [1]]"];
         assert_eq!(then_seen(&copies), ["missing"]);
     }

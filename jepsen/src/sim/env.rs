@@ -60,7 +60,7 @@ pub struct Env {
     pub never_ran: u64,
     /// The number of scrubbed pages in which a replica matched its primary.
     pub pages_matched: u64,
-    /// Each shard's policy for orphans, the records that a failover left unreplicated.
+    /// Each shard's policy for orphans.
     pub policies: BTreeMap<ShardId, ConflictPolicy>,
     /// Each shard's replication format.
     pub replication_formats: BTreeMap<ShardId, ReplicationFormat>,

@@ -76,7 +76,7 @@ impl Expiry {
         }
     }
 
-    /// Returns faults that cut off logins, early enough for the clients to see the writes return. The two shards belong to
+    /// Returns faults that orphan logins, early enough for the clients to see the writes return. The two shards belong to
     /// different namespaces.
     pub fn faults(&self, shards: u32) -> impl Iterator<Item = Fault> {
         let cut_off = |(at_us, shard)| {

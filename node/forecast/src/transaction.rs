@@ -15,7 +15,7 @@ pub struct Transaction {
     pub writes: u64,
     /// The simulated time at which the client first sent the transaction.
     pub(crate) sent: u64,
-    /// The server that will answer the client.
+    /// The server that will respond to the client.
     pub(crate) entry_server: Cell<Server>,
     pub(crate) progress: Cell<Progress>,
 }

@@ -147,7 +147,7 @@ fn a_link_is_stable_just_below_its_limit_and_overloaded_just_above() {
 fn clients_that_wait_for_responses_can_overload_only_lazy_replication() {
     for entry in ALGORITHMS.iter().filter(|entry| entry.copies) {
         let text = far_copy(entry.name, 1.0, "every_ms = 50");
-        // The sequencer of `eager_everywhere` is at the clients' site, and waits for no other copy.
+        // The sequencer of `eager_everywhere` is at the clients' site, and waits for no other replica.
         match entry.eager && entry.name != "eager_everywhere" {
             true => assert_stable(&text),
             false => assert_overloaded(&text, "from a to b"),
@@ -168,7 +168,7 @@ fn copies_can_fall_behind_although_no_resource_is_busy() {
 fn an_outage_is_no_overload() {
     let outage = "[[outage]]\nserver = \"b-1\"\nat_s = 5\nfor_s = 15";
     for entry in ALGORITHMS {
-        // The returning copy keeps the links busy for several seconds.
+        // The returning replica keeps the links busy for several seconds.
         let (link, load) = (
             "latency_ms = 10\nmbit = 2",
             "reads = 0\nupdates_per_s = 300",

@@ -141,7 +141,7 @@ impl<'a> Checked<'a> {
         )
     }
 
-    /// Says when an operation ran, with the client's remark, such as the node that answered.
+    /// Says when an operation ran, with the client's remark, such as the node that responded.
     pub(super) fn circumstances(&self, operation: &Operation) -> String {
         let span = self.resolve(&self.clock.span(operation));
         let remark = self.source.and_then(|source| source.remark(operation));

@@ -7,7 +7,7 @@ use understudy_checker::{CheckResult, Verdict};
 
 type Checker = fn(&Operations) -> Result<CheckResult, InputError>;
 
-/// The histories on which a checker may answer "unknown".
+/// The histories on which a checker may report "unknown".
 #[derive(PartialEq)]
 pub enum Unknown {
     OnlyIfLegal,

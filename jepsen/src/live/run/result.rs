@@ -102,7 +102,7 @@ impl RunResult {
     }
 
     /// The expected verdict, given the faults that occurred. A violation is required only if a primary was isolated,
-    /// because only that reliably produces unreplicated writes. Other faults depend on timing.
+    /// because only that reliably produces orphans. Other faults depend on timing.
     pub fn expectation(&self) -> Expectation {
         let isolated_primary = |applied: &AppliedFault| {
             applied.kind == faults::FaultKind::Partition(faults::Partition::Primary)

@@ -92,7 +92,7 @@ pub struct ClusterPlan {
 
 pub struct Understudy {
     plan: ClusterPlan,
-    /// Whether the namespace has the cut-off policy `merge`.
+    /// Whether the namespace has the policy `merge` for orphans.
     merges: bool,
     /// Whether the namespace allows transactions across shards, and the workers' keys have no tags.
     across_shards: bool,
@@ -149,7 +149,7 @@ impl Understudy {
         }
     }
 
-    /// Chooses whether the namespace merges the writes that a failover cut off.
+    /// Chooses whether the namespace merges orphans.
     pub fn merging(self, merges: bool) -> Understudy {
         Understudy { merges, ..self }
     }

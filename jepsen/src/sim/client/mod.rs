@@ -431,7 +431,7 @@ impl Client {
     /// Keeps an update so that it can be resent late.
     fn remember(&mut self, past: (ShardId, Request, Vec<String>)) {
         self.past.push_back(past);
-        // A client that logs in keeps its updates until those that were cut off have returned.
+        // A client that logs in keeps its updates until the orphaned ones have returned.
         if self.past.len() > PAST_MAX && self.workload.login_steps.is_none() {
             self.past.pop_front();
         }

@@ -26,7 +26,7 @@ use understudy_proto::RequestId;
 use understudy_proto::v1::outcome::Status;
 use understudy_proto::v1::{LogRecord, Outcome};
 
-/// How long the audit retries. A restarted node may still be moving its unreplicated tail into its orphan log.
+/// How long the audit retries. A restarted node may still be moving orphans into its orphan log.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The reservations that the cluster holds at the end.

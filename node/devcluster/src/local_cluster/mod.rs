@@ -498,7 +498,7 @@ mod tests {
         let port = format!("127.0.0.1:{}, a port of manager-1", shape.port_base);
         assert!(refused.starts_with(&port), "{refused}");
 
-        // This process answers on the port in place of the child.
+        // This process responds on the port in place of the child.
         let mut cluster = LocalCluster::prepare(&shape).unwrap();
         let member = &mut cluster.members[0];
         let waits = tokio::process::Command::new("sleep")

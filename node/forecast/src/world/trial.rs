@@ -2,7 +2,7 @@
 //! length, so the verdict cannot depend on it.
 //!
 //! Threads, disks and links have backlogs of their own, which name the bottleneck. All other queues, such as outboxes,
-//! locks and the replicas' logs, hold either unanswered transactions or updates that a replica lacks. Each of these two
+//! locks and the replicas' logs, hold either pending transactions or updates that a replica lacks. Each of these two
 //! is one more backlog.
 
 use super::backlog::Trend;
@@ -113,7 +113,7 @@ impl<A: Algorithm> World<'_, A> {
         }
         let sample = sample(self.scenario);
         let is_last = trial.windows > 2 && sent >= SAMPLES_MAX * sample;
-        // A replica that catches up by a snapshot falls further behind until the copy is complete.
+        // A replica that catches up by a snapshot falls further behind until the snapshot is complete.
         let may_grow = trial.windows == 2 || trial.length < self.outages.duration() && !is_last;
         if !may_grow && let Some(overload) = self.overload(&trends, sent, trial.length) {
             return Verdict::Overloaded(overload);
