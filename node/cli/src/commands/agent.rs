@@ -1,32 +1,24 @@
 //! `understudy agent`: runs a machine's agent (a process supervisor), or lists, starts and stops the processes of a
 //! running agent.
 
-use super::client::{TlsFlags, wrong_settings};
+use super::client::TlsFlags;
 use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::output::{Output, Rows};
-use super::server::{
-    Signals, checked_config, exit_result, log_final_error, run_until_stopped,
-    warn_of_ignored_variables, warn_of_insecure_addresses,
-};
-use crate::page::{About, Page};
+use super::server::{NoFlags, ServerArgs, warn_if_insecure};
+use super::server_ports::{Ports, address, load_transport};
+use crate::page::About;
 use clap::Subcommand;
 use serde_json::{Value, json};
-use std::path::PathBuf;
 use std::time::Duration;
 use tonic::transport::Endpoint;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::no_answer::why_no_answer;
 use understudy_proto::v1::agent_client::AgentClient;
 use understudy_proto::v1::{AgentProcess, ListProcessesRequest, ProcessRequest};
-use understudy_runtime::admin::Admin;
-use understudy_runtime::client_limits::{Refusals, Shares};
-use understudy_runtime::config::{
-    Advertised, AgentConfig, Layers, SettingFlags, check_remote_address, load,
-};
-use understudy_runtime::listening::ConnectionLimits;
-use understudy_runtime::process::{RoleError, Stop, bind, stopper};
-use understudy_runtime::telemetry::{self, Log};
-use understudy_runtime::transport::{Transport, connector};
+use understudy_runtime::config::{Advertised, AgentConfig, check_remote_address};
+use understudy_runtime::process::{RoleError, Stop, bind};
+use understudy_runtime::telemetry::Log;
+use understudy_runtime::transport::connector;
 use understudy_server::agent::{self, Started, state_name};
 
 /// The time that shutdown may take in addition to the processes' stop timeout.
@@ -39,27 +31,7 @@ pub struct Args {
     #[command(subcommand)]
     verb: Option<AgentVerb>,
     #[command(flatten)]
-    role: RoleArgs,
-}
-
-#[derive(Debug, clap::Args)]
-struct RoleArgs {
-    /// A TOML file with settings; `understudy config default agent` prints one with all of them
-    #[arg(
-        long,
-        value_name = "FILE",
-        env = "UNDERSTUDY_CONFIG",
-        id = "config-file"
-    )]
-    config: Option<PathBuf>,
-    /// Print the settings in effect and where each comes from, and exit
-    #[arg(long)]
-    print_config: bool,
-    /// Stop when standard input ends, as it does when the parent process ends
-    #[arg(long, hide = true)]
-    exit_with_parent: bool,
-    #[command(flatten)]
-    settings: SettingFlags<AgentConfig>,
+    role: ServerArgs<AgentConfig, NoFlags>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -112,56 +84,24 @@ pub async fn run(args: Args) -> CommandResult {
     }
 }
 
-async fn serve(args: RoleArgs) -> CommandResult {
-    let layers = Layers::from_process(args.config, args.settings.given);
-    let loaded = load::<AgentConfig>(&layers).map_err(|problems| wrong_settings(&problems))?;
-    let problems = loaded.config.validate();
-    let Some((config, ignored)) = checked_config(loaded, args.print_config, problems)? else {
+async fn serve(args: ServerArgs<AgentConfig, NoFlags>) -> CommandResult {
+    let Some((config, server)) = args.load(Vec::new())? else {
         return Ok(Exit::Done);
     };
-    let log = telemetry::start_log(&config.log).map_err(|why| CommandError::usage(why, ""))?;
-    warn_of_ignored_variables(&ignored);
-    if !config.tls.is_on() {
-        warn_of_insecure_addresses([&config.listen.internal, &config.listen.admin]);
-    }
-    let (stopper, stop) = stopper();
-    let signals = Signals::new(args.exit_with_parent)?;
+    warn_if_insecure(&config.tls, [&config.listen.internal, &config.listen.admin]);
     let limit = Duration::from_millis(config.stop_timeout_ms) + STOP_MARGIN;
-    let running = start(config, stop, &log);
-    let result = run_until_stopped(running, signals, stopper, limit).await;
-    log_final_error(&log, exit_result(result, "agent"))
+    let running = |stop| start(config, stop, &server.log);
+    server.run(limit, None, running).await
 }
 
 async fn start(config: AgentConfig, stop: Stop, log: &Log) -> Result<(), RoleError> {
-    // Report these as failures, not as invalid settings: by the next start the clock may be set, or half-written files
-    // may be complete.
-    let transport = Transport::load(&config.tls).map_err(RoleError::Failed)?;
-    let transport = transport.with_hosts(config.hosts());
-    let audit = transport.start_audit(&config.audit);
-    audit.map_err(RoleError::Failed)?;
+    let transport = load_transport(&config.tls, &config.audit, config.hosts())?;
     let internal = bind("listen.internal", &config.listen.internal).await?;
     let admin_port = bind("listen.admin", &config.listen.admin).await?;
-    let address = |listener: &tokio::net::TcpListener| {
-        let address = listener.local_addr();
-        address.map_err(|error| RoleError::Failed(format!("a bound port has no address: {error}")))
-    };
     let bound = address(&internal)?;
     let admin_bound = address(&admin_port)?;
     tracing::info!(role = "agent", internal = %bound, admin = %admin_bound, version = env!("CARGO_PKG_VERSION"), "listening");
-    let connections_max = ConnectionLimits::for_process(0);
-    let admin = Admin::default();
-    telemetry::register_process(&admin, "agent");
-    log.register(&admin);
-    let (admin_stopper, admin_stop) = stopper();
-    transport.follow_certificate(&admin);
-    let refusals = Refusals::default();
-    admin.register(|registry| refusals.register(registry));
-    let with_limits = |port, max| {
-        let shares = Shares::new(&config.per_client, max, &refusals);
-        transport.listen(port).with_shares(shares)
-    };
-    let internal = with_limits(internal, connections_max.internal);
-    let admin_port = with_limits(admin_port, connections_max.admin).with_tokens();
+    let ports = Ports::new("agent", transport, config.per_client.clone(), 0, log);
     let managers = config
         .managers
         .iter()
@@ -176,28 +116,21 @@ async fn start(config: AgentConfig, stop: Stop, log: &Log) -> Result<(), RoleErr
             config.advertise.internal.clone(),
         ],
         port: admin_bound.port(),
-        tls: transport.tls().cloned(),
+        tls: ports.transport.tls().cloned(),
     };
-    let page = Page::new(about, admin.clone(), transport.access().clone());
-    admin.set_pages(page.await.map_err(RoleError::Config)?.router());
-    let serving = tokio::spawn(
-        admin
-            .clone()
-            .serve(admin_port, connections_max.admin, admin_stop),
-    );
+    let stop_admin = ports.serve_admin(admin_port, about).await?;
     let started = Started {
-        internal,
-        connector: transport.connector(),
-        tls: transport.tls().cloned(),
+        internal: ports.listen(internal, ports.connections_max.internal),
+        connector: ports.transport.connector(),
+        tls: ports.transport.tls().cloned(),
         bound,
         stop,
-        connections_max,
-        admin,
+        connections_max: ports.connections_max,
+        admin: ports.admin,
         managers,
     };
     let result = agent::run(config, started).await;
-    admin_stopper.stop();
-    serving.abort();
+    stop_admin();
     result
 }
 

@@ -67,6 +67,7 @@ mod request;
 mod restore;
 mod scan;
 mod server;
+mod server_ports;
 mod session;
 mod show;
 mod show_grants;

@@ -1,5 +1,5 @@
 //! `understudy manager` and `understudy node`: load the settings, bind the ports and handle signals. The roles
-//! themselves are in other crates.
+//! themselves are in other crates. The agent and the relay use the same flags, startup and shutdown.
 //!
 //! SIGTERM or Ctrl-C starts a clean shutdown, and a second signal stops immediately. Exit status 3 means that the data
 //! directory is unusable.
@@ -8,8 +8,9 @@ use super::client::wrong_settings;
 use super::config::show;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Output, report};
+use super::server_ports::{Ports, load_transport};
 use super::signals::listen;
-use crate::page::{About, Page};
+use crate::page::About;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use serde::de::DeserializeOwned;
@@ -21,14 +22,12 @@ use tokio::signal::unix::{Signal, SignalKind};
 use tokio::sync::oneshot;
 use understudy_devcluster::parent_exit;
 use understudy_managers::manager;
-use understudy_runtime::admin::Admin;
-use understudy_runtime::client_limits::{Refusals, Shares};
 use understudy_runtime::config::{
-    Advertised, AuditSettings, FlagValue, Layers, Listen, Loaded, LogSettings, ManagerConfig,
-    NodeConfig, PerClient, Problem, Section, SettingFlags, TlsSettings, is_loopback, load,
+    Advertised, AgentConfig, AuditSettings, FlagValue, Layers, Listen, LogSettings, ManagerConfig,
+    NodeConfig, PerClient, Problem, RelayConfig, Section, SettingFlags, TlsSettings, is_loopback,
+    load,
 };
 use understudy_runtime::free_space::restartable_if_transient;
-use understudy_runtime::listening::ConnectionLimits;
 use understudy_runtime::machine::Machine;
 use understudy_runtime::memory::Budget;
 use understudy_runtime::process::{
@@ -38,23 +37,22 @@ use understudy_runtime::telemetry::{self, Log};
 use understudy_runtime::transport::Transport;
 use understudy_server::data_node;
 
-/// The flags of a server.
+/// The flags of a server with the settings `C` and the additional flags `P`.
 #[derive(Debug, clap::Args)]
-pub struct ServerArgs<C: Section + Default> {
-    /// A TOML file with settings; `understudy config default` prints one with all of them
+pub struct ServerArgs<C: ServerConfig, P: clap::Args = PortFlags> {
     #[arg(
         long,
         value_name = "FILE",
         env = "UNDERSTUDY_CONFIG",
-        id = "config-file"
+        id = "config-file",
+        help = format!("A TOML file with settings; `understudy {}` prints one with all of them", C::DEFAULTS_COMMAND)
     )]
     config: Option<PathBuf>,
     /// Print the settings in effect and where each comes from, and exit
     #[arg(long)]
     print_config: bool,
-    /// Listen on this port of 127.0.0.1 and the next two; 0 takes free ones and prints them
-    #[arg(long, value_name = "PORT")]
-    port_base: Option<u16>,
+    #[command(flatten)]
+    additional: P,
     /// Stop when standard input ends, as it does when the parent process ends
     #[arg(long, hide = true)]
     exit_with_parent: bool,
@@ -62,12 +60,49 @@ pub struct ServerArgs<C: Section + Default> {
     settings: SettingFlags<C>,
 }
 
-/// The settings that managers and nodes have in common.
-pub(super) trait RoleConfig: Section + Default + DeserializeOwned + Advertised {
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub struct PortFlags {
+    /// Listen on this port of 127.0.0.1 and the next two; 0 takes free ones and prints them
+    #[arg(long, value_name = "PORT")]
+    port_base: Option<u16>,
+}
+
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub struct NoFlags {}
+
+/// The settings of any server.
+pub trait ServerConfig: Section + Default + DeserializeOwned {
     const ROLE: &'static str;
+    /// The command that prints the default settings, for the help of `--config`.
+    const DEFAULTS_COMMAND: &'static str;
     fn problems(&self) -> Vec<Problem>;
-    fn listen(&self) -> &Listen;
     fn log(&self) -> &LogSettings;
+}
+
+macro_rules! server_config {
+    ($config:ty, $role:literal, $defaults_command:literal) => {
+        impl ServerConfig for $config {
+            const ROLE: &'static str = $role;
+            const DEFAULTS_COMMAND: &'static str = $defaults_command;
+            fn problems(&self) -> Vec<Problem> {
+                self.validate()
+            }
+            fn log(&self) -> &LogSettings {
+                &self.log
+            }
+        }
+    };
+}
+server_config!(ManagerConfig, "manager", "config default");
+server_config!(NodeConfig, "node", "config default");
+server_config!(AgentConfig, "agent", "config default agent");
+server_config!(RelayConfig, "relay", "config default relay");
+
+/// The settings that managers and nodes have in common.
+trait RoleConfig: ServerConfig + Advertised {
+    fn listen(&self) -> &Listen;
     fn tls(&self) -> &TlsSettings;
     fn audit(&self) -> &AuditSettings;
     fn per_client(&self) -> &PerClient;
@@ -83,17 +118,10 @@ pub(super) trait RoleConfig: Section + Default + DeserializeOwned + Advertised {
 }
 
 macro_rules! role_config {
-    ($config:ty, $role:literal, $budget:expr, $store_files:expr, $title:expr, $advertised:expr) => {
+    ($config:ty, $budget:expr, $store_files:expr, $title:expr, $advertised:expr) => {
         impl RoleConfig for $config {
-            const ROLE: &'static str = $role;
-            fn problems(&self) -> Vec<Problem> {
-                self.validate()
-            }
             fn listen(&self) -> &Listen {
                 &self.listen
-            }
-            fn log(&self) -> &LogSettings {
-                &self.log
             }
             fn tls(&self) -> &TlsSettings {
                 &self.tls
@@ -129,7 +157,6 @@ macro_rules! role_config {
 // 64 is the limit on open files with which the managers' Raft log is opened.
 role_config!(
     ManagerConfig,
-    "manager",
     |_| None,
     |_| 64,
     |config| match config.id {
@@ -140,7 +167,6 @@ role_config!(
 );
 role_config!(
     NodeConfig,
-    "node",
     |config| Some(Budget::new(config, Machine::current())),
     |config| {
         // Each data thread's runtime holds up to four descriptors: 256 on a machine with 128 processors.
@@ -172,58 +198,84 @@ where
     F: FnOnce(C, Process) -> R,
     R: Future<Output = Result<(), RoleError>>,
 {
-    let watch_parent = args.exit_with_parent;
-    let print_ports = args.port_base == Some(0);
-    let print_config = args.print_config;
-    let loaded = args.load()?;
-    let problems = loaded.config.problems();
-    let Some((config, ignored)) = checked_config(loaded, print_config, problems)? else {
+    let port_base = args.additional.port_base;
+    let port_flags = port_base.into_iter().flat_map(ports).collect();
+    let Some((config, server)) = args.load(port_flags)? else {
         return Ok(Exit::Done);
     };
-    let log = telemetry::start_log(config.log()).map_err(|why| CommandError::usage(why, ""))?;
     restrict_umask();
-    warn_of_ignored_variables(&ignored);
-    if !config.tls().is_on() {
-        warn_if_insecure(config.listen());
-    }
-    let (stopper, stop) = stopper();
-    // Install the signal handlers before starting anything that they would have to stop.
-    let signals = Signals::new(watch_parent)?;
+    let listen = config.listen();
+    warn_if_insecure(
+        config.tls(),
+        [&listen.public, &listen.internal, &listen.admin],
+    );
     let limit = Duration::from_millis(config.shutdown_timeout_ms());
-    let processors = config.budget().map_or(usize::MAX, |it| it.processors);
-    let running = start(config, role, stop, print_ports, &log);
-    let running = Box::pin(run_until_stopped(running, signals, stopper, limit));
-    let result = Machine::current().run_on(processors, running).await;
-    let result = result
-        .unwrap_or_else(|error| Err(RoleError::Failed(format!("cannot start threads: {error}"))));
-    log_final_error(&log, exit_result(result, C::ROLE))
+    let processors = config.budget().map(|it| it.processors);
+    let running = |stop| start(config, role, stop, port_base == Some(0), &server.log);
+    server.run(limit, processors, running).await
 }
 
-/// Validates the settings. Returns them with the environment variables that have no effect, or `None` if
-/// `--print-config` only printed them.
-pub(super) fn checked_config<C>(
-    loaded: Loaded<C>,
-    print_config: bool,
-    mut problems: Vec<Problem>,
-) -> Result<Option<(C, Vec<Problem>)>, CommandError> {
-    if print_config {
-        show(&loaded, Output::Table)?;
-    }
-    if print_config || !problems.is_empty() {
-        problems = loaded.with_ignored_variables(problems);
-    }
-    if !problems.is_empty() {
-        return Err(wrong_settings(&problems));
-    }
-    Ok((!print_config).then_some((loaded.config, loaded.ignored_variables)))
-}
-
-impl<C: RoleConfig> ServerArgs<C> {
-    fn load(self) -> Result<Loaded<C>, CommandError> {
+impl<C: ServerConfig, P: clap::Args> ServerArgs<C, P> {
+    /// Loads and validates the settings, and starts the log. Returns `None` if `--print-config` only printed the settings.
+    pub(super) fn load(
+        self,
+        more_flags: Vec<FlagValue>,
+    ) -> Result<Option<(C, Server)>, CommandError> {
         let mut flags = self.settings.given;
-        flags.extend(self.port_base.into_iter().flat_map(ports));
+        flags.extend(more_flags);
         let layers = Layers::from_process(self.config, flags);
-        load(&layers).map_err(|problems| wrong_settings(&problems))
+        let loaded = load::<C>(&layers).map_err(|problems| wrong_settings(&problems))?;
+        let mut problems = loaded.config.problems();
+        if self.print_config {
+            show(&loaded, Output::Table)?;
+        }
+        if self.print_config || !problems.is_empty() {
+            problems = loaded.with_ignored_variables(problems);
+        }
+        if !problems.is_empty() {
+            return Err(wrong_settings(&problems));
+        }
+        if self.print_config {
+            return Ok(None);
+        }
+        let log = telemetry::start_log(loaded.config.log());
+        let server = Server {
+            log: log.map_err(|why| CommandError::usage(why, ""))?,
+            role: C::ROLE,
+            watch_parent: self.exit_with_parent,
+        };
+        for variable in &loaded.ignored_variables {
+            tracing::warn!("{variable}; it is ignored");
+        }
+        Ok(Some((loaded.config, server)))
+    }
+}
+
+/// A server process whose settings are valid, and whose log has started.
+pub(super) struct Server {
+    pub log: Log,
+    role: &'static str,
+    watch_parent: bool,
+}
+
+impl Server {
+    /// Runs the role on at most `processors` processors, and logs its result. A clean shutdown may take up to `limit`.
+    pub(super) async fn run<R: Future<Output = Result<(), RoleError>>>(
+        &self,
+        limit: Duration,
+        processors: Option<usize>,
+        start: impl FnOnce(Stop) -> R,
+    ) -> CommandResult {
+        let (stopper, stop) = stopper();
+        // Install the signal handlers before starting anything that they would have to stop.
+        let signals = Signals::new(self.watch_parent)?;
+        let running = Box::pin(run_until_stopped(start(stop), signals, stopper, limit));
+        let processors = processors.unwrap_or(usize::MAX);
+        let result = Machine::current().run_on(processors, running).await;
+        let result = result.unwrap_or_else(|error| {
+            Err(RoleError::Failed(format!("cannot start threads: {error}")))
+        });
+        log_final_error(&self.log, exit_result(result, self.role))
     }
 }
 
@@ -250,19 +302,12 @@ pub(super) fn restrict_umask() {
     umask(before | others);
 }
 
-pub(super) fn warn_of_ignored_variables(variables: &[Problem]) {
-    for variable in variables {
-        tracing::warn!("{variable}; it is ignored");
-    }
-}
-
-fn warn_if_insecure(listen: &Listen) {
-    warn_of_insecure_addresses([&listen.public, &listen.internal, &listen.admin]);
-}
-
-pub(super) fn warn_of_insecure_addresses<'a>(addresses: impl IntoIterator<Item = &'a String>) {
+pub(super) fn warn_if_insecure<'a>(
+    tls: &TlsSettings,
+    addresses: impl IntoIterator<Item = &'a String>,
+) {
     for address in addresses {
-        if !is_loopback(address) {
+        if !tls.is_on() && !is_loopback(address) {
             tracing::warn!(%address, "insecure: others can connect, in plain text and without authentication");
         }
     }
@@ -280,59 +325,32 @@ where
     F: FnOnce(C, Process) -> R,
     R: Future<Output = Result<(), RoleError>>,
 {
-    // Report these as failures, not as invalid settings: by the next start the clock may be set, or half-written files
-    // may be complete.
-    let transport = Transport::load(config.tls()).map_err(RoleError::Failed)?;
-    let transport = transport.with_hosts(config.hosts());
-    let audit = transport.start_audit(config.audit());
-    audit.map_err(RoleError::Failed)?;
+    let transport = load_transport(config.tls(), config.audit(), config.hosts())?;
     transport.expect_tables(Duration::ZERO);
     let listeners = Listeners::bind(config.listen()).await?;
     let bound = listeners.bound()?;
     log_ports(C::ROLE, &bound, print_ports);
-    let connections_max = ConnectionLimits::for_process(config.store_files() as usize);
-    let admin = Admin::default();
-    telemetry::register_process(&admin, C::ROLE);
-    log.register(&admin);
-    let (admin_stopper, admin_stop) = stopper();
-    transport.follow_certificate(&admin);
-    let refusals = Refusals::default();
-    admin.register(|registry| refusals.register(registry));
     let per_client = match config.budget() {
         Some(budget) => budget.per_client(config.per_client()),
         None => config.per_client().clone(),
     };
-    let with_limits = |port, max| {
-        let shares = Shares::new(&per_client, max, &refusals);
-        transport.listen(port).with_shares(shares)
-    };
-    let public = with_limits(listeners.public, connections_max.public).with_tokens();
-    let internal = with_limits(listeners.internal, connections_max.internal);
-    let admin_port = with_limits(listeners.admin, connections_max.admin).with_tokens();
-    let page = Page::new(
-        about(&config, &bound, &transport),
-        admin.clone(),
-        transport.access().clone(),
-    );
-    admin.set_pages(page.await.map_err(RoleError::Config)?.router());
-    let serving = tokio::spawn(
-        admin
-            .clone()
-            .serve(admin_port, connections_max.admin, admin_stop),
-    );
+    let store_files = config.store_files() as usize;
+    let ports = Ports::new(C::ROLE, transport, per_client, store_files, log);
+    let about = about(&config, &bound, &ports.transport);
+    let stop_admin = ports.serve_admin(listeners.admin, about).await?;
+    let connections_max = ports.connections_max;
+    let public = ports.listen(listeners.public, connections_max.public);
     let process = Process {
-        public,
-        internal,
-        transport,
+        public: public.with_tokens(),
+        internal: ports.listen(listeners.internal, connections_max.internal),
+        transport: ports.transport,
         bound,
         stop,
         connections_max,
-        admin,
+        admin: ports.admin,
     };
     let result = role(config, process).await;
-    admin_stopper.stop();
-    // Do not wait for open connections of metrics scrapers.
-    serving.abort();
+    stop_admin();
     result
 }
 
@@ -376,7 +394,7 @@ fn log_ports(role: &str, bound: &BoundAddrs, print: bool) {
 
 /// The events that stop a server: SIGTERM, SIGINT and the exit of its parent. SIGHUP (a closed terminal, logrotate) is
 /// ignored.
-pub(super) struct Signals {
+struct Signals {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
@@ -384,7 +402,7 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    pub(super) fn new(watch_parent: bool) -> Result<Signals, CommandError> {
+    fn new(watch_parent: bool) -> Result<Signals, CommandError> {
         Ok(Signals {
             terminate: listen(SignalKind::terminate())?,
             interrupt: listen(SignalKind::interrupt())?,
@@ -423,7 +441,7 @@ impl Signals {
 }
 
 /// Runs the server until it ends. After a stop event, allows at most `limit` for a clean shutdown.
-pub(super) async fn run_until_stopped(
+async fn run_until_stopped(
     running: impl Future<Output = Result<(), RoleError>>,
     mut signals: Signals,
     stopper: Stopper,
@@ -452,7 +470,7 @@ pub(super) async fn run_until_stopped(
 
 /// Writes the final error through the log, after its last lines. A direct write could block on a stalled reader and
 /// keep the process from exiting.
-pub(super) fn log_final_error(log: &Log, result: CommandResult) -> CommandResult {
+fn log_final_error(log: &Log, result: CommandResult) -> CommandResult {
     result.map_err(|error| {
         log.write_line(&error.to_string());
         CommandError {
@@ -462,7 +480,7 @@ pub(super) fn log_final_error(log: &Log, result: CommandResult) -> CommandResult
     })
 }
 
-pub(super) fn exit_result(result: Result<(), RoleError>, role: &str) -> CommandResult {
+fn exit_result(result: Result<(), RoleError>, role: &str) -> CommandResult {
     match result.map_err(restartable_if_transient) {
         Ok(()) => {
             tracing::info!(role, "stopped");
