@@ -8,6 +8,7 @@ mod feature_level;
 mod forced_promotion;
 mod grants;
 mod leader;
+mod lost_stores;
 mod namespace_restore;
 mod namespaces;
 mod overview;
@@ -18,7 +19,7 @@ mod safety;
 mod sessions;
 mod settings;
 
-use super::tables::{TablesAccess, has_strict_tables};
+use super::tables::TablesAccess;
 use crate::manager::failovers::Failovers;
 use crate::raft::{Group, ManagerNode};
 use forced_promotion::ForcedPromotion;
@@ -32,16 +33,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
-use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::NodeId;
+use understudy_proto::failure::Failure;
 use understudy_proto::v1::cluster_server::Cluster;
 use understudy_proto::v1::*;
-use understudy_proto::{CopyId, NodeId};
+use understudy_protocol::tables::Command;
 use understudy_protocol::tables::access::Right;
-use understudy_protocol::tables::{Command, Tables};
 use understudy_runtime::access::{Resource, principal_of};
 use understudy_wire::deadline::call_timeout;
 use understudy_wire::tables::namespace;
-use understudy_wire::{to_client_id, to_store_id};
+use understudy_wire::to_client_id;
 
 /// The timeout for a primary transfer, many times its usual duration.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,23 +66,6 @@ impl ClusterServer {
     /// between two requests.
     pub fn with_failovers(self, failovers: Failovers) -> ClusterServer {
         ClusterServer { failovers, ..self }
-    }
-}
-
-/// Checks a request to undo the loss of a store. If the node's current store is lost and the request names another
-/// store that is not, the id is a mistake and is refused. In all other cases a store that is not lost is accepted,
-/// because the request may be a retry: the tables forget a node's earlier store once its loss is undone.
-fn check_store_to_take_back(tables: &Tables, copy: CopyId) -> Result<(), Failure> {
-    let own = tables.node(copy.node).map(|node| node.copy());
-    match own.filter(|own| tables.is_lost(*own) && !tables.is_lost(copy)) {
-        Some(CopyId { node, store }) => {
-            let why = format!(
-                "store {} was not declared lost; the lost store of node {node} is {store}",
-                copy.store
-            );
-            Err(Failure::no(Reason::NotFound, why))
-        }
-        None => Ok(()),
     }
 }
 
@@ -474,46 +458,14 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<DeclareStoreLostRequest>,
     ) -> Result<Response<DeclareStoreLostResponse>, Status> {
-        let caller = principal_of(&request)?;
-        let timeout = call_timeout(&request);
-        let req = request.into_inner();
-        let copy = CopyId {
-            node: NodeId(req.node),
-            store: to_store_id(&req.store_id)?,
-        };
-        caller.begin_command(|| format!("declare store {} of node {} lost", copy.store, copy.node));
-        // The command is idempotent, so it needs no request id from the caller.
-        let revision = self
-            .access
-            .commit(None, Command::DeclareStoreLost { copy }, timeout)
-            .await?;
-        Ok(Response::new(DeclareStoreLostResponse { revision }))
+        lost_stores::declare(&self.access, request).await
     }
 
     async fn take_store_back(
         &self,
         request: Request<TakeStoreBackRequest>,
     ) -> Result<Response<TakeStoreBackResponse>, Status> {
-        let caller = principal_of(&request)?;
-        let timeout = call_timeout(&request);
-        let req = request.into_inner();
-        let copy = CopyId {
-            node: NodeId(req.node),
-            store: to_store_id(&req.store_id)?,
-        };
-        caller.begin_command(|| format!("take store {} of node {} back", copy.store, copy.node));
-        let view = self.access.group.read(timeout).await?;
-        view.with(|tables| check_store_to_take_back(tables, copy))?;
-        if !view.with(has_strict_tables) {
-            let why = "a store can be taken back only when all members have this version: `understudy cluster status` says what the feature level waits for";
-            return Err(Failure::no(Reason::NotAllowed, why).into());
-        }
-        // The command is idempotent, so it needs no request id from the caller.
-        let revision = self
-            .access
-            .commit(None, Command::TakeStoreBack { copy }, timeout)
-            .await?;
-        Ok(Response::new(TakeStoreBackResponse { revision }))
+        lost_stores::take_back(&self.access, request).await
     }
 
     async fn drain_node(
