@@ -31,12 +31,12 @@ const REPORTED_MAX: u64 = 1_000;
 pub struct Plan {
     /// Empty selects every conflict.
     pub prefix: Bytes,
-    /// Whether the cut-off operations run. Otherwise the objects are kept.
+    /// Whether the orphan's operations run. Otherwise the objects are kept.
     pub take: bool,
     pub copies: u32,
 }
 
-/// A conflict's id in the order of resolution: by shard, then by the log position of the cut-off write.
+/// A conflict's id in the order of resolution: by shard, then by the log position of the orphan.
 type SortKey = (u32, LogPosition, RequestId);
 
 /// The conflicts that one pass over the list has selected.

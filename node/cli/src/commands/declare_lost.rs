@@ -105,7 +105,7 @@ async fn undo(context: &Context, node: u64, store: StoreId) -> CommandResult {
     Ok(Exit::Done)
 }
 
-/// The shards of all namespaces for which a store may hold unreplicated writes.
+/// The shards of all namespaces for which a store may hold orphans.
 #[derive(Default)]
 struct Loss {
     /// The open cuts that list the store.

@@ -215,7 +215,7 @@ pub fn print_outcome(output: Output, written: &Written) -> CommandResult {
 pub const IN_CONFLICT: &str =
     "a failover cut off this write, and it is now a conflict: see `understudy conflicts list`";
 
-/// Returns the exit status and the explanation, if a failover cut off the write and it is not in effect.
+/// Returns the exit status and the explanation, if a failover orphaned the write and it is not in effect.
 pub fn cut_off(written: &Written) -> Option<(Exit, &'static str)> {
     let discarded = "a failover cut off this write, and it was discarded; it has no effect";
     match written.conflict {

@@ -1,4 +1,4 @@
-//! The page of one conflict. It shows the write that was *cut off* (left unreplicated by a failover), the current
+//! The page of one conflict. It shows the orphan (which the page calls the *cut-off* write), the current
 //! objects, and the form that chooses between them.
 
 use super::conflicts::reason_text;
@@ -167,7 +167,7 @@ fn body(
     }
 }
 
-/// Renders the cut-off change of one object beside the object's current state.
+/// Renders the orphan's change of one object beside the object's current state.
 fn both_sides(change: &ObjectChange, current: &CurrentObject) -> Markup {
     let expiry = expiry_change_text(change);
     html! {

@@ -1,5 +1,5 @@
-//! The page of writes that were *cut off*: left unreplicated by a failover. *Orphans* are such writes that wait to be
-//! resubmitted automatically. *Conflicts* are those that an operator has to decide.
+//! The page of orphans, which the page calls *cut-off* writes. It shows the orphans that wait to be
+//! resubmitted automatically, and the conflicts, which an operator has to decide.
 
 use super::Page;
 use super::cache::Gatherer;

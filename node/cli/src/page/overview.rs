@@ -115,7 +115,7 @@ fn cards(facts: &Facts, is_current: bool) -> Markup {
     }
 }
 
-/// Describes the number of orphans: writes that a failover cut off and that wait to be resubmitted.
+/// Describes the number of orphans that wait to be resubmitted.
 ///
 /// `more` means that the disks which open cuts wait for may hold further ones. The text must say so, because an operator who reads that there are none
 /// may declare such a disk lost.

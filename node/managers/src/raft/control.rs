@@ -1,7 +1,7 @@
 //! The control task: drives the protocol's [`Controller`], which manages nodes and shards, and executes its actions.
 //!
 //! One task processes node heartbeats, node responses, ticks and changes of the tables in sequence. Before the task passes heartbeats to
-//! the controller, it checks that this manager may grant leases at this moment. If not, the heartbeats stay unanswered, so that the nodes
+//! the controller, it checks that this manager may grant leases at this moment. If not, the heartbeats get no response, so that the nodes
 //! try another manager. A follower rejects heartbeats and names the leader.
 
 use super::dispatch::Dispatcher;
@@ -187,7 +187,7 @@ impl Worker {
             // The caller may have timed out.
             let _ = answer.send(self.controller.is_active().then_some(LeaderResponse::Taken));
         }
-        // Dropping the senders fails the unanswered heartbeats at once.
+        // Dropping the senders fails the pending heartbeats at once.
         self.waiting.clear();
     }
 

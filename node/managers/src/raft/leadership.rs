@@ -159,7 +159,7 @@ impl Leadership {
         (own_entry_applied && is_open).then_some(leader.term)
     }
 
-    /// Transfers leadership to the most advanced voter, and returns when another manager leads. From now on this manager answers no node
+    /// Transfers leadership to the most advanced voter, and returns when another manager leads. From now on this manager responds to no node
     /// heartbeats until it is elected again.
     ///
     /// A leader that transfers stops its Raft heartbeats, so the others hold an election if the target does not take over. If this manager

@@ -1,4 +1,4 @@
-//! Probes an address with the `Greet` call, identifies other kinds of servers that respond there, and answers greetings.
+//! Probes an address with the `Greet` call, identifies other kinds of servers that respond there, and responds to greetings.
 
 use super::generation;
 use super::member::Member;

@@ -66,7 +66,7 @@ impl Default for RaftSettings {
 impl RaftSettings {
     /// Returns the smallest `election_timeout_max` for this round trip to a majority.
     ///
-    /// A heartbeat is sent when the previous one is answered, and renews the leader's lease (the maximum election timeout) from its send
+    /// A heartbeat is sent when the previous one has its response, and renews the leader's lease (the maximum election timeout) from its send
     /// time. Just before the next response, that send time is two round trips and the pauses between heartbeats ago.
     pub(super) fn min_timeout(&self, round_trip: Duration) -> Duration {
         2 * round_trip + 2 * self.heartbeat

@@ -37,7 +37,7 @@ pub enum Resource<'a> {
     Naming {
         prefix: &'a str,
     },
-    /// The namespace's request log, including records that failovers cut off.
+    /// The namespace's request log, including orphans.
     Log {
         namespace: &'a str,
     },

@@ -92,7 +92,7 @@ impl Call {
         })
     }
 
-    /// Counts the requests of a stream message until they are answered. On an error, each of them must be answered with
+    /// Counts the requests of a stream message until they have responses. On an error, each of them must fail with
     /// that error.
     pub fn add_requests(&self, requests: usize) -> Result<(), Failure> {
         let mut usage = self.usage.lock();
@@ -107,7 +107,7 @@ impl Call {
         self.slot.check_within(Limit::Bytes, 1)
     }
 
-    /// Releases this number of a stream's requests, which have been answered.
+    /// Releases this number of a stream's requests, which have their responses.
     pub fn on_answered(&self, requests: usize) {
         self.free(&mut self.usage.lock(), requests as u64);
     }

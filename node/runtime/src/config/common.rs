@@ -18,7 +18,7 @@ section! {
 }
 
 // One client never gets more than three quarters of a port's connections. With TLS, all three limits apply both per
-// address and per certificate. `bytes` counts unanswered requests, even if partly received, and large unsent responses.
+// address and per certificate. `bytes` counts pending requests, even if partly received, and large unsent responses.
 section! {
     /// Limits for one client at each port, so that other clients are served too. A client is an address (for IPv6, a
     /// /64 network), and with TLS also a certificate. Managers, nodes and agents have no such limits.

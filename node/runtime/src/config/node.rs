@@ -51,7 +51,7 @@ impl Storage {
 }
 
 section! {
-    /// How much of its log a primary keeps beyond what its copies need, where the namespace does not say.
+    /// How much of its log a primary keeps beyond what its replicas need, where the namespace does not say.
     pub struct Retention {
         /// How much of each shard's log is kept after all copies have received it. A namespace can override this value.
         /// With the default value, the shards of a namespace keep about 1 GiB together at most. Any other value applies to
@@ -66,7 +66,7 @@ section! {
 const SCRUB_EVERY_MS_MAX: u64 = 366 * 24 * 3_600 * 1_000;
 
 section! {
-    /// The background comparison of all copies of the shards for which a node is primary.
+    /// The background comparison of all replicas of the shards for which a node is primary.
     pub struct ScrubSettings {
         /// Read rate of the scrub, a background job that compares this node's primaries with their other copies. Each
         /// of those copies reads at the same rate. 0: no scrub.
@@ -78,7 +78,7 @@ section! {
 }
 
 section! {
-    /// A data node: it stores copies of shards and serves clients.
+    /// A data node: it stores replicas of shards and serves clients.
     pub struct NodeConfig {
         /// The node's name in the cluster. Empty: the machine's host name.
         name: String = String::new(),

@@ -20,7 +20,7 @@ pub struct Counts {
     pub usage: Usage,
 }
 
-/// The outcomes of orphans (writes that a failover cut off) at this node's primaries.
+/// The outcomes of orphans at this node's primaries.
 #[derive(Debug, Default)]
 pub struct OrphanCounts {
     /// Orphans that were recorded again with their changes.
@@ -61,7 +61,7 @@ impl OrphanCounts {
     }
 }
 
-/// Whether the next event is logged: the 1st, 2nd, 4th and so on. A failover may cut off a hundred thousand writes, all
+/// Whether the next event is logged: the 1st, 2nd, 4th and so on. A failover may orphan a hundred thousand writes, all
 /// of which are counted.
 fn should_log(counter: &AtomicU64) -> bool {
     (counter.load(Relaxed) + 1).is_power_of_two()
@@ -76,7 +76,7 @@ pub struct ReadCounts {
     pub any: AtomicU64,
     /// Reads whose replica did not become fresh enough by the deadline.
     pub behind: AtomicU64,
-    /// Session reads whose token a failover had cut off.
+    /// Session reads whose token is the position of an orphan.
     pub forked: AtomicU64,
 }
 

@@ -138,8 +138,7 @@ impl Inventory {
         }
     }
 
-    /// Returns a warning for each shard with an open cut: a failover after which some store may still hold unreplicated
-    /// writes.
+    /// Returns a warning for each shard with an open cut: a failover after which some store may still hold orphans.
     fn open_cuts(&self) -> Vec<String> {
         let open = self
             .shards

@@ -215,7 +215,7 @@ impl<'j, 'a> NamespaceJob<'j, 'a> {
         until_ms: u64,
     ) -> Result<(), Obstacle> {
         let file = self.files.get_mut(&index).ok_or(Obstacle::Trimmed(index))?;
-        // The gaps of an unaligned shard are already noted. A later failover may have cut off writes, which would be a new gap.
+        // The gaps of an unaligned shard are already noted. A later failover may have left orphans, which would be a new gap.
         let is_past_failover = !self.must_align && upto.epoch.0 > file.saved.epoch;
         if file.saved.position() >= upto || is_past_failover {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Describes the unreplicated writes that failovers have left: open cuts, and conflicts.
+//! Describes the orphans that failovers have left: open cuts, and conflicts.
 
 use super::{Observed, declare_lost_advice, is_down, node_of};
 use std::collections::BTreeMap;

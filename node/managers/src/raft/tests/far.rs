@@ -74,7 +74,7 @@ async fn delay_bytes(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Dur
     tokio::join!(read, write);
 }
 
-/// An idle leader is acknowledged as long as its heartbeats are answered, however late.
+/// An idle leader is acknowledged as long as its heartbeats get responses, however late.
 async fn stays_acknowledged(round_trip: Duration) {
     let usual = RaftSettings::default();
     let raft = usual.for_round_trip(round_trip).unwrap_or(usual);

@@ -65,7 +65,7 @@ async fn only_the_manager_that_was_meant_can_join() {
     assert!(cluster.has(3, 2).await);
 }
 
-/// The new manager answers greetings, but accepts no log entry.
+/// The new manager responds to greetings, but accepts no log entry.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manager_that_does_not_catch_up_never_votes_and_may_try_again() {
     let mut cluster = Cluster::start(1).await;

@@ -1,4 +1,4 @@
-//! Reads the orphans of a local replica: those in its orphan log, and the cut-off records that it has not undone yet.
+//! Reads the orphans of a local replica: those in its orphan log, and those that it has not undone yet.
 
 use crate::data_node::node::{Node, store_failure};
 use crate::shard::ShardView;

@@ -1,4 +1,4 @@
-//! `RequestLog.ListOrphans`. An orphan is a record that a failover cut off, and whose outcome is not yet durable
+//! `RequestLog.ListOrphans`. An orphan is a record that a failover abandoned, and whose outcome is not yet durable
 //! elsewhere.
 //!
 //! Fences (records that keep a request id from ever running) are omitted. A fence would look like the request with that

@@ -1,7 +1,7 @@
 //! Tails the log of a shard whose primary is on this node.
 //!
 //! Records are returned in order and without gaps. If records are no longer kept, the reader fails with `COMPACTED` and
-//! the first kept version. If a failover cut off the reader's position, it fails with `FORKED` and the divergence
+//! the first kept version. If a failover orphaned the reader's position, it fails with `FORKED` and the divergence
 //! point.
 
 use crate::data_node::node::{Node, stopping, store_failure};
@@ -77,7 +77,7 @@ impl LogCursor {
         Ok(Vec::new())
     }
 
-    /// Returns the current view of the log. Fails if the last returned record was cut off, or if the next one is no
+    /// Returns the current view of the log. Fails if the last returned record was orphaned, or if the next one is no
     /// longer kept.
     async fn checked_view(&mut self) -> Result<LogView, Failure> {
         let view = with_acked_end(self.node.host.view(self.shard, ReadLevel::Primary).await?);
