@@ -126,7 +126,7 @@ section! {
         storage: Storage = Storage::default(),
         /// Retention of the shards' logs.
         retention: Retention = Retention::default(),
-        /// Comparing the copies.
+        /// The background comparison of the replicas.
         scrub: ScrubSettings = ScrubSettings::default(),
         /// The etcd API.
         etcd: EtcdSettings = EtcdSettings::default(),
