@@ -39,7 +39,9 @@ instructions count_core count_cluster released released_tests library_api rust_a
 	@bash .ci/run $@
 
 # The slow suites that take no flags.
-workflows dependencies advisories slow transactions failure_states report-page site shop stubs runtimes mutants black_box upgrade package: FORCE
+workflows dependencies advisories slow transactions failure_states report-page site shop stubs runtimes mutants black_box upgrade: FORCE
+	@bash .ci/run $@
+package crates cargo_install installers build_released build_tuned build_mutants: FORCE
 	@bash .ci/run $@
 
 # Builds and tests only the packages for pip and npm, in target/packages. Example: make pip-npm BINARY=target/release/understudy

@@ -45,7 +45,12 @@ def parse_arguments() -> argparse.Namespace:
         metavar="N",
         help="the timeout of one part (default: $PART_MINUTES, or 120)",
     )
+    parser.add_argument(
+        "--jobs", type=int, default=1, metavar="N", help="the number of concurrent test suites (default: 1)"
+    )
     args = parser.parse_args()
+    if args.jobs < 1:
+        parser.error("--jobs must be at least 1")
     if args.names not in (["quick"], ["everything"]):
         for name in args.names:
             if not any(name in known for known in names.values()):
@@ -105,7 +110,7 @@ def run(
         ended[name] = result
         results.save(ended, logs / "results.json")
 
-    runner = Runner(logs, args.part_minutes, on_result)
+    runner = Runner(logs, args.part_minutes, args.jobs, on_result)
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:  # as under `nohup`
             signal.signal(number, runner.interrupt)

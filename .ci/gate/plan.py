@@ -6,8 +6,9 @@ from enum import Enum, auto
 
 
 class Lane(Enum):
-    """Each lane runs one part at a time, so that tests with timeouts never compete with another part."""
+    """A lane runs one part at a time, so that tests with timeouts do not compete with another part."""
 
+    # The flag --jobs lets this lane run several parts.
     TESTS = auto()
     # CPU-bound work at the lowest priority, which uses the processors while the tests wait.
     BACKGROUND = auto()
@@ -50,29 +51,34 @@ GATE = [
 ]
 
 SLOW_SUITES = [
+    Part("build_released", Lane.BACKGROUND),
+    Part("build_tuned", Lane.BACKGROUND),
+    Part("build_mutants", Lane.BACKGROUND),
+    Part("cargo_install", Lane.BACKGROUND),
+    Part("crates", Lane.BACKGROUND),
     # The three audits are quick, but their tools may have to be compiled.
-    Part("workflows", Lane.ALONE),
-    Part("dependencies", Lane.ALONE),
-    Part("advisories", Lane.ALONE),
-    Part("site", Lane.ALONE),
-    Part("report-page", Lane.ALONE, "build_tests"),
-    Part("slow", Lane.ALONE, "build_tests"),
-    Part("transactions", Lane.ALONE, "build_tools"),
-    Part("failure_states", Lane.ALONE, "build_tests"),
-    Part("shop", Lane.ALONE, "build_program"),
-    Part("stubs", Lane.ALONE, "build_program"),
-    Part("runtimes", Lane.ALONE, "build_program"),
-    Part("systems", Lane.ALONE, "build_tools"),
-    Part("planted-bugs", Lane.ALONE, "build_tools"),
-    Part("upgrade", Lane.ALONE, "build_tools"),
-    Part("mutants", Lane.ALONE),
-    Part("black_box", Lane.ALONE),
-    # These suites share one release build.
-    Part("check-counts", Lane.ALONE),
-    Part("memory-limit", Lane.ALONE),
-    Part("kubernetes", Lane.ALONE),
-    Part("apiserver", Lane.ALONE),
-    Part("package", Lane.ALONE),
+    Part("workflows", Lane.BACKGROUND),
+    Part("dependencies", Lane.BACKGROUND),
+    Part("advisories", Lane.BACKGROUND),
+    Part("site", Lane.BACKGROUND),
+    Part("upgrade", Lane.TESTS, "build_released"),
+    Part("report-page", Lane.TESTS, "build_tests"),
+    Part("slow", Lane.TESTS, "build_tests"),
+    Part("transactions", Lane.TESTS, "build_tools"),
+    Part("failure_states", Lane.TESTS, "build_tests"),
+    Part("shop", Lane.TESTS, "build_program"),
+    Part("stubs", Lane.TESTS, "build_program"),
+    Part("systems", Lane.TESTS, "build_tools"),
+    Part("runtimes", Lane.TESTS, "build_program"),
+    Part("planted-bugs", Lane.TESTS, "build_tools"),
+    Part("check-counts", Lane.TESTS, "build_tuned"),
+    Part("memory-limit", Lane.TESTS, "build_tuned"),
+    Part("kubernetes", Lane.TESTS, "build_tuned"),
+    Part("apiserver", Lane.TESTS, "build_tuned"),
+    Part("black_box", Lane.TESTS, "build_mutants"),
+    Part("mutants", Lane.TESTS, "build_mutants"),
+    # This suite replaces the tuned build with that of the Debian package.
+    Part("installers", Lane.ALONE),
 ]
 
 EVERYTHING = GATE + SLOW_SUITES
@@ -81,6 +87,7 @@ GROUPS = {
     "instructions": ["count_core", "count_cluster"],
     "libraries": ["python_library", "typescript_library"],
     "live": ["process_tests", "network_faults", "demo_run"],
+    "package": ["crates", "cargo_install", "installers"],
     "processes": ["process_tests", "network_faults", "demo_run", "fuzz"],
     "released": ["released_tests", "library_api", "rust_api"],
     # .ci/run runs the setup before any part.

@@ -74,9 +74,12 @@ class Job:
 
 
 class Runner:
-    def __init__(self, logs: Path, minutes_max: float, on_result: Callable[[str, Result], None]) -> None:
+    def __init__(
+        self, logs: Path, minutes_max: float, test_jobs: int, on_result: Callable[[str, Result], None]
+    ) -> None:
         self._logs = logs
         self._minutes_max = minutes_max
+        self._test_jobs = test_jobs
         self._on_result = on_result
         self._pending: list[Part] = []
         self._running: list[Job] = []
@@ -111,11 +114,12 @@ class Runner:
 
     def _start_ready_parts(self) -> None:
         for part in list(self._pending):
-            busy = {job.part.lane for job in self._running}
+            busy = [job.part.lane for job in self._running]
             if Lane.ALONE in busy or (part.lane is Lane.ALONE and busy):
                 return
             build = self._verdicts.get(part.needs) if part.needs else "passed"
-            if build is None or part.lane in busy:
+            jobs_max = self._test_jobs if part.lane is Lane.TESTS else 1
+            if build is None or busy.count(part.lane) >= jobs_max:
                 continue
             self._pending.remove(part)
             if build == "passed":

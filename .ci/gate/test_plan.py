@@ -18,7 +18,7 @@ class Plan(unittest.TestCase):
     def test_everything_runs_each_make_target_that_is_a_check(self):
         rules = re.findall(r"^([a-z][a-z_ -]*):(?!=)", (ROOT / "Makefile").read_text(), re.MULTILINE)
         others = {"test", "quick", "everything", "build", "demo", "counts", "bench-peers", "bench-shards"}
-        # The part `package` includes this target's test.
+        # The part `installers` includes this target's test.
         others.add("pip-npm")
         names = {part.name for part in plan.EVERYTHING}
         self.assertEqual(set(" ".join(rules).split()) - others, names | set(plan.GROUPS))

@@ -65,9 +65,14 @@ class Runs(unittest.TestCase):
         self.gate(0, unit="touch target/a; await b", fuzz="touch target/b; await a; [[ $(nice) == 19 ]]")
         self.assertCountEqual(self.started(), [part.name for part in plan.GATE])
 
-    def test_a_part_waits_for_its_build_and_a_slow_suite_for_all_earlier_parts(self):
+    def test_a_part_waits_for_its_build_and_the_installers_for_all_earlier_parts(self):
         build, unit = "sleep 0.3; touch target/a", "test -e target/a && sleep 0.3 && touch target/b"
-        self.gate(0, "mutants", "unit", build_tests=build, unit=unit, mutants="test -e target/b")
+        self.gate(0, "installers", "unit", build_tests=build, unit=unit, installers="test -e target/b")
+
+    def test_jobs_limits_the_concurrent_suites(self):
+        fmt = "touch target/a; await b; sleep 0.3; touch target/ended"
+        alerts, scripts = "touch target/b; await ended", "test -e target/ended"
+        self.gate(0, "fmt", "alerts", "scripts", "--jobs=2", fmt=fmt, alerts=alerts, scripts=scripts)
 
     def test_a_failure_in_the_background_stops_the_gate_and_is_shown_last(self):
         output = self.gate(1, fmt=HANG, clippy="await hanging; echo 'a warning'; exit 3")
@@ -83,7 +88,7 @@ class Runs(unittest.TestCase):
         self.gate(1, "fmt", fmt="exit 77")
 
     def test_wrong_arguments_start_no_part(self):
-        for arguments in (["fmt", "fnt"], ["--restart"], ["quick", "--since=nowhere"]):
+        for arguments in (["fmt", "fnt"], ["--restart"], ["--jobs=0"], ["quick", "--since=nowhere"]):
             self.gate(2, *arguments)
             self.assertEqual(self.started(), [])
 
@@ -93,7 +98,7 @@ class Runs(unittest.TestCase):
         self.assertRegex(output, "fuzz +skipped .* build_tools failed")
         self.assertRegex(output, "shop +skipped .* no root")
         self.assertRegex(output, "unit +passed .* skipped: no root")
-        self.assertRegex(output, "package +passed")
+        self.assertRegex(output, "installers +passed")
         unfinished = re.findall(r"^(\S+) +(?:failed|skipped) ", output, re.MULTILINE)
 
         output = self.gate(0, "everything", build_tools="", shop="")
