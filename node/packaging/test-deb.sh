@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Installs, upgrades, removes and purges the Debian package in a folder of its own; nothing on this machine is changed.
+# Installs, upgrades, removes and purges the Debian package in a temporary directory, and runs the README's transfer on the
+# installed program. Nothing else on this machine is changed.
 #   bash node/packaging/test-deb.sh [FILE.deb]     without a file the package is built first
-# dpkg runs the package's scripts outside of the folder, which has no shell, and names it to them in DPKG_ROOT.
+# dpkg runs the package's scripts outside of the directory, which has no shell, and names it to them in DPKG_ROOT.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 PATH=$PATH:/usr/sbin:/sbin
@@ -32,7 +33,7 @@ gone() { # PATHS
     local path
     for path in "$@"; do [[ ! -e $root$path ]] || fail "$path is there $after"; done
 }
-# The folder has none of the packages that ours depends on.
+# The directory has none of the packages that ours depends on.
 run_dpkg() { dpkg --root="$root" --force-script-chrootless --force-depends "$@" >"$work/told" 2>&1 || fail "$(cat "$work/told")"; }
 settings=(/etc/understudy/{manager,node,agent}.toml)
 units=(understudy-{manager,node,agent}.service)
@@ -57,22 +58,10 @@ for role in manager node agent; do
     ((status == 2)) || fail "the $role would start before a person set it up"
 done
 
-(
-    cd "$work"
-    timeout -k 5 120 "$program" dev --port-base 0 >dev.log 2>&1 &
-    cluster=$!
-    trap 'kill $cluster 2>/dev/null; wait' EXIT
-    until grep -qs '^ready' dev.log; do
-        kill -0 $cluster 2>/dev/null || fail "the installed program starts no cluster: $(cat dev.log)"
-        sleep 0.2
-    done
-    endpoint=$(awk '$1 == "node-1" { print $3; exit }' dev.log)
-    "$program" put apple baskets --endpoints "$endpoint" >/dev/null
-    [[ $("$program" get apple --endpoints "$endpoint") == *baskets* ]] || fail "the installed program does not return a written value"
-)
+bash "$here/test-transfer.sh" "$program"
 
 if command -v systemd-analyze >/dev/null; then
-    # Those that ours are ordered by. It only tells of an unknown key, and ends with 0.
+    # The services are ordered relative to these units. For an unknown key, systemd-analyze only warns, and exits with status 0.
     cp /usr/lib/systemd/system/*.{target,slice} "$root/usr/lib/systemd/system/"
     told=$(systemd-analyze verify --man=no --root="$root" "${units[@]}" 2>&1) || fail "systemd refuses the units: $told"
     [[ -z $told ]] || fail "systemd warns of the units: $told"

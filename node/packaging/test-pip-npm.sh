@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the two wheels in a new virtual environment, and the two tarballs in a new npm project. Each installed server then runs a
-# transfer between two shards for its library. Rust is not in PATH.
+# transfer between two shards for its library. The transfer is sent twice, and the money must move once. Rust is not in PATH.
 #   bash node/packaging/test-pip-npm.sh DIR
 set -euo pipefail
 
@@ -33,7 +33,8 @@ check_licences() { # DIR
     done
 }
 
-# Starts `understudy dev` from BIN_DIR. COMMAND gets a node's address, moves 100 from alice to bob, and prints both balances.
+# Starts `understudy dev` from BIN_DIR. COMMAND gets a node's address, sends the same transfer of 100 from alice to bob twice,
+# and prints both balances.
 check_transfer() ( # BIN_DIR COMMAND...
     local run=(env -i "PATH=$1:$work/tools" "TMPDIR=$work" timeout -k 5 120) endpoint key shards balances
     : >dev.log
@@ -65,10 +66,12 @@ from understudy_client import Client
 
 with Client([sys.argv[1]]) as client:
     bank = client.namespace("bank")
-    assert bank.transaction().if_at_least("alice", 100).add("alice", -100).add("bob", 100).commit().applied
+    transfer = bank.transaction().if_at_least("alice", 100).add("alice", -100).add("bob", 100)
+    assert transfer.commit(idempotency_key="rent-june").applied
+    assert transfer.commit(idempotency_key="rent-june").duplicate
     print(*(account.value for account in bank.get_many(["alice", "bob"])))
 '
-echo "the wheels install, and a transfer between two shards completes"
+echo "the wheels install, and a transfer that is sent twice moves the money once"
 
 mkdir project
 cd project
@@ -88,8 +91,11 @@ import { Client } from "understudy-client";
 
 const client = new Client([process.argv[1]]);
 const bank = client.namespace("bank");
-assert((await bank.transaction().ifAtLeast("alice", 100).add("alice", -100).add("bob", 100).commit()).applied);
+const transfer = () =>
+  bank.transaction().ifAtLeast("alice", 100).add("alice", -100).add("bob", 100).commit({ idempotencyKey: "rent-june" });
+assert((await transfer()).applied);
+assert((await transfer()).duplicate);
 console.log((await bank.getMany(["alice", "bob"])).map((account) => account.value).join(" "));
 client.close();
 '
-echo "the tarballs install, and a transfer between two shards completes"
+echo "the tarballs install, and a transfer that is sent twice moves the money once"
