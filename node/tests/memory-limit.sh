@@ -11,7 +11,8 @@ set -euo pipefail
 
 program=$(realpath "${1:?the path of the program understudy}")
 shift
-limit_mib=256 data_mib=2560 value_bytes=1000000 writers=4 watchers=24 nodes=3 shards=16 mode=lazy processors=64 port=24700 parent=
+# The ports are below 20000, where the range begins from which other tests choose free ports.
+limit_mib=256 data_mib=2560 value_bytes=1000000 writers=4 watchers=24 nodes=3 shards=16 mode=lazy processors=64 port=14700 parent=
 for setting in "$@"; do
     [[ $setting == *=* && -v ${setting%%=*} ]] || { echo "unknown setting: $setting" >&2; exit 2; }
     declare "$setting"
