@@ -1,4 +1,4 @@
-//! Runs the membership changes that operators and joining managers request, one at a time, and parses the configured list of managers.
+//! Runs the membership changes that operators and joining managers request, one at a time.
 //!
 //! The steps of a change are in `membership_steps`. An id that was ever in the group is never given to another manager, because a manager
 //! that starts empty under a known id could vote twice. A leader that is to be removed transfers leadership first.
@@ -7,9 +7,7 @@ use super::join;
 use super::leader_call::ManagerChange;
 use super::member::not_leader;
 use super::membership_steps::Reconfigurer;
-use super::types::ManagerNode;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -117,30 +115,4 @@ async fn make_change(steps: &Reconfigurer, change: &ManagerChange) -> Result<(),
         ManagerChange::ReserveId { joiner } => join::reserve_id(steps, joiner).await,
         ManagerChange::Join { id, joiner } => join::replace_or_add(steps, *id, joiner).await,
     }
-}
-
-/// Parses the configured list of `id@host:port` items, which have internal addresses.
-pub fn parse_managers(list: &[String]) -> Result<BTreeMap<u64, ManagerNode>, String> {
-    let mut managers = BTreeMap::new();
-    for item in list {
-        let bad = || format!("'{item}' is not like 1@host:7421");
-        let (id, address) = item.split_once('@').ok_or_else(bad)?;
-        let id = id
-            .parse::<u64>()
-            .ok()
-            .filter(|id| *id > 0)
-            .ok_or_else(bad)?;
-        let (host, port) = address.rsplit_once(':').ok_or_else(bad)?;
-        if host.is_empty() || port.parse::<u16>().is_err() {
-            return Err(bad());
-        }
-        let node = ManagerNode {
-            internal_address: address.to_string(),
-            public_address: String::new(),
-        };
-        if managers.insert(id, node).is_some() {
-            return Err(format!("manager {id} is named twice"));
-        }
-    }
-    Ok(managers)
 }

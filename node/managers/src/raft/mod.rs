@@ -69,7 +69,6 @@ pub use join::AssignedId;
 pub use leader_call::{LeaderRequest, LeaderResponse};
 pub use leadership::CommandResult;
 pub use member::{LeaderView, Manager, Member};
-pub use membership::parse_managers;
 pub use recover::LostManager;
 pub use round_trips::{Distance, RoundTrips};
 pub use server::RaftServer;
