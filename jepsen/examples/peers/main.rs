@@ -83,7 +83,7 @@ struct Arguments {
 enum Kind {
     /// What a cluster keeps and uses while nothing happens, and what many objects, shards and clients cost
     AtRest(AtRest),
-    /// What writes, a copy and a start cost beside many watches, many objects and large objects
+    /// What writes, a new replica and a start cost beside many watches, many objects and large objects
     Growth(Growth),
 }
 

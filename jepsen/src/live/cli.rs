@@ -58,7 +58,7 @@ struct UnderstudyFlags {
     /// The durability policy of the namespace
     #[arg(long, value_enum, default_value = "in_sync")]
     namespace_policy: Mode,
-    /// The policy for writes that a failover cut off. For the workloads counter and idempotency
+    /// The policy for orphaned writes. For the workloads counter and idempotency
     #[arg(long, value_enum, value_name = "POLICY", conflicts_with_all = ["upgrade_from", "etcd"])]
     cut_off: Option<CutOff>,
     /// The level of reads [default: session for the workload sessions, else primary]

@@ -47,14 +47,14 @@ pub enum ModelName {
     Sessions,
     /// request, and read of the ids in a log; each acknowledged one is there, none twice
     ExactlyOnce,
-    /// final-read of each copy; all are equal
+    /// final-read of each replica; all are equal
     Convergence,
     /// publish, consent and willing of new values by key, log, and what each subscriber has shown; each state matches
     /// the log, and no required consent was skipped
     Rollout,
-    /// Locks by key, with times: acquire, answered [holder token ms], renew, release, read; one holder, and no lease ends early
+    /// Locks by key, with times: acquire, which returns [holder token ms], renew, release, read; one holder, and no lease ends early
     LeasedLocks,
-    /// write and delete by key, answered with a revision; watch, answered [from to [[revision key value] ...]]; each change once, in order
+    /// write and delete by key, which returns a revision; watch, which returns [from to [[revision key value] ...]]; each change once, in order
     Watches,
 }
 

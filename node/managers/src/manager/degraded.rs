@@ -184,7 +184,7 @@ struct ReportedLinks(Arc<Mutex<Vec<DegradedLink>>>);
 
 impl Collector for ReportedLinks {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let help = "Copies to which replication makes no progress. The labels are from, to, address and cause. Only the leader reports values";
+        let help = "Replicas to which replication makes no progress. The labels are from, to, address and cause. Only the leader reports values";
         let mut family =
             encoder.encode_descriptor("degraded_copies", help, None, MetricType::Gauge)?;
         for link in self.0.lock().iter() {

@@ -48,10 +48,10 @@ section! {
         /// be at least twice the sum of raft.election_timeout_max_ms and founding.heartbeat_interval_ms. 0: 2.5
         /// heartbeat intervals, but at least 1000.
         lease_ms: u64 = 0,
-        /// After the first copy of a lazy shard has responded in a failover, the managers wait this long for other
-        /// copies, which may have newer data.
+        /// After the first replica of a lazy shard has responded in a failover, the managers wait this long for other
+        /// replicas, which may have newer data.
         slower_candidates_wait_ms: u64 = 100,
-        /// How long a node may be down before its copies are rebuilt on other nodes.
+        /// How long a node may be down before its replicas are rebuilt on other nodes.
         replace_after_ms: u64 = 30_000,
     }
 }
@@ -94,8 +94,8 @@ section! {
         insecure: bool = false,
         /// Time limit for a graceful shutdown.
         shutdown_timeout_ms: u64 = 5_000,
-        /// Rebalancing starts when all nodes have been up, and all shards have had all their copies, for this long. It
-        /// moves copies and primaries to the nodes that have fewer. 0: never rebalance.
+        /// Rebalancing starts when all nodes have been up, and all shards have had all their replicas, for this long. It
+        /// moves replicas and primaries to the nodes that have fewer. 0: never rebalance.
         balance_after_ms: u64 = 60_000,
         /// Where to listen.
         listen: Listen = Listen::default(),

@@ -53,11 +53,11 @@ impl Storage {
 section! {
     /// How much of its log a primary keeps beyond what its replicas need, where the namespace does not say.
     pub struct Retention {
-        /// How much of each shard's log is kept after all copies have received it. A namespace can override this value.
+        /// How much of each shard's log is kept after all replicas have received it. A namespace can override this value.
         /// With the default value, the shards of a namespace keep about 1 GiB together at most. Any other value applies to
         /// each shard.
         log_bytes: u64 = LOG_BYTES_DEFAULT,
-        /// Log records that all copies have received are deleted at this age. A namespace can override this value.
+        /// Log records that all replicas have received are deleted at this age. A namespace can override this value.
         log_age_ms: u64 = 24 * 3_600 * 1_000,
     }
 }
@@ -68,8 +68,8 @@ const SCRUB_EVERY_MS_MAX: u64 = 366 * 24 * 3_600 * 1_000;
 section! {
     /// The background comparison of all replicas of the shards for which a node is primary.
     pub struct ScrubSettings {
-        /// Read rate of the scrub, a background job that compares this node's primaries with their other copies. Each
-        /// of those copies reads at the same rate. 0: no scrub.
+        /// Read rate of the scrub, a background job that compares this node's primaries with their other replicas. Each
+        /// of those replicas reads at the same rate. 0: no scrub.
         bytes_per_second: u64 = 4 * 1024 * 1024,
         /// Interval between two scrubs of a shard. A new primary's first scrub is due within a minute plus 1/24 of this
         /// interval.
@@ -103,7 +103,7 @@ section! {
         /// Number of data threads. Each serves a part of the node's shards and client connections. 0: one for every two
         /// processors, but at most one for every 64 MiB of the memory limit.
         shard_threads: u32 = 0 => 0..=1_024,
-        /// Rate limit for all shard snapshots (full copies) that this node sends to rebuild copies on other nodes.
+        /// Rate limit for all shard snapshots that this node sends to rebuild replicas on other nodes.
         /// Normal replication is not limited. The shard's log is not trimmed during a transfer, unless a disk is
         /// nearly full. 0: no limit.
         full_copy_bytes_per_second: u64 = 0,

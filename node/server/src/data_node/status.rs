@@ -138,22 +138,22 @@ impl Collector for StoreMetrics {
             ),
             (
                 "orphans_applied",
-                "Writes that a failover left unreplicated, and that this node's primaries later reapplied",
+                "Orphaned writes that this node's primaries later reapplied",
                 &node.counts.orphans.applied,
             ),
             (
                 "orphans_outcome_only",
-                "Failed requests whose results a failover left unreplicated. This node's primaries stored the results again, so that retries get the same response",
+                "Failed requests whose results were orphaned by a failover. This node's primaries stored the results again, so that retries get the same response",
                 &node.counts.orphans.outcome_only,
             ),
             (
                 "orphans_conflicts",
-                "Writes that a failover left unreplicated, and that this node's primaries stored as conflicts for the operator to resolve",
+                "Orphaned writes that this node's primaries stored as conflicts for the operator to resolve",
                 &node.counts.orphans.conflicts,
             ),
             (
                 "orphans_discarded",
-                "Writes that a failover left unreplicated, and that this node's primaries discarded because of the namespace's policy",
+                "Orphaned writes that this node's primaries discarded because of the namespace's policy",
                 &node.counts.orphans.discarded,
             ),
             (
@@ -178,7 +178,7 @@ impl Collector for StoreMetrics {
             ),
             (
                 "reads_behind",
-                "Reads at the level session or bounded that failed because this node's copy did not catch up in time",
+                "Reads at the level session or bounded that failed because this node's replica did not catch up in time",
                 &node.counts.reads.behind,
             ),
             (
@@ -198,17 +198,17 @@ impl Collector for StoreMetrics {
             ),
             (
                 "scrub_objects",
-                "Objects that this node's primaries have compared with their other copies",
+                "Objects that this node's primaries have compared with their other replicas",
                 &node.counts.scrubs.objects,
             ),
             (
                 "scrub_bytes",
-                "Bytes of objects that this node's primaries have compared with their other copies",
+                "Bytes of objects that this node's primaries have compared with their other replicas",
                 &node.counts.scrubs.bytes,
             ),
             (
                 "scrub_differing",
-                "Objects that differed between a copy and its primary",
+                "Objects that differed between a replica and its primary",
                 &node.counts.scrubs.differing,
             ),
             (
@@ -218,22 +218,22 @@ impl Collector for StoreMetrics {
             ),
             (
                 "scrub_passes",
-                "Completed comparisons of a whole shard with its other copies",
+                "Completed comparisons of a whole shard with its other replicas",
                 &node.counts.scrubs.passes,
             ),
             (
                 "sent_record_bytes",
-                "Bytes of log records that were sent to copies on other nodes",
+                "Bytes of log records that were sent to replicas on other nodes",
                 &sent.records,
             ),
             (
                 "sent_delta_bytes",
-                "Bytes sent to lagging copies as deltas, which contain only the objects that changed",
+                "Bytes sent to lagging replicas as deltas, which contain only the objects that changed",
                 &sent.deltas,
             ),
             (
                 "sent_full_copy_bytes",
-                "Bytes sent as snapshots of whole shards, to rebuild copies on other nodes",
+                "Bytes sent as snapshots of whole shards, to rebuild replicas on other nodes",
                 &sent.full_copies,
             ),
         ];
