@@ -34,7 +34,7 @@ jobs:
       - name: Build the crates
         run: |
           cargo package --workspace --locked
-          cp target/unoptimised/package/*.crate target/dist/
+          cp target/package/*.crate target/dist/
       - name: Build and test the Debian package
         run: |
           bash node/packaging/deb.sh --output target/dist/
