@@ -154,10 +154,6 @@ impl Tables {
         self.membership.revision
     }
 
-    pub fn naming_revision(&self) -> Revision {
-        self.naming.revision
-    }
-
     /// The tables' clock in milliseconds since 1970; zero before a leader stepped it.
     pub fn clock_ms(&self) -> u64 {
         self.sessions.clock_ms

@@ -134,11 +134,6 @@ impl MemoryStore {
         Ok(())
     }
 
-    /// Returns the number of batches that a crash could lose.
-    pub fn unsynced(&self) -> usize {
-        self.unsynced.len()
-    }
-
     /// Makes all batches durable. Returns the last synced batch number of each shard.
     pub fn sync(&mut self) -> Vec<(ShardId, u64)> {
         self.sync_upto(usize::MAX)
