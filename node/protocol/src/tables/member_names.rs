@@ -1,4 +1,4 @@
-//! Names the members of the cluster in messages for people.
+//! Names the members of the cluster in human-readable messages.
 
 use super::Tables;
 use understudy_proto::{NodeId, member_name};

@@ -45,7 +45,7 @@ pub enum Kind {
     },
     /// To the coordinator: nothing is locked.
     Refuse(Refusal),
-    /// To the coordinator: what became of the attempt?
+    /// To the coordinator: requests the outcome of the attempt.
     Ask,
     /// To a participant: apply the intent at this position.
     Commit {

@@ -1,4 +1,4 @@
-//! Determines what became of a write, for its retries and lookups.
+//! Determines the outcome of a write, for its retries and lookups.
 
 use super::copy::LocalCopy;
 use crate::dedup::{DedupEntry, Fate};

@@ -431,7 +431,7 @@ impl Cluster {
         caller
     }
 
-    /// Locks the key with an intent that adds 10. The transaction goes on when the returned vote is delivered.
+    /// Locks the key with an intent that adds 10. The transaction continues when the returned vote is delivered.
     pub fn lock(&mut self, name: &str) -> Sent {
         let (shard, coordinator) = (shard_of(name), (shard_of(name) + 1) % LAYOUT.shards);
         self.write(vec![

@@ -51,7 +51,7 @@ fn writes_and_transactions_get_a_key_in_the_order_of_their_arrival() {
     let (_, second) = cluster.begin_transfer();
     cluster.pass("prepare 0>1");
     let third = cluster.write(vec![add("b1", 100), add("d1", 1)]);
-    // Nobody holds `d1`, but an earlier request waits for it.
+    // `d1` is not locked, but an earlier request waits for it.
     let fourth = cluster.write(vec![add("d1", 1)]);
     let unrelated = cluster.write(vec![add("e1", 1)]);
     assert_eq!(cluster.outcome(unrelated), counters(&[1]));

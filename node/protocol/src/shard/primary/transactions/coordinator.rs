@@ -228,7 +228,7 @@ impl Primary {
         result.map(|()| true)
     }
 
-    /// Goes on after one more part was locked.
+    /// Continues after one more part was locked.
     fn on_locked(
         &mut self,
         local: &LocalCopy,

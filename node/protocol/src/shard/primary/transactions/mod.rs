@@ -373,7 +373,7 @@ impl Primary {
         Ok(())
     }
 
-    /// Gives a request its turn. Returns false if the request cannot go on yet.
+    /// Gives a request its turn. Returns false if the request cannot proceed yet.
     fn grant(
         &mut self,
         local: &mut LocalCopy,
