@@ -32,7 +32,7 @@ groups:
           severity: critical
         annotations:
           summary: "Some shards have no primary and are unavailable"
-          description: "`understudy cluster status` names the nodes to start, or prints the command that promotes other copies."
+          description: "`understudy cluster status` names the nodes to start, or prints the command that promotes other replicas."
           manual: "operate/repair/shards.md: A shard without a primary"
 
       - alert: UnderstudyCopiesMissing
@@ -41,7 +41,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Some shards have fewer copies than wanted"
+          summary: "Some shards have fewer replicas than wanted"
           description: "Start the missing node, or another one. `understudy cluster status` prints the alternatives."
           manual: "operate/repair/machines.md: Replacing a machine"
 
@@ -51,7 +51,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Replication to some copies makes no progress"
+          summary: "Replication to some replicas makes no progress"
           description: "`understudy cluster status` names the link. Check the network, and the disk of the receiving node."
           manual: "operate/repair/shards.md: Degraded replicas"
 
@@ -71,7 +71,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Some in_sync shards have fewer copies than min_in_sync, and accept no writes"
+          summary: "Some in_sync shards have fewer replicas than min_in_sync, and accept no writes"
           description: "Start the missing nodes. `understudy cluster status` names them, and prints the alternatives."
           manual: "operate/repair/shards.md: Too few replicas in sync"
 
@@ -154,7 +154,7 @@ groups:
           severity: warning
         annotations:
           summary: "A secondary of namespace '{{ $labels.namespace }}' is more than 30 s behind"
-          description: "`understudy cluster shards --all` shows the copies. Start the node, or check its disk and network."
+          description: "`understudy cluster shards --all` shows the replicas. Start the node, or check its disk and network."
           manual: "operate/monitoring.md: Replication lag"
 
       - alert: UnderstudySyncsSlow
@@ -196,7 +196,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is primary of shards for which it has no lease"
-          description: "It reaches neither the managers nor the other copies. Look at its network."
+          description: "It reaches neither the managers nor the other replicas. Look at its network."
           manual: "operate/repair/README.md: When something is wrong"
 
       # The rate is in microseconds per second.
@@ -254,7 +254,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} repaired data when it started"
-          description: "Its log names the shards. Check the disk, and compare the copies of their namespaces."
+          description: "Its log names the shards. Check the disk, and compare the replicas of their namespaces."
           manual: "operate/repair/shards.md: Comparing the replicas"
 
       - alert: UnderstudyCopiesDiffer
@@ -262,8 +262,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} found copies with other objects than their primary"
-          description: "The copies are repaired automatically. The log names them: check their disks."
+          summary: "{{ $labels.instance }} found replicas with other objects than their primary"
+          description: "The replicas are repaired automatically. The log names them: check their disks."
           manual: "operate/repair/shards.md: Comparing the replicas"
 
       - alert: UnderstudyReadsBehind
@@ -272,7 +272,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Copies at {{ $labels.instance }} are older than readers allow"
+          summary: "Replicas at {{ $labels.instance }} are older than readers allow"
           description: "Look at its disk and network."
           manual: "operate/monitoring.md: Metrics to watch"
 
