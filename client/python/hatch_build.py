@@ -5,7 +5,6 @@ a global pool, where they can collide with an application's own stubs. So this s
 descriptors and the type stubs from protoc, and loads the descriptors into a private pool.
 """
 
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -41,18 +40,29 @@ globals().update(messages({file!r}))
 
 
 def generate():
-    shutil.rmtree(OUTPUT, ignore_errors=True)
-    OUTPUT.mkdir()
     with tempfile.TemporaryDirectory() as directory:
         descriptors = Path(directory, "descriptors")
         options = [f"-I{ROOT.parent.parent / 'proto'}", f"-I{ROOT}", f"--pyi_out={directory}"]
         options += ["--include_imports", f"--descriptor_set_out={descriptors}"]
         subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *options, *FILES], check=True)
-        (OUTPUT / "__init__.py").write_text(PACKAGE.format(descriptors=descriptors.read_bytes()))
+        texts = {"__init__.py": PACKAGE.format(descriptors=descriptors.read_bytes())}
         for file in FILES:
             stub = Path(directory, file.replace(".proto", "_pb2.pyi"))
-            (OUTPUT / stub.name).write_text(stub.read_text().replace("from understudy.v1 ", "from . "))
-            (OUTPUT / f"{stub.stem}.py").write_text(MODULE.format(file=file))
+            texts[stub.name] = stub.read_text().replace("from understudy.v1 ", "from . ")
+            texts[f"{stub.stem}.py"] = MODULE.format(file=file)
+    update_output(texts)
+
+
+def update_output(texts: dict[str, str]) -> None:
+    """Leaves unchanged files alone, because another build or test may be reading them."""
+    OUTPUT.mkdir(exist_ok=True)
+    for path in OUTPUT.glob("*.py*"):
+        if path.name not in texts:
+            path.unlink()
+    for name, text in texts.items():
+        path = OUTPUT / name
+        if not path.exists() or path.read_text() != text:
+            path.write_text(text)
 
 
 class GenerateHook(BuildHookInterface):
