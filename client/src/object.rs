@@ -260,10 +260,10 @@ impl Written {
     /// Returns the number of objects that a prefix deletion removed. `None` if the write was of another kind or did not
     /// run.
     pub fn deleted(&self) -> Option<u64> {
-        let OpResult::Object(Some(answer)) = self.results().first()? else {
+        let OpResult::Object(Some(response)) = self.results().first()? else {
             return None;
         };
-        std::str::from_utf8(answer.value()?).ok()?.parse().ok()
+        std::str::from_utf8(response.value()?).ok()?.parse().ok()
     }
 
     /// Returns the counter's value after the first add.

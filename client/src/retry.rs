@@ -202,7 +202,7 @@ impl RetryPolicy {
         self.tried.clear();
         self.redirects = 0;
         self.primary_refused = false;
-        self.next_copy(shard)
+        self.next_replica(shard)
     }
 
     /// Handles a failed attempt at the node `from`. `shard` must already include any redirect from the failure.
@@ -240,7 +240,7 @@ impl RetryPolicy {
             // Only the primary returns these reasons, so trying another replica would not help.
             (Some(Reason::Overloaded | Reason::AwaitsConsent), _) => self.wait(left, jitter),
             (_, Some(redirect)) => self.follow(from, &redirect, shard),
-            _ => self.next_copy(shard),
+            _ => self.next_replica(shard),
         }
     }
 
@@ -260,12 +260,12 @@ impl RetryPolicy {
     /// Handles the result of a route refresh. `shard` is the refreshed route.
     pub fn on_managers(
         &mut self,
-        answer: Result<(), AttemptError>,
+        response: Result<(), AttemptError>,
         shard: &ShardRoute,
         left: Duration,
         jitter: u32,
     ) -> Step {
-        if let Err(error) = answer {
+        if let Err(error) = response {
             // Only the request's own attempts decide whether it may have run. A lost route lookup does not.
             let error = match error {
                 AttemptError::Lost(why) => AttemptError::NotSent(why),
@@ -360,20 +360,20 @@ impl RetryPolicy {
 
     fn follow(&mut self, from: NodeId, redirect: &Redirect, shard: &ShardRoute) -> Step {
         let Some(primary) = redirect.primary.filter(|primary| *primary != from) else {
-            return self.next_copy(shard);
+            return self.next_replica(shard);
         };
         let is_stale = redirect.epoch < shard.epoch;
         let last_try = self.tried.iter().rfind(|(node, _)| *node == primary);
         let already_tried = last_try.is_some_and(|(_, epoch)| *epoch >= redirect.epoch);
         if is_stale || already_tried || self.redirects >= REDIRECTS_MAX {
-            return self.next_copy(shard);
+            return self.next_replica(shard);
         }
         self.redirects += 1;
         self.send_to(primary, shard)
     }
 
     /// Chooses the next cached replica that this round has not tried, or the managers if none is left.
-    fn next_copy(&mut self, shard: &ShardRoute) -> Step {
+    fn next_replica(&mut self, shard: &ShardRoute) -> Step {
         let untried = |node: &NodeId| !self.tried.iter().any(|(tried, _)| tried == node);
         match shard.order(self.order).find(untried) {
             Some(node) => self.send_to(node, shard),

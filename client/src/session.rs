@@ -48,10 +48,10 @@ impl Tokens {
         lock(&self.0).entry(shard).or_default().raise(token);
     }
 
-    /// Records that a session read which required `required` was served at the position `answer`.
-    pub fn settle(&self, shard: u32, required: &[LogPosition], answer: LogPosition) {
+    /// Records that a session read which required `required` was served at the position `response`.
+    pub fn settle(&self, shard: u32, required: &[LogPosition], response: LogPosition) {
         let mut tokens = lock(&self.0);
-        tokens.entry(shard).or_default().settle(required, answer);
+        tokens.entry(shard).or_default().settle(required, response);
     }
 
     pub fn forget(&self) {
@@ -201,8 +201,8 @@ impl Session {
     }
 
     /// Releases a command's request id, unless its outcome is unknown.
-    pub(crate) fn settle<T>(&self, id: RequestId, answer: &Result<T, Error>) {
-        match answer {
+    pub(crate) fn settle<T>(&self, id: RequestId, response: &Result<T, Error>) {
+        match response {
             Err(Error::OutcomeUnknown { .. }) => {}
             Err(Error::Expired { .. }) => self.expire(id.client),
             _ => self.forget(id),

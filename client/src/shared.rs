@@ -40,7 +40,7 @@ struct Addresses {
     revision: u64,
     managers: Vec<String>,
     /// Whether any manager has responded at its advertised address.
-    manager_answered: bool,
+    manager_responded: bool,
     /// The nodes, which can report the managers' addresses if all known managers were replaced.
     nodes: Vec<String>,
 }
@@ -111,7 +111,7 @@ impl Shared {
         }
         let mut learned = self.addresses();
         if learned.managers.iter().any(|known| known == address) {
-            learned.manager_answered = true;
+            learned.manager_responded = true;
         } else if learned.nodes.iter().any(|known| known == address) {
             self.tunnel.on_direct_response();
         }
@@ -127,7 +127,7 @@ impl Shared {
             |advertised: &[String]| advertised.iter().any(|advertised| advertised == address);
         let is_out_of_reach = {
             let learned = self.addresses();
-            is_among(&learned.nodes) || (is_among(&learned.managers) && !learned.manager_answered)
+            is_among(&learned.nodes) || (is_among(&learned.managers) && !learned.manager_responded)
         };
         if is_out_of_reach {
             let (advertised, now) = (self.advertised(), Instant::now());

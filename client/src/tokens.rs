@@ -22,8 +22,8 @@ impl ShardTokens {
         *version = position.version.max(*version);
     }
 
-    /// Records that a session read which required `required` was served at the position `answer`.
-    pub fn settle(&mut self, required: &[LogPosition], answer: LogPosition) {
+    /// Records that a session read which required `required` was served at the position `response`.
+    pub fn settle(&mut self, required: &[LogPosition], response: LogPosition) {
         for position in required {
             if self
                 .0
@@ -33,7 +33,7 @@ impl ShardTokens {
                 self.0.remove(&position.epoch);
             }
         }
-        self.raise(answer);
+        self.raise(response);
     }
 
     /// Returns the newest position, or (0, 0) if there is none.

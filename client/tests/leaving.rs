@@ -142,7 +142,7 @@ async fn subscriber_stopped_before_its_first_state_leaves_without_refusing() {
     // The start must return without a state, and the subscriber must deregister without having voted on the update.
     let started = timeout(LIMIT, started).await.expect("it ends").unwrap();
     assert!(started.is_none());
-    let answers = timeout(LIMIT, left).await.expect("it says so").unwrap();
-    assert_eq!(answers, [], "it said nothing of the update yet");
+    let responses = timeout(LIMIT, left).await.expect("it says so").unwrap();
+    assert_eq!(responses, [], "it said nothing of the update yet");
     drop(release);
 }

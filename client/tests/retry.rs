@@ -128,7 +128,7 @@ impl Call {
         self.policy.on_error(from, error, shard, LEFT, JITTER)
     }
 
-    fn managers_answer(&mut self, jitter: u32) -> Step {
+    fn managers_respond(&mut self, jitter: u32) -> Step {
         let shard = &self.route.shards[0];
         self.policy.on_managers(Ok(()), shard, LEFT, jitter)
     }
@@ -211,7 +211,7 @@ fn a_newer_epoch_from_the_managers_begins_a_round_at_once() {
     }
     call.route.shards[0].epoch = Epoch(6);
     call.route.shards[0].primary = Some(NodeId(3));
-    let step = call.managers_answer(JITTER);
+    let step = call.managers_respond(JITTER);
     assert_eq!(step, send_to(3));
 }
 
@@ -224,7 +224,7 @@ fn without_a_new_route_backoff_grows_and_forwarding_is_allowed() {
         for from in 1..=3 {
             call.fail(from, no(Reason::NoLease));
         }
-        match call.managers_answer(u32::MAX) {
+        match call.managers_respond(u32::MAX) {
             Step::Wait(pause) => waits.push(pause.as_millis()),
             step => panic!("{step:?}"),
         }
@@ -319,7 +319,7 @@ fn unknown_from_a_server_is_never_reported_as_no() {
 }
 
 #[test]
-fn a_failure_that_says_unknown_counts_like_a_lost_answer() {
+fn a_failure_that_says_unknown_counts_like_a_lost_response() {
     let (mut policy, shard) = (started_write(), shard());
     let begun = AttemptError::Failure(Failure::unknown(
         Reason::InSyncTooFew,

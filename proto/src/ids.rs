@@ -285,12 +285,16 @@ impl FromStr for LogPosition {
 
 /// Identifies a replica by node and store, so that a node with a new store has a different replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct CopyId {
+pub struct ReplicaId {
     pub node: NodeId,
     pub store: StoreId,
 }
 
-impl fmt::Display for CopyId {
+/// The released name of `ReplicaId`.
+#[doc(hidden)]
+pub use ReplicaId as CopyId;
+
+impl fmt::Display for ReplicaId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{:08x}", self.node, (self.store.0 >> 96) as u32)
     }
@@ -305,8 +309,8 @@ pub struct ProcessId {
 }
 
 impl ProcessId {
-    pub fn copy(self) -> CopyId {
-        CopyId {
+    pub fn copy(self) -> ReplicaId {
+        ReplicaId {
             node: self.node,
             store: self.store,
         }

@@ -136,7 +136,7 @@ impl Cluster {
             _ => Idempotent::WithId(id),
         };
         let deadline = self.shared().deadline(Some(TABLES_TIMEOUT));
-        let answer = self.call_until(deadline, true, kind, move |mut stub| {
+        let response = self.call_until(deadline, true, kind, move |mut stub| {
             let first = v1::RestoreTablesRequest {
                 request_id: Some(wire_request_id(id)),
                 restore,
@@ -169,9 +169,9 @@ impl Cluster {
             request.set_timeout(deadline.saturating_duration_since(Instant::now()));
             async move { stub.restore_tables(request).await }
         });
-        let answer = answer.await;
-        self.settle(id, &answer);
-        answer
+        let response = response.await;
+        self.settle(id, &response);
+        response
     }
 
     /// Begins or resumes the restore of one namespace. `parts` and `newest` are as for [`Cluster::restore_tables`].

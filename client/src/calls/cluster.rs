@@ -70,8 +70,8 @@ impl Cluster {
     }
 
     /// Releases the request id, unless the outcome is unknown.
-    pub(super) fn settle<T>(&self, id: RequestId, answer: &Result<T, Error>) {
-        self.session.settle(id, answer);
+    pub(super) fn settle<T>(&self, id: RequestId, response: &Result<T, Error>) {
+        self.session.settle(id, response);
     }
 
     pub(super) fn shared(&self) -> &Arc<Shared> {
@@ -172,9 +172,9 @@ impl Cluster {
             policy: Some(policy),
             if_not_exists,
         };
-        let answer = rpc!(self, Idempotent::WithId(id), create_namespace, request).await;
-        self.session.settle(id, &answer);
-        answer
+        let response = rpc!(self, Idempotent::WithId(id), create_namespace, request).await;
+        self.session.settle(id, &response);
+        response
     }
 
     /// Changes a namespace's policy. Fields that are 0 or empty stay unchanged. A new mode is in effect once the
@@ -191,9 +191,9 @@ impl Cluster {
             name: name.to_string(),
             policy: Some(policy),
         };
-        let answer = rpc!(self, Idempotent::WithId(id), alter_namespace, request).await;
-        self.session.settle(id, &answer);
-        answer
+        let response = rpc!(self, Idempotent::WithId(id), alter_namespace, request).await;
+        self.session.settle(id, &response);
+        response
     }
 
     pub async fn delete_namespace(&self, name: &str) -> Result<v1::DeleteNamespaceResponse, Error> {
@@ -203,9 +203,9 @@ impl Cluster {
             request_id: Some(wire_request_id(id)),
             name: name.to_string(),
         };
-        let answer = rpc!(self, Idempotent::WithId(id), delete_namespace, request).await;
-        self.session.settle(id, &answer);
-        answer
+        let response = rpc!(self, Idempotent::WithId(id), delete_namespace, request).await;
+        self.session.settle(id, &response);
+        response
     }
 
     /// Lists client sessions. `limit` is at most 10,000, and 0 means 1,000.
@@ -264,9 +264,9 @@ impl Cluster {
             request_id: Some(wire_request_id(id)),
             change: Some(change),
         };
-        let answer = rpc!(self, Idempotent::WithId(id), change_settings, request).await;
-        self.session.settle(id, &answer);
-        answer
+        let response = rpc!(self, Idempotent::WithId(id), change_settings, request).await;
+        self.session.settle(id, &response);
+        response
     }
 
     /// Moves the primary of a shard to the node `target`. With `None`, the managers choose the node.
@@ -364,9 +364,9 @@ impl Cluster {
             stopped_node,
             stopped_incarnation,
         };
-        let answer = long_rpc!(self, Idempotent::WithId(id), force_promotion, request).await;
-        self.session.settle(id, &answer);
-        answer
+        let response = long_rpc!(self, Idempotent::WithId(id), force_promotion, request).await;
+        self.session.settle(id, &response);
+        response
     }
 
     pub(super) async fn call<T, F, R>(&self, kind: Idempotent, send: F) -> Result<T, Error>
@@ -397,8 +397,8 @@ impl Cluster {
         // has a leader.
         if any_manager && shared.managers().is_empty() {
             let call = Call::new(shared.seeds(), deadline, kind);
-            if let Some(answer) = any_server::first_answer(shared, &call, &send).await {
-                return Ok(answer);
+            if let Some(response) = any_server::first_response(shared, &call, &send).await {
+                return Ok(response);
             }
         }
         let retry_until = self.retry_for.map(|time| shared.deadline(Some(time)));
@@ -410,8 +410,10 @@ impl Cluster {
             true => call.long_running(),
             false => call,
         };
-        if any_manager && let Some(answer) = any_server::first_answer(shared, &call, &send).await {
-            return Ok(answer);
+        if any_manager
+            && let Some(response) = any_server::first_response(shared, &call, &send).await
+        {
+            return Ok(response);
         }
         any_server::call(shared, call, send).await
     }

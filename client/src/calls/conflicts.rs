@@ -157,18 +157,18 @@ impl Conflicts {
             return Ok(None);
         }
         let request = self.request.clone();
-        let answer = call_any_server(&self.namespace, move |channel| {
+        let response = call_any_server(&self.namespace, move |channel| {
             let request = request.clone();
             async move { request_log(channel).list_conflicts(request).await }
         })
         .await?;
-        self.request.page_token.clone_from(&answer.page_token);
-        self.done = answer.page_token.is_empty();
-        let conflicts = answer.conflicts.into_iter().map(summary);
+        self.request.page_token.clone_from(&response.page_token);
+        self.done = response.page_token.is_empty();
+        let conflicts = response.conflicts.into_iter().map(summary);
         Ok(Some(ConflictsPage {
             conflicts: conflicts.collect::<Result<_, _>>()?,
-            token: answer.page_token,
-            unserved_shards: answer.unserved_shards,
+            token: response.page_token,
+            unserved_shards: response.unserved_shards,
         }))
     }
 }
@@ -262,22 +262,22 @@ impl Conflict {
             id: Some(id.wire()),
             refuse_forwarding: false,
         };
-        let answer = call_any_server(namespace, move |channel| {
+        let response = call_any_server(namespace, move |channel| {
             let request = request.clone();
             async move { request_log(channel).get_conflict(request).await }
         })
         .await?;
-        let here = answer.here.into_iter().map(|here| CurrentObject {
+        let here = response.here.into_iter().map(|here| CurrentObject {
             key: here.key,
             stood: here.stood.map(|stood| pair(Some(stood))),
             object: here.object.map(Object::from),
             left_out: here.left_out,
         });
-        let cut_off = answer.cut_off;
+        let cut_off = response.cut_off;
         Ok(Conflict {
             id,
-            pair: pair(answer.pair),
-            reason: answer.reason,
+            pair: pair(response.pair),
+            reason: response.reason,
             cut_off: Box::new(cut_off.ok_or_else(|| malformed("a conflict has no record"))?),
             here: here.collect(),
         })

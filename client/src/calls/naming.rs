@@ -93,7 +93,7 @@ impl Naming {
             BindWhen::Absent => Some(0),
             BindWhen::Revision(revision) => Some(revision),
         };
-        let answer = self.command(|id| {
+        let response = self.command(|id| {
             let request = v1::BindRequest {
                 request_id: Some(wire_request_id(id)),
                 binding: Some(binding),
@@ -104,14 +104,14 @@ impl Naming {
                 async move { naming.bind(request).await }
             }
         });
-        Ok(answer.await?.revision)
+        Ok(response.await?.revision)
     }
 
     /// Removes a binding, and returns the table's revision.
     pub async fn unbind(&self, name: &str) -> Result<u64, Error> {
         check::name("name", name).map_err(Error::Invalid)?;
         let name = name.to_string();
-        let answer = self.command(|id| {
+        let response = self.command(|id| {
             let request = v1::UnbindRequest {
                 request_id: Some(wire_request_id(id)),
                 name,
@@ -121,7 +121,7 @@ impl Naming {
                 async move { naming.unbind(request).await }
             }
         });
-        Ok(answer.await?.revision)
+        Ok(response.await?.revision)
     }
 
     /// Lists all bindings whose names have this prefix. A binding that changes during the call appears in its old or
@@ -173,9 +173,9 @@ impl Naming {
         R: Future<Output = Result<Response<T>, Status>>,
     {
         let id = self.session.next_request_id();
-        let answer = self.call(Idempotent::WithId(id), send(id)).await;
-        self.session.settle(id, &answer);
-        answer
+        let response = self.call(Idempotent::WithId(id), send(id)).await;
+        self.session.settle(id, &response);
+        response
     }
 
     async fn call<T, F, R>(&self, kind: Idempotent, send: F) -> Result<T, Error>

@@ -125,19 +125,19 @@ impl LookUp {
         let shards = only_shard.map_or(route.shards.len(), |_| 1);
         let timeout = ATTEMPT_TIMEOUT + TIMEOUT_PER_SHARD * shards as u32;
         let timeout = timeout.max(shared.settings.attempt_timeout);
-        let answer = any_server::call(shared, call.min_timeout(timeout), move |channel| {
+        let response = any_server::call(shared, call.min_timeout(timeout), move |channel| {
             let mut request = tonic::Request::new(request.clone());
             // The timeout also bounds the server's requests to other nodes.
             request.set_timeout(timeout.min(deadline.saturating_duration_since(Instant::now())));
             async move { request_log(channel).get_outcome(request).await }
         })
         .await?;
-        Ok(answer.into())
+        Ok(response.into())
     }
 }
 
 impl From<v1::GetOutcomeResponse> for Explained {
-    fn from(answer: v1::GetOutcomeResponse) -> Explained {
+    fn from(response: v1::GetOutcomeResponse) -> Explained {
         let trace = |found: v1::get_outcome_response::Found| Trace {
             shard: found.shard,
             pair: pair(found.pair),
@@ -146,22 +146,22 @@ impl From<v1::GetOutcomeResponse> for Explained {
             outcome: found.outcome.and_then(|outcome| outcome.try_into().ok()),
             node: found.node,
         };
-        let conflict_shards = answer
+        let conflict_shards = response
             .found
             .iter()
             .filter(|it| it.conflict)
             .map(|it| it.shard)
             .collect();
         let traces = Traces {
-            found: answer.found.into_iter().map(trace).collect(),
-            unreachable_nodes: answer.unreachable_nodes,
-            unserved_shards: answer.unserved_shards,
+            found: response.found.into_iter().map(trace).collect(),
+            unreachable_nodes: response.unreachable_nodes,
+            unserved_shards: response.unserved_shards,
         };
         Explained {
             traces,
-            reasons: answer.reasons,
+            reasons: response.reasons,
             conflict_shards,
-            open: answer.open.into_iter().next(),
+            open: response.open.into_iter().next(),
         }
     }
 }

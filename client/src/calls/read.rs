@@ -313,8 +313,8 @@ impl ShardRequest for ReadRequest<'_> {
         self.read.namespace.shared().settings.attempt_timeout
     }
 
-    fn parse(&self, answer: stream_answer::Kind) -> Result<v1::ReadResponse, AttemptError> {
-        match answer {
+    fn parse(&self, response: stream_answer::Kind) -> Result<v1::ReadResponse, AttemptError> {
+        match response {
             stream_answer::Kind::Read(wire) if wire.objects.len() == self.read.keys.len() => {
                 Ok(wire)
             }

@@ -189,7 +189,7 @@ impl Follow {
         self.stream.back_off(&shared).await;
         let deadline = shared.deadline(None);
         let index = self.request.shard as usize;
-        let has_copies = |route: &Route| {
+        let has_replicas = |route: &Route| {
             let shard = route.shards.get(index);
             shard.is_none_or(|shard| {
                 shard
@@ -198,14 +198,14 @@ impl Follow {
                     .any(|node| route.address(*node).is_some())
             })
         };
-        let route = self.namespace.cache().get_when(deadline, has_copies);
+        let route = self.namespace.cache().get_when(deadline, has_replicas);
         let route = route.await?;
         let Some(shard) = route.shards.get(index) else {
             let message = format!("the namespace has {} shards", route.shard_count());
             return Err(Error::Invalid(Failure::field("shard", message)));
         };
-        let copies = shard.order(CopyOrder::Primary);
-        let servers = copies
+        let replicas = shard.order(CopyOrder::Primary);
+        let servers = replicas
             .filter_map(|node| route.address(node))
             .map(str::to_string)
             .collect();

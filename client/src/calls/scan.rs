@@ -144,12 +144,12 @@ impl Scan {
         if self.done {
             return Ok(None);
         }
-        let answer = self.fetch().await?;
-        self.done = answer.page_token.is_empty();
-        self.request.page_token = answer.page_token.clone();
+        let response = self.fetch().await?;
+        self.done = response.page_token.is_empty();
+        self.request.page_token = response.page_token.clone();
         Ok(Some(PageWithExpiry {
-            objects: answer.objects.into_iter().map(Into::into).collect(),
-            token: answer.page_token,
+            objects: response.objects.into_iter().map(Into::into).collect(),
+            token: response.page_token,
         }))
     }
 
@@ -177,22 +177,22 @@ impl Scan {
             .iter()
             .map(|(i, positions)| (*i, wire(positions)))
             .collect();
-        let answer = any_server::call(shared, call, move |channel| {
+        let response = any_server::call(shared, call, move |channel| {
             let mut request = request.clone();
             let left = deadline.saturating_duration_since(tokio::time::Instant::now());
             request.deadline_ms = (left.min(timeout).as_millis() as u32).max(1);
             async move { objects(channel).scan(request).await }
         })
         .await?;
-        if self.request.reverse && !answer.reversed {
+        if self.request.reverse && !response.reversed {
             let why = "the node cannot scan in reverse; upgrade all nodes";
             return Err(Error::Refused(Failure::no(Reason::Unimplemented, why)));
         }
-        for (index, reached) in &answer.tokens {
+        for (index, reached) in &response.tokens {
             let required = seen.get(index).map_or(&[][..], Vec::as_slice);
             tokens.settle(*index, required, pair(Some(*reached)));
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Returns a stream of all pages, which ends at the first error.

@@ -20,11 +20,11 @@ impl Cluster {
             namespace: namespace.to_string(),
             round_trips,
         };
-        let answer = any_server::call(self.shared(), self.call_to(address), move |channel| {
+        let response = any_server::call(self.shared(), self.call_to(address), move |channel| {
             let request = request.clone();
             async move { UsageClient::new(channel).get(request).await }
         });
-        answer.await
+        response.await
     }
 
     /// Returns the sizes of the shards whose primary is the node at this public address, by namespace.

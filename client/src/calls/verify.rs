@@ -45,16 +45,20 @@ impl Verified {
     pub fn is_whole(&self) -> bool {
         self.copies
             .iter()
-            .all(|copy| copy.pages_compared == self.pages)
+            .all(|replica| replica.pages_compared == self.pages)
             && !self.differs()
     }
 
     /// Whether anything differs.
     pub fn differs(&self) -> bool {
-        self.copies.iter().any(|copy| copy.differing > 0) || !self.primary_differs.is_empty()
+        self.copies.iter().any(|replica| replica.differing > 0) || !self.primary_differs.is_empty()
     }
 
-    fn add(&mut self, copies: &mut BTreeMap<(u64, Bytes), VerifiedCopy>, part: v1::VerifyResponse) {
+    fn add(
+        &mut self,
+        replicas: &mut BTreeMap<(u64, Bytes), VerifiedCopy>,
+        part: v1::VerifyResponse,
+    ) {
         self.objects += part.objects;
         self.bytes += part.bytes;
         self.pages += u64::from(part.pages);
@@ -63,7 +67,7 @@ impl Verified {
         self.primary_differs.truncate(SCRUB_KEYS_TOLD_MAX);
         for reported in part.copies {
             let store = StoreId::from_slice(&reported.store_id).unwrap_or(StoreId(0));
-            let copy = copies
+            let replica = replicas
                 .entry((reported.node, reported.store_id))
                 .or_insert(VerifiedCopy {
                     node: NodeId(reported.node),
@@ -72,10 +76,10 @@ impl Verified {
                     differing: 0,
                     keys: Vec::new(),
                 });
-            copy.pages_compared += u64::from(reported.pages_compared);
-            copy.differing += reported.differing;
-            copy.keys.extend(reported.keys);
-            copy.keys.truncate(SCRUB_KEYS_TOLD_MAX);
+            replica.pages_compared += u64::from(reported.pages_compared);
+            replica.differing += reported.differing;
+            replica.keys.extend(reported.keys);
+            replica.keys.truncate(SCRUB_KEYS_TOLD_MAX);
         }
     }
 }
@@ -97,7 +101,7 @@ impl Namespace {
 async fn verify(namespace: &Namespace, shard: u32, primary_wins: bool) -> Result<Verified, Error> {
     check::name("namespace", namespace.name()).map_err(Error::Invalid)?;
     let shared = namespace.shared();
-    let (mut verified, mut copies) = (Verified::default(), BTreeMap::new());
+    let (mut verified, mut replicas) = (Verified::default(), BTreeMap::new());
     let mut after = None;
     loop {
         let deadline = shared.deadline(None);
@@ -117,9 +121,9 @@ async fn verify(namespace: &Namespace, shard: u32, primary_wins: bool) -> Result
         });
         let part = part.await?;
         after.clone_from(&part.next);
-        verified.add(&mut copies, part);
+        verified.add(&mut replicas, part);
         if after.is_none() {
-            verified.copies = copies.into_values().collect();
+            verified.copies = replicas.into_values().collect();
             return Ok(verified);
         }
     }

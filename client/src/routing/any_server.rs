@@ -200,7 +200,7 @@ where
     let mut rounds = 0;
     loop {
         match one_round(shared, &call, rounds, &mut attempts, &send).await {
-            Ok(Some(answer)) => return Ok(answer),
+            Ok(Some(response)) => return Ok(response),
             Ok(None) => {}
             // The endpoints may be nodes that did not name the managers in time, or do not know them yet.
             Err(error) if call.may_have_missed_managers(shared, &error) => {
@@ -226,7 +226,11 @@ where
 
 /// Sends the call to all servers at once, and returns the first successful response, if any. For calls that every
 /// server can serve locally.
-pub(crate) async fn first_answer<T, F, R>(shared: &Arc<Shared>, call: &Call, send: &F) -> Option<T>
+pub(crate) async fn first_response<T, F, R>(
+    shared: &Arc<Shared>,
+    call: &Call,
+    send: &F,
+) -> Option<T>
 where
     F: Fn(Channel) -> R,
     R: Future<Output = Result<Response<T>, Status>>,
@@ -234,10 +238,10 @@ where
     let limit = call.attempt_limit(shared);
     let requests = call.servers.iter();
     let requests = requests.map(|address| attempt(shared, call, address, None, limit, send));
-    let mut answers: FuturesUnordered<_> = requests.collect();
-    while let Some(answer) = answers.next().await {
-        if let Ok(answer) = answer {
-            return Some(answer);
+    let mut responses: FuturesUnordered<_> = requests.collect();
+    while let Some(response) = responses.next().await {
+        if let Ok(response) = response {
+            return Some(response);
         }
     }
     None
@@ -269,7 +273,7 @@ where
         let limit = call.attempt_limit(shared);
         let node = call.expected_node(&address, round);
         let error = match attempt(shared, call, &address, node, limit, send).await {
-            Ok(answer) => return Ok(Some(answer)),
+            Ok(response) => return Ok(Some(response)),
             Err(error) => error,
         };
         if call

@@ -29,7 +29,7 @@ pub(crate) async fn find(shared: &Arc<Shared>, deadline: Instant) -> Vec<String>
 async fn query_seeds(shared: &Arc<Shared>, deadline: Instant) {
     for address in shared.seeds() {
         match get_addresses(shared, &address, deadline).await {
-            Some(Ok(answer)) => return shared.learn_addresses(answer.get_ref()),
+            Some(Ok(response)) => return shared.learn_addresses(response.get_ref()),
             // A manager of an earlier version responds this way. As a seed, it gets the call anyway.
             Some(Err(status))
                 if attempt_error(&address, &status).reason() == Some(Reason::NamespaceUnknown) =>
@@ -50,11 +50,11 @@ pub(super) async fn rediscover(shared: &Arc<Shared>, deadline: Instant) -> bool 
     let requests = shared.all_addresses().into_iter();
     let requests =
         requests.map(|address| async move { get_addresses(shared, &address, deadline).await });
-    let mut answers: FuturesUnordered<_> = requests.collect();
-    while let Ok(Some(answer)) = timeout_at(until, answers.next()).await {
-        may_find |= !matches!(&answer, Some(Err(status)) if is_final(status));
-        if let Some(Ok(answer)) = answer {
-            shared.learn_addresses(answer.get_ref());
+    let mut responses: FuturesUnordered<_> = requests.collect();
+    while let Ok(Some(response)) = timeout_at(until, responses.next()).await {
+        may_find |= !matches!(&response, Some(Err(status)) if is_final(status));
+        if let Some(Ok(response)) = response {
+            shared.learn_addresses(response.get_ref());
             until = until.min(Instant::now() + RESPONSE_WINDOW);
         }
     }

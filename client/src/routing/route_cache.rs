@@ -196,12 +196,12 @@ impl RouteCache {
         let retry_until = Instant::now() + self.shared.settings.attempt_timeout;
         let managers = self.shared.managers_then_seeds();
         let call = Call::new(managers, deadline, Idempotent::Read);
-        let answer = self.fetch(call.retry_until(retry_until)).await;
-        if answer.is_ok() {
+        let response = self.fetch(call.retry_until(retry_until)).await;
+        if response.is_ok() {
             self.watch();
         }
         last_refresh.0 = self.refresh_count.fetch_add(1, SeqCst) + 1;
-        last_refresh.1 = answer.map_err(|error| match error {
+        last_refresh.1 = response.map_err(|error| match error {
             Error::Unavailable(last) => last,
             other => match other.failure() {
                 Some(failure) => AttemptError::Failure(failure.clone()),

@@ -42,7 +42,7 @@ pub(crate) trait ShardRequest {
     /// How long one attempt may go without progress.
     fn attempt_timeout(&self) -> Duration;
 
-    fn parse(&self, answer: stream_answer::Kind) -> Result<Self::Response, AttemptError>;
+    fn parse(&self, response: stream_answer::Kind) -> Result<Self::Response, AttemptError>;
 
     /// Gives the request a new id. Called if its client id was refused and the request has not run. `table_time_ms` is
     /// the cluster's time as the refusal reports it, and becomes the timestamp of the new client id.
@@ -67,15 +67,15 @@ impl Destination<'_> {
         loop {
             step = match step {
                 Step::Ask { node, forward } => match self.attempt(request, node, forward).await {
-                    Ok(answer) => return Ok(answer),
+                    Ok(response) => return Ok(response),
                     Err(error) => self.on_error(policy, node, error)?,
                 },
                 Step::AskManagers => {
                     // Boxed, like the wait below, to keep rare paths out of each request's future.
-                    let answer = Box::pin(self.cache.refresh(self.deadline)).await;
+                    let response = Box::pin(self.cache.refresh(self.deadline)).await;
                     let route = self.route().map_err(|error| policy.finalize(error))?;
                     let shard = self.shard(&route).map_err(|error| policy.finalize(error))?;
-                    policy.on_managers(answer, shard, self.time_left(), rand::random())
+                    policy.on_managers(response, shard, self.time_left(), rand::random())
                 }
                 Step::Wait(pause) => {
                     Box::pin(self.wait(pause)).await;
@@ -129,7 +129,7 @@ impl Destination<'_> {
         // The server gets slightly less than the remaining time, so that its own error arrives before the deadline.
         let left = self.deadline.saturating_duration_since(now);
         let left = left - (left / 20).min(Duration::from_millis(100));
-        let answer = if server.uses_stream(request.trace()) {
+        let response = if server.uses_stream(request.trace()) {
             let item = match request.bytes() <= SMALL_BYTES_MAX {
                 true => request.encode(self.index, forward, left),
                 false => StreamItem::from_message(request.message(self.index, forward, left)),
@@ -141,17 +141,17 @@ impl Destination<'_> {
             // Boxed, so that the future of a request on a stream stays small.
             Box::pin(server.send_unary(expected_node(), message(), trace, limit)).await
         };
-        if let Err(error) = &answer
+        if let Err(error) = &response
             && expected_node().is_none()
         {
             shared.on_attempt_failed(address, now, error);
         }
-        match answer {
-            Ok(answer) => {
+        match response {
+            Ok(response) => {
                 if tunnel.is_none() {
                     shared.tunnel.on_direct_response();
                 }
-                request.parse(answer)
+                request.parse(response)
             }
             Err(error) if tunnel.is_none() => Err(self.direct_failed(node, error)),
             Err(error) => Err(self.tunnel_failed(address, node, error)),

@@ -119,7 +119,7 @@ impl Keeper {
     ) -> Keeper {
         let files = opened.as_ref().map(|opened| opened.files.clone());
         let (store, saved, fresh_ms) = match opened {
-            Some(opened) => (Store::Folder(opened.cache), opened.saved, opened.fresh_ms),
+            Some(opened) => (Store::Dir(opened.cache), opened.saved, opened.fresh_ms),
             None => (Store::Memory(None), Default::default(), 0),
         };
         let keeper = Keeper {
@@ -346,7 +346,7 @@ impl Keeper {
     }
 
     fn rewrite_if_needed(&mut self) -> Result<(), String> {
-        let Store::Folder(cache) = &mut self.store else {
+        let Store::Dir(cache) = &mut self.store else {
             return Ok(());
         };
         // A rewrite would lose the objects of a partly received state.

@@ -30,13 +30,16 @@ fn take_one(namespace: &str) -> bool {
 }
 
 /// Replaces a write's response by an unknown outcome, if its namespace is armed.
-pub(crate) fn intercept(namespace: &str, answer: Result<Written, Error>) -> Result<Written, Error> {
-    match answer {
+pub(crate) fn intercept(
+    namespace: &str,
+    response: Result<Written, Error>,
+) -> Result<Written, Error> {
+    match response {
         Ok(written) if take_one(namespace) => Err(Error::OutcomeUnknown {
             request_id: Some(written.request_id),
             last: AttemptError::Lost("the test has dropped the response".to_string()),
         }),
-        answer => answer,
+        response => response,
     }
 }
 

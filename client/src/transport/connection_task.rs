@@ -110,10 +110,10 @@ mod tests {
     async fn a_panic_in_one_part_does_not_end_the_others() {
         let connection = ConnectionTask::start();
         let (release, released) = oneshot::channel::<()>();
-        let (answer, answered) = oneshot::channel();
+        let (response, responded) = oneshot::channel();
         connection.run(async move {
             let _ = released.await;
-            let _ = answer.send("still there");
+            let _ = response.send("still there");
         });
         connection.run(async { panic!("on purpose") });
         let (done, after) = oneshot::channel();
@@ -122,7 +122,7 @@ mod tests {
         });
         after.await.expect("a later part runs");
         release.send(()).expect("an earlier part waits");
-        assert_eq!(answered.await, Ok("still there"));
+        assert_eq!(responded.await, Ok("still there"));
         assert!(!connection.has_ended());
     }
 

@@ -35,7 +35,7 @@ pub(crate) struct Pending<R, A> {
     /// `None` once the request was handed to the connection.
     request: Option<R>,
     caller: Option<Waker>,
-    answer: Option<A>,
+    response: Option<A>,
 }
 
 impl<R, A> Pending<R, A> {
@@ -75,7 +75,7 @@ impl<R, A> PendingRequests<R, A> {
         slot.pending = Some(Pending {
             request: Some(request),
             caller: None,
-            answer: None,
+            response: None,
         });
         let tag = u64::from(slot.generation) << 32 | u64::from(index);
         self.unsent.push_back(tag);
@@ -136,19 +136,19 @@ impl<R, A> PendingRequests<R, A> {
     }
 
     /// Stores a response, and returns the caller's waker. Only the first response for a tag counts.
-    pub fn answer(&mut self, tag: u64, answer: A) -> Option<Waker> {
+    pub fn answer(&mut self, tag: u64, response: A) -> Option<Waker> {
         let pending = self.pending(tag)?;
-        if pending.answer.is_none() {
-            pending.answer = Some(answer);
+        if pending.response.is_none() {
+            pending.response = Some(response);
         }
         pending.caller.take()
     }
 
     /// Returns the response, or registers the caller to be woken when it arrives.
-    pub fn poll_answer(&mut self, tag: u64, cx: &Context<'_>) -> Poll<A> {
+    pub fn poll_response(&mut self, tag: u64, cx: &Context<'_>) -> Poll<A> {
         let pending = self.pending(tag).expect("only the caller frees its slot");
-        match pending.answer.take() {
-            Some(answer) => Poll::Ready(answer),
+        match pending.response.take() {
+            Some(response) => Poll::Ready(response),
             None => {
                 pending.caller = Some(cx.waker().clone());
                 Poll::Pending
@@ -181,9 +181,9 @@ impl<R, A> PendingRequests<R, A> {
             .slots
             .iter_mut()
             .filter_map(|slot| slot.pending.as_mut());
-        let waiting = pending.filter(|pending| pending.answer.is_none());
+        let waiting = pending.filter(|pending| pending.response.is_none());
         let callers = waiting.filter_map(|pending| {
-            pending.answer = Some(end(pending.was_sent()));
+            pending.response = Some(end(pending.was_sent()));
             pending.caller.take()
         });
         callers.chain(self.sender.take()).collect()
@@ -251,10 +251,10 @@ mod tests {
         let new = send(&mut pending, "new");
         assert_ne!(old, new, "the same slot has another tag");
         assert!(pending.answer(old, "late").is_none());
-        assert!(pending.poll_answer(new, &cx).is_pending());
+        assert!(pending.poll_response(new, &cx).is_pending());
         assert!(pending.answer(new, "in time").is_some());
         assert!(pending.answer(new, "again").is_none());
-        assert_eq!(pending.poll_answer(new, &cx), Poll::Ready("in time"));
+        assert_eq!(pending.poll_response(new, &cx), Poll::Ready("in time"));
     }
 
     #[test]
@@ -312,11 +312,11 @@ mod tests {
         let cx = Context::from_waker(Waker::noop());
         let sent = send(&mut pending, "sent");
         let (unsent, _) = pending.add("unsent").expect("open");
-        assert!(pending.poll_answer(sent, &cx).is_pending());
+        assert!(pending.poll_response(sent, &cx).is_pending());
         let end = |sent| if sent { "lost" } else { "not sent" };
         assert_eq!(pending.close(end).len(), 1, "the other did not wait yet");
-        assert_eq!(pending.poll_answer(sent, &cx), Poll::Ready("lost"));
-        assert_eq!(pending.poll_answer(unsent, &cx), Poll::Ready("not sent"));
+        assert_eq!(pending.poll_response(sent, &cx), Poll::Ready("lost"));
+        assert_eq!(pending.poll_response(unsent, &cx), Poll::Ready("not sent"));
         assert!(pending.unsent().is_none());
         assert!(pending.add("late").is_none());
         assert!(pending.wait_to_send(&cx).is_ready());

@@ -25,7 +25,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::{self, stream_answer};
 
 /// The list of decoded responses keeps at most this capacity from one message to the next.
-const ANSWERS_KEPT_MAX: usize = 32;
+const RESPONSES_KEPT_MAX: usize = 32;
 
 type CallResult = Result<stream_answer::Kind, AttemptError>;
 type Pending = Mutex<PendingRequests<Request, CallResult>>;
@@ -62,7 +62,7 @@ impl Pipe {
             started_at: None,
         };
         let (channel, transfer) = channel.tracked();
-        let reading = read_answers(channel, address.to_string(), outgoing, pending.clone());
+        let reading = read_responses(channel, address.to_string(), outgoing, pending.clone());
         let (open, dropped) = oneshot::channel();
         let end = CloseOnDrop(pending.clone());
         connection.run(async move {
@@ -130,9 +130,9 @@ pub(crate) struct PendingResponse<'a> {
 impl PendingResponse<'_> {
     /// Waits for the response, unless the attempt stalls or reaches its deadline.
     pub async fn within(&mut self, limit: &AttemptLimit) -> CallResult {
-        if let Ok(answer) = timeout_at(limit.first_check(), &mut *self).await {
-            self.on_answer(limit);
-            return answer;
+        if let Ok(response) = timeout_at(limit.first_check(), &mut *self).await {
+            self.on_response(limit);
+            return response;
         }
         // Boxed, so that the future of a quick request stays small.
         Box::pin(self.while_progressing(*limit)).await
@@ -153,14 +153,14 @@ impl PendingResponse<'_> {
                 newest_answered: Some(*lock(&pipe.newest_answered)),
             }
         };
-        let Some(answer) = pipe.transfer.run_with(limit, &mut *self, state).await else {
+        let Some(response) = pipe.transfer.run_with(limit, &mut *self, state).await else {
             return self.on_timeout(pipe.transfer.why_timed_out(limit));
         };
-        self.on_answer(&limit);
-        answer
+        self.on_response(&limit);
+        response
     }
 
-    fn on_answer(&self, limit: &AttemptLimit) {
+    fn on_response(&self, limit: &AttemptLimit) {
         let mut newest = lock(&self.pipe.newest_answered);
         *newest = limit.began().max(*newest);
     }
@@ -168,9 +168,9 @@ impl PendingResponse<'_> {
     fn on_timeout(&self, why: String) -> CallResult {
         let mut pending = lock(&self.pipe.pending);
         let noop = Context::from_waker(Waker::noop());
-        if let Poll::Ready(answer) = pending.poll_answer(self.tag, &noop) {
+        if let Poll::Ready(response) = pending.poll_response(self.tag, &noop) {
             // The response arrived at the last moment.
-            return answer;
+            return response;
         }
         // Free the slot under the same lock, so that a request reported as not sent is never sent.
         let freed = pending.free(self.tag);
@@ -186,7 +186,7 @@ impl Future for PendingResponse<'_> {
     type Output = CallResult;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<CallResult> {
-        lock(&self.pipe.pending).poll_answer(self.tag, cx)
+        lock(&self.pipe.pending).poll_response(self.tag, cx)
     }
 }
 
@@ -254,7 +254,7 @@ impl Stream for Outgoing {
 }
 
 /// Reads responses until the stream ends, and then fails the remaining requests.
-async fn read_answers(
+async fn read_responses(
     channel: Channel,
     address: String,
     outgoing: Outgoing,
@@ -291,7 +291,7 @@ async fn deliver_all(
         let is_batch = {
             let mut pending = lock(pending);
             for answer in response.answers.drain(..) {
-                callers.extend(pending.answer(answer.tag, read_answer(answer.kind)));
+                callers.extend(pending.answer(answer.tag, read_response(answer.kind)));
             }
             let is_batch = callers.len() > 1;
             if is_batch {
@@ -300,7 +300,7 @@ async fn deliver_all(
             is_batch
         };
         wake(callers.drain(..));
-        response.answers.shrink_to(ANSWERS_KEPT_MAX);
+        response.answers.shrink_to(RESPONSES_KEPT_MAX);
         if is_batch {
             // Callers that are woken together send their next requests together. Hold the sender until each has run, to
             // keep them in one batch.
@@ -318,10 +318,10 @@ fn status_text(address: &str, status: &tonic::Status) -> String {
     }
 }
 
-fn read_answer(kind: Option<stream_answer::Kind>) -> Result<stream_answer::Kind, AttemptError> {
+fn read_response(kind: Option<stream_answer::Kind>) -> Result<stream_answer::Kind, AttemptError> {
     match kind {
         Some(stream_answer::Kind::Failure(failure)) => Err(stream_failure(failure)),
-        Some(answer) => Ok(answer),
+        Some(response) => Ok(response),
         None => Err(AttemptError::Lost(
             "the response has no kind set".to_string(),
         )),

@@ -156,8 +156,8 @@ mod tests {
             ..Default::default()
         };
         let kind = Some(v1::stream_answer::Kind::Read(read));
-        let answers = vec![v1::StreamAnswer { tag: 1 << 40, kind }; 2];
-        let intact = v1::StreamResponse { answers }.encode_to_vec();
+        let responses = vec![v1::StreamAnswer { tag: 1 << 40, kind }; 2];
+        let intact = v1::StreamResponse { answers: responses }.encode_to_vec();
         let mut rng = StdRng::seed_from_u64(1);
         for round in 0..5_000 {
             let mut bytes = intact.clone();

@@ -107,7 +107,7 @@ async fn a_redirect_is_followed_once_and_remembered() {
 }
 
 #[tokio::test]
-async fn a_server_that_dies_is_replaced_by_the_next_copy_under_the_same_id() {
+async fn a_server_that_dies_is_replaced_by_the_next_replica_under_the_same_id() {
     for settings in both_transports(quick()) {
         let (first, second) = (Fake::start().await, Fake::start().await);
         first.route(route(1, &[1], &[&first, &second], &[]));

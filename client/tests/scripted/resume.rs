@@ -290,7 +290,7 @@ async fn session_scan_sends_and_updates_its_tokens() {
 }
 
 #[tokio::test]
-async fn a_binding_follows_the_leader_and_keeps_its_id_after_a_lost_answer() {
+async fn a_binding_follows_the_leader_and_keeps_its_id_after_a_lost_response() {
     let (first, leader) = (Fake::start().await, Fake::start().await);
     let (node, away) = (Fake::start().await, leader.address.clone());
     node.route(route(1, &[1], &[&node], &[&first, &leader]));

@@ -117,9 +117,9 @@ fn found(bytes: usize) -> stream_answer::Kind {
 #[tokio::test]
 async fn oversized_batch_of_responses_is_accepted() {
     let server = Fake::start().await;
-    let answer = found(1024 * 1024);
+    let response = found(1024 * 1024);
     server.script(move |request| match request {
-        stream_item::Kind::Read(_) => Reply::HoldUntil(10, answer.clone()),
+        stream_item::Kind::Read(_) => Reply::HoldUntil(10, response.clone()),
         stream_item::Kind::Execute(_) => Reply::Silence,
     });
     let shop = shop(&[&server], long_timeouts()).await;
@@ -131,7 +131,7 @@ async fn oversized_batch_of_responses_is_accepted() {
 }
 
 #[tokio::test]
-async fn a_call_whose_answer_is_too_large_is_not_repeated() {
+async fn a_call_whose_response_is_too_large_is_not_repeated() {
     let server = Fake::start().await;
     server.script(|_| Reply::Response(found(understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX)));
     let settings = Settings {
@@ -248,7 +248,7 @@ fn writes_on_several_threads_are_sent_once_even_if_some_are_cancelled() {
 
 /// A node reports in this way that the response exceeds the message limit. A retry would not help.
 #[tokio::test]
-async fn a_write_whose_answer_cannot_be_sent_is_unknown_at_once() {
+async fn a_write_whose_response_cannot_be_sent_is_unknown_at_once() {
     let server = Fake::start().await;
     server.on_execute(|_| {
         let why = "the write ran, but its answer is too large";

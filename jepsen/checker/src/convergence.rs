@@ -120,29 +120,34 @@ fn is_empty(content: &Value) -> bool {
 }
 
 /// Reports the replicas that differ from the most common content. Returns the number of distinct contents.
-fn compare(copies: &[(&Value, &FinalRead)], operations: &Operations, report: &mut Report) -> usize {
+fn compare(
+    replicas: &[(&Value, &FinalRead)],
+    operations: &Operations,
+    report: &mut Report,
+) -> usize {
     let mut holders: FxHashMap<&Value, usize> = FxHashMap::default();
-    for (_, copy) in copies {
-        *holders.entry(copy.content).or_default() += 1;
+    for (_, replica) in replicas {
+        *holders.entry(replica.content).or_default() += 1;
     }
     // Ties go to the first replica, so that the result does not depend on a hash map's order.
     let mut commonest: Option<&(&Value, &FinalRead)> = None;
-    for copy in copies {
-        if commonest.is_none_or(|commonest| holders[copy.1.content] > holders[commonest.1.content])
+    for replica in replicas {
+        if commonest
+            .is_none_or(|commonest| holders[replica.1.content] > holders[commonest.1.content])
         {
-            commonest = Some(copy);
+            commonest = Some(replica);
         }
     }
     let Some((reference, commonest)) = commonest else {
         return 0;
     };
-    for (name, copy) in copies
+    for (name, replica) in replicas
         .iter()
         .filter(|(_, c)| c.content != commonest.content)
     {
-        report.found(DIVERGED, &[commonest.index, copy.index], || {
-            let line = operations.all[copy.index as usize].end_line;
-            let difference = difference(commonest.content, copy.content);
+        report.found(DIVERGED, &[commonest.index, replica.index], || {
+            let line = operations.all[replica.index as usize].end_line;
+            let difference = difference(commonest.content, replica.content);
             format!(
                 "copy {name} (line {line}) does not hold what copy {reference} holds: {difference}"
             )
@@ -237,13 +242,13 @@ mod tests {
     }
 
     #[test]
-    fn copies_with_the_same_content_have_converged() {
+    fn replicas_with_the_same_content_have_converged() {
         let same = third("{1 2, 3 4}");
         assert_eq!((text(&same), same.operations), ("holds", 3));
     }
 
     #[test]
-    fn a_diverged_copy_is_reported_with_the_difference() {
+    fn a_diverged_replica_is_reported_with_the_difference() {
         let differs = third("{1 2, 3 5, 6 7}");
         assert_eq!(names(&differs), ["diverged"]);
         assert_eq!(
@@ -254,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_compared_in_order_and_a_process_may_be_the_copy() {
+    fn lists_are_compared_in_order_and_a_process_may_be_the_replica() {
         let lists = |other: &str| {
             check(&format!(
                 "0 invoke final-read nil\n0 ok final-read [1 2]\n1 invoke final-read nil\n1 ok final-read {other}"
@@ -270,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_answer_of_a_copy_counts() {
+    fn the_last_response_of_a_replica_counts() {
         let checked = history(
             "{:process 0 :type :invoke :f :final-read :key :a}
              {:process 0 :type :ok :f :final-read :key :a :value [1]}
@@ -283,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_without_a_response_makes_the_verdict_unknown() {
+    fn a_replica_without_a_response_makes_the_verdict_unknown() {
         let one = "0 invoke final-read :a\n0 ok final-read 1\n";
         assert!(text(&check(one)).starts_with("fewer than two"));
         let two = format!("{one}0 invoke final-read :b\n0 ok final-read 1\n");

@@ -359,7 +359,7 @@ impl<'a> Log<'a> {
 
 fn describe(read: &Read, operation: &Operation) -> String {
     match read.copy {
-        Some(copy) => format!("the read of {copy} in line {}", operation.end_line),
+        Some(replica) => format!("the read of {replica} in line {}", operation.end_line),
         None => format!("the read of line {}", operation.end_line),
     }
 }
@@ -383,10 +383,10 @@ mod tests {
                             2 invoke request 4
                             2 ok request 4\n";
 
-    fn then_seen(answers: &[&str]) -> Vec<&'static str> {
+    fn then_seen(responses: &[&str]) -> Vec<&'static str> {
         let read = |ids: &&str| format!("3 invoke seen nil\n3 ok seen {ids}\n");
         names(&check(
-            &(REQUESTS.to_string() + &answers.iter().map(read).collect::<String>()),
+            &(REQUESTS.to_string() + &responses.iter().map(read).collect::<String>()),
         ))
     }
 
@@ -401,8 +401,8 @@ mod tests {
     fn a_request_missing_from_a_final_read_is_found() {
         assert_eq!(then_seen(&["[1 4]", "[4]"]), ["missing"]);
         // Each replica has a final read.
-        let copies = ["[:a [1]]", "[:a [1 4]]", "[:b [1]]"];
-        assert_eq!(then_seen(&copies), ["missing"]);
+        let replicas = ["[:a [1]]", "[:a [1 4]]", "[:b [1]]"];
+        assert_eq!(then_seen(&replicas), ["missing"]);
     }
 
     #[test]
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_must_agree_on_one_order() {
+    fn responses_must_agree_on_one_order() {
         assert_eq!(then_seen(&["[:a [1 2 4]]", "[:b [4 1 2]]"]), ["reordered"]);
         assert_eq!(then_seen(&["[:a [1 4]]", "[:b #{4 1}]"]), [""; 0]);
         // Any two of these reads are compatible.

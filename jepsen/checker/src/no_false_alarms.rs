@@ -41,9 +41,9 @@ fn counter(store: &mut Store, choice: u8, _: i64) -> (&'static str, Value, Value
 
 fn requests(store: &mut Store, choice: u8, unique: i64) -> (&'static str, Value, Value) {
     if choice.is_multiple_of(2) {
-        let copy = Value::Int(i64::from(choice) % 3);
+        let replica = Value::Int(i64::from(choice) % 3);
         let seen = Value::List(store.list.clone());
-        return ("seen", Value::Nil, Value::List(vec![copy, seen]));
+        return ("seen", Value::Nil, Value::List(vec![replica, seen]));
     }
     store.list.push(Value::Int(unique));
     ("request", Value::Int(unique), Value::Int(unique))
@@ -62,13 +62,13 @@ fn registers(
         store.registers[key] = (Value::Int(unique), store.registers[key].1 + 1);
     }
     let (value, version) = store.registers[key].clone();
-    let answer = match (with_version, &value) {
+    let response = match (with_version, &value) {
         (true, Value::Int(_)) => Value::List(vec![value, Value::Int(version)]),
         _ => value,
     };
     match reads {
-        true => ("read", pair(Value::Nil), pair(answer)),
-        false => ("write", pair(Value::Int(unique)), pair(answer)),
+        true => ("read", pair(Value::Nil), pair(response)),
+        false => ("write", pair(Value::Int(unique)), pair(response)),
     }
 }
 
@@ -98,9 +98,13 @@ fn ids(store: &mut Store, _: u8, _: i64) -> (&'static str, Value, Value) {
 }
 
 fn copies(store: &mut Store, choice: u8, _: i64) -> (&'static str, Value, Value) {
-    let copy = Value::Int(i64::from(choice) % 3);
+    let replica = Value::Int(i64::from(choice) % 3);
     let content = Value::List(store.list.clone());
-    ("final-read", copy.clone(), Value::List(vec![copy, content]))
+    (
+        "final-read",
+        replica.clone(),
+        Value::List(vec![replica, content]),
+    )
 }
 
 /// The stage of a process's operation: invoked, or executed with this result.

@@ -13,7 +13,7 @@ use crate::rng::SeededRng;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use understudy_forecast::queue::Queue;
-use understudy_proto::{CopyId, LogPosition, NodeId, RequestId, ShardId};
+use understudy_proto::{LogPosition, NodeId, ReplicaId, RequestId, ShardId};
 use understudy_protocol::invariants::{Checked, Invariants, Violation};
 use understudy_protocol::policy::{ConflictPolicy, ReplicationFormat};
 use understudy_protocol::record::conflict::{
@@ -43,7 +43,7 @@ pub struct Env {
     /// The host index of each node id.
     pub hosts: BTreeMap<NodeId, usize>,
     /// The node and store ids that last registered on each host.
-    pub registered: BTreeMap<usize, CopyId>,
+    pub registered: BTreeMap<usize, ReplicaId>,
     /// The triggers of follow-up faults that occurred during the current event.
     pub triggers: Vec<Trigger>,
     /// The last time in the fault phase at which an acknowledged write came close to being lost.
@@ -256,7 +256,7 @@ impl Env {
     }
 
     /// Returns the replica id of the process that last registered on the host.
-    pub fn copy_at(&self, host: usize) -> Option<CopyId> {
+    pub fn replica_at(&self, host: usize) -> Option<ReplicaId> {
         self.registered.get(&host).copied()
     }
 

@@ -127,7 +127,7 @@ pub enum Packet {
     /// The result of a command.
     ProposeResponse {
         id: RequestId,
-        answer: Result<CommandResponse, Refusal>,
+        response: Result<CommandResponse, Refusal>,
     },
     NotLeading {
         id: RequestId,
@@ -171,7 +171,7 @@ pub enum Packet {
     },
     Answered {
         call: u64,
-        answer: Result<CallResult, Failure>,
+        response: Result<CallResult, Failure>,
     },
     Locate {
         call: u64,
@@ -278,7 +278,10 @@ impl Packet {
             Packet::Shutdown(stage) => format!("stops {stage:?}"),
             Packet::Restart(launch) => format!("restart {}", launch.0),
             Packet::Propose { id, .. } => format!("propose {}", id.sequence),
-            Packet::ProposeResponse { id, answer } => {
+            Packet::ProposeResponse {
+                id,
+                response: answer,
+            } => {
                 format!("told {} {:?}", id.sequence, answer.is_ok())
             }
             Packet::NotLeading { id } => format!("not leading {}", id.sequence),
@@ -316,7 +319,10 @@ impl Packet {
                 let sequence = id.sequence;
                 format!("call {call} ask s{shard} #{sequence} fence {fence}")
             }
-            Packet::Answered { call, answer } => match answer {
+            Packet::Answered {
+                call,
+                response: answer,
+            } => match answer {
                 Ok(CallResult::Written(a)) => {
                     let again = if a.duplicate { " again" } else { "" };
                     format!(
@@ -361,9 +367,9 @@ impl Packet {
     }
 }
 
-fn brief_outcome(answer: &HeartbeatResponse) -> String {
+fn brief_outcome(response: &HeartbeatResponse) -> String {
     use understudy_protocol::control::message::HeartbeatOutcome;
-    match &answer.outcome {
+    match &response.outcome {
         HeartbeatOutcome::Taken(taken) => format!("term {} {:?}", taken.term, taken.grants),
         HeartbeatOutcome::Refused(why) => format!("{why:?}"),
     }

@@ -4,7 +4,7 @@
 use super::simulation::Simulation;
 use crate::rng::SeededRng;
 use std::collections::BTreeSet;
-use understudy_proto::{CopyId, Epoch, ShardId};
+use understudy_proto::{Epoch, ReplicaId, ShardId};
 use understudy_protocol::invariants::Violation;
 use understudy_protocol::tables::clock::ClockLead;
 use understudy_protocol::tables::{Command, SettingsChange};
@@ -21,8 +21,8 @@ const CLOCK_PERMILLE: u64 = 30;
 const CLOCK_STEP_MS: u64 = 2_500;
 
 /// The number of command results that the tables keep, and the size of each.
-const ANSWERS_KEPT: usize = 4_096;
-const ANSWER_BYTES: usize = 500;
+const RESPONSES_KEPT: usize = 4_096;
+const RESPONSE_BYTES: usize = 500;
 
 #[derive(Clone, Debug)]
 pub struct Rest {
@@ -39,21 +39,21 @@ pub struct Rest {
 struct Sets {
     shard: ShardId,
     epoch: Epoch,
-    copies: BTreeSet<CopyId>,
-    in_sync: BTreeSet<CopyId>,
-    witnesses: BTreeSet<CopyId>,
+    copies: BTreeSet<ReplicaId>,
+    in_sync: BTreeSet<ReplicaId>,
+    witnesses: BTreeSet<ReplicaId>,
 }
 
 impl Sets {
     /// Returns a replica that left the in-sync or witness set, although it is still a replica and the epoch is
     /// unchanged.
-    fn evicted(&self, before: &Sets) -> Option<CopyId> {
+    fn evicted(&self, before: &Sets) -> Option<ReplicaId> {
         let members = before.in_sync.difference(&self.in_sync);
         let witnesses = before.witnesses.difference(&self.witnesses);
         let mut removed = members.chain(witnesses);
         let same = self.shard == before.shard && self.epoch == before.epoch;
         removed
-            .find(|copy| same && self.copies.contains(copy))
+            .find(|replica| same && self.copies.contains(replica))
             .copied()
     }
 }
@@ -102,8 +102,8 @@ impl Simulation {
             self.run_until(self.env.now_us() + POLL_US * rest.ticks);
             let current = self.sets();
             let evicted = |(old, new): (&Sets, &Sets)| Some((new.shard, new.evicted(old)?));
-            if let Some((shard, copy)) = before.iter().zip(&current).find_map(evicted) {
-                return self.report_unstable(format!("{copy} left a set of shard {shard}"));
+            if let Some((shard, replica)) = before.iter().zip(&current).find_map(evicted) {
+                return self.report_unstable(format!("{replica} left a set of shard {shard}"));
             }
             before = current;
         }
@@ -121,9 +121,9 @@ impl Simulation {
                 "the tables' clock is {drift_ms} ms off after {lasted_ms} ms"
             ));
         }
-        let results = self.managers.commands().min(ANSWERS_KEPT);
+        let results = self.managers.commands().min(RESPONSES_KEPT);
         let new_bytes = self.table_bytes();
-        if new_bytes > bytes * 2 + results * ANSWER_BYTES {
+        if new_bytes > bytes * 2 + results * RESPONSE_BYTES {
             self.report_unstable(format!("{bytes} bytes of tables became {new_bytes}"));
         }
     }
@@ -139,7 +139,7 @@ impl Simulation {
         let sets = rows.map(|(shard, row)| Sets {
             shard: *shard,
             epoch: row.epoch,
-            copies: row.complete_copies().collect(),
+            copies: row.complete_replicas().collect(),
             in_sync: row.in_sync.clone(),
             witnesses: row.witnesses.clone(),
         });

@@ -8,7 +8,7 @@
 use super::faults::FaultKind;
 use super::simulation::Simulation;
 use crate::rng::SeededRng;
-use understudy_proto::{CopyId, ProcessId, ShardId};
+use understudy_proto::{ProcessId, ReplicaId, ShardId};
 use understudy_protocol::tables::ShardRow;
 
 /// A duration longer than any run.
@@ -144,11 +144,11 @@ impl Simulation {
 
     fn broken_node(&self, node: usize, how: Brokenness) -> BrokenNode {
         use Brokenness::*;
-        let is_lost = |copy| self.managers.tables().is_lost(copy);
+        let is_lost = |replica| self.managers.tables().is_lost(replica);
         let is_silent = match how {
             Down | CutOff | DiskHangs | WithoutManagers => true,
             DiskIsFull | Deaf | Mute | Alone => false,
-            GivenUp => self.env.copy_at(node).is_some_and(is_lost),
+            GivenUp => self.env.replica_at(node).is_some_and(is_lost),
         };
         BrokenNode { node, is_silent }
     }
@@ -207,15 +207,15 @@ impl Simulation {
     /// Declares the store of a partitioned node lost. The node comes back, and a new namespace must be placed without
     /// it.
     fn declare_lost(&mut self, node: usize) {
-        let copy = self.env.copy_at(node);
-        let Some(copy) = copy.filter(|_| self.others_can_lead(node)) else {
+        let replica = self.env.replica_at(node);
+        let Some(replica) = replica.filter(|_| self.others_can_lead(node)) else {
             return;
         };
         let settings = self.managers.tables().settings();
         let away_us = settings.down_after().0 * 2 + FAILOVER_US;
         self.inject(away_us, FaultKind::IsolateNode { node });
         self.run_until(self.env.now_us() + away_us - 1_000_000);
-        self.declare_store_lost(copy);
+        self.declare_store_lost(replica);
         self.run_until(self.env.now_us() + 1_000_000 + 2 * UPTIME_MIN_US);
         let create = self.env.world.cluster.late_namespace();
         self.managers.command(create, &mut self.env);
@@ -239,24 +239,24 @@ impl Simulation {
     }
 
     fn can_do_without(&self, row: &ShardRow, node: usize) -> bool {
-        let healthy = |copy: &CopyId| self.is_healthy(*copy, node);
+        let healthy = |replica: &ReplicaId| self.is_healthy(*replica, node);
         let needed = row.min_in_sync.unwrap_or(1) as usize;
-        let enough = row.complete_copies().filter(healthy).count() >= needed;
-        row.forcing().is_none() && enough && row.candidates().any(|copy| healthy(&copy))
+        let enough = row.complete_replicas().filter(healthy).count() >= needed;
+        row.forcing().is_none() && enough && row.candidates().any(|replica| healthy(&replica))
     }
 
     /// A store that was declared lost is not healthy even if its process runs, because the managers never promote it.
-    fn is_healthy(&self, copy: CopyId, broken: usize) -> bool {
-        if self.managers.tables().is_lost(copy) {
+    fn is_healthy(&self, replica: ReplicaId, broken: usize) -> bool {
+        if self.managers.tables().is_lost(replica) {
             return false;
         }
-        let host = self.env.hosts.get(&copy.node).filter(|h| **h != broken);
+        let host = self.env.hosts.get(&replica.node).filter(|h| **h != broken);
         let since_us = self.env.now_us().saturating_sub(UPTIME_MIN_US);
         host.is_some_and(|host| {
             let host = &self.hosts[*host];
             let process = host.process.as_ref();
             let started = process.and_then(|process| process.registered_at());
-            host.store == copy.store && started.is_some_and(|since| since <= since_us)
+            host.store == replica.store && started.is_some_and(|since| since <= since_us)
         })
     }
 
@@ -265,12 +265,12 @@ impl Simulation {
         let Some(row) = self.managers.tables().shard(shard) else {
             return String::new();
         };
-        let is_on_node = |copy: &CopyId| self.env.hosts.get(&copy.node) == Some(&node);
+        let is_on_node = |replica: &ReplicaId| self.env.hosts.get(&replica.node) == Some(&node);
         let mode = if row.is_in_sync() { "in_sync" } else { "lazy" };
         let role = match row.primary.map(ProcessId::copy) {
-            Some(copy) if is_on_node(&copy) => "primary",
+            Some(replica) if is_on_node(&replica) => "primary",
             _ if row.in_sync.iter().any(is_on_node) => "member",
-            _ if row.complete_copies().any(|copy| is_on_node(&copy)) => "secondary",
+            _ if row.complete_replicas().any(|replica| is_on_node(&replica)) => "secondary",
             _ => "no copy",
         };
         format!("its {role}; the shard is {mode}")

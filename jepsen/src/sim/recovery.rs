@@ -7,9 +7,9 @@ use super::faults::FaultKind;
 use super::node::Host;
 use super::simulation::Simulation;
 use crate::rng::SeededRng;
-use understudy_proto::{CopyId, ShardId};
+use understudy_proto::{ReplicaId, ShardId};
 use understudy_protocol::tables::recovery::{
-    CachedTables, HeldCopy, Inventory, Recovered, recover,
+    CachedTables, HeldReplica, Inventory, Recovered, recover,
 };
 use understudy_protocol::tables::{Command, Forced, SessionState, ShardRow, Tables};
 
@@ -82,13 +82,13 @@ impl Simulation {
     /// Promotes the longest complete log in each shard that waits for the operator, as `cluster promote --all` does.
     pub(super) fn promote_waiting_shards(&mut self) {
         let choice = |(shard, row): (&ShardId, &ShardRow)| {
-            let log_end = |copy: CopyId| {
+            let log_end = |copy: ReplicaId| {
                 let host = self.hosts.iter().find(|host| host.store == copy.store)?;
                 let replica = host.process.as_ref()?.replica(*shard)?;
                 Some((replica.report().durable, copy))
             };
-            let copies = row.complete_copies().filter(|_| row.awaits_operator());
-            let (least, copy) = copies.filter_map(log_end).max()?;
+            let replicas = row.complete_replicas().filter(|_| row.awaits_operator());
+            let (least, copy) = replicas.filter_map(log_end).max()?;
             Some(Command::ForcePromotion {
                 shard: *shard,
                 revision: row.revision,
@@ -120,11 +120,11 @@ impl Simulation {
         let mut store = host.disk.store.clone();
         let shards = store.shards().unwrap_or_default().into_iter();
         let feature_level = store.feature_level;
-        let held = |shard| Some(HeldCopy::of(shard, &store.open_shard(shard).ok()?));
+        let held = |shard| Some(HeldReplica::of(shard, &store.open_shard(shard).ok()?));
         let process = host.process.as_ref().and_then(|process| process.id());
         let mut inventory = Inventory {
             cluster: followed.cluster(),
-            node: self.env.copy_at(host.number).map(|copy| copy.node),
+            node: self.env.replica_at(host.number).map(|copy| copy.node),
             store: host.store,
             process,
             copies: shards.filter_map(held).collect(),

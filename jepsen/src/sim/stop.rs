@@ -4,7 +4,7 @@
 use super::simulation::Simulation;
 use crate::rng::{Purpose, SeededRng};
 use std::collections::BTreeMap;
-use understudy_proto::{CopyId, Epoch, ShardId};
+use understudy_proto::{Epoch, ReplicaId, ShardId};
 
 /// The time for which the clients work beforehand.
 const WORK_US: u64 = 1_000_000;
@@ -73,7 +73,7 @@ impl Simulation {
     }
 
     /// Returns the newest epoch that each replica knows of.
-    fn epochs_known(&self) -> Vec<((ShardId, CopyId), Epoch)> {
+    fn epochs_known(&self) -> Vec<((ShardId, ReplicaId), Epoch)> {
         let processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
         let known = processes.flat_map(|process| {
             self.all_shards().filter_map(|shard| {
@@ -86,11 +86,11 @@ impl Simulation {
 
     /// Checks that no replica lacks an acknowledged write. Managers that stop with the nodes may not have announced
     /// their last promotion to every replica. Such a replica follows no primary, and is exempt.
-    fn check_all_replicated(&mut self, epochs: &BTreeMap<(ShardId, CopyId), Epoch>) {
+    fn check_all_replicated(&mut self, epochs: &BTreeMap<(ShardId, ReplicaId), Epoch>) {
         let shards: Vec<_> = self.all_shards().collect();
         for shard in shards {
             let knows_epoch =
-                |copy, epoch| epochs.get(&(shard, copy)).is_none_or(|it| *it >= epoch);
+                |replica, epoch| epochs.get(&(shard, replica)).is_none_or(|it| *it >= epoch);
             let checked = self.env.invariants.on_all_stopped(shard, knows_epoch);
             self.env.check(checked);
         }

@@ -7,7 +7,7 @@
 use super::simulation::Simulation;
 use std::collections::BTreeMap;
 use understudy_proto::{LogPosition, ShardId};
-use understudy_protocol::store::CopyProgress;
+use understudy_protocol::store::SnapshotProgress;
 
 /// The time within which the cluster must converge after the last fault. It covers lease expiry, elections, retries and
 /// snapshots.
@@ -16,12 +16,13 @@ pub(super) const CONVERGE_US: u64 = 60_000_000;
 const MARGIN_US: u64 = 5_000_000;
 
 /// The progress of each running snapshot, by host, shard and starting position.
-type FullCopies = BTreeMap<(usize, ShardId, LogPosition), (CopyProgress, Option<LogPosition>)>;
+type StagedSnapshots =
+    BTreeMap<(usize, ShardId, LogPosition), (SnapshotProgress, Option<LogPosition>)>;
 
 pub(super) struct ConvergenceTimeout {
     pub began_us: u64,
-    early: Option<FullCopies>,
-    late: Option<FullCopies>,
+    early: Option<StagedSnapshots>,
+    late: Option<StagedSnapshots>,
     doubled: bool,
 }
 
@@ -60,8 +61,8 @@ impl ConvergenceTimeout {
     }
 }
 
-fn full_copies(simulation: &Simulation) -> FullCopies {
-    let mut copies = FullCopies::new();
+fn full_copies(simulation: &Simulation) -> StagedSnapshots {
+    let mut copies = StagedSnapshots::new();
     for host in &simulation.hosts {
         // The store is cloned, because opening a shard resets its batch numbers.
         let mut store = host.disk.store.clone();

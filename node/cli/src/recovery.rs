@@ -31,7 +31,7 @@ use understudy_store::storage::{Database, Options};
 use understudy_wire::manager_calls::MANAGER_BINDINGS;
 
 pub use understudy_protocol::tables::recovery::{
-    CopyFound, NodeResponse, RecoveryAction, RecoveryReport,
+    NodeResponse, RecoveryAction, RecoveryReport, ReplicaFound,
 };
 
 /// How long a node may take to read the ends of its logs and to send its tables.
@@ -325,16 +325,16 @@ async fn fetch_inventories(
         let channels = &channels;
         let calls = next.iter().map(|address| async move {
             let channel = channels.get(address, ServerId::any_member(cluster));
-            let answer = match channel {
+            let response = match channel {
                 Ok(channel) => inventory::fetch(channel, cluster, fence, INVENTORY_TIMEOUT).await,
                 Err(why) => Err(why),
             };
-            (address.clone(), answer)
+            (address.clone(), response)
         });
-        let answers = futures::future::join_all(calls).await;
+        let responses = futures::future::join_all(calls).await;
         queried.append(&mut next);
-        for (address, answer) in answers {
-            match answer {
+        for (address, response) in responses {
+            match response {
                 Ok(inventory) => {
                     let known = inventory.tables.iter().flat_map(|tables| &tables.nodes);
                     let known = known.filter(|node| node.state != NodeState::Removed);
@@ -367,8 +367,9 @@ async fn managers_known_to_nodes(
                 ..ControlRequest::default()
             };
             let mut client = ReplicaClient::new(channel.ok()?);
-            let answer = tokio::time::timeout(MANAGER_LIST_TIMEOUT, client.managers(request)).await;
-            answer.ok()?.ok()?.into_inner().managers
+            let response =
+                tokio::time::timeout(MANAGER_LIST_TIMEOUT, client.managers(request)).await;
+            response.ok()?.ok()?.into_inner().managers
         }
     });
     let lists = futures::future::join_all(calls).await;

@@ -7,7 +7,7 @@ use understudy_client::v1;
 pub(crate) enum Trouble {
     WithoutPrimary,
     BelowMinInSync,
-    ShortOfCopies,
+    ShortOfReplicas,
     /// After a failover, some store may still hold writes that the new primary lacks (orphans).
     OpenCut,
 }
@@ -17,7 +17,7 @@ impl Trouble {
         match shard {
             _ if shard.without_primary => Some(Trouble::WithoutPrimary),
             _ if shard.below_min_in_sync => Some(Trouble::BelowMinInSync),
-            _ if shard.short_of_copies => Some(Trouble::ShortOfCopies),
+            _ if shard.short_of_copies => Some(Trouble::ShortOfReplicas),
             _ if !shard.open_cuts.is_empty() => Some(Trouble::OpenCut),
             _ => None,
         }
@@ -27,7 +27,7 @@ impl Trouble {
         match self {
             Trouble::WithoutPrimary => "no primary",
             Trouble::BelowMinInSync => "too few copies in sync",
-            Trouble::ShortOfCopies => "short of copies",
+            Trouble::ShortOfReplicas => "short of copies",
             Trouble::OpenCut => "open cut",
         }
     }
@@ -36,7 +36,7 @@ impl Trouble {
     pub fn class(self) -> &'static str {
         match self {
             Trouble::WithoutPrimary | Trouble::BelowMinInSync => "bad",
-            Trouble::ShortOfCopies | Trouble::OpenCut => "warn",
+            Trouble::ShortOfReplicas | Trouble::OpenCut => "warn",
         }
     }
 }

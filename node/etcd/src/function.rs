@@ -81,9 +81,9 @@ fn etcd(
         Err(Abort::Refused(refused)) => (ResponseKind::Refusal(refused.into()), Vec::new()),
         Err(Abort::Failed(failure)) => return Err(failure),
     };
-    let answer = Answer { kind: Some(kind) };
+    let response = Answer { kind: Some(kind) };
     // The response may repeat a value many times, so check its size before allocating a buffer.
-    let size = answer.encoded_len();
+    let size = response.encoded_len();
     if size > COMPUTED_ANSWER_BYTES_MAX {
         return Err(Failure::too_large(
             "the answer",
@@ -94,7 +94,7 @@ fn etcd(
     Ok(Computed {
         is_cleanup: is_cleanup(&request, &ops),
         ops,
-        answer: answer.encode_to_vec().into(),
+        response: response.encode_to_vec().into(),
     })
 }
 

@@ -78,7 +78,7 @@ mod tests {
             revision: 3,
             ..ResponseHeader::default()
         });
-        let answer = RangeResponse {
+        let response = RangeResponse {
             header,
             kvs: vec![KeyValue {
                 key: "a".into(),
@@ -89,7 +89,7 @@ mod tests {
         };
         let expected = r#"{"header":{"cluster_id":"18446744073709551615","revision":"3"},"kvs":[{"key":"YQ==","lease":"5"}]}"#;
         assert_eq!(
-            String::from_utf8(to_json("Range", &answer)).unwrap(),
+            String::from_utf8(to_json("Range", &response)).unwrap(),
             expected
         );
         let failed = TxnResponse {

@@ -83,9 +83,9 @@ pub fn transaction(state: &mut Overlay<'_>, request: &TxnRequest) -> Result<TxnR
     let mut succeeded = VecDeque::new();
     compare(state, request, &mut succeeded)?;
     check_ops(state, &chosen_ops(request, &mut succeeded.clone()))?;
-    let mut answer = run(state, request, &mut succeeded)?;
-    answer.header = header(state.visible_revision());
-    Ok(answer)
+    let mut response = run(state, request, &mut succeeded)?;
+    response.header = header(state.visible_revision());
+    Ok(response)
 }
 
 fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {

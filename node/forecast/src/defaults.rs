@@ -60,7 +60,7 @@ pub fn check_namespace(settings: NamespaceSettings) -> Result<(), Refusal> {
             settings,
         },
     };
-    Tables::default().apply(1, &envelope).answer.map(drop)
+    Tables::default().apply(1, &envelope).response.map(drop)
 }
 
 #[cfg(test)]

@@ -67,7 +67,7 @@ fn every_model_sends_exactly_its_messages() {
 }
 
 #[test]
-fn the_product_sends_a_record_to_each_copy_and_gets_an_acknowledgement() {
+fn the_product_sends_a_record_to_each_replica_and_gets_an_acknowledgement() {
     // lazy: both secondaries are still batching the last record when the run ends. in_sync: they also acknowledge that
     // they persisted the commit point, which the next replication heartbeat (pulse) carries. None follows the last
     // update.
@@ -83,7 +83,7 @@ fn the_product_sends_a_record_to_each_copy_and_gets_an_acknowledgement() {
 }
 
 #[test]
-fn reads_at_a_copy_send_nothing_and_others_go_to_the_primary_and_back() {
+fn reads_at_a_replica_send_nothing_and_others_go_to_the_primary_and_back() {
     for entry in ALGORITHMS.iter().filter(|entry| entry.copies) {
         let sent = |reads_at: &str| {
             let name = entry.name;
@@ -187,7 +187,7 @@ fn updates_everywhere_conflict_or_are_aborted() {
 }
 
 #[test]
-fn an_outage_is_survived_where_a_copy_takes_over() {
+fn an_outage_is_survived_where_a_replica_takes_over() {
     for entry in ALGORITHMS {
         let both = forecasts(&format!(
             "[site.a]\nservers = 3\nclients = 5
@@ -211,26 +211,26 @@ fn an_outage_is_survived_where_a_copy_takes_over() {
 }
 
 #[test]
-fn copies_are_spread_evenly_over_servers_and_sites() {
-    for copies in [1, 2, 4] {
+fn replicas_are_spread_evenly_over_servers_and_sites() {
+    for replicas in [1, 2, 4] {
         let text = format!(
             "[site.a]\nservers = 2\n[site.b]\nservers = 2\n[link.a-b]\nlatency_ms = 5
-            [load]\nshards = 16\n[replication]\ncopies = {copies}"
+            [load]\nshards = 16\n[replication]\ncopies = {replicas}"
         );
         let scenarios = Scenario::read("test", &text);
         let scenarios = scenarios.unwrap_or_else(|errors| panic!("{errors}"));
         let placement = Placement::new(&scenarios[0]);
-        let copies_at = |server| {
+        let replicas_at = |server| {
             let shards = placement.shards();
             let has = |shard: &_| placement.copies(*shard).contains(&Server(server));
             shards.filter(has).count()
         };
-        assert_eq!([0, 1, 2, 3].map(copies_at), [4 * copies; 4]);
+        assert_eq!([0, 1, 2, 3].map(replicas_at), [4 * replicas; 4]);
     }
 }
 
 #[test]
-fn a_shard_may_have_fewer_copies_than_others() {
+fn a_shard_may_have_fewer_replicas_than_others() {
     for entry in ALGORITHMS.iter().filter(|entry| entry.copies) {
         let forecast = forecast(&format!(
             "[site.a]\nservers = 3\n[link.lan]\nlatency_ms = 20
@@ -254,7 +254,7 @@ fn a_shard_may_have_fewer_copies_than_others() {
 }
 
 #[test]
-fn more_copies_answer_more_reads() {
+fn more_replicas_serve_more_reads() {
     let both = forecasts(
         "[site.a]\nservers = 4\nclients = 50
         [load]\nevery_ms = 0\nreads = 1\nshards = 1

@@ -64,10 +64,11 @@ fn the_default_costs_reproduce_the_throughput_of_the_benchmarks() {
 #[test]
 fn a_put_sends_as_many_bytes_as_in_the_benchmarks() {
     let forecast = forecast("lazy", 64, 0);
-    let per_copy = forecast.traffic.between_servers.bytes_per_s / forecast.transactions_per_s / 2.0;
+    let per_replica =
+        forecast.traffic.between_servers.bytes_per_s / forecast.transactions_per_s / 2.0;
     let measured = measured("bytes are sent and written per put", "sent");
     assert!(
-        (per_copy - measured).abs() <= ERROR_MAX * measured,
-        "{per_copy} instead of {measured}"
+        (per_replica - measured).abs() <= ERROR_MAX * measured,
+        "{per_replica} instead of {measured}"
     );
 }

@@ -16,7 +16,7 @@ fn forecast(replication: &str) -> Forecast {
 }
 
 #[test]
-fn updates_fail_while_fewer_than_min_in_sync_copies_are_up() {
+fn updates_fail_while_fewer_than_min_in_sync_replicas_are_up() {
     let answered = |keys: &str| forecast(keys).answered_in_outages.expect("one was down");
     let pair = "copies = 2\nplacement = [\"a-1 a-2\", \"a-2 a-1\"]";
     assert!(answered(pair) < 0.1);

@@ -59,7 +59,7 @@ fn three_sites(algorithm: &str, link: &str, load: &str, rest: &str) -> String {
 }
 
 /// The clients and the primaries are at one site, so the link carries only replication.
-fn far_copy(algorithm: &str, mbit: f64, load: &str) -> String {
+fn far_replica(algorithm: &str, mbit: f64, load: &str) -> String {
     format!(
         "[site.a]\nclients = 60\n[site.b]\nclients = 0\n[link.a-b]\nlatency_ms = 20\nmbit = {mbit}
         [load]\nreads = 0\n{load}\n[replication]\nalgorithm = \"{algorithm}\"\nprimaries = \"a\""
@@ -122,18 +122,18 @@ fn each_kind_of_resource_can_be_overloaded() {
 fn a_link_is_stable_just_below_its_limit_and_overloaded_just_above() {
     for entry in ALGORITHMS.iter().filter(|entry| entry.copies) {
         let load = "updates_per_s = 500\nvalue_bytes = 2000";
-        let fast = forecast(&far_copy(entry.name, 100.0, load), 200);
+        let fast = forecast(&far_replica(entry.name, 100.0, load), 200);
         let link = fast
             .resources
             .iter()
             .find(|it| it.name == "network from a to b");
         let needed = 100.0 * link.expect("it is the busiest link").busy;
-        assert_stable(&far_copy(entry.name, needed / 0.8, load));
+        assert_stable(&far_replica(entry.name, needed / 0.8, load));
         assert_eq!(
-            forecast(&far_copy(entry.name, needed / 0.95, load), 1).overloaded,
+            forecast(&far_replica(entry.name, needed / 0.95, load), 1).overloaded,
             None
         );
-        let over = assert_overloaded(&far_copy(entry.name, needed / 1.1, load), "from a to b");
+        let over = assert_overloaded(&far_replica(entry.name, needed / 1.1, load), "from a to b");
         let sustained = over.transactions_per_s;
         assert!(
             (425.0..485.0).contains(&sustained),
@@ -146,7 +146,7 @@ fn a_link_is_stable_just_below_its_limit_and_overloaded_just_above() {
 #[test]
 fn clients_that_wait_for_responses_can_overload_only_lazy_replication() {
     for entry in ALGORITHMS.iter().filter(|entry| entry.copies) {
-        let text = far_copy(entry.name, 1.0, "every_ms = 50");
+        let text = far_replica(entry.name, 1.0, "every_ms = 50");
         // The sequencer of `eager_everywhere` is at the clients' site, and waits for no other replica.
         match entry.eager && entry.name != "eager_everywhere" {
             true => assert_stable(&text),
@@ -156,10 +156,10 @@ fn clients_that_wait_for_responses_can_overload_only_lazy_replication() {
 }
 
 #[test]
-fn copies_can_fall_behind_although_no_resource_is_busy() {
+fn replicas_can_fall_behind_although_no_resource_is_busy() {
     // A stream has a limit of unacknowledged bytes, and therefore of bytes per round trip.
     let load = "shards = 1\nvalue_bytes = 20_000\nupdates_per_s = 400";
-    let text = far_copy("lazy", 10_000.0, load).replace("latency_ms = 20", "latency_ms = 500");
+    let text = far_replica("lazy", 10_000.0, load).replace("latency_ms = 20", "latency_ms = 500");
     let overload = forecast(&text, 1).overloaded.expect("the lag grows");
     assert_eq!(overload.resource, "replication");
 }
@@ -177,7 +177,7 @@ fn an_outage_is_no_overload() {
         assert!(forecast.answered_in_outages.is_some(), "{}", entry.name);
     }
     // All updates wait during the outage, and are then retried at once.
-    let text = far_copy("in_sync", 10.0, "updates_per_s = 500");
+    let text = far_replica("in_sync", 10.0, "updates_per_s = 500");
     let forecast = assert_stable(&format!("{text}\n{outage}"));
     assert!(forecast.failed_share > 0.2, "{forecast:?}");
 }

@@ -1,7 +1,7 @@
 //! A shard's *assignment*: the part of its row in the managers' tables that its replicas need.
 
 use std::collections::BTreeSet;
-use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, Revision};
+use understudy_proto::{Epoch, LogPosition, ProcessId, ReplicaId, Revision};
 
 /// The epoch, primary and followers of a shard, at one revision of the managers' tables.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -10,12 +10,12 @@ pub struct Assignment {
     pub epoch: Epoch,
     /// The process that acts as primary, or `None` if the shard has no primary at the moment.
     pub primary: Option<ProcessId>,
-    pub secondaries: Vec<CopyId>,
+    pub secondaries: Vec<ReplicaId>,
     /// The followers that cannot be promoted: those that are still catching up, and those that are leaving and still
     /// submit their orphans.
-    pub joining: Vec<CopyId>,
+    pub joining: Vec<ReplicaId>,
     /// The members of `joining` that are leaving, and never become secondaries.
-    pub leaving: Vec<CopyId>,
+    pub leaving: Vec<ReplicaId>,
     /// The divergence point of the oldest *open cut*: a failover after which some store may still have orphans (records
     /// that the new primary lacks). No record after this position may be trimmed.
     pub oldest_open_cut: Option<LogPosition>,
@@ -25,7 +25,7 @@ pub struct Assignment {
     /// The in-sync set, or `None` for a `lazy` shard.
     pub in_sync: Option<InSyncSet>,
     /// The replicas whose responses the primary's witness lease requires. If the set is empty, there is no such lease.
-    pub witnesses: BTreeSet<CopyId>,
+    pub witnesses: BTreeSet<ReplicaId>,
     /// The newest epoch that began with a forced promotion. Records of earlier epochs that an `in_sync` replica undoes
     /// may have been acknowledged.
     pub forced: Option<Epoch>,
@@ -38,10 +38,10 @@ pub struct Assignment {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InSyncSet {
     /// The members, including the primary.
-    pub members: BTreeSet<CopyId>,
+    pub members: BTreeSet<ReplicaId>,
     /// Former members that have all committed records, and may be promoted. Empty while the set is large enough to
     /// commit.
-    pub eligible: BTreeSet<CopyId>,
+    pub eligible: BTreeSet<ReplicaId>,
     /// The minimum number of members that a commit requires.
     pub min: u32,
 }
@@ -87,12 +87,14 @@ impl Assignment {
     }
 
     /// Whether the replica is a secondary or a joining replica.
-    pub fn has_follower(&self, copy: CopyId) -> bool {
-        self.secondaries.contains(&copy) || self.joining.contains(&copy)
+    pub fn has_follower(&self, replica: ReplicaId) -> bool {
+        self.secondaries.contains(&replica) || self.joining.contains(&replica)
     }
 
     /// Whether the assignment lists this replica in any role.
-    pub fn lists(&self, copy: CopyId) -> bool {
-        self.primary.is_some_and(|primary| primary.copy() == copy) || self.has_follower(copy)
+    pub fn lists(&self, replica: ReplicaId) -> bool {
+        self.primary
+            .is_some_and(|primary| primary.copy() == replica)
+            || self.has_follower(replica)
     }
 }

@@ -24,7 +24,7 @@ use crate::features::FeatureLevel;
 use crate::object::Object;
 use crate::record::{EncodedRecord, Record};
 use crate::store::{
-    Contents, CopyProgress, Generation, Meta, NO_GENERATION, Orphan, Staging, StoreChange,
+    Contents, Generation, Meta, NO_GENERATION, Orphan, SnapshotProgress, Staging, StoreChange,
     StoreError, Stored,
 };
 use crate::ttl::is_index_key;
@@ -124,7 +124,7 @@ impl Restoring {
         let staging = Staging {
             contents: head.contents.clone(),
             consistent_at: head.end.position,
-            progress: CopyProgress::Objects { after: None },
+            progress: SnapshotProgress::Objects { after: None },
             delta_since: None,
             bytes: 0,
         };
@@ -133,7 +133,10 @@ impl Restoring {
             staging: Some(staging),
             ..Meta::empty()
         };
-        let changes = vec![StoreChange::DropCopy, StoreChange::PutMeta(Box::new(meta))];
+        let changes = vec![
+            StoreChange::DropReplica,
+            StoreChange::PutMeta(Box::new(meta)),
+        ];
         let base = LogEnd {
             position: head.contents.base,
             checksum: head.contents.base_checksum,
@@ -404,7 +407,7 @@ pub fn restore_orphans(
 pub fn delete_changes(orphans: Vec<LogPosition>) -> Vec<StoreChange> {
     let orphans = orphans.into_iter();
     let orphans = orphans.map(|position| StoreChange::DropOrphan { position });
-    std::iter::once(StoreChange::DropCopy)
+    std::iter::once(StoreChange::DropReplica)
         .chain(orphans)
         .collect()
 }

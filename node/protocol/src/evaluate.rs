@@ -73,7 +73,7 @@ pub fn perform<E>(
 /// Like `perform`, for operations that a function returned. The function's response replaces their results.
 pub fn perform_computed<E>(
     request: Request,
-    answer: Bytes,
+    response: Bytes,
     position: LogPosition,
     lookup: impl FnMut(&Bytes) -> Result<Option<Object>, E>,
 ) -> Result<(RequestBody, Written), E> {
@@ -81,7 +81,7 @@ pub fn perform_computed<E>(
     if matches!(evaluated.outcome, Outcome::Applied(_)) {
         let request = request.id;
         evaluated.outcome = outcome_of(Object::plain(
-            answer,
+            response,
             LastWrite {
                 pair: position,
                 request,

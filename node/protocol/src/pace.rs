@@ -13,7 +13,7 @@ const SECOND: Duration = Duration::from_millis(1_000);
 
 /// One node's token bucket.
 #[derive(Clone, Debug)]
-pub struct CopyPace {
+pub struct SnapshotPace {
     /// Zero means unlimited.
     bytes_per_second: u64,
     /// Negative if overdrawn.
@@ -21,12 +21,12 @@ pub struct CopyPace {
     refilled_at: Instant,
 }
 
-impl CopyPace {
+impl SnapshotPace {
     /// Creates a full bucket. A `bytes_per_second` of zero means unlimited.
-    pub fn new(bytes_per_second: u64, now: Instant) -> CopyPace {
+    pub fn new(bytes_per_second: u64, now: Instant) -> SnapshotPace {
         // Cap the rate, so that the arithmetic cannot overflow.
         let bytes_per_second = bytes_per_second.min(1 << 40);
-        CopyPace {
+        SnapshotPace {
             bytes_per_second,
             credit: bytes_per_second as i64,
             refilled_at: now,
@@ -34,7 +34,7 @@ impl CopyPace {
     }
 
     /// Refills the bucket, and returns whether a chunk may be sent.
-    pub fn try_copy(&mut self, now: Instant) -> bool {
+    pub fn try_send_chunk(&mut self, now: Instant) -> bool {
         if self.bytes_per_second == 0 {
             return true;
         }
@@ -63,9 +63,9 @@ impl CopyPace {
     }
 }
 
-impl Pace for RefCell<CopyPace> {
+impl Pace for RefCell<SnapshotPace> {
     fn may_send_chunk(&self, now: Instant) -> bool {
-        self.borrow_mut().try_copy(now)
+        self.borrow_mut().try_send_chunk(now)
     }
 
     fn on_chunk_sent(&self, bytes: u64, now: Instant) {
@@ -85,10 +85,10 @@ mod tests {
     fn throughput_is_limited_to_the_rate_plus_one_second_of_burst() {
         const RATE: u64 = 3_000_000;
         const CHUNK: u64 = 1_000_000;
-        let mut pace = CopyPace::new(RATE, at(0));
+        let mut pace = SnapshotPace::new(RATE, at(0));
         let mut sent = 0;
         for ms in 0..20_000 {
-            while pace.try_copy(at(ms)) {
+            while pace.try_send_chunk(at(ms)) {
                 pace.spend(CHUNK, at(ms));
                 sent += CHUNK;
             }
@@ -100,27 +100,27 @@ mod tests {
 
     #[test]
     fn credit_is_saved_for_a_second_only() {
-        let mut pace = CopyPace::new(1_000, at(0));
+        let mut pace = SnapshotPace::new(1_000, at(0));
         pace.spend(1_000, at(0));
-        assert!(!pace.try_copy(at(0)));
-        assert!(pace.try_copy(at(60_000)));
+        assert!(!pace.try_send_chunk(at(0)));
+        assert!(pace.try_send_chunk(at(60_000)));
         pace.spend(1_001, at(60_000));
-        assert!(!pace.try_copy(at(60_000)));
-        assert!(pace.try_copy(at(60_003)));
+        assert!(!pace.try_send_chunk(at(60_000)));
+        assert!(pace.try_send_chunk(at(60_003)));
     }
 
     #[test]
     fn slow_rate_refills_despite_frequent_polling() {
-        let mut pace = CopyPace::new(10, at(0));
+        let mut pace = SnapshotPace::new(10, at(0));
         pace.spend(20, at(0));
-        let first = (0..5_000).find(|ms| pace.try_copy(at(*ms)));
+        let first = (0..5_000).find(|ms| pace.try_send_chunk(at(*ms)));
         assert_eq!(first, Some(1_100));
     }
 
     #[test]
     fn zero_rate_is_unlimited() {
-        let mut pace = CopyPace::new(0, at(0));
+        let mut pace = SnapshotPace::new(0, at(0));
         pace.spend(u64::MAX, at(0));
-        assert!(pace.try_copy(at(0)));
+        assert!(pace.try_send_chunk(at(0)));
     }
 }

@@ -63,8 +63,9 @@ pub struct Window {
 impl Window {
     /// Returns each replica's share of the node's budget, so that startup takes about as long with many replicas as
     /// with few.
-    pub fn per_copy(copies: usize) -> Window {
-        let share = |total: usize, min: usize, max: usize| (total / copies.max(1)).clamp(min, max);
+    pub fn per_replica(replicas: usize) -> Window {
+        let share =
+            |total: usize, min: usize, max: usize| (total / replicas.max(1)).clamp(min, max);
         Window {
             records_max: share(START_CHECK_RECORDS_MAX, RECORDS_MIN, RECORDS_MAX),
             bytes_max: share(START_CHECK_BYTES_MAX, BYTES_MIN, BYTES_MAX),

@@ -75,7 +75,7 @@ use std::path::{Path, PathBuf};
 use understudy_proto::{LogPosition, NodeId};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::shard::message::Message;
-use understudy_protocol::store::CopyProgress;
+use understudy_protocol::store::SnapshotProgress;
 
 /// Relative to the package directory, in which Cargo starts a test.
 const DIR: &str = "scenarios";
@@ -291,7 +291,7 @@ fn a_delta_since_the_highest_version_is_refused() {
     let Some(Message::Subscribe(subscribe)) = queued.back_mut() else {
         panic!("n3 subscribes to its new primary");
     };
-    subscribe.copying = Some(CopyProgress::Objects { after: None });
+    subscribe.copying = Some(SnapshotProgress::Objects { after: None });
     subscribe.delta_since = Some(LogPosition::new(1, u64::MAX));
     world.run("deliver n3->n2").unwrap();
     let queued = world.in_flight(NodeId(2), NodeId(3)).unwrap();

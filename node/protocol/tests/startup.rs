@@ -23,15 +23,15 @@ struct StoredReplica {
 
 impl StoredReplica {
     fn new() -> StoredReplica {
-        let mut copy = StoredReplica {
+        let mut replica = StoredReplica {
             history: History::new(SHARD),
             store: MemoryStore::new(),
             batches: 0,
         };
-        copy.history.format = Format::Short;
-        let start = copy.history.start_epoch();
-        copy.write(start);
-        copy
+        replica.history.format = Format::Short;
+        let start = replica.history.start_epoch();
+        replica.write(start);
+        replica
     }
 
     fn run(&mut self, ops: Vec<Op>) {
@@ -132,200 +132,205 @@ fn set(key: &'static str, name: &'static str, value: &'static str) -> Op {
 
 #[test]
 fn intact_replica_needs_no_repair() {
-    let mut copy = StoredReplica::new();
-    copy.put("x", "1");
-    copy.run(vec![add("c", 5), append("x", "tail")]);
-    copy.run(vec![Op::Delete { key: "x".into() }]);
-    let findings = copy.check(100).unwrap();
+    let mut replica = StoredReplica::new();
+    replica.put("x", "1");
+    replica.run(vec![add("c", 5), append("x", "tail")]);
+    replica.run(vec![Op::Delete { key: "x".into() }]);
+    let findings = replica.check(100).unwrap();
     assert_eq!(findings.examined, 4);
     assert_eq!((findings.repairs, findings.mismatches), (vec![], vec![]));
 }
 
 #[test]
 fn a_lost_object_is_set_to_the_last_write_and_never_to_an_older_one() {
-    let mut copy = StoredReplica::new();
-    copy.put("x", "1");
-    let first = copy.object("x");
-    copy.put("x", "2");
-    copy.put("y", "other");
-    copy.lose("x");
-    let findings = copy.repair(100);
+    let mut replica = StoredReplica::new();
+    replica.put("x", "1");
+    let first = replica.object("x");
+    replica.put("x", "2");
+    replica.put("y", "other");
+    replica.lose("x");
+    let findings = replica.repair(100);
     assert_eq!(findings.mismatches[0].last, LogPosition::new(1, 3));
     // The same holds if the older value is stored instead, and if the check sees only the later record.
-    copy.roll_back("x", &first);
-    copy.repair(100);
-    copy.lose("x");
-    copy.repair(2);
+    replica.roll_back("x", &first);
+    replica.repair(100);
+    replica.lose("x");
+    replica.repair(2);
 }
 
 #[test]
 fn write_outside_the_checked_window_is_not_undone() {
-    let mut copy = StoredReplica::new();
-    copy.put("x", "1");
-    copy.put("x", "2");
+    let mut replica = StoredReplica::new();
+    replica.put("x", "1");
+    replica.put("x", "2");
     for _ in 0..5 {
-        copy.put("y", "more");
+        replica.put("y", "more");
     }
-    let findings = copy.repair(3);
+    let findings = replica.repair(3);
     assert_eq!((findings.examined, findings.repairs), (3, vec![]));
 }
 
 #[test]
 fn resurrected_object_is_deleted_again() {
-    let mut copy = StoredReplica::new();
-    copy.put("x", "1");
-    let old = copy.object("x");
-    copy.put("x", "2");
-    copy.run(vec![Op::Delete { key: "x".into() }]);
-    copy.write(vec![StoreChange::PutObject {
+    let mut replica = StoredReplica::new();
+    replica.put("x", "1");
+    let old = replica.object("x");
+    replica.put("x", "2");
+    replica.run(vec![Op::Delete { key: "x".into() }]);
+    replica.write(vec![StoreChange::PutObject {
         generation: 0,
         key: "x".into(),
         object: Some(old),
     }]);
-    copy.repair(100);
+    replica.repair(100);
 }
 
 #[test]
 fn additions_and_appends_are_replayed_on_the_stored_object() {
-    let mut copy = StoredReplica::new();
-    copy.run(vec![add("c", 5), append("c", "a")]);
-    let stale = copy.object("c");
-    copy.run(vec![add("c", 6), append("c", "b")]);
-    copy.run(vec![add("c", 7), append("c", "c"), set("c", "s", "v")]);
-    copy.roll_back("c", &stale);
-    copy.repair(100);
+    let mut replica = StoredReplica::new();
+    replica.run(vec![add("c", 5), append("c", "a")]);
+    let stale = replica.object("c");
+    replica.run(vec![add("c", 6), append("c", "b")]);
+    replica.run(vec![add("c", 7), append("c", "c"), set("c", "s", "v")]);
+    replica.roll_back("c", &stale);
+    replica.repair(100);
     // The record that created the object is outside the window, but the stored object is the one that the next record
     // found.
-    copy.roll_back("c", &stale);
-    copy.repair(2);
+    replica.roll_back("c", &stale);
+    replica.repair(2);
     // That record is inside the window, so the stored object is not needed.
-    copy.lose("c");
-    copy.repair(100);
+    replica.lose("c");
+    replica.repair(100);
 }
 
 #[test]
 fn object_that_the_window_does_not_determine_is_not_guessed() {
-    let mut copy = StoredReplica::new();
-    copy.put("x", "1");
-    copy.run(vec![set("x", "a", "old")]);
-    copy.run(vec![set("x", "b", "new")]);
-    copy.lose("x");
-    let findings = copy.check(1).unwrap();
+    let mut replica = StoredReplica::new();
+    replica.put("x", "1");
+    replica.run(vec![set("x", "a", "old")]);
+    replica.run(vec![set("x", "b", "new")]);
+    replica.lose("x");
+    let findings = replica.check(1).unwrap();
     assert!(findings.must_rebuild() && findings.repairs.is_empty());
     assert!(!findings.mismatches[0].repaired);
-    copy.repair(100);
+    replica.repair(100);
 }
 
 #[test]
 fn a_lost_object_is_noticed_if_its_last_write_only_removed_the_expiry_time() {
-    let mut copy = StoredReplica::new();
-    copy.put("a", "1");
-    copy.run(vec![expire("a", 0)]);
-    copy.lose("a");
-    assert!(copy.check(1).unwrap().must_rebuild());
+    let mut replica = StoredReplica::new();
+    replica.put("a", "1");
+    replica.run(vec![expire("a", 0)]);
+    replica.lose("a");
+    assert!(replica.check(1).unwrap().must_rebuild());
 }
 
 #[test]
 fn corrupt_value_is_repaired_in_the_object_that_names_its_writer() {
-    let mut copy = StoredReplica::new();
-    copy.run(vec![set("x", "a", "old"), set("x", "b", "old")]);
-    copy.run(vec![set("x", "a", "new")]);
-    let mut damaged = copy.object("x");
+    let mut replica = StoredReplica::new();
+    replica.run(vec![set("x", "a", "old"), set("x", "b", "old")]);
+    replica.run(vec![set("x", "a", "new")]);
+    let mut damaged = replica.object("x");
     let at = damaged.find(b"a").unwrap();
     damaged.components[at].value = understudy_protocol::object::Value::Counter(9);
-    copy.roll_back("x", &damaged);
-    copy.repair(1);
+    replica.roll_back("x", &damaged);
+    replica.repair(1);
     let part = Part::Object(0, Bytes::from("x"));
-    copy.store.damage(SHARD, &part, |bytes| bytes.truncate(3));
-    copy.repair(100);
+    replica
+        .store
+        .damage(SHARD, &part, |bytes| bytes.truncate(3));
+    replica.repair(100);
 }
 
 #[test]
 fn corrupt_dedup_entry_is_repaired_and_a_missing_one_may_have_expired() {
-    let mut copy = StoredReplica::new();
-    copy.put("x", "1");
-    copy.put("x", "2");
+    let mut replica = StoredReplica::new();
+    replica.put("x", "1");
+    replica.put("x", "2");
     let id = |sequence| RequestId {
         client: ClientId(u128::from(SHARD.0) + 1),
         sequence: Sequence(sequence),
     };
-    let entry = copy.store.dedup(SHARD, 0, id(1)).unwrap();
+    let entry = replica.store.dedup(SHARD, 0, id(1)).unwrap();
     let part = Part::Dedup(0, id(1));
-    copy.store.damage(SHARD, &part, |bytes| bytes[5] ^= 1);
-    assert_eq!(copy.repair(100).dedup_repaired, 1);
-    assert_eq!(copy.store.dedup(SHARD, 0, id(1)), Ok(entry));
-    copy.store.damage(SHARD, &part, |bytes| bytes.clear());
-    assert_eq!(copy.repair(100).dedup_repaired, 1);
-    copy.write(vec![StoreChange::PutDedup {
+    replica.store.damage(SHARD, &part, |bytes| bytes[5] ^= 1);
+    assert_eq!(replica.repair(100).dedup_repaired, 1);
+    assert_eq!(replica.store.dedup(SHARD, 0, id(1)), Ok(entry));
+    replica.store.damage(SHARD, &part, |bytes| bytes.clear());
+    assert_eq!(replica.repair(100).dedup_repaired, 1);
+    replica.write(vec![StoreChange::PutDedup {
         generation: 0,
         id: id(2),
         entry: None,
     }]);
-    assert_eq!(copy.repair(100).dedup_repaired, 0);
+    assert_eq!(replica.repair(100).dedup_repaired, 0);
 }
 
 #[test]
 fn a_damaged_log_is_an_error() {
-    let mut copy = StoredReplica::new();
+    let mut replica = StoredReplica::new();
     for _ in 0..5 {
-        copy.put("x", "1");
+        replica.put("x", "1");
     }
     let part = Part::Record(0, Version(3));
-    let mut damaged = copy.store.clone();
+    let mut damaged = replica.store.clone();
     assert!(damaged.damage(SHARD, &part, |bytes| bytes[40] ^= 1));
-    copy.store = damaged;
-    assert!(matches!(copy.check(100), Err(StoreError::Corrupt(_))));
-    assert!(copy.check(3).is_ok(), "the record is outside the window");
+    replica.store = damaged;
+    assert!(matches!(replica.check(100), Err(StoreError::Corrupt(_))));
+    assert!(replica.check(3).is_ok(), "the record is outside the window");
 
     // Replace the record with one from another history.
     let mut other = StoredReplica::new();
     other.put("x", "1");
     other.put("x", "other");
     let foreign = other.history.records[2].bytes.to_vec();
-    copy.store
+    replica
+        .store
         .damage(SHARD, &part, |bytes| *bytes = foreign.clone());
-    let error = copy.check(100).unwrap_err().to_string();
+    let error = replica.check(100).unwrap_err().to_string();
     assert!(error.contains("record 4: it follows 1.3"), "{error}");
 }
 
 #[test]
 fn replicas_share_the_startup_read_budget_and_each_checks_its_tail() {
-    let one = Window::per_copy(1);
+    let one = Window::per_replica(1);
     assert_eq!((one.records_max, one.bytes_max), (1_000, 8 << 20));
-    assert_eq!(Window::per_copy(0), one);
-    let many = Window::per_copy(1_000);
+    assert_eq!(Window::per_replica(0), one);
+    let many = Window::per_replica(1_000);
     assert_eq!(
         (many.records_max, many.bytes_max),
         (100, START_CHECK_BYTES_MAX / 1_000)
     );
-    let very_many = Window::per_copy(100_000);
+    let very_many = Window::per_replica(100_000);
     assert_eq!(
         (very_many.records_max, very_many.bytes_max),
         (16, 64 * 1024)
     );
 
     // The newest record is always checked, however large it is.
-    let mut copy = StoredReplica::new();
-    copy.put("x", "1");
-    copy.put("x", "2");
-    let saved = copy.store.open_shard(SHARD).unwrap();
+    let mut replica = StoredReplica::new();
+    replica.put("x", "1");
+    replica.put("x", "2");
+    let saved = replica.store.open_shard(SHARD).unwrap();
     let narrow = Window {
         records_max: usize::MAX,
         bytes_max: 1,
     };
     assert_eq!(
-        check(SHARD, &saved, &copy.store, narrow).unwrap().examined,
+        check(SHARD, &saved, &replica.store, narrow)
+            .unwrap()
+            .examined,
         1
     );
 }
 
 #[test]
 fn an_end_that_contradicts_the_epochs_is_an_error() {
-    let mut copy = StoredReplica::new();
-    copy.put("x", "1");
-    let start = copy.history.start_epoch();
-    copy.write(start[1..].to_vec());
-    let error = copy.check(100).unwrap_err().to_string();
+    let mut replica = StoredReplica::new();
+    replica.put("x", "1");
+    let start = replica.history.start_epoch();
+    replica.write(start[1..].to_vec());
+    let error = replica.check(100).unwrap_err().to_string();
     assert!(error.contains("its epoch began at 1.1"), "{error}");
 }
 

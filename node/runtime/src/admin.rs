@@ -230,8 +230,8 @@ impl Admin {
             .route("/safez", get(safez).with_state(gate.clone()))
             .route("/readyz", get(readyz).with_state(gate));
         let all = endpoints.merge(pages).fallback(fallback);
-        all.layer(map_response(async |answer: Response| {
-            with_status_headers(answer)
+        all.layer(map_response(async |response: Response| {
+            with_status_headers(response)
         }))
     }
 }

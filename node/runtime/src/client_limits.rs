@@ -312,24 +312,24 @@ impl Drop for ConnectionSlot {
 
 #[cfg(test)]
 mod tests {
-    use super::call::LARGE_ANSWER;
+    use super::call::LARGE_RESPONSE;
     use super::*;
     use understudy_proto::failure::Applied;
 
     #[test]
     fn unread_responses_count_towards_the_limit() {
-        let large = LARGE_ANSWER as u64;
+        let large = LARGE_RESPONSE as u64;
         let shares = shares(10, 100, 2 * large);
         let slot = shares.connect("10.0.0.1".parse().unwrap()).unwrap();
         let stream = slot.call(client).unwrap().unwrap();
-        let first = stream.add_stream_item(LARGE_ANSWER).unwrap();
+        let first = stream.add_stream_item(LARGE_RESPONSE).unwrap();
         assert!(first.is_some() && stream.add_stream_item(10).unwrap().is_none());
         let call = slot.call(client).unwrap().unwrap();
-        assert_eq!(bound(call.add_response(LARGE_ANSWER)), None);
-        let refused = stream.add_stream_item(LARGE_ANSWER);
+        assert_eq!(bound(call.add_response(LARGE_RESPONSE)), None);
+        let refused = stream.add_stream_item(LARGE_RESPONSE);
         assert_eq!(bound(refused).as_deref(), Some("bytes"));
         drop(first);
-        assert_eq!(bound(stream.add_stream_item(LARGE_ANSWER)), None);
+        assert_eq!(bound(stream.add_stream_item(LARGE_RESPONSE)), None);
         drop((stream, call));
         let left = &slot.address.used[Limit::Bytes as usize];
         assert_eq!(left.load(Relaxed), 0);

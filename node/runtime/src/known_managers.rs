@@ -249,11 +249,11 @@ impl KnownManagers {
                 .collect()
         };
         let remaining = targets.into_iter();
-        let mut answers: FuturesUnordered<_> = remaining
+        let mut responses: FuturesUnordered<_> = remaining
             .map(|(cluster, node)| self.query_node(channels, cluster, node))
             .collect();
         let mut changed = false;
-        while let Some(list) = answers.next().await {
+        while let Some(list) = responses.next().await {
             changed |= list.is_some_and(|list| self.update(list, only));
         }
         changed
@@ -272,8 +272,8 @@ impl KnownManagers {
             managers: Some(self.version(Some(cluster))),
             ..ControlRequest::default()
         };
-        let answer = timeout(NODE_TIMEOUT, client.managers(request)).await.ok()?;
-        answer.ok()?.into_inner().managers
+        let response = timeout(NODE_TIMEOUT, client.managers(request)).await.ok()?;
+        response.ok()?.into_inner().managers
     }
 
     /// Writes the file on a blocking thread, so that serving threads do not wait for the disk.

@@ -126,9 +126,9 @@ mod tests {
             let mut client = TcpStream::connect(address).await.unwrap();
             let request = format!("GET /slow HTTP/1.1\r\nHost: here\r\n{headers}\r\n");
             client.write_all(request.as_bytes()).await.unwrap();
-            let mut answer = String::new();
-            client.read_to_string(&mut answer).await.unwrap();
-            answer
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.unwrap();
+            response
         };
         let headers =
             "Content-Type: application/grpc\r\ngrpc-timeout: 10m\r\nConnection: close\r\n";
@@ -175,9 +175,9 @@ mod tests {
             let mut client = TcpStream::connect(address).await.unwrap();
             let request = b"GET /here HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n";
             client.write_all(request).await.unwrap();
-            let mut answer = String::new();
-            client.read_to_string(&mut answer).await.unwrap();
-            served_by.push(answer.lines().last().unwrap().to_string());
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.unwrap();
+            served_by.push(response.lines().last().unwrap().to_string());
         }
         let id = |at: usize| handles[at].id().to_string();
         assert_eq!(served_by, [id(0), id(1), id(0), id(1)]);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
 use understudy_etcd::{COMPACTED, TOMBSTONES};
-use understudy_proto::{ClientId, CopyId, NamespaceId, NodeId, Revision, ShardId};
+use understudy_proto::{ClientId, NamespaceId, NodeId, ReplicaId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::policy::{
@@ -464,7 +464,7 @@ impl Directory {
     }
 
     /// Returns the shard's assignment from the viewpoint of replica `me`.
-    pub fn assignment(&self, shard: ShardId, me: CopyId) -> Option<Assignment> {
+    pub fn assignment(&self, shard: ShardId, me: ReplicaId) -> Option<Assignment> {
         Some(self.shards.get(&shard)?.assignment(me))
     }
 }

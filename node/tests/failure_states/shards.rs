@@ -4,7 +4,7 @@ use crate::operator::{Operator, first_command};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by make failure_states"]
-async fn too_few_in_sync_copies_refuse_requests_until_the_minimum_is_lowered() {
+async fn too_few_in_sync_replicas_refuse_requests_until_the_minimum_is_lowered() {
     let mut operator = Operator::start(1, 3, "--shards 1 --mode in_sync").await;
     let [primary, secondary] = operator.nodes();
     operator.kill(&primary).await;
@@ -26,7 +26,7 @@ async fn too_few_in_sync_copies_refuse_requests_until_the_minimum_is_lowered() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by make failure_states"]
-async fn a_shard_without_a_running_copy_waits_for_its_node() {
+async fn a_shard_without_a_running_replica_waits_for_its_node() {
     let mut operator = Operator::start(1, 2, "--shards 1 --copies 1").await;
     let [primary] = operator.nodes();
     operator.kill(&primary).await;
@@ -101,7 +101,7 @@ async fn a_conflict_is_reported_until_it_is_decided() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by make failure_states"]
-async fn a_restore_onto_fewer_nodes_needs_fewer_copies() {
+async fn a_restore_onto_fewer_nodes_needs_fewer_replicas() {
     let Operator { cluster, dir } = {
         let source = Operator::start(1, 3, "--shards 2 --mode in_sync").await;
         source.run("understudy backup create backup");

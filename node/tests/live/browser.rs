@@ -107,7 +107,7 @@ impl Browser {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut text = Vec::new();
-        let answer = loop {
+        let response = loop {
             let read = stream.read_buf(&mut text).await.unwrap();
             let shown = String::from_utf8_lossy(&text).into_owned();
             let (head, body) = shown.split_once("\r\n\r\n").unwrap_or((&shown, ""));
@@ -120,9 +120,9 @@ impl Browser {
                 break body.to_string();
             }
         };
-        let answer: Value =
-            serde_json::from_str(&answer).unwrap_or_else(|_| panic!("{path}: {answer}"));
-        let value = answer["value"].clone();
+        let response: Value =
+            serde_json::from_str(&response).unwrap_or_else(|_| panic!("{path}: {response}"));
+        let value = response["value"].clone();
         assert!(value.get("error").is_none(), "{path} {body}: {value}");
         value
     }

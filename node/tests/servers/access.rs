@@ -335,10 +335,10 @@ async fn open_stream_ends_soon_after_its_token_is_revoked() {
     let port = cluster.port(Some(cluster.tls(Role::Node)), true).await;
     let mut client = HealthClient::new(port.channel(Some(&cluster.only_ca())));
     let watch = with_token(HealthCheckRequest::default(), Some(&token));
-    let mut answers = client.watch(watch).await.unwrap().into_inner();
-    assert!(answers.message().await.unwrap().is_some());
+    let mut responses = client.watch(watch).await.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().is_some());
     cluster.apply(AccessUpdate::TokenRevoked(row.sha256));
-    let ended = timeout(SOON, answers.message()).await.expect("it ends");
+    let ended = timeout(SOON, responses.message()).await.expect("it ends");
     let status = ended.unwrap_err();
     assert_eq!(status.code(), Code::Unauthenticated, "{status:?}");
     assert!(
@@ -413,11 +413,11 @@ async fn admin_port_reveals_nothing_to_strangers_or_foreign_hosts() {
         let ready = http_get(&port, "/readyz", host).await;
         assert_eq!(ready.contains("10.0.0.7"), is_revealed, "{host}: {ready}");
         for path in ["/status", "/metrics"] {
-            let answer = http_get(&port, path, host).await;
+            let response = http_get(&port, path, host).await;
             assert_eq!(
-                answer.contains(" 200 "),
+                response.contains(" 200 "),
                 is_revealed,
-                "{host}{path}: {answer}"
+                "{host}{path}: {response}"
             );
         }
     }

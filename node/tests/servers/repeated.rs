@@ -47,16 +47,16 @@ impl Link {
 }
 
 async fn forward_responses(
-    mut answers: OwnedReadHalf,
+    mut responses: OwnedReadHalf,
     mut client: OwnedWriteHalf,
     mut forgotten: watch::Receiver<u32>,
 ) {
     tokio::select! {
         biased;
         _ = forgotten.changed() => {}
-        _ = copy(&mut answers, &mut client) => return,
+        _ = copy(&mut responses, &mut client) => return,
     }
-    let _ = copy(&mut answers, &mut sink()).await;
+    let _ = copy(&mut responses, &mut sink()).await;
 }
 
 /// Sends one payment, without a retry. Returns the raw HTTP response.
@@ -95,17 +95,17 @@ async fn test(addresses: &[String; 3], links: &[Link; 2]) {
     // The payments run, but no response comes back.
     links[at].forgotten.send_modify(|times| *times += 1);
     let paying = (0..PAYMENTS).map(|_| pay(far));
-    let answers = futures::future::join_all(paying).await;
-    let paid = answers
+    let responses = futures::future::join_all(paying).await;
+    let paid = responses
         .iter()
-        .filter(|answer| answer.starts_with("HTTP/1.1 200"));
+        .filter(|response| response.starts_with("HTTP/1.1 200"));
     let paid = paid.count();
-    let unsure = answers
+    let unsure = responses
         .iter()
         .filter(|it| it.contains(r#""applied":"unknown""#));
     let unsure = unsure.count();
-    assert!(unsure > 0, "the link did not fail: {answers:?}");
-    assert_eq!(paid + unsure, PAYMENTS, "{answers:?}");
+    assert!(unsure > 0, "the link did not fail: {responses:?}");
+    assert_eq!(paid + unsure, PAYMENTS, "{responses:?}");
     assert_eq!(sum(&pay_into).await, 1 + PAYMENTS as i64);
 }
 

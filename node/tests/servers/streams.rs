@@ -42,7 +42,7 @@ async fn exchange(node: &Channel, messages: Vec<StreamRequest>) -> Vec<v1::Strea
     let responses = objects.execute_stream(stream::iter(messages)).await;
     let responses: Vec<_> = responses.unwrap().into_inner().try_collect().await.unwrap();
     let mut answers: Vec<_> = responses.into_iter().flat_map(|it| it.answers).collect();
-    answers.sort_by_key(|answer| answer.tag);
+    answers.sort_by_key(|response| response.tag);
     answers
 }
 
@@ -59,24 +59,24 @@ async fn each_item_of_a_closed_stream_gets_its_own_response_from_any_node() {
         }
         for address in &addresses[1..] {
             let node = connect(address).await;
-            let answers = exchange(&node, (0..40).map(|tag| read(tag, key(tag))).collect()).await;
-            assert!(answers.iter().map(|it| it.tag).eq(0..40));
-            for answer in answers {
-                let Some(ResponseKind::Read(found)) = answer.kind else {
-                    panic!("{answer:?}");
+            let responses = exchange(&node, (0..40).map(|tag| read(tag, key(tag))).collect()).await;
+            assert!(responses.iter().map(|it| it.tag).eq(0..40));
+            for response in responses {
+                let Some(ResponseKind::Read(found)) = response.kind else {
+                    panic!("{response:?}");
                 };
                 let object = found.objects[0].object.as_ref().unwrap();
-                assert_eq!(object.key, key(answer.tag));
+                assert_eq!(object.key, key(response.tag));
                 let value = object.components[0].value.clone().and_then(|it| it.kind);
-                let expected = values[answer.tag as usize % 4].clone();
+                let expected = values[response.tag as usize % 4].clone();
                 assert!(value == Some(v1::value::Kind::Data(expected)));
             }
 
             // The node reads further items as the responses return their permits.
             let count = 2 * STREAM_IN_FLIGHT_MAX as u64;
             let invalid = (0..count).map(|tag| read(tag, Bytes::new()));
-            let answers = exchange(&node, invalid.collect()).await;
-            assert!(answers.iter().map(|it| it.tag).eq(0..count));
+            let responses = exchange(&node, invalid.collect()).await;
+            assert!(responses.iter().map(|it| it.tag).eq(0..count));
         }
     })
     .await;
@@ -97,8 +97,8 @@ async fn a_stream_refuses_compression_and_ends_at_an_oversized_message() {
 
         let oversized = vec![7; PUBLIC_MESSAGE_BYTES_MAX].into();
         let messages = vec![read(1, "a".into()), read(2, oversized), read(3, "a".into())];
-        let answers = exchange(&node, messages).await;
-        assert!(answers.iter().map(|it| it.tag).eq([1]));
+        let responses = exchange(&node, messages).await;
+        assert!(responses.iter().map(|it| it.tag).eq([1]));
     })
     .await;
 }

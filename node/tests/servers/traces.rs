@@ -177,7 +177,7 @@ async fn writes_are_traced(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_is_followed_from_its_caller_to_the_copies() {
+async fn a_write_is_followed_from_its_caller_to_the_replicas() {
     let dir = tempfile::tempdir().unwrap();
     let (otlp, mut spans) = receiver().await;
     let (managing, stop_manager) = process().await;

@@ -65,9 +65,9 @@ async fn admin_port_and_web_server_are_recognised() {
         while let Ok((mut stream, _)) = listener.accept().await {
             tokio::spawn(async move {
                 let mut preface = [0; 24];
-                let answer = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n";
+                let response = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n";
                 stream.read_exact(&mut preface).await.unwrap();
-                stream.write_all(answer).await.unwrap();
+                stream.write_all(response).await.unwrap();
                 // Unread request bytes would reset the connection, and lose the response.
                 let _ = stream.read_to_end(&mut Vec::new()).await;
             });

@@ -10,7 +10,7 @@ use super::ids::{log_position, request_id, to_log_position};
 use super::records::{self, decode_object, encode_object};
 use bytes::Bytes;
 use understudy_proto::{
-    ClientId, CopyId, Epoch, LogPosition, RequestId, Revision, Sequence, ShardId, v1,
+    ClientId, Epoch, LogPosition, ReplicaId, RequestId, Revision, Sequence, ShardId, v1,
 };
 use understudy_protocol::codec::Malformed;
 use understudy_protocol::dedup::DedupEntry;
@@ -21,7 +21,7 @@ use understudy_protocol::shard::message::{
     Reconciliation, ReconciliationKind, Reject, Scrub, ScrubEntry, Scrubbed, Submit, Submitted,
     Subscribe,
 };
-use understudy_protocol::store::{CopyProgress, Orphan};
+use understudy_protocol::store::{Orphan, SnapshotProgress};
 use understudy_protocol::tables::settings::LEASE_MAX;
 use understudy_protocol::time::{Duration, Instant};
 use understudy_protocol::transaction::TransactionMessage;
@@ -75,9 +75,9 @@ pub fn encode(shard: ShardId, message: Message) -> v1::PeerMessage {
             stream: m.stream,
             position: Some(log_position(m.position)),
             sent_us: m.sent.0,
-            beacon: m.beacon.map(|answer| v1::BeaconAnswer {
-                sent_us: answer.sent.0,
-                lease_us: answer.lease.0,
+            beacon: m.beacon.map(|response| v1::BeaconAnswer {
+                sent_us: response.sent.0,
+                lease_us: response.lease.0,
             }),
             row_revision: m.revision.map_or(0, |revision| revision.0),
         }),
@@ -209,7 +209,7 @@ fn encode_delta(m: DeltaChunk) -> v1::DeltaChunk {
 }
 
 /// Decodes a message from the replica `from`.
-pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Message), Malformed> {
+pub fn decode(from: ReplicaId, message: v1::PeerMessage) -> Result<(ShardId, Message), Malformed> {
     if message.kind.is_none() && !message.transaction.is_empty() {
         let step = Box::new(TransactionMessage::decode(message.transaction)?);
         return Ok((ShardId(message.shard), Message::Transaction(step)));
@@ -226,7 +226,7 @@ pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Messag
             credit: m.credit,
             copying: match m.copying.is_empty() {
                 true => None,
-                false => Some(CopyProgress::from_bytes(m.copying)?),
+                false => Some(SnapshotProgress::from_bytes(m.copying)?),
             },
             base: to_log_position(m.base),
             delta_since: m.delta_since.map(|since| to_log_position(Some(since))),
@@ -255,9 +255,9 @@ pub fn decode(from: CopyId, message: v1::PeerMessage) -> Result<(ShardId, Messag
             copy: from,
             position: to_log_position(m.position),
             sent: Instant(m.sent_us),
-            beacon: m.beacon.map(|answer| BeaconResponse {
-                sent: Instant(answer.sent_us),
-                lease: decode_lease(answer.lease_us),
+            beacon: m.beacon.map(|response| BeaconResponse {
+                sent: Instant(response.sent_us),
+                lease: decode_lease(response.lease_us),
             }),
             revision: (m.row_revision > 0).then_some(Revision(m.row_revision)),
         }),
@@ -405,8 +405,8 @@ fn decode_chunk(m: v1::CopyChunk) -> Result<CopyChunk, Malformed> {
     Ok(CopyChunk {
         epoch: Epoch(m.epoch),
         stream: m.stream,
-        starts_at: CopyProgress::from_bytes(m.continues)?,
-        ends_at: CopyProgress::from_bytes(m.then)?,
+        starts_at: SnapshotProgress::from_bytes(m.continues)?,
+        ends_at: SnapshotProgress::from_bytes(m.then)?,
         from: to_log_position(m.from),
         checksum: m.checksum,
         epoch_starts: to_log_positions(m.epoch_starts),
@@ -446,8 +446,8 @@ fn decode_delta(m: v1::DeltaChunk) -> Result<DeltaChunk, Malformed> {
     Ok(DeltaChunk {
         epoch: Epoch(m.epoch),
         stream: m.stream,
-        starts_at: CopyProgress::from_bytes(m.continues)?,
-        ends_at: CopyProgress::from_bytes(m.then)?,
+        starts_at: SnapshotProgress::from_bytes(m.continues)?,
+        ends_at: SnapshotProgress::from_bytes(m.then)?,
         since: to_log_position(m.since),
         upto: to_log_position(m.upto),
         checksum: m.checksum,

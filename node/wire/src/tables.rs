@@ -1,7 +1,7 @@
 //! Converts rows of the managers' tables to the messages that clients and tools see.
 
 use understudy_proto::v1::namespace_policy::{CutOff, Forward, Mode};
-use understudy_proto::{CopyId, v1};
+use understudy_proto::{ReplicaId, v1};
 use understudy_protocol::policy::{ConflictPolicy, ReplicationFormat};
 use understudy_protocol::tables::{
     Binding, Namespace, NamespaceChange, NamespaceSettings, NodeRow, NodeState, ReplicationMode,
@@ -113,8 +113,8 @@ pub fn state_name(state_name: NodeState) -> &'static str {
     }
 }
 
-pub fn node_ids<'a>(copies: impl IntoIterator<Item = &'a CopyId>) -> Vec<u64> {
-    copies.into_iter().map(|copy| copy.node.0).collect()
+pub fn node_ids<'a>(replicas: impl IntoIterator<Item = &'a ReplicaId>) -> Vec<u64> {
+    replicas.into_iter().map(|replica| replica.node.0).collect()
 }
 
 /// Returns the node id of the shard's primary, or 0 if it has none.

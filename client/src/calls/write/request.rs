@@ -35,8 +35,8 @@ impl<'a> OpenRequest<'a> {
         }
     }
 
-    pub fn close(&mut self, answer: &Result<Written, Error>) {
-        match answer {
+    pub fn close(&mut self, response: &Result<Written, Error>) {
+        match response {
             Ok(_) => {
                 self.is_private = false;
                 self.session.forget(self.id);
@@ -169,8 +169,8 @@ impl ShardRequest for WriteRequest<'_> {
         self.write.namespace.shared().settings.attempt_timeout
     }
 
-    fn parse(&self, answer: stream_answer::Kind) -> Result<Written, AttemptError> {
-        match answer {
+    fn parse(&self, response: stream_answer::Kind) -> Result<Written, AttemptError> {
+        match response {
             stream_answer::Kind::Executed(wire) => {
                 Written::from_wire(wire, self.open.id).map_err(AttemptError::Failure)
             }

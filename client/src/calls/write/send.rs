@@ -32,7 +32,7 @@ impl Write {
                 session.on_not_run(id);
                 Err(error)
             }
-            answer => answer,
+            response => response,
         }
     }
 

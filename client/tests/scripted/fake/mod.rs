@@ -298,7 +298,7 @@ pub fn applied(version: u64) -> stream_answer::Kind {
 impl Objects for Fake {
     async fn execute(&self, request: Request<v1::ExecuteRequest>) -> Rpc<v1::ExecuteResponse> {
         match self.run_script(&stream_item::Kind::Execute(request.into_inner())) {
-            Reply::Response(stream_answer::Kind::Executed(answer)) => Ok(Response::new(answer)),
+            Reply::Response(stream_answer::Kind::Executed(response)) => Ok(Response::new(response)),
             Reply::Fail(failure) => Err(failure.into()),
             Reply::Break => Err(Status::unknown("the server died")),
             _ => std::future::pending().await,
@@ -313,7 +313,11 @@ impl Objects for Fake {
     ) -> Rpc<Self::ExecuteStreamStream> {
         self.record(|seen| seen.streams += 1);
         let (sender, receiver) = mpsc::channel(64);
-        tokio::spawn(answer_stream(self.clone(), request.into_inner(), sender));
+        tokio::spawn(respond_to_stream(
+            self.clone(),
+            request.into_inner(),
+            sender,
+        ));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
@@ -332,7 +336,7 @@ impl Objects for Fake {
 
     async fn read(&self, request: Request<v1::ReadRequest>) -> Rpc<v1::ReadResponse> {
         match self.run_script(&stream_item::Kind::Read(request.into_inner())) {
-            Reply::Response(stream_answer::Kind::Read(answer)) => Ok(Response::new(answer)),
+            Reply::Response(stream_answer::Kind::Read(response)) => Ok(Response::new(response)),
             Reply::Fail(failure) => Err(failure.into()),
             _ => std::future::pending().await,
         }
@@ -358,10 +362,10 @@ impl Objects for Fake {
     }
 }
 
-async fn answer_stream(
+async fn respond_to_stream(
     fake: Fake,
     mut requests: Streaming<v1::StreamRequest>,
-    answers: mpsc::Sender<Result<v1::StreamResponse, Status>>,
+    responses: mpsc::Sender<Result<v1::StreamResponse, Status>>,
 ) {
     let mut held = Vec::new();
     let mut reads = fake.state.reads.subscribe();
@@ -389,7 +393,9 @@ async fn answer_stream(
                 Reply::Fail(failure) => ready.push(answer(stream_failure(failure))),
                 Reply::Silence => {}
                 Reply::Break => {
-                    let _ = answers.send(Err(Status::unknown("the server died"))).await;
+                    let _ = responses
+                        .send(Err(Status::unknown("the server died")))
+                        .await;
                     return;
                 }
                 Reply::End => return,
@@ -404,11 +410,11 @@ async fn answer_stream(
         fake.record(|seen| seen.in_flight -= ready.len());
         if !ready.is_empty() {
             let message = v1::StreamResponse { answers: ready };
-            let _ = answers.send(Ok(message)).await;
+            let _ = responses.send(Ok(message)).await;
         }
     }
     // Like a real node, keep the response stream open until the client closes it.
-    answers.closed().await;
+    responses.closed().await;
     fake.record(|seen| seen.streams_closed += 1);
 }
 

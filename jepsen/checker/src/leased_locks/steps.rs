@@ -56,7 +56,7 @@ pub fn step<'a>(
         ("acquire" | "read" | "renew" | "release", Outcome::Failed | Outcome::Unknown, _) => {
             return Ok(None);
         }
-        ("acquire", _, answer) => match as_list(answer) {
+        ("acquire", _, response) => match as_list(response) {
             Some([Value::Int(holder), Value::Int(token), Value::Int(ms @ 1..)]) => {
                 Observation::Acquired(Grant {
                     holder: *holder,

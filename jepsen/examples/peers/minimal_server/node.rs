@@ -116,9 +116,9 @@ impl Node {
                 logged_bytes += state.unsynced.len();
                 state.unsynced.clear();
             }
-            for (responder, answer) in state.responses.drain(..) {
+            for (responder, response) in state.responses.drain(..) {
                 // The client may have disconnected.
-                let _ = responder.send(answer);
+                let _ = responder.send(response);
             }
             if logged_bytes >= CHECKPOINT_BYTES {
                 checkpoints.submit(state.table.checkpoint())?;

@@ -21,7 +21,9 @@ pub async fn with_timeout<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, CallError> {
     match timeout(OPERATION_TIMEOUT, call).await {
-        Ok(answer) => answer.map(Response::into_inner).map_err(CallError::Status),
+        Ok(response) => response
+            .map(Response::into_inner)
+            .map_err(CallError::Status),
         Err(_) => Err(CallError::Timeout),
     }
 }

@@ -21,7 +21,7 @@ use understudy_etcd::messages::etcdserverpb::{
 use understudy_etcd::messages::mvccpb::KeyValue;
 
 /// Large enough to read a whole set in one response.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 pub struct EtcdClient {
     pub channel: Channel,
@@ -160,11 +160,11 @@ impl EtcdClient {
         }
         let steps = ranges.into_iter().map(Request::RequestRange);
         let response = self.send(Vec::new(), steps.collect()).await;
-        let answers = response
+        let responses = response
             .map_err(|why| why.for_read(op))?
             .responses
             .into_iter();
-        let found = answers.map(|answer| match answer.response {
+        let found = responses.map(|answer| match answer.response {
             Some(Response::ResponseRange(found)) => found.kvs,
             _ => Vec::new(),
         });
@@ -201,7 +201,7 @@ impl EtcdClient {
     }
 
     fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+        KvClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 }
 

@@ -31,17 +31,17 @@ impl EtcdClient {
         });
         let txn = self.write(op, vec![unchanged(key_of(op), 0)], vec![put]);
         let token = txn.await?.header.map_or(0, |header| header.revision);
-        let answer = [lease.id, token, lease.ttl * 1_000].map(Value::Int);
-        Ok(Completion::ok(Value::List(answer.to_vec())))
+        let response = [lease.id, token, lease.ttl * 1_000].map(Value::Int);
+        Ok(Completion::ok(Value::List(response.to_vec())))
     }
 
     pub(super) async fn renew(&self, op: &Op) -> Outcome {
         let request = stream::iter([LeaseKeepAliveRequest { id: holder(op)? }]);
         let renewed = with_timeout(async {
-            let mut answers = self.leases().lease_keep_alive(request).await?;
-            let answer = answers.get_mut().message().await?;
-            let answer = answer.ok_or_else(|| Status::unavailable("the stream ended"));
-            answer.map(Response::new)
+            let mut responses = self.leases().lease_keep_alive(request).await?;
+            let response = responses.get_mut().message().await?;
+            let response = response.ok_or_else(|| Status::unavailable("the stream ended"));
+            response.map(Response::new)
         });
         let renewed = renewed.await.map_err(|why| why.for_write(op))?;
         Ok(Completion::ok(Value::Bool(renewed.ttl > 0)))

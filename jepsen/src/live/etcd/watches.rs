@@ -178,23 +178,26 @@ async fn watch_once(
         ..WatchCreateRequest::default()
     }));
     let requests = stream::iter([WatchRequest { request_union }]).chain(stream::pending());
-    let mut answers = WatchClient::new(channel.clone()).watch(requests).await?;
-    while let Some(answer) = answers.get_mut().message().await? {
-        if answer.canceled {
-            return Ok(format!("the watch was canceled: {}", answer.cancel_reason));
+    let mut responses = WatchClient::new(channel.clone()).watch(requests).await?;
+    while let Some(response) = responses.get_mut().message().await? {
+        if response.canceled {
+            return Ok(format!(
+                "the watch was canceled: {}",
+                response.cancel_reason
+            ));
         }
-        sender.send_modify(|progress| progress.on_response(answer));
+        sender.send_modify(|progress| progress.on_response(response));
     }
     Ok("the stream ended".to_string())
 }
 
 impl WatchProgress {
-    fn on_response(&mut self, answer: WatchResponse) {
-        if answer.created && self.from == 0 {
-            self.from = answer.header.map_or(0, |header| header.revision) + 1;
+    fn on_response(&mut self, response: WatchResponse) {
+        if response.created && self.from == 0 {
+            self.from = response.header.map_or(0, |header| header.revision) + 1;
             self.next = self.from;
         }
-        for event in answer.events {
+        for event in response.events {
             let is_put = event.r#type() == EventType::Put;
             let changed = event.kv.unwrap_or_default();
             let key = changed.key.strip_prefix(WATCHED_PREFIX.as_bytes());

@@ -82,8 +82,8 @@ fn ping(stream: &mut TcpStream, timeout: Duration) -> Option<Duration> {
     let began = Instant::now();
     stream.set_read_timeout(Some(timeout)).unwrap();
     stream.write_all(b"?").unwrap();
-    let mut answer = [0];
-    stream.read_exact(&mut answer).ok()?;
+    let mut response = [0];
+    stream.read_exact(&mut response).ok()?;
     Some(began.elapsed())
 }
 
@@ -119,9 +119,9 @@ async fn packets_between_sandboxes_are_forwarded_delayed_and_dropped() {
     assert_eq!(ping(&mut stream, Duration::from_millis(300)), None);
     assert!(network.affected(id) > 0);
     network.remove(id);
-    let mut answer = [0];
+    let mut response = [0];
     stream.set_read_timeout(Some(long)).unwrap();
-    stream.read_exact(&mut answer).unwrap();
+    stream.read_exact(&mut response).unwrap();
 
     // TCP hides duplication, reordering and loss.
     let mixed = Rule {

@@ -43,16 +43,20 @@ pub async fn compare_replicas(
 }
 
 fn all_compared(verified: &Verified, others: usize) -> bool {
-    let mut copies = verified.copies.iter();
-    verified.copies.len() >= others && copies.all(|copy| copy.pages_compared == verified.pages)
+    let mut replicas = verified.copies.iter();
+    verified.copies.len() >= others
+        && replicas.all(|replica| replica.pages_compared == verified.pages)
 }
 
 fn differences(shard: u32, verified: &Verified) -> Vec<String> {
-    let copies = verified.copies.iter().filter(|copy| copy.differing > 0);
-    let mut findings: Vec<String> = copies
-        .map(|copy| {
-            let (differing, node) = (copy.differing, copy.node.0);
-            let key = copy.keys.first();
+    let replicas = verified
+        .copies
+        .iter()
+        .filter(|replica| replica.differing > 0);
+    let mut findings: Vec<String> = replicas
+        .map(|replica| {
+            let (differing, node) = (replica.differing, replica.node.0);
+            let key = replica.keys.first();
             format!("shard {shard}: {differing} objects differ at node {node} from its primary's, such as {key:?}")
         })
         .collect();

@@ -9,24 +9,24 @@ use tokio::time::timeout;
 
 /// The timeout per process.
 const TIMEOUT: Duration = Duration::from_secs(2);
-const ANSWER_BYTES_MAX: u64 = 4_096;
+const RESPONSE_BYTES_MAX: u64 = 4_096;
 
 /// Lists the processes that are not ready, each with its reason.
 pub async fn not_ready(hosts: &[Host]) -> String {
     let mut reasons = String::new();
     for host in hosts {
-        let answer = match timeout(TIMEOUT, get_readyz(host)).await {
-            Ok(Ok(answer))
-                if answer.starts_with("HTTP/1.0 200") || answer.starts_with("HTTP/1.1 200") =>
+        let response = match timeout(TIMEOUT, get_readyz(host)).await {
+            Ok(Ok(response))
+                if response.starts_with("HTTP/1.0 200") || response.starts_with("HTTP/1.1 200") =>
             {
                 continue;
             }
-            Ok(Ok(answer)) => answer.lines().last().unwrap_or_default().to_string(),
+            Ok(Ok(response)) => response.lines().last().unwrap_or_default().to_string(),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "no response on the admin port".to_string(),
         };
         let name = host.log.file_stem().unwrap_or_default();
-        reasons.push_str(&format!("; {}: {answer}", name.display()));
+        reasons.push_str(&format!("; {}: {response}", name.display()));
     }
     reasons
 }
@@ -39,10 +39,10 @@ async fn get_readyz(host: &Host) -> io::Result<String> {
         host.address
     );
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     stream
-        .take(ANSWER_BYTES_MAX)
-        .read_to_end(&mut answer)
+        .take(RESPONSE_BYTES_MAX)
+        .read_to_end(&mut response)
         .await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }

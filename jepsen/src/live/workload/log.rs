@@ -99,7 +99,7 @@ impl Workload for Log {
         let followers = 0..if self.followed { FOLLOWERS } else { 0 };
         let reads = followers.chain([LOG]);
         reads
-            .map(|copy| Op::keyed("read", copy, Value::Nil))
+            .map(|replica| Op::keyed("read", replica, Value::Nil))
             .collect()
     }
 

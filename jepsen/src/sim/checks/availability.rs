@@ -179,19 +179,19 @@ impl Simulation {
     /// Returns whether all required witnesses have been running and reachable since `since_us`.
     fn reaches_witnesses(&self, node: usize, shard: ShardId, since_us: u64) -> bool {
         let process = self.hosts[node].process.as_ref();
-        let Some(copy) = process.and_then(|process| process.replica(shard)) else {
+        let Some(replica) = process.and_then(|process| process.replica(shard)) else {
             return false;
         };
-        let witnesses = copy
+        let witnesses = replica
             .assignment()
             .map(|assignment| assignment.witnesses.clone());
         if witnesses.is_none_or(|witnesses| witnesses.is_empty())
-            || copy.is_witness_lease_relinquished()
+            || replica.is_witness_lease_relinquished()
         {
             return false;
         }
         let mut endpoints = vec![Endpoint::Node(node)];
-        for witness in copy.required_witnesses() {
+        for witness in replica.required_witnesses() {
             let Some(host) = self.env.hosts.get(&witness.node) else {
                 return false;
             };
@@ -239,12 +239,12 @@ impl Simulation {
         let Some(row) = self.managers.tables().shard(shard) else {
             return;
         };
-        let others = row.candidates().filter(|copy| {
-            let runs = self.env.hosts.get(&copy.node).and_then(|host| {
+        let others = row.candidates().filter(|replica| {
+            let runs = self.env.hosts.get(&replica.node).and_then(|host| {
                 let process = self.hosts[*host].process.as_ref()?;
                 process.registered_at()
             });
-            row.is_secondary(*copy) && runs.is_some()
+            row.is_secondary(*replica) && runs.is_some()
         });
         let only_fault = self.undos.is_empty() && self.quiet_since(&all, since_us);
         if only_fault && others.count() > 0 && row.begun.is_none() {

@@ -10,7 +10,7 @@ pub use availability::{Disturbances, ExpectedFailover};
 use crate::sim::node::Host;
 use crate::sim::simulation::Simulation;
 use bytes::Bytes;
-use understudy_proto::{CopyId, ShardId};
+use understudy_proto::{ReplicaId, ShardId};
 use understudy_protocol::invariants::{Holder, ShardReports, Violation, unconverged};
 use understudy_protocol::object::{Object, Value};
 use understudy_protocol::record::conflict::is_reserved;
@@ -38,10 +38,10 @@ impl Simulation {
             let Some(holder) = process.holder(shard, now) else {
                 continue;
             };
-            if let Some(copy) = process.replica(shard)
-                && copy.has_witness_lease(now)
+            if let Some(replica) = process.replica(shard)
+                && replica.has_witness_lease(now)
             {
-                let required = copy.required_witnesses();
+                let required = replica.required_witnesses();
                 let invariants = &self.env.invariants;
                 let checked = invariants.on_witnessed(shard, holder.process, &required);
                 violation = violation.or(checked.err());
@@ -56,16 +56,16 @@ impl Simulation {
         self.check_holders();
         for shard in self.all_shards() {
             for host in &self.hosts {
-                let Some(copy) = self.env.copy_at(host.number) else {
+                let Some(replica) = self.env.replica_at(host.number) else {
                     continue;
                 };
-                if copy.store != host.store {
+                if replica.store != host.store {
                     continue;
                 }
                 let checked = self
                     .env
                     .invariants
-                    .check_copy(copy, shard, &host.disk.store);
+                    .check_replica(replica, shard, &host.disk.store);
                 self.env.check(checked);
             }
             let checked = self.env.invariants.check_acknowledged(shard);
@@ -89,7 +89,7 @@ impl Simulation {
                 Some(row) => self
                     .shard_reports(shard)
                     .and_then(|reports| unconverged(&reports))
-                    .or_else(|| self.unassigned_copy(shard, row))
+                    .or_else(|| self.unassigned_replica(shard, row))
                     .or_else(|| self.stuck_open_cut(shard, row))
                     .or_else(|| self.orphans_left(shard))
                     .or_else(|| self.damaged_copy(shard, row))
@@ -117,10 +117,10 @@ impl Simulation {
     /// no orphans left.
     fn stuck_open_cut(&self, shard: ShardId, row: &ShardRow) -> Option<String> {
         let mut listed = row.open_cuts.iter().flat_map(|cut| &cut.stores);
-        listed.find_map(|copy| {
-            let host = &self.hosts[*self.env.hosts.get(&copy.node)?];
+        listed.find_map(|replica| {
+            let host = &self.hosts[*self.env.hosts.get(&replica.node)?];
             let process = host.process.as_ref()?;
-            let is_running = process.id()?.copy() == *copy;
+            let is_running = process.id()?.copy() == *replica;
             let orphans = process.replica(shard).map_or(0, |it| it.report().orphans);
             let reason = || format!("an open cut of s{shard} waits for {}", host.endpoint());
             (is_running && orphans == 0).then(reason)
@@ -148,17 +148,18 @@ impl Simulation {
     }
 
     fn are_all_damaged(&self, row: &ShardRow, shard: ShardId) -> bool {
-        row.complete_copies().all(|copy| {
-            let host = self.env.hosts.get(&copy.node);
+        row.complete_replicas().all(|replica| {
+            let host = self.env.hosts.get(&replica.node);
             host.is_none_or(|host| is_damaged(&self.hosts[*host], shard))
         })
     }
 
     /// Reports an unassigned replica that has not been deleted.
-    fn unassigned_copy(&self, shard: ShardId, row: &ShardRow) -> Option<String> {
+    fn unassigned_replica(&self, shard: ShardId, row: &ShardRow) -> Option<String> {
         self.hosts.iter().find_map(|host| {
             let process = host.process.as_ref()?;
-            let stray = !row.has_copy(process.id()?.copy()) && process.replica(shard)?.is_present();
+            let stray =
+                !row.has_replica(process.id()?.copy()) && process.replica(shard)?.is_present();
             let reason = || {
                 format!(
                     "{} keeps a copy of s{shard} that no row names",
@@ -171,7 +172,7 @@ impl Simulation {
 
     fn shard_reports(&self, shard: ShardId) -> Option<ShardReports> {
         let row = self.managers.tables().shard(shard)?;
-        let with_report = |copy: CopyId| (copy, self.report(copy, shard));
+        let with_report = |replica: ReplicaId| (replica, self.report(replica, shard));
         Some(ShardReports {
             shard,
             epoch: row.epoch,
@@ -186,7 +187,7 @@ impl Simulation {
         })
     }
 
-    fn report(&self, copy: CopyId, shard: ShardId) -> Option<Report> {
+    fn report(&self, copy: ReplicaId, shard: ShardId) -> Option<Report> {
         let host = &self.hosts[*self.env.hosts.get(&copy.node)?];
         let process = host.process.as_ref()?;
         let replica = process

@@ -364,9 +364,9 @@ impl Client {
         self.wake(ATTEMPT_TIMEOUT_US, Wake::TimedOut { call }, env);
     }
 
-    pub fn on_located(&mut self, call: u64, shard: ShardId, copies: Vec<usize>, env: &mut Env) {
-        if !copies.is_empty() {
-            self.routes.insert(shard, copies);
+    pub fn on_located(&mut self, call: u64, shard: ShardId, replicas: Vec<usize>, env: &mut Env) {
+        if !replicas.is_empty() {
+            self.routes.insert(shard, replicas);
         }
         if self.is_current(call) {
             self.wake(PAUSE_US / 3, Wake::Retry { call }, env);
@@ -376,17 +376,17 @@ impl Client {
     pub fn on_answered(
         &mut self,
         call: u64,
-        answer: Result<CallResult, Failure>,
+        response: Result<CallResult, Failure>,
         env: &mut Env,
         history: &mut History,
     ) {
-        if let (true, Ok(CallResult::Queried(status))) = (self.is_querying(call), &answer) {
+        if let (true, Ok(CallResult::Queried(status))) = (self.is_querying(call), &response) {
             return self.on_status(*status, env);
         }
         if !self.is_current(call) {
             return;
         }
-        match answer {
+        match response {
             Ok(done) => self.finish(done, env, history),
             Err(failure) if self.retry_with_new_id(&failure, env, history) => {}
             Err(failure) => {
@@ -400,13 +400,13 @@ impl Client {
 
     fn finish(&mut self, done: CallResult, env: &mut Env, history: &mut History) {
         let (position, result) = match &done {
-            CallResult::Written(answer) => (answer.pair, format!("{:?}", answer.outcome)),
+            CallResult::Written(response) => (response.pair, format!("{:?}", response.outcome)),
             CallResult::Read { token, found } => (*token, format!("{found:?}")),
             CallResult::Queried(_) => return,
         };
-        if let (CallResult::Written(answer), Some(task)) = (&done, &self.task)
+        if let (CallResult::Written(response), Some(task)) = (&done, &self.task)
             && let PreparedStep::Write { request, .. } = &task.prepared
-            && !answer.recorded
+            && !response.recorded
         {
             // The request left no dedup entry, so resending it would execute it.
             self.last.take_if(|(_, last, _)| last.id == request.id);

@@ -106,12 +106,12 @@ pub fn is_enabled(seed: u64) -> bool {
 }
 
 /// Returns the operator's command that creates the namespace.
-pub fn command(copies: usize, min_in_sync: u32) -> Command {
+pub fn command(replicas: usize, min_in_sync: u32) -> Command {
     Command::CreateNamespace {
         name: "config".to_string(),
         shards: 1,
         settings: NamespaceSettings {
-            copies: copies as u32,
+            copies: replicas as u32,
             mode: ReplicationMode::InSync,
             min_in_sync,
             ..NamespaceSettings::default()
@@ -188,7 +188,13 @@ impl Distribution {
             (Endpoint::Relay(number), Packet::Follow(request)) => {
                 self.relays[number].on_follow(from, request, env);
             }
-            (Endpoint::Publisher(number), Packet::Answered { call, answer }) => {
+            (
+                Endpoint::Publisher(number),
+                Packet::Answered {
+                    call,
+                    response: answer,
+                },
+            ) => {
                 self.publishers[number].on_answered(call, answer, env);
             }
             _ => {}

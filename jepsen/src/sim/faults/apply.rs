@@ -6,7 +6,7 @@ use crate::sim::event::Event;
 use crate::sim::network::{Endpoint, Noise};
 use crate::sim::setup::RECREATED;
 use crate::sim::simulation::Simulation;
-use understudy_proto::{CopyId, ShardId};
+use understudy_proto::{ReplicaId, ShardId};
 use understudy_protocol::tables::Command;
 
 /// A partition long enough for a replica to miss some records.
@@ -131,15 +131,15 @@ impl Simulation {
                 Some(Undo::StartOldMachine(node))
             }
             FaultKind::GivesUp { node, other } => {
-                let copy = self.env.copy_at(node)?;
+                let replica = self.env.replica_at(node)?;
                 let store = match other {
-                    Some(other) => self.env.copy_at(other)?.store,
-                    None => copy.store,
+                    Some(other) => self.env.replica_at(other)?.store,
+                    None => replica.store,
                 };
                 if !self.may_lose_store(node) {
                     return None;
                 }
-                self.declare_store_lost(CopyId { store, ..copy });
+                self.declare_store_lost(ReplicaId { store, ..replica });
                 self.faults_done += 1;
                 None
             }
@@ -268,12 +268,15 @@ impl Simulation {
                     true => self.primary_of(shard)?,
                     false => {
                         let row = self.managers.tables().shard(self.shard(shard))?;
-                        let copy = row.secondaries.first()?;
-                        *self.env.hosts.get(&copy.node)?
+                        let replica = row.secondaries.first()?;
+                        *self.env.hosts.get(&replica.node)?
                     }
                 };
                 let shard = self.shard(shard);
-                self.hosts[node].process.as_mut()?.break_copy(shard, times);
+                self.hosts[node]
+                    .process
+                    .as_mut()?
+                    .break_replica(shard, times);
                 self.faults_done += 1;
                 None
             }
@@ -349,8 +352,8 @@ impl Simulation {
     }
 
     pub(super) fn drain(&mut self, node: usize, drain: bool) {
-        if let Some(copy) = self.env.copy_at(node) {
-            let node = copy.node;
+        if let Some(replica) = self.env.replica_at(node) {
+            let node = replica.node;
             self.managers
                 .command(Command::DrainNode { node, drain }, &mut self.env);
         }

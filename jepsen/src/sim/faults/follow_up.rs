@@ -8,7 +8,7 @@ use super::{Fault, FaultKind};
 use crate::rng::{Purpose, SeededRng};
 use crate::sim::event::Event;
 use crate::sim::simulation::{START_US, Simulation};
-use understudy_proto::{CopyId, ProcessId, ShardId};
+use understudy_proto::{ProcessId, ReplicaId, ShardId};
 
 /// A kind of protocol event that can trigger follow-up faults.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -238,10 +238,10 @@ impl Simulation {
         let random = self.follow_ups.rng.index(self.layout.shards as usize) as u32;
         let shard = trigger.shard.unwrap_or(self.shard(random));
         let row = self.managers.tables().shard(shard)?;
-        let host = |copy: CopyId| self.env.hosts.get(&copy.node).copied();
+        let host = |replica: ReplicaId| self.env.hosts.get(&replica.node).copied();
         let primary = row.primary.map(ProcessId::copy).and_then(host)?;
-        let copies = row.copies().filter_map(host);
-        let others: Vec<usize> = copies.filter(|other| *other != primary).collect();
+        let replicas = row.copies().filter_map(host);
+        let others: Vec<usize> = replicas.filter(|other| *other != primary).collect();
         let rng = &mut self.follow_ups.rng;
         // The trigger's replica is preferred over a random one.
         let affected = trigger.node.filter(|node| *node != primary);

@@ -9,7 +9,7 @@ use crate::sim::event::Event;
 use crate::sim::network::Endpoint;
 use crate::sim::permanent_fault::BrokenNode;
 use crate::sim::simulation::Simulation;
-use understudy_proto::{CopyId, ProcessId, ShardId};
+use understudy_proto::{ProcessId, ReplicaId, ShardId};
 use understudy_protocol::tables::{Command, Forced, NodeState, ShardRow};
 
 /// The interval between the operator's checks.
@@ -58,12 +58,12 @@ impl Simulation {
     /// Starts the second half of the fault `LeftAlone`: crashes all other replicas.
     pub(in crate::sim) fn crash_others(&mut self, number: usize, forcing: ForcedPromotion) {
         let row = self.managers.tables().shard(forcing.shard);
-        let complete: Vec<CopyId> = row
-            .map(|row| row.complete_copies().collect())
+        let complete: Vec<ReplicaId> = row
+            .map(|row| row.complete_replicas().collect())
             .unwrap_or_default();
         let hosts = complete
             .iter()
-            .filter_map(|copy| self.env.hosts.get(&copy.node));
+            .filter_map(|replica| self.env.hosts.get(&replica.node));
         let nodes: Vec<usize> = hosts
             .copied()
             .filter(|host| *host != forcing.survivor)
@@ -109,8 +109,10 @@ impl Simulation {
     pub(in crate::sim) fn destroy_stores(&mut self, nodes: &[usize], forcing: &ForcedPromotion) {
         let is_promoted = |world: &Simulation| {
             let row = world.managers.tables().shard(forcing.shard);
-            let copy = world.env.copy_at(forcing.survivor);
-            row.is_some_and(|row| row.begun.is_none() && row.primary.map(ProcessId::copy) == copy)
+            let replica = world.env.replica_at(forcing.survivor);
+            row.is_some_and(|row| {
+                row.begun.is_none() && row.primary.map(ProcessId::copy) == replica
+            })
         };
         for node in nodes {
             if forcing.lose && is_promoted(self) && self.may_lose_store(*node) {
@@ -154,8 +156,8 @@ impl Simulation {
             return None;
         }
         let process = self.hosts[forcing.survivor].process.as_ref()?;
-        let copy = process.id()?.copy();
-        if !row.complete_copies().any(|other| other == copy) || primary.copy() == copy {
+        let replica = process.id()?.copy();
+        if !row.complete_replicas().any(|other| other == replica) || primary.copy() == replica {
             return None;
         }
         let least = process.replica(forcing.shard)?.report().durable;
@@ -163,7 +165,7 @@ impl Simulation {
         let declares = rng.permille(700);
         let stopped = (declares && !self.is_running(primary)).then_some(primary);
         let forced = Forced {
-            copy,
+            copy: replica,
             least,
             stopped,
         };
@@ -214,11 +216,11 @@ impl Simulation {
         let primary = row
             .primary
             .filter(|it| is_blocked && !self.is_running(*it))?;
-        let host_of = |copy: CopyId| self.hosts.iter().find(|host| host.store == copy.store);
+        let host_of = |copy: ReplicaId| self.hosts.iter().find(|host| host.store == copy.store);
         let silent = broken.filter(|it| it.is_silent).map(|it| it.node);
-        let may_answer = |copy| host_of(copy).is_some_and(|host| Some(host.number) != silent);
+        let may_respond = |copy| host_of(copy).is_some_and(|host| Some(host.number) != silent);
         let mut lease_parties = row.witnesses.iter().copied().chain([primary.copy()]);
-        if lease_parties.any(may_answer) {
+        if lease_parties.any(may_respond) {
             return None;
         }
         let broken = broken.map(|it| it.node);
@@ -250,7 +252,7 @@ impl Simulation {
     /// Returns whether a forced promotion waits for the replica on `node`, which must not be destroyed then.
     pub(in crate::sim) fn promotion_needs(
         row: &ShardRow,
-        host_of: impl Fn(CopyId) -> Option<usize>,
+        host_of: impl Fn(ReplicaId) -> Option<usize>,
         node: usize,
     ) -> bool {
         let chosen = row.forcing().map(|forced| forced.copy);

@@ -145,7 +145,7 @@ impl FaultPlan {
         let mut rng = SeededRng::new(seed, Purpose::StoreFaults, 1);
         if rng.permille(250) {
             for _ in 0..rng.between(1, 3) {
-                faults.push(copy_breaks(&mut rng, size));
+                faults.push(replica_breaks(&mut rng, size));
             }
         }
         let mut rng = SeededRng::new(seed, Purpose::ForcedFaults, 0);
@@ -181,7 +181,7 @@ impl FaultPlan {
                 at_us: rng.below(500_000),
                 ..forced_beside(&mut rng, size)
             },
-            62 => copy_breaks(&mut rng, size),
+            62 => replica_breaks(&mut rng, size),
             _ => return None,
         };
         let faults = vec![fault];
@@ -189,7 +189,7 @@ impl FaultPlan {
     }
 }
 
-fn copy_breaks(rng: &mut SeededRng, size: ClusterSize) -> Fault {
+fn replica_breaks(rng: &mut SeededRng, size: ClusterSize) -> Fault {
     Fault {
         at_us: rng.below(size.phase_us),
         lasts_us: 0,

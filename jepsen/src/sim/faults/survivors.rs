@@ -1,7 +1,7 @@
 //! Decides whether the cluster can converge without a store, so that no fault destroys a store that a shard depends on.
 
 use crate::sim::simulation::Simulation;
-use understudy_proto::CopyId;
+use understudy_proto::ReplicaId;
 use understudy_protocol::tables::ShardRow;
 
 impl Simulation {
@@ -11,15 +11,15 @@ impl Simulation {
         // With the primary and its last witness gone, no process could confirm that the primary's lease has ended.
         let has_witness = |row: &ShardRow| {
             let mut witnesses = row.witnesses.iter();
-            row.witnesses.is_empty() || witnesses.any(|copy| self.is_elsewhere(*copy, node))
+            row.witnesses.is_empty() || witnesses.any(|replica| self.is_elsewhere(*replica, node))
         };
         // A damaged replica remains a candidate in the tables until its report arrives.
         let has_intact_candidate = |shard, row: &ShardRow| {
             let mut others = row
                 .candidates()
-                .filter(|copy| self.is_elsewhere(*copy, node));
-            others.any(|copy| {
-                let process = self.hosts[self.env.hosts[&copy.node]].process.as_ref();
+                .filter(|replica| self.is_elsewhere(*replica, node));
+            others.any(|replica| {
+                let process = self.hosts[self.env.hosts[&replica.node]].process.as_ref();
                 process.is_none_or(|it| !it.is_damaged(shard))
             })
         };
@@ -28,9 +28,9 @@ impl Simulation {
             && self.others_can_lead(node)
     }
 
-    fn is_elsewhere(&self, copy: CopyId, node: usize) -> bool {
-        let host = self.env.hosts.get(&copy.node);
-        host.is_some_and(|host| *host != node && self.hosts[*host].store == copy.store)
+    fn is_elsewhere(&self, replica: ReplicaId, node: usize) -> bool {
+        let host = self.env.hosts.get(&replica.node);
+        host.is_some_and(|host| *host != node && self.hosts[*host].store == replica.store)
     }
 
     /// Returns whether every shard has a replica on another node that may be promoted.
@@ -38,16 +38,16 @@ impl Simulation {
         // With a minimum of one, the in-sync set may be about to shrink to the lost replica, and then none could be
         // promoted.
         let min_is_one = |row: &ShardRow| row.min_in_sync == Some(1);
-        let host_of = |copy: CopyId| self.env.hosts.get(&copy.node).copied();
+        let host_of = |replica: ReplicaId| self.env.hosts.get(&replica.node).copied();
         let process = self.hosts[node].process.as_ref();
         self.managers.tables().shards().iter().all(|(shard, row)| {
             let is_safe = !min_is_one(row) && !Simulation::promotion_needs(row, host_of, node);
             // The node's last heartbeat may still be in flight, and the managers would grant its request to demote a
             // replica.
             let not_demoted =
-                |copy: &CopyId| process.is_none_or(|it| !it.is_demoting(*shard, *copy));
+                |replica: &ReplicaId| process.is_none_or(|it| !it.is_demoting(*shard, *replica));
             let mut candidates = row.candidates().filter(not_demoted);
-            is_safe && candidates.any(|copy| self.is_elsewhere(copy, node))
+            is_safe && candidates.any(|replica| self.is_elsewhere(replica, node))
         })
     }
 }

@@ -123,8 +123,8 @@ impl Simulation {
     pub(in crate::sim) fn undrain_all(&mut self) {
         let drained: Vec<usize> = (0..self.hosts.len())
             .filter(|node| {
-                let copy = self.env.copy_at(*node);
-                let entry = copy.and_then(|copy| self.managers.tables().node(copy.node));
+                let replica = self.env.replica_at(*node);
+                let entry = replica.and_then(|replica| self.managers.tables().node(replica.node));
                 entry.is_some_and(|entry| entry.drain)
             })
             .collect();

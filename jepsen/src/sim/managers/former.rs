@@ -103,9 +103,9 @@ impl Managers {
                     let id = RequestId { client, sequence };
                     tables.apply(tables.applied() + 1, &Envelope { id, command });
                 }
-                (Action::RespondToHeartbeat(answer), Some(node)) => {
+                (Action::RespondToHeartbeat(response), Some(node)) => {
                     let (from, to) = (Endpoint::Former(manager), Endpoint::Node(node));
-                    env.send(from, to, Packet::HeartbeatResponse(answer));
+                    env.send(from, to, Packet::HeartbeatResponse(response));
                 }
                 // The former managers reach no other node.
                 _ => {}

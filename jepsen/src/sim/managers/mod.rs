@@ -192,9 +192,9 @@ impl Managers {
         let to = |id: NodeId, env: &Env| env.endpoint(id);
         match action {
             Action::Propose(command) => self.propose(number, None, command, env),
-            Action::RespondToHeartbeat(answer) => {
-                if let Some(endpoint) = to(answer.process.node, env) {
-                    env.send(from, endpoint, Packet::HeartbeatResponse(answer));
+            Action::RespondToHeartbeat(response) => {
+                if let Some(endpoint) = to(response.process.node, env) {
+                    env.send(from, endpoint, Packet::HeartbeatResponse(response));
                 }
             }
             Action::Seal(request) => {
@@ -242,11 +242,11 @@ impl Managers {
             Packet::Heartbeat(request) => {
                 self.step_controller(manager, Input::Heartbeat(request), env)
             }
-            Packet::SealResponse(answer) => {
-                self.step_controller(manager, Input::SealResponse(answer), env)
+            Packet::SealResponse(response) => {
+                self.step_controller(manager, Input::SealResponse(response), env)
             }
-            Packet::HandOverResponse(answer) => {
-                self.step_controller(manager, Input::HandOverResponse(answer), env);
+            Packet::HandOverResponse(response) => {
+                self.step_controller(manager, Input::HandOverResponse(response), env);
             }
             Packet::Exit(report) => self.step_controller(manager, Input::ExitReport(report), env),
             Packet::Propose { id, command } => self.on_propose(manager, from, id, command, env),

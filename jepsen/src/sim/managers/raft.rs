@@ -69,9 +69,9 @@ impl Managers {
         let members = self.members.iter();
         let levels = members.map(|member| {
             let number = member.number;
-            let answers = number == leader || self.are_connected(leader, number, env);
+            let responses = number == leader || self.are_connected(leader, number, env);
             let level = releases.of_manager(number, member.run);
-            let level = (answers && member.is_running()).then_some(level);
+            let level = (responses && member.is_running()).then_some(level);
             (Env::manager_id(number), level)
         });
         let levels = levels.collect();
@@ -298,11 +298,11 @@ impl Managers {
                 .apply(&mut member.tables, at, envelope, env);
             changed |= !applied.changes.is_empty();
             if let Some((endpoint, id)) = member.callers.remove(&envelope.id) {
-                let answer = applied.answer;
+                let response = applied.response;
                 env.send(
                     Endpoint::Manager(number),
                     endpoint,
-                    Packet::ProposeResponse { id, answer },
+                    Packet::ProposeResponse { id, response },
                 );
             }
         }

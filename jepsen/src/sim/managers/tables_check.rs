@@ -13,7 +13,7 @@
 use crate::sim::env::{Env, wall_ms};
 use crate::sim::faults::Moment;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, Epoch, Incarnation, ProcessId, Revision, ShardId};
+use understudy_proto::{Epoch, Incarnation, ProcessId, ReplicaId, Revision, ShardId};
 use understudy_protocol::assignment::InSyncSet;
 use understudy_protocol::features::Feature;
 use understudy_protocol::invariants::{Checked, Row, Violation};
@@ -55,10 +55,10 @@ impl TablesCheck {
         let stale = stale_rows(&envelope.command, tables);
         let applied = tables.apply(index, envelope);
         self.results.push(applied.clone());
-        if let Command::DeclareStoreLost { copy } = &envelope.command
-            && applied.answer.is_ok()
+        if let Command::DeclareStoreLost { copy: replica } = &envelope.command
+            && applied.response.is_ok()
         {
-            env.invariants.on_declared_lost(*copy);
+            env.invariants.on_declared_lost(*replica);
         }
         // Tables whose clock is hours ahead cannot tell that an evicted id was dated in the future.
         let is_clock_right = tables.clock_ms() < wall_ms(env.now_us()) + 3_600_000;
@@ -185,7 +185,7 @@ fn on_row(shard: ShardId, entry: &ShardRow, env: &mut Env) {
     env.mode_changes += u64::from(changes_mode);
     if let Some(kind) = moment(old, &row) {
         let entered = old.and_then(|old| row.secondaries.difference(&old.secondaries).next());
-        let node = entered.and_then(|copy| env.hosts.get(&copy.node).copied());
+        let node = entered.and_then(|replica| env.hosts.get(&replica.node).copied());
         env.trigger(kind, Some(shard), node);
     }
     env.note(format_args!("ROW s{shard} {}", brief_row(entry)));
@@ -229,7 +229,7 @@ fn check_new_client(envelope: &Envelope, applied: &Applied, now_us: u64) -> Chec
     let age_ms = wall_ms(now_us).checked_sub(envelope.id.client.unix_ms());
     let is_new =
         matches!(envelope.command, Command::Bind { .. }) && age_ms.is_some_and(|age| age < 5_000);
-    match applied.answer {
+    match applied.response {
         Err(Refusal::Expired) if is_new => Err(Violation {
             invariant: "I11",
             what: "the first command of a program whose clock is right is refused as expired"
@@ -278,8 +278,8 @@ struct Promotion {
     shard: ShardId,
     epoch: understudy_proto::Epoch,
     promoted: ProcessId,
-    sealed: BTreeSet<CopyId>,
-    candidates: BTreeSet<CopyId>,
+    sealed: BTreeSet<ReplicaId>,
+    candidates: BTreeSet<ReplicaId>,
 }
 
 impl Promotion {
@@ -350,8 +350,8 @@ fn brief(command: &Command) -> String {
 }
 
 fn brief_row(entry: &ShardRow) -> String {
-    let list = |copies: &mut dyn Iterator<Item = CopyId>| {
-        copies
+    let list = |replicas: &mut dyn Iterator<Item = ReplicaId>| {
+        replicas
             .map(|c| c.node.to_string())
             .collect::<Vec<_>>()
             .join(",")

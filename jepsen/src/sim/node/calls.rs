@@ -139,8 +139,8 @@ impl Running {
         });
         if !self.step(shard, input, platform) {
             self.pending_calls.remove(&caller);
-            let answer = Err(self.not_primary(shard));
-            platform.send(from, Packet::Answered { call, answer });
+            let response = Err(self.not_primary(shard));
+            platform.send(from, Packet::Answered { call, response });
         }
     }
 
@@ -170,7 +170,13 @@ impl Running {
                 RequestStatus::Nothing
             };
             let answer = Ok(CallResult::Queried(status));
-            return platform.send(from, Packet::Answered { call, answer });
+            return platform.send(
+                from,
+                Packet::Answered {
+                    call,
+                    response: answer,
+                },
+            );
         }
         let row = self.rows.get(&shard);
         let copies = row.map_or(0, |row| row.secondaries.len() as u32);
@@ -247,7 +253,7 @@ impl Running {
         platform: &mut Platform,
     ) {
         match self.read(shard, &keys, level, platform).transpose() {
-            Some(answer) => platform.send(from, Packet::Answered { call, answer }),
+            Some(response) => platform.send(from, Packet::Answered { call, response }),
             None => {
                 let deadline = platform.now() + DEFERRED_READ_TIMEOUT;
                 let read = (keys, Freshness::Unexpired, deadline);
@@ -272,10 +278,10 @@ impl Running {
         if level == ReadLevel::Primary && replica.must_defer_read(&context, keys) {
             return Ok(None);
         }
-        let answer = replica.read(&context, keys, level)?;
+        let response = replica.read(&context, keys, level)?;
         if level == ReadLevel::Primary {
             replica.check_primary(&context)?;
-            if replica.has_due_object(&context, &answer) {
+            if replica.has_due_object(&context, &response) {
                 return Ok(None);
             }
         }
@@ -291,28 +297,28 @@ impl Running {
                 .on_served(id, shard, report.serving, has_lease);
             platform.env.check(checked);
             let invariants = &mut platform.env.invariants;
-            let checked = invariants.on_serial_read(shard, keys, &answer, invariants.moment());
+            let checked = invariants.on_serial_read(shard, keys, &response, invariants.moment());
             platform.env.check(checked);
         }
         self.check_read(
             shard,
             keys,
-            &answer,
+            &response,
             level == ReadLevel::Primary,
             None,
             platform,
         );
-        let found = answer.objects.iter().map(Option::is_some).collect();
+        let found = response.objects.iter().map(Option::is_some).collect();
         Ok(Some(CallResult::Read {
-            token: answer.token,
+            token: response.token,
             found,
         }))
     }
 
-    pub fn on_read_answer(
+    pub fn on_read_response(
         &mut self,
         caller: Caller,
-        answer: Result<ShardReadResponse, Failure>,
+        response: Result<ShardReadResponse, Failure>,
         as_primary: bool,
         platform: &mut Platform,
     ) {
@@ -327,13 +333,13 @@ impl Running {
         else {
             return;
         };
-        if let (Ok(answer), true) = (&answer, as_primary) {
+        if let (Ok(response), true) = (&response, as_primary) {
             let invariants = &mut platform.env.invariants;
-            let checked = invariants.on_serial_read(shard, &keys, answer, moment);
+            let checked = invariants.on_serial_read(shard, &keys, response, moment);
             platform.env.check(checked);
         }
         // The other checks are about one shard's log and lease.
-        if let (Ok(answer), false) = (&answer, self.spans_shards(shard, &keys)) {
+        if let (Ok(response), false) = (&response, self.spans_shards(shard, &keys)) {
             if as_primary {
                 let (serving, has_lease) = self.served_as;
                 let checked = platform
@@ -346,17 +352,17 @@ impl Running {
                 Freshness::Session(_) | Freshness::Unexpired | Freshness::PrimaryAt(_) => None,
                 Freshness::Bounded(staleness) => {
                     // The age reported in the response is a guarantee too.
-                    let age = answer.age.map_or(*staleness, |age| age.min(*staleness));
+                    let age = response.age.map_or(*staleness, |age| age.min(*staleness));
                     Some(staleness_cutoff(platform.env.now_us(), age))
                 }
             };
-            self.check_read(shard, &keys, answer, as_primary, cutoff_us, platform);
+            self.check_read(shard, &keys, response, as_primary, cutoff_us, platform);
         }
-        let answer = answer.map(|answer| CallResult::Read {
-            token: answer.token,
-            found: answer.objects.iter().map(Option::is_some).collect(),
+        let response = response.map(|response| CallResult::Read {
+            token: response.token,
+            found: response.objects.iter().map(Option::is_some).collect(),
         });
-        platform.send(endpoint, Packet::Answered { call, answer });
+        platform.send(endpoint, Packet::Answered { call, response });
     }
 
     /// Checks the invariants that hold for every read that this process serves.
@@ -364,18 +370,18 @@ impl Running {
         &self,
         shard: ShardId,
         keys: &[bytes::Bytes],
-        answer: &ShardReadResponse,
+        response: &ShardReadResponse,
         as_primary: bool,
         cutoff_us: Option<u64>,
         platform: &mut Platform,
     ) {
         let invariants = &mut platform.env.invariants;
-        let fresh = invariants.on_fresh_read(self.id, shard, keys, answer, cutoff_us);
+        let fresh = invariants.on_fresh_read(self.id, shard, keys, response, cutoff_us);
         let assignment = self.copies.get(shard).and_then(Replica::assignment);
         let committed = match assignment.is_some_and(|row| row.in_sync.is_some()) {
             true => {
-                let objects: Vec<_> = keys.iter().cloned().zip(answer.objects.clone()).collect();
-                invariants.on_committed_read(self.id, shard, as_primary, answer.token, &objects)
+                let objects: Vec<_> = keys.iter().cloned().zip(response.objects.clone()).collect();
+                invariants.on_committed_read(self.id, shard, as_primary, response.token, &objects)
             }
             false => Ok(()),
         };
@@ -390,7 +396,7 @@ impl Running {
     pub fn reply(
         &mut self,
         caller: Caller,
-        answer: Result<WriteResponse, Failure>,
+        response: Result<WriteResponse, Failure>,
         platform: &mut Platform,
     ) {
         let Some(PendingCall::Client {
@@ -403,25 +409,25 @@ impl Running {
         else {
             return;
         };
-        if let (Err(failure), None) = (&answer, fence) {
+        if let (Err(failure), None) = (&response, fence) {
             let invariants = &mut platform.env.invariants;
             let checked = invariants.on_failure(self.id.copy(), shard, &request, failure);
             platform.env.check(checked);
         }
-        if let Err(failure) = &answer
+        if let Err(failure) = &response
             && failure.reason == Reason::NoLease
             && failure.applied == Applied::No
         {
             platform.env.refused.push((platform.node, shard));
         }
-        if let (Ok(answer), Some(sites), Endpoint::Client(client)) =
-            (&answer, platform.env.sites, endpoint)
-            && !answer.duplicate
+        if let (Ok(response), Some(sites), Endpoint::Client(client)) =
+            (&response, platform.env.sites, endpoint)
+            && !response.duplicate
         {
             let site = sites.of_client(client, platform.env.now_us());
             self.copies.count_write(shard, &site, platform.now());
         }
-        if let Ok(answer) = &answer {
+        if let Ok(response) = &response {
             let (serving, has_lease) = self.served_as;
             let checked = platform
                 .env
@@ -431,16 +437,16 @@ impl Running {
             let checked = platform
                 .env
                 .invariants
-                .on_answer(self.id, shard, &request, answer);
+                .on_response(self.id, shard, &request, response);
             platform.env.check(checked);
             let assignment = self.copies.get(shard).and_then(Replica::assignment);
             let secondaries = assignment.map_or(&[][..], |assignment| &assignment.secondaries[..]);
             let counted = platform
                 .env
                 .invariants
-                .on_counted(shard, answer, secondaries);
+                .on_counted(shard, response, secondaries);
             platform.env.check(counted);
-            if answer.level != DurabilityLevel::InSync {
+            if response.level != DurabilityLevel::InSync {
                 let node = Some(platform.node);
                 platform
                     .env
@@ -450,23 +456,23 @@ impl Running {
             platform
                 .env
                 .invariants
-                .on_acknowledged(shard, answer.pair, now_us);
+                .on_acknowledged(shard, response.pair, now_us);
         }
-        let answer = match fence {
-            None => answer.map(CallResult::Written),
+        let response = match fence {
+            None => response.map(CallResult::Written),
             Some(copies) => {
-                let everywhere = |answer: &WriteResponse| {
-                    answer.level == DurabilityLevel::InSync || answer.copies_durable >= copies
+                let everywhere = |response: &WriteResponse| {
+                    response.level == DurabilityLevel::InSync || response.copies_durable >= copies
                 };
                 Ok(CallResult::Queried(
-                    match answer.is_ok_and(|a| everywhere(&a)) {
+                    match response.is_ok_and(|a| everywhere(&a)) {
                         true => RequestStatus::Never,
                         false => RequestStatus::Nothing,
                     },
                 ))
             }
         };
-        platform.send(endpoint, Packet::Answered { call, answer });
+        platform.send(endpoint, Packet::Answered { call, response });
     }
 }
 

@@ -5,7 +5,7 @@
 //! does not offer itself in a failover while a healthy one could take over.
 
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, ProcessId, ShardId};
+use understudy_proto::{ProcessId, ReplicaId, ShardId};
 use understudy_protocol::invariants::{Checked, Violation};
 use understudy_protocol::shard::Replica;
 use understudy_protocol::shard::effect::{Difference, Effect};
@@ -79,13 +79,13 @@ impl Damage {
     }
 
     /// Records that the replica hit the corruption in a step, or could not be opened.
-    pub fn on_broken(&mut self, shard: ShardId, copy: &Replica, now: Instant, now_us: u64) {
+    pub fn on_broken(&mut self, shard: ShardId, replica: &Replica, now: Instant, now_us: u64) {
         if let Some(times) = self.scheduled.get_mut(&shard) {
             *times -= 1;
         }
         self.scheduled.retain(|_, times| *times > 0);
         let damaged = DamagedContents {
-            generation: copy.meta().live.generation,
+            generation: replica.meta().live.generation,
             since: now,
         };
         self.detected.entry(shard).or_insert(damaged);
@@ -93,8 +93,8 @@ impl Damage {
     }
 
     /// Clears the corruption once the replica's contents have been replaced or deleted. Called after each step.
-    pub fn on_step(&mut self, shard: ShardId, copy: &Replica) {
-        let contents = &copy.meta().live;
+    pub fn on_step(&mut self, shard: ShardId, replica: &Replica) {
+        let contents = &replica.meta().live;
         let damaged = self.detected.get(&shard);
         let is_replaced = |damaged: &DamagedContents| {
             damaged.generation != contents.generation || *contents == Contents::default()
@@ -157,9 +157,9 @@ impl Damage {
 }
 
 /// Returns whether another replica could take over.
-fn has_others(row: &ShardRow, me: CopyId) -> bool {
+fn has_others(row: &ShardRow, me: ReplicaId) -> bool {
     match row.is_in_sync() {
-        true => row.in_sync.iter().any(|copy| *copy != me),
+        true => row.in_sync.iter().any(|replica| *replica != me),
         false => !row.secondaries.is_empty(),
     }
 }

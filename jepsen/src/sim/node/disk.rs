@@ -5,7 +5,7 @@
 
 use crate::rng::{Purpose, SeededRng};
 use std::collections::VecDeque;
-use understudy_proto::CopyId;
+use understudy_proto::ReplicaId;
 use understudy_proto::failure::Reason;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::{Batch, DiskSpace};
@@ -77,33 +77,33 @@ impl Disk {
     }
 
     /// Completes a sync and returns the batches that became durable. If the disk hangs, the sync has no effect.
-    pub fn end_sync(&mut self, copy: CopyId, batches: usize, env: &mut Env) -> Vec<Batch> {
+    pub fn end_sync(&mut self, replica: ReplicaId, batches: usize, env: &mut Env) -> Vec<Batch> {
         if self.hung > 0 {
             self.syncing = false;
             return Vec::new();
         }
         self.syncing = false;
         self.progressed_us = env.now_us();
-        let batches = (0..batches).filter_map(|_| self.persist_oldest(copy, env));
+        let batches = (0..batches).filter_map(|_| self.persist_oldest(replica, env));
         let durable: Vec<Batch> = batches.collect();
         self.unreported += durable.len();
         durable
     }
 
-    fn persist_oldest(&mut self, copy: CopyId, env: &mut Env) -> Option<Batch> {
+    fn persist_oldest(&mut self, replica: ReplicaId, env: &mut Env) -> Option<Batch> {
         let batch = self.unsynced.pop_front()?;
         self.store.sync_upto(1);
-        let checked = env.invariants.on_durable(copy, &batch, &self.store);
+        let checked = env.invariants.on_durable(replica, &batch, &self.store);
         env.check(checked);
         Some(batch)
     }
 
     /// Simulates a crash: a random prefix of the unsynced batches survives.
-    pub fn crash(&mut self, copy: Option<CopyId>, env: &mut Env) {
+    pub fn crash(&mut self, replica: Option<ReplicaId>, env: &mut Env) {
         let kept = self.rng.index(self.unsynced.len() + 1);
-        if let Some(copy) = copy {
+        if let Some(replica) = replica {
             for _ in 0..kept {
-                self.persist_oldest(copy, env);
+                self.persist_oldest(replica, env);
             }
         }
         let lost = self.unsynced.len();

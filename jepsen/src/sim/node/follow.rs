@@ -38,18 +38,18 @@ impl Running {
         let input = Input::Subscriber(SubscriberCall { caller, request });
         if !self.step(shard, input, platform) {
             let failure = self.not_primary(shard);
-            self.on_subscriber_answered(caller, Err(failure), platform);
+            self.on_subscriber_response(caller, Err(failure), platform);
         }
     }
 
-    pub fn on_subscriber_answered(
+    pub fn on_subscriber_response(
         &mut self,
         caller: Caller,
-        answer: Result<SubscriberReply, Failure>,
+        response: Result<SubscriberReply, Failure>,
         platform: &mut Platform,
     ) {
         if let Some(PendingCall::Subscriber { endpoint }) = self.pending_calls.remove(&caller) {
-            platform.send(endpoint, Packet::SubscriberResponse(answer));
+            platform.send(endpoint, Packet::SubscriberResponse(response));
         }
     }
 
@@ -57,8 +57,8 @@ impl Running {
 
     /// Serves a poll if possible. A subscriber that gets no response polls again, possibly at another node.
     pub fn on_follow(&self, from: Endpoint, request: FollowRequest, platform: &mut Platform) {
-        if let Some(answer) = self.follow(&request, platform) {
-            platform.send(from, Packet::Followed(Box::new(answer)));
+        if let Some(response) = self.follow(&request, platform) {
+            platform.send(from, Packet::Followed(Box::new(response)));
         }
     }
 

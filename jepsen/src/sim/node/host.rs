@@ -11,7 +11,7 @@ use crate::sim::event::{Event, NodeEvent, Packet};
 use crate::sim::faults::Moment;
 use crate::sim::network::Endpoint;
 use std::collections::VecDeque;
-use understudy_proto::{CopyId, StoreId};
+use understudy_proto::{ReplicaId, StoreId};
 use understudy_protocol::control::message::ExitReport;
 use understudy_protocol::store::DiskSpace;
 
@@ -76,7 +76,7 @@ impl Host {
         Endpoint::Node(self.number)
     }
 
-    fn copy(&self) -> Option<CopyId> {
+    fn copy(&self) -> Option<ReplicaId> {
         let process = self.process.as_ref()?;
         process.id().map(|id| id.copy())
     }
@@ -124,13 +124,13 @@ impl Host {
 
     /// Kills the process. Returns false if none was running.
     pub fn kill(&mut self, env: &mut Env) -> bool {
-        let copy = self.copy();
+        let replica = self.copy();
         let Some(process) = self.process.take() else {
             return false;
         };
         env.note(format_args!("{} DIES", self.endpoint()));
         self.last_exit = Some(process.exit_report());
-        self.disk.crash(copy, env);
+        self.disk.crash(replica, env);
         self.deferred.clear();
         true
     }
@@ -213,8 +213,8 @@ impl Host {
     }
 
     fn on_synced(&mut self, batches: usize, env: &mut Env) {
-        let Some(copy) = self.copy() else { return };
-        for batch in self.disk.end_sync(copy, batches, env) {
+        let Some(replica) = self.copy() else { return };
+        for batch in self.disk.end_sync(replica, batches, env) {
             env.note(format_args!(
                 "{} durable s{} batch {}",
                 self.endpoint(),

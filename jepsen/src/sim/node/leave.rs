@@ -28,8 +28,8 @@ impl Shutdown {
 impl Running {
     pub fn begin_shutdown(&mut self, platform: &Platform) {
         self.control.set_condition(Condition::Stopping);
-        let has_copies = self.copies.iter().next().is_some();
-        self.shutdown.own = Some(Leaving::new(platform.now(), TIMEOUT, has_copies));
+        let has_replicas = self.copies.iter().next().is_some();
+        self.shutdown.own = Some(Leaving::new(platform.now(), TIMEOUT, has_replicas));
     }
 
     pub fn on_peer_shutdown(&mut self, host: usize, stage: Stage) {
@@ -65,7 +65,7 @@ impl Running {
     fn observe(&self, platform: &Platform) -> Observation {
         let (now, others) = (platform.now(), &self.shutdown.others);
         let ahead = self.copies.iter();
-        let ahead = ahead.filter(|(_, copy)| copy.is_ahead_of_copies(now));
+        let ahead = ahead.filter(|(_, replica)| replica.is_ahead_of_replicas(now));
         let writing = others.values().filter(|stage| **stage == Stage::Stopping);
         Observation {
             now,

@@ -7,7 +7,7 @@ use crate::sim::network::Endpoint;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use understudy_proto::{NodeId, ShardId};
-use understudy_protocol::pace::CopyPace;
+use understudy_protocol::pace::SnapshotPace;
 use understudy_protocol::shard::effect::{Bulk, InTransit, Pace};
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::testing::LimitedLink;
@@ -21,14 +21,14 @@ const UNLIMITED_BYTES_PER_SECOND: u64 = 10_000_000_000;
 
 #[derive(Debug)]
 pub struct Links {
-    copy_pace: RefCell<CopyPace>,
+    snapshot_pace: RefCell<SnapshotPace>,
     limited: BTreeMap<NodeId, (Endpoint, LimitedLink)>,
 }
 
 impl Links {
-    pub fn new(copy_pace: CopyPace) -> Links {
+    pub fn new(snapshot_pace: SnapshotPace) -> Links {
         Links {
-            copy_pace: RefCell::new(copy_pace),
+            snapshot_pace: RefCell::new(snapshot_pace),
             limited: BTreeMap::new(),
         }
     }
@@ -68,11 +68,11 @@ impl Links {
 
 impl Pace for Links {
     fn may_send_chunk(&self, now: Instant) -> bool {
-        self.copy_pace.may_send_chunk(now)
+        self.snapshot_pace.may_send_chunk(now)
     }
 
     fn on_chunk_sent(&self, bytes: u64, now: Instant) {
-        self.copy_pace.on_chunk_sent(bytes, now);
+        self.snapshot_pace.on_chunk_sent(bytes, now);
     }
 
     fn has_capacity(&self, to: NodeId, bulk: Bulk) -> bool {

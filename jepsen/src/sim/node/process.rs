@@ -12,7 +12,7 @@ use crate::sim::releases::Releases;
 use crate::sim::sites::Sites;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{
-    ClientId, CopyId, Epoch, ProcessId, RequestId, Revision, Sequence, ShardId, StoreId,
+    ClientId, Epoch, ProcessId, ReplicaId, RequestId, Revision, Sequence, ShardId, StoreId,
 };
 use understudy_protocol::control::message::{AssignmentRequest, Condition, ExitReport};
 use understudy_protocol::features::FeatureLevel;
@@ -130,22 +130,22 @@ impl Process {
     }
 
     /// Returns whether the process is asking the managers to demote this replica from secondary to joining.
-    pub fn is_demoting(&self, shard: ShardId, copy: CopyId) -> bool {
+    pub fn is_demoting(&self, shard: ShardId, replica: ReplicaId) -> bool {
         let mut requests = self
             .running()
             .into_iter()
             .flat_map(|it| it.control.requests());
         requests.any(|request| {
             request.shard() == shard
-                && matches!(request, AssignmentRequest::MarkJoining { copy: it, .. } if *it == copy)
+                && matches!(request, AssignmentRequest::MarkJoining { copy: it, .. } if *it == replica)
         })
     }
 
     /// Returns whether the process's replica of the shard was found corrupt.
     pub fn is_damaged(&self, shard: ShardId) -> bool {
         let damaged = |running: &Running| {
-            let copy = running.copies.get(shard);
-            running.damage.affects(shard) || copy.is_some_and(Replica::is_damaged)
+            let replica = running.copies.get(shard);
+            running.damage.affects(shard) || replica.is_some_and(Replica::is_damaged)
         };
         self.running().is_some_and(damaged)
     }
@@ -213,7 +213,7 @@ impl Process {
     }
 
     /// Makes the replica's next reads find corrupt data, `times` times.
-    pub fn break_copy(&mut self, shard: ShardId, times: u32) {
+    pub fn break_replica(&mut self, shard: ShardId, times: u32) {
         if let State::Running(running) = &mut self.state {
             running.damage.schedule(shard, times);
         }
@@ -283,13 +283,13 @@ impl Process {
 
     pub fn on_packet(&mut self, from: Endpoint, packet: Packet, platform: &mut Platform) {
         match (&mut self.state, packet) {
-            (State::Registering, Packet::ProposeResponse { id, answer })
+            (State::Registering, Packet::ProposeResponse { id, response })
                 if id == self.registration =>
             {
-                self.on_registered(answer, platform);
+                self.on_registered(response, platform);
             }
-            (State::Running(running), Packet::HeartbeatResponse(answer)) => {
-                let must_exit = running.on_heartbeat_answer(from, answer, platform);
+            (State::Running(running), Packet::HeartbeatResponse(response)) => {
+                let must_exit = running.on_heartbeat_response(from, response, platform);
                 self.state.end_if(must_exit);
             }
             (State::Running(running), packet) => running.on_packet(from, packet, platform),
@@ -304,7 +304,7 @@ impl Process {
                     from,
                     Packet::Answered {
                         call,
-                        answer: Err(failure),
+                        response: Err(failure),
                     },
                 );
             }
@@ -312,9 +312,13 @@ impl Process {
         }
     }
 
-    fn on_registered(&mut self, answer: Result<CommandResponse, Refusal>, platform: &mut Platform) {
+    fn on_registered(
+        &mut self,
+        response: Result<CommandResponse, Refusal>,
+        platform: &mut Platform,
+    ) {
         let level = self.feature_level(platform.env.releases);
-        let id = match answer {
+        let id = match response {
             Ok(CommandResponse::Registered { process }) => process,
             Ok(_) => return,
             // The cluster uses features that this release lacks, so the process restarts with a newer one.

@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ClientId, Epoch, ProcessId, Revision, ShardId};
 use understudy_protocol::control::message::HeartbeatResponse;
 use understudy_protocol::control::{Arrival, HeartbeatFollowUp, NodeControl};
-use understudy_protocol::copies::Copies;
-use understudy_protocol::pace::CopyPace;
+use understudy_protocol::pace::SnapshotPace;
+use understudy_protocol::replicas::Replicas;
 use understudy_protocol::shard::Settings;
 use understudy_protocol::shard::effect::{self, Caller, Input};
 use understudy_protocol::shard::message::Message;
@@ -34,7 +34,7 @@ pub(super) const INTERVAL: Duration = Duration::from_millis(100);
 pub struct Running {
     pub id: ProcessId,
     pub control: NodeControl,
-    pub copies: Copies,
+    pub copies: Replicas,
     pub rows: BTreeMap<ShardId, ShardRow>,
     pub known_revision: Revision,
     pub clients: KnownClients,
@@ -61,7 +61,7 @@ impl Running {
         Running {
             id,
             control: NodeControl::new(id, managers.collect(), INTERVAL).with_link_reports(),
-            copies: Copies::new(id, settings(&env.world.cluster)),
+            copies: Replicas::new(id, settings(&env.world.cluster)),
             rows: BTreeMap::new(),
             known_revision: Revision::ZERO,
             clients: KnownClients {
@@ -74,7 +74,7 @@ impl Running {
                 transactions: env.world.transactions.is_some(),
                 ..KnownClients::default()
             },
-            links: Links::new(copy_pace(env.seed, platform.now())),
+            links: Links::new(snapshot_pace(env.seed, platform.now())),
             latest_revision: Revision::ZERO,
             pending_calls: BTreeMap::new(),
             last_caller: 0,
@@ -91,9 +91,9 @@ impl Running {
 
     /// Returns whether the process holds a lease, from the managers or from the witnesses.
     pub fn has_lease(&self, shard: ShardId, epoch: Epoch, now: Instant) -> bool {
-        let copy = self.copies.get(shard);
-        let witnessed =
-            copy.is_some_and(|it| it.primary_epoch() == Some(epoch) && it.has_witness_lease(now));
+        let replica = self.copies.get(shard);
+        let witnessed = replica
+            .is_some_and(|it| it.primary_epoch() == Some(epoch) && it.has_witness_lease(now));
         let leased = witnessed || self.control.holds(shard, epoch, now);
         leased && !self.control.is_retired()
     }
@@ -117,10 +117,13 @@ impl Running {
 
     /// Checks that a replica opens with all its durable records.
     fn check_opened(&self, shard: ShardId, platform: &mut Platform) {
-        let durable = self.copies.get(shard).map(|copy| copy.report().durable);
+        let durable = self
+            .copies
+            .get(shard)
+            .map(|replica| replica.report().durable);
         let durable = durable.unwrap_or_default();
-        let copy = self.id.copy();
-        let checked = platform.env.invariants.on_opened(copy, shard, durable);
+        let replica = self.id.copy();
+        let checked = platform.env.invariants.on_opened(replica, shard, durable);
         platform.env.check(checked);
     }
 
@@ -190,9 +193,9 @@ impl Running {
     }
 
     pub(super) fn record_damage(&mut self, shard: ShardId, platform: &Platform) {
-        if let Some(copy) = self.copies.get(shard) {
+        if let Some(replica) = self.copies.get(shard) {
             self.damage
-                .on_broken(shard, copy, platform.now(), platform.env.now_us());
+                .on_broken(shard, replica, platform.now(), platform.env.now_us());
         }
     }
 
@@ -210,10 +213,10 @@ impl Running {
     }
 
     /// Handles a heartbeat response. Returns true if this process must exit.
-    pub fn on_heartbeat_answer(
+    pub fn on_heartbeat_response(
         &mut self,
         from: Endpoint,
-        answer: HeartbeatResponse,
+        response: HeartbeatResponse,
         platform: &mut Platform,
     ) -> bool {
         let Endpoint::Manager(manager) = from else {
@@ -222,7 +225,7 @@ impl Running {
         let now = platform.now();
         let follow_up = self
             .control
-            .on_answer(now, Env::manager_id(manager), answer);
+            .on_response(now, Env::manager_id(manager), response);
         let HeartbeatFollowUp {
             deletable,
             tables_revision,
@@ -356,9 +359,9 @@ impl Running {
 }
 
 /// Throttles snapshots in every fifth world.
-fn copy_pace(seed: u64, now: Instant) -> CopyPace {
+fn snapshot_pace(seed: u64, now: Instant) -> SnapshotPace {
     let bytes_per_second = if seed % 5 == 2 { 20_000 } else { 0 };
-    CopyPace::new(bytes_per_second, now)
+    SnapshotPace::new(bytes_per_second, now)
 }
 
 fn settings(cluster: &Cluster) -> Settings {

@@ -7,7 +7,7 @@ use understudy_proto::ShardId;
 use understudy_proto::failure::Failure;
 use understudy_protocol::invariants::{Checked, Violation};
 use understudy_protocol::shard::effect::Caller;
-use understudy_protocol::shard::{ScrubbedCopy, ScrubbedPage};
+use understudy_protocol::shard::{ScrubbedPage, ScrubbedReplica};
 
 /// Small, so that few objects make several pages.
 pub const PAGE_BYTES: usize = 256;
@@ -52,19 +52,19 @@ impl Scrubs {
     }
 
     /// Checks a page's result, and returns the number of replicas that matched the primary.
-    pub fn on_answer(
+    pub fn on_response(
         &mut self,
         caller: Caller,
-        answer: Result<ScrubbedPage, Failure>,
+        response: Result<ScrubbedPage, Failure>,
     ) -> (Checked, u64) {
-        let (Some(shard), Ok(page)) = (self.in_flight.remove(&caller), answer) else {
+        let (Some(shard), Ok(page)) = (self.in_flight.remove(&caller), response) else {
             return (Ok(()), 0);
         };
         match &page.next {
             Some(key) => self.after.insert(shard, key.clone()),
             None => self.after.remove(&shard),
         };
-        let differs = |result: &ScrubbedCopy| matches!(result, ScrubbedCopy::Differs { .. });
+        let differs = |result: &ScrubbedReplica| matches!(result, ScrubbedReplica::Differs { .. });
         if page.copies.values().any(differs) {
             let what = format!(
                 "shard {shard}: a scrub found what is not there: {:?}",
@@ -76,7 +76,7 @@ impl Scrubs {
         let same = page
             .copies
             .values()
-            .filter(|result| **result == ScrubbedCopy::Same);
+            .filter(|result| **result == ScrubbedReplica::Same);
         (Ok(()), same.count() as u64)
     }
 }

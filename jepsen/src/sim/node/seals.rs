@@ -10,18 +10,18 @@ use understudy_protocol::control::message::{
     Claim, HandOverOutcome, HandOverRequest, HandOverResponse, SealOutcome, SealRequest,
     SealResponse,
 };
-use understudy_protocol::shard::effect::{self, Caller, Input, SealedCopy};
+use understudy_protocol::shard::effect::{self, Caller, Input, SealedReplica};
 
 impl Running {
     pub fn on_seal(&mut self, from: Endpoint, request: SealRequest, platform: &mut Platform) {
         if request.seals.is_empty() {
             // A request without seals is a probe, and gets an empty response. Other requests get one response for each
             // seal.
-            let answer = SealResponse {
+            let response = SealResponse {
                 from: self.id,
                 seals: Vec::new(),
             };
-            platform.send(from, Packet::SealResponse(answer));
+            platform.send(from, Packet::SealResponse(response));
         }
         for seal in request.seals {
             let (claim, grace) = (seal.claim(), seal.grace(request.longest));
@@ -38,7 +38,7 @@ impl Running {
             });
             if !self.step(shard, input, platform) {
                 self.pending_calls.remove(&caller);
-                self.answer_seal(from, claim, SealOutcome::of(None), platform);
+                self.respond_to_seal(from, claim, SealOutcome::of(None), platform);
             }
         }
     }
@@ -62,29 +62,29 @@ impl Running {
         }
     }
 
-    fn answer_seal(
+    fn respond_to_seal(
         &mut self,
         to: Endpoint,
         claim: Claim,
         outcome: SealOutcome,
         platform: &mut Platform,
     ) {
-        let answer = SealResponse {
+        let response = SealResponse {
             from: self.id,
             seals: vec![(claim, outcome)],
         };
-        platform.send(to, Packet::SealResponse(answer));
+        platform.send(to, Packet::SealResponse(response));
     }
 
-    pub fn on_sealed(&mut self, caller: Caller, answer: SealedCopy, platform: &mut Platform) {
+    pub fn on_sealed(&mut self, caller: Caller, response: SealedReplica, platform: &mut Platform) {
         let Some(pending) = self.pending_calls.remove(&caller) else {
             return;
         };
-        if let SealedCopy::Promised {
+        if let SealedReplica::Promised {
             epoch,
             position,
             complete,
-        } = answer
+        } = response
         {
             let shard = match &pending {
                 PendingCall::Seal { claim, .. } => claim.shard,
@@ -102,29 +102,29 @@ impl Running {
             }
             // A primary that hands over has the whole log, whatever its state.
             if complete || matches!(pending, PendingCall::HandOver { .. }) {
-                let copy = self.id.copy();
+                let replica = self.id.copy();
                 let follows = row.is_some_and(|row| row.epoch >= epoch);
                 let checked = platform
                     .env
                     .invariants
-                    .on_sealed(copy, shard, epoch, position, follows);
+                    .on_sealed(replica, shard, epoch, position, follows);
                 platform.env.check(checked);
             }
         }
         match pending {
             PendingCall::Seal { endpoint, claim } => {
-                self.answer_seal(endpoint, claim, SealOutcome::of(Some(answer)), platform);
+                self.respond_to_seal(endpoint, claim, SealOutcome::of(Some(response)), platform);
             }
             PendingCall::HandOver {
                 endpoint,
                 hand_over,
             } => {
-                let hand_overs = vec![(hand_over, HandOverOutcome::of(answer))];
-                let answer = HandOverResponse {
+                let hand_overs = vec![(hand_over, HandOverOutcome::of(response))];
+                let response = HandOverResponse {
                     from: self.id,
                     hand_overs,
                 };
-                platform.send(endpoint, Packet::HandOverResponse(answer));
+                platform.send(endpoint, Packet::HandOverResponse(response));
             }
             PendingCall::Client { .. }
             | PendingCall::Read { .. }

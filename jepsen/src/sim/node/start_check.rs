@@ -4,22 +4,27 @@
 //! replica, even one that was rolled back, rebuilt or trimmed, would destroy data. So the check runs at every start in
 //! every seed.
 
-use understudy_proto::{CopyId, ShardId};
+use understudy_proto::{ReplicaId, ShardId};
 use understudy_protocol::invariants::{Checked, Violation};
 use understudy_protocol::startup::{Window, check};
 use understudy_protocol::store::{Saved, StoreError, Stored};
 
-pub fn check_at_start(copy: CopyId, shard: ShardId, saved: &Saved, stored: &dyn Stored) -> Checked {
+pub fn check_at_start(
+    replica: ReplicaId,
+    shard: ShardId,
+    saved: &Saved,
+    stored: &dyn Stored,
+) -> Checked {
     let violation = |what: String| {
         Err(Violation {
             invariant: "I5",
-            what: format!("the start check of {copy} s{shard}: {what}"),
+            what: format!("the start check of {replica} s{shard}: {what}"),
         })
     };
     // The check examines a window of the newest log records. Both the longest and the shortest window are tried,
     // because a short one meets objects that were last written before it.
-    let short = check(shard, saved, stored, Window::per_copy(usize::MAX));
-    let both = check(shard, saved, stored, Window::per_copy(1)).and_then(|mut findings| {
+    let short = check(shard, saved, stored, Window::per_replica(usize::MAX));
+    let both = check(shard, saved, stored, Window::per_replica(1)).and_then(|mut findings| {
         let more = short?;
         findings.repairs.extend(more.repairs);
         findings.mismatches.extend(more.mismatches);

@@ -5,8 +5,8 @@ use super::running::{INTERVAL, Running};
 use crate::sim::faults::Moment;
 use understudy_proto::{Epoch, LogPosition, ShardId};
 use understudy_protocol::control::message::AssignmentRequest;
-use understudy_protocol::copies::{Copies, Notice, StepOutput};
 use understudy_protocol::invariants::{Commit, Violation};
+use understudy_protocol::replicas::{Notice, Replicas, StepOutput};
 use understudy_protocol::shard::Replica;
 use understudy_protocol::shard::effect::{Effect, Input};
 use understudy_protocol::shard::message::Message;
@@ -15,12 +15,12 @@ use understudy_protocol::store::Batch;
 impl Running {
     /// Steps a replica and checks the result. Returns false if the process has no replica of the shard.
     pub fn step(&mut self, shard: ShardId, input: Input, platform: &mut Platform) -> bool {
-        let state = |copies: &Copies| {
-            let copy = copies.get(shard)?;
+        let state = |replicas: &Replicas| {
+            let replica = replicas.get(shard)?;
             Some((
-                copy.report().serving,
-                copy.primary_epoch(),
-                copy.committed(),
+                replica.report().serving,
+                replica.primary_epoch(),
+                replica.committed(),
             ))
         };
         let Some((old_serving, old_claim, committed)) = state(&self.copies) else {
@@ -41,7 +41,7 @@ impl Running {
         let grants_lease = matches!(
             &input,
             Input::Message { message: Message::Ack(ack), .. }
-                if ack.beacon.is_some_and(|answer| now < answer.sent + answer.lease)
+                if ack.beacon.is_some_and(|response| now < response.sent + response.lease)
         );
         platform
             .disk
@@ -62,12 +62,12 @@ impl Running {
             }));
         }
         self.damage.drop_differences(shard, &mut out.effects);
-        let copy = self
+        let replica = self
             .copies
             .get(shard)
             .expect("the replica was just stepped");
-        self.damage.on_step(shard, copy);
-        let serving = copy.report().serving;
+        self.damage.on_step(shard, replica);
+        let serving = replica.report().serving;
         let new_claim = state(&self.copies).and_then(|(_, claim, _)| claim);
         self.check_commit(shard, old_claim.or(new_claim), committed, platform);
         let served = serving.or(old_serving);
@@ -107,14 +107,14 @@ impl Running {
         before: Option<LogPosition>,
         platform: &mut Platform,
     ) {
-        let Some(copy) = self.copies.get(shard) else {
+        let Some(replica) = self.copies.get(shard) else {
             return;
         };
-        let set = copy
+        let set = replica
             .assignment()
             .and_then(|assignment| assignment.in_sync.clone());
         if let (Some(epoch), Some(set), Some(before), Some(position)) =
-            (epoch, set, before, copy.committed())
+            (epoch, set, before, replica.committed())
             && position != before
         {
             let old_size = self.committed_with.insert(shard, set.members.len());
@@ -138,11 +138,19 @@ impl Running {
     pub(super) fn notify_control(&mut self, notices: Vec<Notice>, platform: &mut Platform) {
         for notice in notices {
             if let Notice::Request(
-                AssignmentRequest::Complete { shard, copy, .. }
-                | AssignmentRequest::AddInSync { shard, copy, .. },
+                AssignmentRequest::Complete {
+                    shard,
+                    copy: replica,
+                    ..
+                }
+                | AssignmentRequest::AddInSync {
+                    shard,
+                    copy: replica,
+                    ..
+                },
             ) = notice
             {
-                let node = platform.env.hosts.get(&copy.node).copied();
+                let node = platform.env.hosts.get(&replica.node).copied();
                 platform.env.trigger(Moment::Asked, Some(shard), node);
             }
             notice.apply_to(&mut self.control);
@@ -159,11 +167,11 @@ impl Running {
                 if let Message::Submit(submit) = &message {
                     let positions: Vec<_> =
                         submit.orphans.iter().map(|o| o.record.position).collect();
-                    let (copy, epoch) = (self.id.copy(), submit.epoch);
+                    let (replica, epoch) = (self.id.copy(), submit.epoch);
                     let checked = platform
                         .env
                         .invariants
-                        .on_submit(copy, shard, epoch, &positions);
+                        .on_submit(replica, shard, epoch, &positions);
                     platform.env.check(checked);
                 }
                 if matches!(&message, Message::Subscribe(it) if it.copying.is_some()) {
@@ -178,16 +186,16 @@ impl Running {
             Effect::SendToShard { shard: to, message } => {
                 self.send_to_shard(shard, to, message, platform);
             }
-            Effect::Reply { caller, answer } => self.reply(caller, answer, platform),
-            Effect::Sealed { caller, answer } => self.on_sealed(caller, answer, platform),
+            Effect::Reply { caller, response } => self.reply(caller, response, platform),
+            Effect::Sealed { caller, response } => self.on_sealed(caller, response, platform),
             Effect::Request(_) | Effect::Withdraw(_) => {
                 unreachable!("assignment requests are returned as notices")
             }
             Effect::Read {
                 caller,
-                answer,
+                response,
                 as_primary,
-            } => self.on_read_answer(caller, answer, as_primary, platform),
+            } => self.on_read_response(caller, response, as_primary, platform),
             Effect::Expired(_) => {}
             Effect::Dropped {
                 pair: position,
@@ -197,8 +205,8 @@ impl Running {
                 self.id
             )),
             Effect::Reconciled(_) => {}
-            Effect::SubscriberResponse { caller, answer } => {
-                self.on_subscriber_answered(caller, answer, platform);
+            Effect::SubscriberResponse { caller, response } => {
+                self.on_subscriber_response(caller, response, platform);
             }
             // Simulated disks never alter an object, so re-executing an operation on the same state must give the same
             // result.
@@ -209,8 +217,8 @@ impl Running {
                 invariant: "FORWARD",
                 what: format!("shard {shard}: {} at {position}: {what:?}", self.id),
             })),
-            Effect::Scrubbed { caller, answer } => {
-                let (checked, same) = self.scrubs.on_answer(caller, answer);
+            Effect::Scrubbed { caller, response } => {
+                let (checked, same) = self.scrubs.on_response(caller, response);
                 platform.env.pages_matched += same;
                 platform.env.check(checked);
             }

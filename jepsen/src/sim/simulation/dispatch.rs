@@ -84,7 +84,7 @@ impl Simulation {
             _ => None,
         };
         if let Packet::Answered {
-            answer: Ok(CallResult::Written(_)),
+            response: Ok(CallResult::Written(_)),
             ..
         } = &packet
         {
@@ -135,8 +135,8 @@ impl Simulation {
     fn deliver_to_client(&mut self, client: usize, packet: Packet) {
         let client = &mut self.clients[client];
         match packet {
-            Packet::Answered { call, answer } => {
-                client.on_answered(call, answer, &mut self.env, &mut self.history);
+            Packet::Answered { call, response } => {
+                client.on_answered(call, response, &mut self.env, &mut self.history);
             }
             Packet::Located {
                 call,

@@ -65,8 +65,8 @@ impl Simulation {
             let shard = ShardId(layout.first_shard.0 + u64::from(shards));
             env.distribution = Some(shard);
             env.releases.get_or_insert(Releases::newest());
-            let copies = cluster.copies;
-            setup.push(distribution::command(copies, copies.min(2) as u32));
+            let replicas = cluster.copies;
+            setup.push(distribution::command(replicas, replicas.min(2) as u32));
             if plan.faults.len() > 1 {
                 // A plan with a single fault gets no more, so that its effect can be checked in isolation.
                 let faults = distribution::faults(seed, shards, faults_us);

@@ -30,7 +30,7 @@ use super::timeout::{CONVERGE_US, ConvergenceTimeout};
 use super::workload::{Operation, Step};
 use crate::rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, ShardId};
+use understudy_proto::{ReplicaId, ShardId};
 use understudy_protocol::invariants::TransactionCounts;
 
 /// The time that the cluster gets to start before faults begin.
@@ -67,7 +67,7 @@ pub struct Simulation {
     pub(super) agent_rng: SeededRng,
     pub(super) follow_ups: FollowUpState,
     /// The intact stores that the operator has declared lost.
-    pub(super) declared_lost: BTreeSet<CopyId>,
+    pub(super) declared_lost: BTreeSet<ReplicaId>,
     /// True once the fault phase is over, so that no planned fault begins any more.
     pub(super) healed: bool,
     /// The index of the first planned fault that still applies. Earlier ones were planned before the switch to an

@@ -363,9 +363,9 @@ fn print_managers(
     context: &Context,
     what: &str,
     changed: bool,
-    answer: Result<v1::ManagersResponse, Error>,
+    response: Result<v1::ManagersResponse, Error>,
 ) -> CommandResult {
-    let managers = answer
+    let managers = response
         .map_err(|error| CommandError::of(what, &error))?
         .managers;
     let list: Vec<Value> = managers.iter().map(manager_json).collect();

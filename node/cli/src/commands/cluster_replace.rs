@@ -207,7 +207,7 @@ async fn retry_while_unknown(
     loop {
         match request().await {
             Err(error) if error.class() == Class::Unknown && Instant::now() < end => {}
-            answer => return answer.map_err(|error| CommandError::of(what, &error)),
+            response => return response.map_err(|error| CommandError::of(what, &error)),
         }
         sleep(POLL_INTERVAL).await;
     }

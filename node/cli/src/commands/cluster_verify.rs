@@ -88,18 +88,18 @@ fn shard_json((shard, result): &Compared) -> Value {
             "bytes": result.bytes,
             "whole": result.is_whole(),
             "primary_differs": result.primary_differs.iter().map(|key| to_json(key)).collect::<Vec<_>>(),
-            "copies": result.copies.iter().map(|copy| copy_json(copy, result)).collect::<Vec<_>>(),
+            "copies": result.copies.iter().map(|replica| replica_json(replica, result)).collect::<Vec<_>>(),
         }),
     }
 }
 
-fn copy_json(copy: &VerifiedCopy, result: &Verified) -> Value {
+fn replica_json(replica: &VerifiedCopy, result: &Verified) -> Value {
     json!({
-        "node": copy.node.0,
-        "store_id": copy.store.to_string(),
-        "compared": copy.pages_compared == result.pages,
-        "differing": copy.differing,
-        "keys": copy.keys.iter().map(|key| to_json(key)).collect::<Vec<_>>(),
+        "node": replica.node.0,
+        "store_id": replica.store.to_string(),
+        "compared": replica.pages_compared == result.pages,
+        "differing": replica.differing,
+        "keys": replica.keys.iter().map(|key| to_json(key)).collect::<Vec<_>>(),
     })
 }
 
@@ -134,16 +134,16 @@ fn rows(compared: &[Compared]) -> Rows {
             },
             keys(&result.primary_differs),
         ]);
-        for copy in &result.copies {
-            let complete = copy.pages_compared == result.pages;
+        for replica in &result.copies {
+            let complete = replica.pages_compared == result.pages;
             rows.row([
                 shard.to_string(),
-                copy.node.to_string(),
+                replica.node.to_string(),
                 "copy".to_string(),
                 "-".to_string(),
                 super::show::yes_no(complete),
-                copy.differing.to_string(),
-                keys(&copy.keys),
+                replica.differing.to_string(),
+                keys(&replica.keys),
             ]);
         }
     }

@@ -90,10 +90,10 @@ pub async fn run(args: Args) -> CommandResult {
         .map(|key| args.encoding.decode("the key", key));
     let keys = keys.collect::<Result<Vec<Bytes>, CommandError>>()?;
     let context = args.client.connect().await?;
-    let answers = args.read_all(&context, &keys).await?;
-    let found: Vec<Option<ObjectWithExpiry>> = answers.iter().map(object_of).collect();
+    let responses = args.read_all(&context, &keys).await?;
+    let found: Vec<Option<ObjectWithExpiry>> = responses.iter().map(object_of).collect();
     if context.output.is_json() {
-        args.print_json(context.output, &keys, &answers)?;
+        args.print_json(context.output, &keys, &responses)?;
     } else {
         args.print(&found)?;
     }
@@ -180,12 +180,12 @@ impl Args {
         &self,
         output: Output,
         keys: &[Bytes],
-        answers: &[Response],
+        responses: &[Response],
     ) -> Result<(), CommandError> {
-        let objects = keys.iter().zip(answers).map(|(key, answer)| {
-            let found = object_of(answer);
+        let objects = keys.iter().zip(responses).map(|(key, response)| {
+            let found = object_of(response);
             let object = found.as_ref().map(|found| self.select(&found.object));
-            let mut document = found_json(key, object.as_ref(), &answer.0);
+            let mut document = found_json(key, object.as_ref(), &response.0);
             add_expiry_fields(&mut document, found.and_then(|found| found.expiry));
             document
         });

@@ -248,25 +248,25 @@ fn show(output: Output, plan: &Recovery) -> Result<(), CommandError> {
     output.line(&Value::Null, String::new)?;
     output.print(&document, || shards(report))?;
     let is_replaced = |store| report.nodes.iter().all(|node| node.store != store);
-    for copy in report.missing.iter().filter(|it| is_replaced(it.store)) {
+    for replica in report.missing.iter().filter(|it| is_replaced(it.store)) {
         output.line(&Value::Null, || {
             format!(
                 "Node {} had another disk (store {}), which may hold writes and counts as missing. Make sure that no process runs on it.",
-                copy.node, copy.store
+                replica.node, replica.store
             )
         })?;
     }
     for shard in &report.unknown {
-        let copies: Vec<String> = shard
+        let replicas: Vec<String> = shard
             .copies
             .iter()
-            .map(|copy| copy.node.to_string())
+            .map(|replica| replica.node.to_string())
             .collect();
         output.line(&Value::Null, || {
             format!(
                 "No table knows shard {}, of which nodes {} have copies: its namespace was made later, or perhaps deleted. They stay there.",
                 shard.shard,
-                copies.join(", ")
+                replicas.join(", ")
             )
         })?;
     }
@@ -350,9 +350,9 @@ fn shards(report: &RecoveryReport) -> Rows {
         "COPIES END AT",
     ]);
     for shard in &report.shards {
-        let copies = shard.copies.iter().map(|copy| {
-            let staged = if copy.complete { "" } else { " (rebuilt)" };
-            format!("{}: {}{staged}", copy.node, copy.last)
+        let replicas = shard.copies.iter().map(|replica| {
+            let staged = if replica.complete { "" } else { " (rebuilt)" };
+            format!("{}: {}{staged}", replica.node, replica.last)
         });
         rows.row([
             shard.namespace.clone(),
@@ -360,7 +360,7 @@ fn shards(report: &RecoveryReport) -> Rows {
             shard.epoch.to_string(),
             shard.new_epoch.to_string(),
             action_text(shard.action).to_string(),
-            or_dash(copies.collect::<Vec<_>>().join(", ")),
+            or_dash(replicas.collect::<Vec<_>>().join(", ")),
         ]);
     }
     rows
@@ -377,11 +377,11 @@ fn action_text(action: RecoveryAction) -> &'static str {
 
 fn document(plan: &Recovery) -> Value {
     let report = &plan.report;
-    let copies = |copies: &[crate::recovery::CopyFound]| {
-        let copies = copies.iter().map(|copy| {
+    let copies = |copies: &[crate::recovery::ReplicaFound]| {
+        let copies = copies.iter().map(|replica| {
             json!({
-                "node": copy.node.0, "promise": copy.promise.0, "complete": copy.complete, "orphans": copy.orphans,
-                "last": { "epoch": copy.last.epoch.0, "version": copy.last.version.0 },
+                "node": replica.node.0, "promise": replica.promise.0, "complete": replica.complete, "orphans": replica.orphans,
+                "last": { "epoch": replica.last.epoch.0, "version": replica.last.version.0 },
             })
         });
         copies.collect::<Vec<_>>()

@@ -93,8 +93,8 @@ async fn show(context: &Context, args: &PromoteArgs, shard: u32, to: u64) -> Com
         "failover_begun": preview.begun,
         "forced_to": (preview.forced_node != 0).then_some(preview.forced_node),
         "waits_for": preview.waits_for,
-        "copies": preview.copies.iter().map(copy_json).collect::<Vec<_>>(),
-        "unknown": unknown.iter().map(|copy| copy.node).collect::<Vec<_>>(),
+        "copies": preview.copies.iter().map(replica_json).collect::<Vec<_>>(),
+        "unknown": unknown.iter().map(|replica| replica.node).collect::<Vec<_>>(),
         "records_beyond": preview.records_beyond,
         "lacking": preview.lacking.iter().map(lacking_json).collect::<Vec<_>>(),
         "more": preview.more,
@@ -104,14 +104,16 @@ async fn show(context: &Context, args: &PromoteArgs, shard: u32, to: u64) -> Com
         context.output.print(&document, || Rows::new([]))?;
         return Ok(Exit::Done);
     }
-    context.output.print(&document, || copies_table(&preview))?;
+    context
+        .output
+        .print(&document, || replicas_table(&preview))?;
     context
         .output
         .line(&Value::Null, || explanation(to, &preview))?;
     Ok(Exit::Done)
 }
 
-fn copies_table(preview: &v1::ShowPromotionResponse) -> Rows {
+fn replicas_table(preview: &v1::ShowPromotionResponse) -> Rows {
     let mut rows = Rows::new([
         "NODE",
         "ROLE",
@@ -121,27 +123,27 @@ fn copies_table(preview: &v1::ShowPromotionResponse) -> Rows {
         "BEYOND",
         "ORPHANS",
     ]);
-    for copy in &preview.copies {
+    for replica in &preview.copies {
         let text =
             |p: Option<v1::Pair>| or_dash(p.map(|p| pair(Some(p)).to_string()).unwrap_or_default());
-        let (ends, beyond, orphans) = match copy.answered {
+        let (ends, beyond, orphans) = match replica.answered {
             true => (
-                text(copy.last),
-                copy.records_beyond.to_string(),
-                copy.orphans.to_string(),
+                text(replica.last),
+                replica.records_beyond.to_string(),
+                replica.orphans.to_string(),
             ),
             false => (
-                format!("unknown: {}", copy.why),
+                format!("unknown: {}", replica.why),
                 "?".to_string(),
                 "?".to_string(),
             ),
         };
         rows.row([
-            copy.node.to_string(),
-            copy.role.clone(),
-            super::show::yes_no(copy.candidate),
+            replica.node.to_string(),
+            replica.role.clone(),
+            super::show::yes_no(replica.candidate),
             ends,
-            text(copy.cut),
+            text(replica.cut),
             beyond,
             orphans,
         ]);
@@ -170,7 +172,7 @@ fn explanation(to: u64, preview: &v1::ShowPromotionResponse) -> String {
         "node {} lacks {} records of copies that answered.",
         to, preview.records_beyond
     ));
-    if preview.copies.iter().any(|copy| copy.trimmed) {
+    if preview.copies.iter().any(|replica| replica.trimmed) {
         lines.push(
             "Not all of them are listed, because the other logs no longer go back so far."
                 .to_string(),
@@ -179,8 +181,8 @@ fn explanation(to: u64, preview: &v1::ShowPromotionResponse) -> String {
     let unknown: Vec<String> = preview
         .copies
         .iter()
-        .filter(|copy| !copy.answered)
-        .map(|copy| copy.node.to_string())
+        .filter(|replica| !replica.answered)
+        .map(|replica| replica.node.to_string())
         .collect();
     if !unknown.is_empty() {
         lines.push(format!(
@@ -189,20 +191,21 @@ fn explanation(to: u64, preview: &v1::ShowPromotionResponse) -> String {
             unknown.join(", ")
         ));
     }
-    let is_rival = |copy: &&v1::PromotionCopy| copy.candidate && copy.answered && copy.node != to;
-    if let Some(copy) = preview.copies.iter().find(is_rival)
+    let is_rival =
+        |replica: &&v1::PromotionCopy| replica.candidate && replica.answered && replica.node != to;
+    if let Some(replica) = preview.copies.iter().find(is_rival)
         && preview.finishes_by_itself
     {
         lines.push(format!(
             "Node {} answers and may be promoted without being forced: perhaps only a lease is waited for.",
-            copy.node
+            replica.node
         ));
     }
     for awaited in &preview.waits_for {
         lines.push(format!("The failover waits until {awaited}."));
     }
     if preview.state.is_empty() {
-        let broken = |copy: &v1::PromotionCopy| copy.node == to && copy.answered;
+        let broken = |replica: &v1::PromotionCopy| replica.node == to && replica.answered;
         let why = match preview.copies.iter().any(broken) {
             true => "has a copy that is broken, or rebuilt at the moment",
             false => "does not answer",
@@ -211,7 +214,8 @@ fn explanation(to: u64, preview: &v1::ShowPromotionResponse) -> String {
     } else {
         lines.push(format!("To do it, add: --lose-from {}", preview.state));
         // Incarnation zero is the placeholder of a recovery or a restore, and has no lease.
-        let is_silent = |copy: &v1::PromotionCopy| copy.role == "primary" && !copy.answered;
+        let is_silent =
+            |replica: &v1::PromotionCopy| replica.role == "primary" && !replica.answered;
         if preview.primary_incarnation > 0 && preview.copies.iter().any(is_silent) {
             lines.push(format!(
                 "The old primary on node {0} does not respond. If its process has certainly stopped, also add: --old-primary-stopped {0}@{1}",
@@ -222,22 +226,22 @@ fn explanation(to: u64, preview: &v1::ShowPromotionResponse) -> String {
     lines.join("\n")
 }
 
-fn copy_json(copy: &v1::PromotionCopy) -> Value {
-    let if_answered = |value: Value| if copy.answered { value } else { Value::Null };
+fn replica_json(replica: &v1::PromotionCopy) -> Value {
+    let if_answered = |value: Value| if replica.answered { value } else { Value::Null };
     let at = |p: Option<v1::Pair>| p.map_or(Value::Null, |p| position_json(pair(Some(p))));
     json!({
-        "node": copy.node,
-        "store_id": StoreId::from_slice(&copy.store_id).map(|id| id.to_string()),
-        "role": copy.role,
-        "candidate": copy.candidate,
-        "answered": copy.answered,
-        "why": (!copy.answered).then_some(&copy.why),
-        "last": at(copy.last),
-        "cut": at(copy.cut),
-        "records_beyond": if_answered(json!(copy.records_beyond)),
-        "trimmed": if_answered(json!(copy.trimmed)),
-        "orphans": if_answered(json!(copy.orphans)),
-        "complete": if_answered(json!(copy.complete)),
+        "node": replica.node,
+        "store_id": StoreId::from_slice(&replica.store_id).map(|id| id.to_string()),
+        "role": replica.role,
+        "candidate": replica.candidate,
+        "answered": replica.answered,
+        "why": (!replica.answered).then_some(&replica.why),
+        "last": at(replica.last),
+        "cut": at(replica.cut),
+        "records_beyond": if_answered(json!(replica.records_beyond)),
+        "trimmed": if_answered(json!(replica.trimmed)),
+        "orphans": if_answered(json!(replica.orphans)),
+        "complete": if_answered(json!(replica.complete)),
     })
 }
 
@@ -262,29 +266,29 @@ async fn force(
         None => None,
     };
     let cluster = context.client.cluster();
-    let answer = cluster
+    let response = cluster
         .force_promotion(namespace, shard, to, state, stopped)
         .await;
     let what = || format!("the forced promotion of shard {shard} of '{namespace}'");
-    let answer = answer.map_err(|error| CommandError::of(what(), &error))?;
+    let response = response.map_err(|error| CommandError::of(what(), &error))?;
     let document = json!({
         "namespace": namespace,
         "shard": shard,
-        "promoted": answer.promoted,
-        "epoch": answer.epoch,
-        "primary": answer.primary,
-        "waits_for": answer.waits_for,
+        "promoted": response.promoted,
+        "epoch": response.epoch,
+        "primary": response.primary,
+        "waits_for": response.waits_for,
     });
     context.output.print_done(&document, || {
         let mut rows = Rows::new(["NAMESPACE", "SHARD", "PROMOTED", "EPOCH", "PRIMARY"]);
         rows.row([
             namespace.to_string(),
             shard.to_string(),
-            super::show::yes_no(answer.promoted),
-            answer.epoch.to_string(),
-            answer.primary.to_string(),
+            super::show::yes_no(response.promoted),
+            response.epoch.to_string(),
+            response.primary.to_string(),
         ]);
-        for awaited in &answer.waits_for {
+        for awaited in &response.waits_for {
             rows.row([format!("it waits until {awaited}")]);
         }
         rows
@@ -294,7 +298,7 @@ async fn force(
     if route.is_ok_and(|route| half_applied::is_possible(&route)) {
         note!("{}", half_applied::warning(namespace));
     }
-    if answer.promoted {
+    if response.promoted {
         return Ok(Exit::Done);
     }
     note!(

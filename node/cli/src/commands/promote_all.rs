@@ -124,8 +124,8 @@ async fn choose(
 }
 
 /// The managers accept a joining replica only if it has records and no complete replica is up.
-fn longest_log(copies: &[v1::PromotionCopy]) -> Option<&v1::PromotionCopy> {
-    let usable = copies.iter().filter(|it| it.answered && it.complete);
+fn longest_log(replicas: &[v1::PromotionCopy]) -> Option<&v1::PromotionCopy> {
+    let usable = replicas.iter().filter(|it| it.answered && it.complete);
     let usable = usable.filter(|it| it.role != "joining" || pair(it.last) > LogPosition::ZERO);
     usable.max_by_key(|it| (it.role != "joining", pair(it.last), it.role == "primary"))
 }
@@ -158,11 +158,11 @@ fn command_line(flags: &ClientFlags, stopped: bool) -> String {
 
 /// Returns the nodes whose stores may have writes that the preview could not compare.
 fn unchecked_nodes(shard: &v1::ShardInfo, choice: &Choice) -> Vec<u64> {
-    let copies = &choice.preview.copies;
+    let replicas = &choice.preview.copies;
     let listed = (shard.open_cuts.iter()).flat_map(|cut| cut.nodes.iter().zip(&cut.store_ids));
-    let stores = listed.chain(copies.iter().map(|it| (&it.node, &it.store_id)));
+    let stores = listed.chain(replicas.iter().map(|it| (&it.node, &it.store_id)));
     let unchecked = stores.filter(|(_, store)| {
-        !copies
+        !replicas
             .iter()
             .any(|it| it.answered && it.store_id == **store)
     });
@@ -349,18 +349,18 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_complete_log_wins_and_an_empty_joining_copy_never_does() {
-        let mut copies = [
+    fn the_longest_complete_log_wins_and_an_empty_joining_replica_never_does() {
+        let mut replicas = [
             copy(1, "primary", 1, 90),
             copy(2, "secondary", 2, 5),
             copy(3, "joining", 2, 7),
             copy(4, "joining", 0, 0),
         ];
         for node in [2, 1, 3] {
-            assert_eq!(longest_log(&copies).unwrap().node, node);
-            copies[node as usize - 1].answered = false;
+            assert_eq!(longest_log(&replicas).unwrap().node, node);
+            replicas[node as usize - 1].answered = false;
         }
-        assert_eq!(longest_log(&copies), None);
+        assert_eq!(longest_log(&replicas), None);
     }
 
     #[test]

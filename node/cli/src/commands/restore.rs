@@ -295,18 +295,18 @@ impl RestoreJob<'_> {
     ) -> Result<Restored<'a>, CommandError> {
         let count = sources.len();
         let written = |source: &'a ShardSource<'a>| async move {
-            let (shard, answer) = self.restore_shard(source).await?;
-            Ok::<_, CommandError>((source.saved, shard, answer))
+            let (shard, response) = self.restore_shard(source).await?;
+            Ok::<_, CommandError>((source.saved, shard, response))
         };
         let mut written = stream::iter(sources)
             .map(written)
             .buffer_unordered(CONCURRENT_SHARDS);
         let mut restored = Restored::default();
-        while let Some((saved, shard, answer)) = written.try_next().await? {
+        while let Some((saved, shard, response)) = written.try_next().await? {
             restored.shards.push(shard);
-            restored.objects += answer.objects;
-            if answer.reaches_ms > 0 {
-                restored.behind.push((saved, answer.reaches_ms));
+            restored.objects += response.objects;
+            if response.reaches_ms > 0 {
+                restored.behind.push((saved, response.reaches_ms));
             }
             progress.update(|| format!("{} of {count} shards", restored.shards.len()));
         }
@@ -332,11 +332,11 @@ impl RestoreJob<'_> {
             "the restore of shard {} of {}",
             saved.shard, saved.namespace
         );
-        let answer = sent.map_err(|error| failed(&what, &error))?;
+        let response = sent.map_err(|error| failed(&what, &error))?;
         let process = v1::RestoreResponse {
             objects: target.process.objects,
             reaches_ms: target.process.reaches_ms,
-            ..answer.clone()
+            ..response.clone()
         };
         if process != target.process {
             let what = format!(
@@ -345,7 +345,7 @@ impl RestoreJob<'_> {
             );
             return Err(CommandError::new(Exit::Unavailable, what, "", ""));
         }
-        source.check_reached(answer.reaches_ms)?;
+        source.check_reached(response.reaches_ms)?;
         let shard = v1::RestoredShard {
             shard: saved.shard_id,
             epoch: findings.epoch(),
@@ -353,7 +353,7 @@ impl RestoreJob<'_> {
             store_id: process.store_id,
             incarnation: process.incarnation,
         };
-        Ok((shard, answer))
+        Ok((shard, response))
     }
 }
 

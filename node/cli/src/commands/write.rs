@@ -151,8 +151,8 @@ pub async fn traced<F: Future<Output = Result<Written, Error>>>(
         // This command exports no span, but the nodes may still add to the caller's trace.
         return send(caller.map(|caller| caller.to_string())).await;
     };
-    let answer = send(Some(span.context().to_string())).await;
-    match &answer {
+    let response = send(Some(span.context().to_string())).await;
+    match &response {
         Ok(written) => span.set_attribute(
             "understudy.request_id",
             Value::Text(written.request_id.to_string()),
@@ -163,7 +163,7 @@ pub async fn traced<F: Future<Output = Result<Written, Error>>>(
     if let Err(why) = context.tracer.flush(TRACE_FLUSH_TIMEOUT).await {
         note!("warning: no receiver took the trace: {why}");
     }
-    answer
+    response
 }
 
 /// Sends the write and prints its outcome. `what` names it in errors, as in "the put of 'apple'".

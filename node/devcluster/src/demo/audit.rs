@@ -240,7 +240,7 @@ fn missing(
         let acked: BTreeSet<RequestOutcome> = request
             .answers
             .iter()
-            .map(|answer| answer.outcome)
+            .map(|response| response.outcome)
             .collect();
         let lost = acked
             .into_iter()

@@ -169,9 +169,9 @@ impl Customer {
     async fn send(&self, request: &mut Request) -> bool {
         let flight = &self.all[request.flight];
         let write = flight.write(&self.namespace, request.action, request.id, self.number);
-        let answer = write.await;
-        request.record(self.monitor.now(), &answer);
-        match answer {
+        let response = write.await;
+        request.record(self.monitor.now(), &response);
+        match response {
             Ok(written) => {
                 let shard = match self.writes_notes {
                     true => self.shards.seats + flight.shard(self.shards.notes),
@@ -202,9 +202,9 @@ pub async fn settle(
         let flight = &flights[request.flight];
         let write = flight.write(namespace, request.action, request.id, request.client);
         // The report counts the requests that remain unknown.
-        let Ok(answer) = timeout_at(end, write.send()).await else {
+        let Ok(response) = timeout_at(end, write.send()).await else {
             return;
         };
-        request.record(monitor.now(), &answer);
+        request.record(monitor.now(), &response);
     }
 }

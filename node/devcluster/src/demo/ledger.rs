@@ -87,8 +87,8 @@ impl Request {
         }
     }
 
-    pub fn record(&mut self, at: Duration, answer: &Result<Written, Error>) {
-        match answer {
+    pub fn record(&mut self, at: Duration, response: &Result<Written, Error>) {
+        match response {
             Ok(written) => {
                 self.unknown = false;
                 self.not_run = false;
@@ -118,8 +118,8 @@ impl Request {
         let sale = self
             .answers
             .iter()
-            .find(|answer| answer.outcome == RequestOutcome::Done);
-        sale.map(|answer| (seat, answer))
+            .find(|response| response.outcome == RequestOutcome::Done);
+        sale.map(|response| (seat, response))
     }
 
     pub fn is_note(&self) -> bool {
@@ -141,8 +141,8 @@ impl Ledger {
     }
 
     pub fn duplicates(&self) -> u64 {
-        let answers = self.requests.iter().flat_map(|request| &request.answers);
-        answers.filter(|answer| answer.duplicate).count() as u64
+        let responses = self.requests.iter().flat_map(|request| &request.answers);
+        responses.filter(|response| response.duplicate).count() as u64
     }
 
     pub fn unknown(&self) -> u64 {

@@ -101,8 +101,8 @@ async fn send(
     Ok(())
 }
 
-fn check(answer: WriteResult) -> anyhow::Result<()> {
-    let written = answer.context("loading")?;
+fn check(response: WriteResult) -> anyhow::Result<()> {
+    let written = response.context("loading")?;
     anyhow::ensure!(
         written.applied(),
         "loading: a transaction had the outcome {:?}",

@@ -15,14 +15,14 @@ pub async fn http_get(port: u16, path: &str) -> io::Result<(u16, String)> {
 
 /// Like `http_get`, over TLS if `tls` is given.
 pub async fn http_get_over(tls: Option<&Tls>, port: u16, path: &str) -> io::Result<(u16, String)> {
-    let answer = timeout(Duration::from_secs(1), async {
+    let response = timeout(Duration::from_secs(1), async {
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
         match tls {
             None => get(stream, path).await,
             Some(tls) => get(tls.connect("127.0.0.1", stream).await?, path).await,
         }
     });
-    let text = answer
+    let text = response
         .await
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));

@@ -239,8 +239,8 @@ impl LocalCluster {
                     member.last_line()
                 )));
             }
-            let answer = http_get_over(tls.as_ref(), member.ports.admin, "/readyz").await;
-            let reason = match answer {
+            let response = http_get_over(tls.as_ref(), member.ports.admin, "/readyz").await;
+            let reason = match response {
                 Ok((200, _)) => match other_process(tls.as_ref(), member).await {
                     None => return Ok(()),
                     Some(other) => format!("process {other} has its port"),

@@ -26,18 +26,20 @@ pub fn run(
     };
     let request = request.kind.as_ref().ok_or_else(unknown)?;
     let auth = auth_state(state)?;
-    let mut answer = AuthAnswer::default();
+    let mut response = AuthAnswer::default();
     match request {
         Kind::Check(_) => {}
-        Kind::Status(_) => answer.state = Some(auth),
-        Kind::PasswordOf(name) => answer.password = Some(tokens::password_of(state, &auth, name)?),
-        Kind::Login(request) => tokens::login(state, &auth, request, now_s)?,
-        Kind::UserGet(request) => answer.names = users::get(state, &request.name)?.roles,
-        Kind::UserList(_) => answer.names = users::names(state, NamedKind::User)?,
-        Kind::RoleGet(request) => {
-            answer.permissions = roles::get(state, &request.role)?.permissions
+        Kind::Status(_) => response.state = Some(auth),
+        Kind::PasswordOf(name) => {
+            response.password = Some(tokens::password_of(state, &auth, name)?)
         }
-        Kind::RoleList(_) => answer.names = users::names(state, NamedKind::Role)?,
+        Kind::Login(request) => tokens::login(state, &auth, request, now_s)?,
+        Kind::UserGet(request) => response.names = users::get(state, &request.name)?.roles,
+        Kind::UserList(_) => response.names = users::names(state, NamedKind::User)?,
+        Kind::RoleGet(request) => {
+            response.permissions = roles::get(state, &request.role)?.permissions
+        }
+        Kind::RoleList(_) => response.names = users::names(state, NamedKind::Role)?,
         Kind::Enable(_) => enable(state, auth)?,
         Kind::Disable(_) => disable(state, auth),
         _ if auth.is_on && locks_root_out(request) => {
@@ -45,7 +47,7 @@ pub fn run(
         }
         _ => change(state, auth, request)?,
     }
-    Ok(answer)
+    Ok(response)
 }
 
 fn enable(state: &mut Overlay<'_>, auth: AuthState) -> Result<(), Abort> {

@@ -17,8 +17,11 @@ fn auth(kind: Auth) -> Kind {
 }
 
 fn assert_ok(shard: &mut Shard, kind: Kind) {
-    let answer = shard.call_etcd(kind);
-    assert!(!matches!(answer, ResponseKind::Refusal(_)), "{answer:?}");
+    let response = shard.call_etcd(kind);
+    assert!(
+        !matches!(response, ResponseKind::Refusal(_)),
+        "{response:?}"
+    );
 }
 
 fn assert_refused(shard: &mut Shard, kind: Kind, with: Refused) {

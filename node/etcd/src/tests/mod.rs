@@ -108,8 +108,8 @@ impl Shard {
         if !computed.ops.is_empty() {
             self.apply(computed.ops);
         }
-        let answer = Answer::decode(computed.answer).expect("it was just encoded");
-        answer.kind.expect("each answer has a kind")
+        let response = Answer::decode(computed.response).expect("it was just encoded");
+        response.kind.expect("each answer has a kind")
     }
 
     /// Applies operations as a native client's write would.

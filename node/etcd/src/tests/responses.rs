@@ -17,7 +17,7 @@ use understudy_protocol::request::Op;
 
 fn kvs(shard: &mut Shard, request: RangeRequest) -> Vec<KeyValue> {
     match shard.call_etcd(Kind::Range(request)) {
-        ResponseKind::Range(answer) => answer.kvs,
+        ResponseKind::Range(response) => response.kvs,
         other => panic!("{other:?}"),
     }
 }
@@ -52,7 +52,7 @@ fn compare(key: &str, result: CompareResult, target: TargetUnion) -> Compare {
 
 fn transaction(shard: &mut Shard, request: TxnRequest) -> TxnResponse {
     match shard.call_etcd(Kind::Txn(request)) {
-        ResponseKind::Txn(answer) => answer,
+        ResponseKind::Txn(response) => response,
         other => panic!("{other:?}"),
     }
 }
@@ -151,7 +151,9 @@ fn a_range_is_sorted_before_the_limit_applies() {
             ..all()
         };
         match shard.call_etcd(Kind::Range(request)) {
-            ResponseKind::Range(answer) => (names(&answer.kvs).concat(), answer.more, answer.count),
+            ResponseKind::Range(response) => {
+                (names(&response.kvs).concat(), response.more, response.count)
+            }
             other => panic!("{other:?}"),
         }
     };
@@ -198,11 +200,11 @@ fn a_put_honours_ignore_value() {
         prev_kv: true,
         ..put("x", "")
     };
-    let ResponseKind::Put(answer) = shard.call_etcd(Kind::Put(keeps_value.clone())) else {
+    let ResponseKind::Put(response) = shard.call_etcd(Kind::Put(keeps_value.clone())) else {
         panic!("no put");
     };
     assert_eq!(
-        answer.prev_kv.map(|kv| (kv.lease, kv.value)),
+        response.prev_kv.map(|kv| (kv.lease, kv.value)),
         Some((7, "a".into()))
     );
     let found = kvs(&mut shard, all());
@@ -323,10 +325,10 @@ fn comparisons_see_the_state_before_the_transaction() {
         ],
         failure: vec![op(Request::RequestRange(all()))],
     };
-    let answer = transaction(&mut shard, request.clone());
-    assert!(answer.succeeded);
-    let Some(Response::ResponseTxn(inner)) = &answer.responses[1].response else {
-        panic!("{answer:?}");
+    let response = transaction(&mut shard, request.clone());
+    assert!(response.succeeded);
+    let Some(Response::ResponseTxn(inner)) = &response.responses[1].response else {
+        panic!("{response:?}");
     };
     let Some(Response::ResponseRange(found)) = &inner.responses[0].response else {
         panic!("{inner:?}");
@@ -334,8 +336,8 @@ fn comparisons_see_the_state_before_the_transaction() {
     assert_eq!(names(&found.kvs), ["x"], "it reads what it wrote");
 
     let before = shard.version;
-    let answer = transaction(&mut shard, request);
-    assert!(!answer.succeeded && answer.responses.len() == 1);
+    let response = transaction(&mut shard, request);
+    assert!(!response.succeeded && response.responses.len() == 1);
     assert_eq!(shard.version, before, "what writes nothing has no revision");
 }
 

@@ -66,7 +66,7 @@ impl Algorithm for EagerEverywhere {
     }
 
     fn runs_at(&self, at: Server, transaction: &Transaction, placement: &Placement) -> Server {
-        placement.nearest_copy(at, transaction.shard)
+        placement.nearest_replica(at, transaction.shard)
     }
 
     fn on_request(&mut self, transaction: Rc<Transaction>, ctx: &mut StepContext<'_, Message>) {
@@ -162,8 +162,8 @@ impl EagerEverywhere {
             self.object_seq.extend(written.map(|object| (object, seq)));
         }
         let bytes = self.bytes(&update, ctx);
-        for copy in ctx.others(shard) {
-            ctx.send(copy, bytes, Message::InOrder(update.clone(), seq));
+        for replica in ctx.others(shard) {
+            ctx.send(replica, bytes, Message::InOrder(update.clone(), seq));
         }
         self.deliver(update, seq, ctx);
     }

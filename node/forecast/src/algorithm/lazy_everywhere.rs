@@ -49,7 +49,7 @@ impl Algorithm for LazyEverywhere {
     }
 
     fn runs_at(&self, at: Server, transaction: &Transaction, placement: &Placement) -> Server {
-        placement.nearest_copy(at, transaction.shard)
+        placement.nearest_replica(at, transaction.shard)
     }
 
     fn on_request(&mut self, transaction: Rc<Transaction>, ctx: &mut StepContext<'_, Update>) {
@@ -97,8 +97,8 @@ impl Algorithm for LazyEverywhere {
                 Some(PendingWrite::Local(update)) => {
                     ctx.answer(&update.transaction);
                     let bytes = ctx.update_bytes(&update.transaction);
-                    for copy in ctx.others(update.transaction.shard) {
-                        ctx.send_in_background(copy, bytes, update.clone());
+                    for replica in ctx.others(update.transaction.shard) {
+                        ctx.send_in_background(replica, bytes, update.clone());
                     }
                 }
                 Some(PendingWrite::Replicated(transaction)) => ctx.on_applied(&transaction),

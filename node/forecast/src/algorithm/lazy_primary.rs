@@ -119,11 +119,11 @@ impl LazyPrimary {
             ctx.answer(&transaction);
         }
         let bytes = ctx.update_bytes(&transaction);
-        for copy in others {
+        for replica in others {
             let update = Message::Update(transaction.clone(), handle);
             match handle {
-                Some(_) => ctx.send(copy, bytes, update),
-                None => ctx.send_in_background(copy, bytes, update),
+                Some(_) => ctx.send(replica, bytes, update),
+                None => ctx.send_in_background(replica, bytes, update),
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Runs Understudy's real replication code in a forecast: every simulated server hosts replicas as a data node does.
 //!
-//! This is the third driver of `protocol::copies`, besides the node's data threads and the fault simulator. There are
+//! This is the third driver of `protocol::replicas`, besides the node's data threads and the fault simulator. There are
 //! no managers: leases never expire, and shard assignments come from the scenario's placement. Only assignment requests
 //! that change the in-sync set are granted.
 
@@ -17,15 +17,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use understudy_proto::limits::{DEADLINE_MS_DEFAULT, DELTA_RECORDS_MIN, DELTA_SCANS_MAX};
 use understudy_proto::{
-    ClientId, CopyId, Epoch, Incarnation, LogPosition, NamespaceId, NodeId, ProcessId, RequestId,
-    Revision, Sequence, ShardId, StoreId,
+    ClientId, Epoch, Incarnation, LogPosition, NamespaceId, NodeId, ProcessId, ReplicaId,
+    RequestId, Revision, Sequence, ShardId, StoreId,
 };
 use understudy_protocol::assignment::{Assignment, InSyncSet};
 use understudy_protocol::computed::BuiltIn;
 use understudy_protocol::control::message::AssignmentRequest;
-use understudy_protocol::copies::{Copies, Notice, StepOutput};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::policy::{LOG_BYTES_DEFAULT, LogRetention};
+use understudy_protocol::replicas::{Notice, Replicas, StepOutput};
 use understudy_protocol::request::Request;
 use understudy_protocol::shard::Settings;
 use understudy_protocol::shard::effect::{Caller, Context, Effect, Input, Lease, Unbounded, Write};
@@ -64,7 +64,7 @@ pub struct Product<const IN_SYNC: bool> {
 #[derive(Debug)]
 struct Host {
     me: ProcessId,
-    copies: Copies,
+    copies: Replicas,
     store: MemoryStore,
     urgency: Urgency,
 }
@@ -75,7 +75,7 @@ struct AssignmentState {
     revision: u64,
     /// The placement revision from which this state was computed.
     placement_revision: u64,
-    members: BTreeSet<CopyId>,
+    members: BTreeSet<ReplicaId>,
 }
 
 /// The replication progress of one shard's replicas.
@@ -118,7 +118,7 @@ fn process(server: Server, incarnation: u64) -> ProcessId {
     }
 }
 
-fn copies_of(me: ProcessId) -> Copies {
+fn replicas_of(me: ProcessId) -> Replicas {
     let settings = Settings {
         interval: defaults::heartbeat_interval(),
         log_bytes: LOG_BYTES_DEFAULT,
@@ -128,7 +128,7 @@ fn copies_of(me: ProcessId) -> Copies {
         buffers_records: true,
         steps: Default::default(),
     };
-    Copies::new(me, settings)
+    Replicas::new(me, settings)
 }
 
 impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
@@ -151,7 +151,7 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
             store.sync();
             Host {
                 me,
-                copies: copies_of(me),
+                copies: replicas_of(me),
                 store,
                 urgency: Urgency::default(),
             }
@@ -241,14 +241,14 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
 
     fn on_tick(&mut self, ctx: &mut StepContext<'_, Self::Message>) {
         let (at, now) = (ctx.at(), now(ctx));
-        let copies = self.hosts[at.0].copies.iter();
-        let shards = copies.map(|(id, copy)| {
+        let replicas = self.hosts[at.0].copies.iter();
+        let shards = replicas.map(|(id, replica)| {
             let (shard, known) = (
                 shard_of(id),
-                copy.assignment().map(|assignment| assignment.revision.0),
+                replica.assignment().map(|assignment| assignment.revision.0),
             );
             let is_new = known.unwrap_or_default() < self.assignments[shard.0].revision;
-            let is_due = copy.next_tick().is_some_and(|due| due <= now);
+            let is_due = replica.next_tick().is_some_and(|due| due <= now);
             (shard, is_new, is_due)
         });
         let here = shards.filter(|(shard, ..)| ctx.serves(*shard));
@@ -274,15 +274,15 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
         let host = &mut self.hosts[server.0];
         host.store.crash(0);
         host.me = process(server, host.me.incarnation.0 + 1);
-        host.copies = copies_of(host.me);
+        host.copies = replicas_of(host.me);
         host.urgency = Urgency::default();
     }
 
     /// Picks the replica with the longest log, as the managers do.
     fn successor(&self, shard: Shard, candidates: &[Server]) -> Server {
         let end = |server: &&Server| {
-            let copy = self.hosts[server.0].copies.get(shard_id(shard));
-            let end = copy.map(|copy| copy.report().position);
+            let replica = self.hosts[server.0].copies.get(shard_id(shard));
+            let end = replica.map(|replica| replica.report().position);
             (end, std::cmp::Reverse(**server))
         };
         *candidates
@@ -316,12 +316,12 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
 
     fn may_read(&self, shard: Shard, ctx: &StepContext<'_, (Shard, Message)>) -> bool {
         let host = &self.hosts[ctx.at().0];
-        let Some(copy) = host.copies.get(shard_id(shard)) else {
+        let Some(replica) = host.copies.get(shard_id(shard)) else {
             return false;
         };
         match ctx.placement().primary(shard) == ctx.at() {
-            true => copy.check_primary(&context(host, &self.clients, now(ctx))),
-            false => copy.check_readable(),
+            true => replica.check_primary(&context(host, &self.clients, now(ctx))),
+            false => replica.check_readable(),
         }
         .is_ok()
     }
@@ -347,10 +347,11 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
             .expect("a shard has a primary");
         // If only the primary's site is in sync, replicas at other sites follow as joining replicas, which no write
         // waits for.
-        let is_counted = |copy: &&Server| !IN_SYNC || placement.is_eager(*primary, **copy);
+        let is_counted = |replica: &&Server| !IN_SYNC || placement.is_eager(*primary, **replica);
         let (secondaries, joining): (Vec<&Server>, Vec<&Server>) =
             others.iter().partition(is_counted);
-        let copies = |list: Vec<&Server>| list.into_iter().map(|copy| id(copy).copy()).collect();
+        let copies =
+            |list: Vec<&Server>| list.into_iter().map(|replica| id(replica).copy()).collect();
         Assignment {
             revision: Revision(state.revision),
             epoch: Epoch(placement.epoch(shard)),
@@ -423,12 +424,12 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
                     false => ctx.send_in_background(server_of(to), bytes, (shard, message)),
                 }
             }
-            Effect::Reply { caller, answer } => {
+            Effect::Reply { caller, response } => {
                 let Some(transaction) = self.waiting.take(caller.0) else {
                     return;
                 };
-                match answer {
-                    Ok(answer) => self.acknowledge(transaction, answer.pair, ctx),
+                match response {
+                    Ok(response) => self.acknowledge(transaction, response.pair, ctx),
                     Err(_) => ctx.refuse(&transaction),
                 }
             }
@@ -442,11 +443,11 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
     fn grant(&mut self, shard: Shard, notice: Notice) {
         let state = &mut self.assignments[shard.0];
         let changed = match notice {
-            Notice::Request(AssignmentRequest::AddInSync { copy, .. }) => {
-                state.members.insert(copy)
+            Notice::Request(AssignmentRequest::AddInSync { copy: replica, .. }) => {
+                state.members.insert(replica)
             }
-            Notice::Request(AssignmentRequest::DropInSync { copy, .. }) => {
-                state.members.remove(&copy)
+            Notice::Request(AssignmentRequest::DropInSync { copy: replica, .. }) => {
+                state.members.remove(&replica)
             }
             _ => false,
         };
@@ -464,18 +465,20 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
         let propagation = &mut self.propagation[transaction.shard.0];
         let version = position.version.0;
         let others = ctx.others(transaction.shard);
-        let has_applied = |copy: &&Server| {
+        let has_applied = |replica: &&Server| {
             propagation
                 .applied
-                .get(*copy)
+                .get(*replica)
                 .is_some_and(|at| *at >= version)
         };
         let applied = others.iter().filter(has_applied).count();
         (0..applied).for_each(|_| ctx.on_applied(&transaction));
         // In `in_sync` mode, secondaries store an update first and apply it when they learn that it is committed.
-        let stored = |copy: &Server| {
-            let copy = self.hosts[copy.0].copies.get(shard_id(transaction.shard));
-            copy.is_some_and(|copy| copy.report().durable >= position)
+        let stored = |replica: &Server| {
+            let replica = self.hosts[replica.0]
+                .copies
+                .get(shard_id(transaction.shard));
+            replica.is_some_and(|replica| replica.report().durable >= position)
         };
         if others.iter().any(stored) {
             ctx.on_stored(&transaction);
@@ -492,8 +495,8 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
         if ctx.placement().primary(shard) == at {
             return;
         }
-        let copy = self.hosts[at.0].copies.get(shard_id(shard));
-        let Some(applied) = copy.map(|copy| copy.report().applied.version.0) else {
+        let replica = self.hosts[at.0].copies.get(shard_id(shard));
+        let Some(applied) = replica.map(|replica| replica.report().applied.version.0) else {
             return;
         };
         let propagation = &mut self.propagation[shard.0];
@@ -502,11 +505,16 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
         for (_, transaction) in unapplied.take_while(|(version, _)| **version <= applied) {
             ctx.on_applied(transaction);
         }
-        let copies = ctx.others(shard).into_iter().chain([at]);
+        let replicas = ctx.others(shard).into_iter().chain([at]);
         let primary = ctx.placement().primary(shard);
-        let others = copies.filter(|copy| *copy != primary);
-        let reached =
-            others.map(|copy| propagation.applied.get(&copy).copied().unwrap_or_default());
+        let others = replicas.filter(|replica| *replica != primary);
+        let reached = others.map(|replica| {
+            propagation
+                .applied
+                .get(&replica)
+                .copied()
+                .unwrap_or_default()
+        });
         let everywhere = reached.min().unwrap_or_default();
         while let Some(oldest) = propagation.acknowledged.first_entry()
             && *oldest.key() <= everywhere
@@ -525,12 +533,12 @@ impl AssignmentState {
         }
         let primary = placement.primary(shard);
         let eager = placement.copies(shard).iter();
-        let eager = eager.filter(|copy| placement.is_eager(primary, **copy));
-        let eager: BTreeSet<CopyId> = eager.map(|copy| hosts[copy.0].me.copy()).collect();
+        let eager = eager.filter(|replica| placement.is_eager(primary, **replica));
+        let eager: BTreeSet<ReplicaId> = eager.map(|replica| hosts[replica.0].me.copy()).collect();
         match self.placement_revision {
             0 => self.members = eager,
             // A returning replica rejoins the in-sync set only after it has caught up.
-            _ => self.members.retain(|copy| eager.contains(copy)),
+            _ => self.members.retain(|replica| eager.contains(replica)),
         }
         self.members.insert(hosts[primary.0].me.copy());
         self.placement_revision = revision;

@@ -109,7 +109,7 @@ impl Rounds {
             } => self.on_change(from, run, transaction, operations, ctx),
             Message::Agreed(run) => {
                 if let Some(running) = self.runs.get(run) {
-                    running.waiting_for.retain(|copy| *copy != from);
+                    running.waiting_for.retain(|replica| *replica != from);
                     self.advance(run, ctx);
                 }
             }
@@ -158,8 +158,8 @@ impl Rounds {
         for number in self.runs.numbers() {
             let run = self.runs.get(number).expect("the transaction is running");
             if run.at == ctx.at() && run.transaction.shard == shard {
-                let copies = ctx.placement().copies(shard);
-                run.waiting_for.retain(|copy| copies.contains(copy));
+                let replicas = ctx.placement().copies(shard);
+                run.waiting_for.retain(|replica| replicas.contains(replica));
                 self.advance(number, ctx);
             }
         }
@@ -223,13 +223,13 @@ impl Rounds {
             false => all_bytes,
         };
         let later = later.into_iter().filter(|_| is_last);
-        for copy in eager.into_iter().chain(later) {
+        for replica in eager.into_iter().chain(later) {
             let message = Message::Change {
                 run: number,
                 transaction: transaction.clone(),
                 operations: operations.clone(),
             };
-            ctx.send(copy, bytes, message);
+            ctx.send(replica, bytes, message);
         }
     }
 
@@ -251,17 +251,17 @@ impl Rounds {
         &self,
         run: u64,
         transaction: &Rc<Transaction>,
-        copies: Vec<Server>,
+        replicas: Vec<Server>,
         commit: bool,
         ctx: &mut StepContext<'_, Message>,
     ) {
-        for copy in copies {
+        for replica in replicas {
             let decision = Message::Decision {
                 run,
                 transaction: transaction.clone(),
                 commit,
             };
-            ctx.send(copy, CONTROL_BYTES, decision);
+            ctx.send(replica, CONTROL_BYTES, decision);
         }
     }
 

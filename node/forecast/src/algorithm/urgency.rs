@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use understudy_proto::ShardId;
-use understudy_protocol::copies::Copies;
+use understudy_protocol::replicas::Replicas;
 use understudy_protocol::shard::effect::Input;
 use understudy_protocol::shard::message::Message;
 
@@ -16,10 +16,15 @@ pub struct Urgency {
 
 impl Urgency {
     /// Returns whether the writes that this input causes are urgent. Also records whether received records are urgent.
-    pub fn track_awaited_write(&mut self, copies: &Copies, shard: ShardId, input: &Input) -> bool {
+    pub fn track_awaited_write(
+        &mut self,
+        replicas: &Replicas,
+        shard: ShardId,
+        input: &Input,
+    ) -> bool {
         match input {
             Input::Tick => false,
-            Input::Persisted { .. } => copies.claim(shard).is_none(),
+            Input::Persisted { .. } => replicas.claim(shard).is_none(),
             Input::Message { message, .. } => {
                 if let Message::Records(records) = message {
                     match records.may_wait {

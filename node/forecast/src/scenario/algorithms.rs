@@ -53,14 +53,14 @@ pub static ALGORITHMS: &[Entry] = &[
     },
     Entry {
         name: "lazy_primary",
-        about: "a model: the primary answers, then tells the other copies",
+        about: "a model: the primary responds, then updates the other replicas",
         stores: false,
         kind: Kind::LazyPrimary,
         ..LAZY
     },
     Entry {
         name: "lazy_everywhere",
-        about: "a model: any copy takes updates and tells the others later",
+        about: "a model: any replica takes updates and sends them on later",
         waits: false,
         stores: false,
         kind: Kind::LazyEverywhere,
@@ -68,7 +68,7 @@ pub static ALGORITHMS: &[Entry] = &[
     },
     Entry {
         name: "eager_primary",
-        about: "a model: the primary answers once all copies have the update",
+        about: "a model: the primary responds once all replicas have the update",
         eager: true,
         eager_model: true,
         waits: false,
@@ -78,7 +78,7 @@ pub static ALGORITHMS: &[Entry] = &[
     },
     Entry {
         name: "eager_everywhere",
-        about: "a model: any copy takes updates, and answers once all have them",
+        about: "a model: any replica takes updates, and responds once all have them",
         eager: true,
         eager_model: true,
         waits: false,

@@ -331,7 +331,7 @@ fn outages(mut list: Vec<Section<'_, '_>>, sites: &[Site]) -> Vec<Outage> {
 }
 
 /// Checks that the replicas' objects and per-request entries fit into memory, for algorithms that store them.
-fn check_memory(root: &Section<'_, '_>, sites: &[Site], load: &Load, run: &Run, copies: u64) {
+fn check_memory(root: &Section<'_, '_>, sites: &[Site], load: &Load, run: &Run, replicas: u64) {
     let clients: u64 = sites.iter().flat_map(|site| &site.clients).sum();
     let transactions = clients.saturating_mul(run.transactions);
     let written = transactions.saturating_mul(load.operations);
@@ -340,7 +340,7 @@ fn check_memory(root: &Section<'_, '_>, sites: &[Site], load: &Load, run: &Run, 
         .min(written)
         .saturating_mul(load.value_bytes + 300);
     let entries = transactions.saturating_mul(200);
-    let bytes = objects.saturating_add(entries).saturating_mul(copies);
+    let bytes = objects.saturating_add(entries).saturating_mul(replicas);
     if bytes > MEMORY_MAX {
         root.error(
             "load",

@@ -168,8 +168,8 @@ fn primaries(table: &Section<'_, '_>, sites: &[Site], allowed: &[usize]) -> Prim
     primaries
 }
 
-/// Returns the servers of each shard's replicas, the primary first. Some shards may have fewer than `copies`.
-fn placement(table: &Section<'_, '_>, sites: &[Site], copies: u64) -> Vec<Vec<usize>> {
+/// Returns the servers of each shard's replicas, the primary first. Some shards may have fewer than `replicas`.
+fn placement(table: &Section<'_, '_>, sites: &[Site], replicas: u64) -> Vec<Vec<usize>> {
     let Some(texts) = table.texts("placement") else {
         return Vec::new();
     };
@@ -201,9 +201,9 @@ fn placement(table: &Section<'_, '_>, sites: &[Site], copies: u64) -> Vec<Vec<us
                 }
             }
         }
-        if !(1..=copies).contains(&(servers.len() as u64)) {
+        if !(1..=replicas).contains(&(servers.len() as u64)) {
             let problem =
-                format!("expected a server for each shard, and up to {copies}; found {text:?}");
+                format!("expected a server for each shard, and up to {replicas}; found {text:?}");
             table.error("placement", problem);
         }
         placement.push(servers);
@@ -212,7 +212,7 @@ fn placement(table: &Section<'_, '_>, sites: &[Site], copies: u64) -> Vec<Vec<us
 }
 
 /// Reports keys that contradict each other or that the algorithm does not support.
-fn check(table: &Section<'_, '_>, replication: &Replication, copies: u64) {
+fn check(table: &Section<'_, '_>, replication: &Replication, replicas: u64) {
     let algorithm = replication.algorithm;
     let reject = |key: &str, why: &str| {
         table.error(key, format!("{} {why}", algorithm.name));
@@ -237,8 +237,11 @@ fn check(table: &Section<'_, '_>, replication: &Replication, copies: u64) {
     let fewest = placed.map(|servers| servers.len() as u64).min();
     if replication.wait_for > 0 {
         match fewest {
-            _ if replication.wait_for >= copies => {
-                table.error("wait_for", format!("expected less than copies = {copies}"));
+            _ if replication.wait_for >= replicas => {
+                table.error(
+                    "wait_for",
+                    format!("expected less than copies = {replicas}"),
+                );
             }
             Some(fewest) if replication.wait_for >= fewest => {
                 let why = format!("expected less than {fewest}, as `placement` has such a shard");

@@ -68,7 +68,7 @@ pub trait Algorithm: Sized {
     fn runs_at(&self, at: Server, transaction: &Transaction, placement: &Placement) -> Server {
         match transaction.is_update() || placement.reads_at() == ReadsAt::Primary {
             true => placement.primary(transaction.shard),
-            false => placement.nearest_copy(at, transaction.shard),
+            false => placement.nearest_replica(at, transaction.shard),
         }
     }
 

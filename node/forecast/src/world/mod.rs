@@ -298,9 +298,9 @@ impl<'s, A: Algorithm> World<'s, A> {
 
     /// Notifies all running replicas of the shard's current placement.
     fn send_assignment(&mut self, shard: Shard) {
-        for copy in self.environment.placement.copies(shard) {
-            if self.environment.placement.is_up(*copy) {
-                let thread = self.machines.thread_of(*copy, shard);
+        for replica in self.environment.placement.copies(shard) {
+            if self.environment.placement.is_up(*replica) {
+                let thread = self.machines.thread_of(*replica, shard);
                 self.machines.deliver(thread, Input::Assignment(shard));
             }
         }

@@ -116,7 +116,7 @@ impl<A: Algorithm> World<'_, A> {
             }
             Step::Failover(server) => {
                 let algorithm = &self.algorithm;
-                let successor = |shard, copies: &[Server]| algorithm.successor(shard, copies);
+                let successor = |shard, replicas: &[Server]| algorithm.successor(shard, replicas);
                 let mut shards = placement.shards();
                 self.outages.counts.moved_primaries |= shards.any(|shard| {
                     placement.primary(shard) == server && placement.copies(shard).len() > 1

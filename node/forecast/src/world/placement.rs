@@ -72,9 +72,9 @@ impl Placement {
     }
 
     /// Returns whether an eager (synchronously replicating) algorithm at server `at` must wait for the replica on
-    /// `copy` before it responds.
-    pub fn is_eager(&self, at: Server, copy: Server) -> bool {
-        !self.lazy_between_sites || self.site(at) == self.site(copy)
+    /// `replica` before it responds.
+    pub fn is_eager(&self, at: Server, replica: Server) -> bool {
+        !self.lazy_between_sites || self.site(at) == self.site(replica)
     }
 
     pub fn epoch(&self, shard: Shard) -> u64 {
@@ -106,12 +106,12 @@ impl Placement {
     }
 
     /// Returns the replica that clients of server `at` read from, preferring replicas that are up.
-    pub fn nearest_copy(&self, at: Server, shard: Shard) -> Server {
-        let copies = self.copies(shard);
-        if copies.contains(&at) && self.is_up(at) {
+    pub fn nearest_replica(&self, at: Server, shard: Shard) -> Server {
+        let replicas = self.copies(shard);
+        if replicas.contains(&at) && self.is_up(at) {
             return at;
         }
-        let nearest = copies.iter().min_by(|a, b| self.compare(at, **a, **b));
+        let nearest = replicas.iter().min_by(|a, b| self.compare(at, **a, **b));
         *nearest.expect("a shard has a copy")
     }
 
@@ -152,11 +152,11 @@ impl Placement {
                 continue;
             }
             let was_primary = placed.copies[0] == server;
-            placed.copies.retain(|copy| *copy != server);
+            placed.copies.retain(|replica| *replica != server);
             placed.removed = Some(server);
             if was_primary {
                 let next = successor(shard, &placed.copies);
-                placed.copies.retain(|copy| *copy != next);
+                placed.copies.retain(|replica| *replica != next);
                 placed.copies.insert(0, next);
                 placed.epoch += 1;
             }
@@ -200,7 +200,7 @@ struct Placer<'s> {
     /// For each shard the site whose clients write it most.
     homes: Vec<usize>,
     primary_count: Vec<usize>,
-    copy_count: Vec<usize>,
+    replica_count: Vec<usize>,
 }
 
 impl<'s> Placer<'s> {
@@ -220,7 +220,7 @@ impl<'s> Placer<'s> {
                 false => vec![busiest_site(scenario); scenario.load.shards as usize],
             },
             primary_count: vec![0; site_of.len()],
-            copy_count: vec![0; site_of.len()],
+            replica_count: vec![0; site_of.len()],
         }
     }
 
@@ -231,27 +231,27 @@ impl<'s> Placer<'s> {
             Primaries::Site(site) => Some(site),
         };
         let is_at_site = |server: &usize| site.is_none_or(|site| self.site_of[*server] == site);
-        let load = |server: &usize| (self.primary_count[*server], self.copy_count[*server]);
+        let load = |server: &usize| (self.primary_count[*server], self.replica_count[*server]);
         let servers = || self.servers.iter().copied();
         // The writers' site may be excluded from hosting replicas.
         let primary = servers().filter(is_at_site).min_by_key(load);
         let primary = primary.or_else(|| servers().min_by_key(load));
         let primary = primary.expect("each site has a server");
         self.primary_count[primary] += 1;
-        self.copy_count[primary] += 1;
+        self.replica_count[primary] += 1;
         let mut at_site = vec![0; self.sites];
         at_site[self.site_of[primary]] += 1;
-        let mut copies = vec![Server(primary)];
-        while copies.len() < self.copies {
+        let mut replicas = vec![Server(primary)];
+        while replicas.len() < self.copies {
             let unused = self.servers.iter().copied();
-            let unused = unused.filter(|each| !copies.contains(&Server(*each)));
-            let order = |each: &usize| (at_site[self.site_of[*each]], self.copy_count[*each]);
+            let unused = unused.filter(|each| !replicas.contains(&Server(*each)));
+            let order = |each: &usize| (at_site[self.site_of[*each]], self.replica_count[*each]);
             let next = unused.min_by_key(order).expect("there are enough servers");
-            self.copy_count[next] += 1;
+            self.replica_count[next] += 1;
             at_site[self.site_of[next]] += 1;
-            copies.push(Server(next));
+            replicas.push(Server(next));
         }
-        copies
+        replicas
     }
 }
 

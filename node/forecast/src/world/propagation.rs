@@ -10,7 +10,7 @@ use crate::transaction::Transaction;
 #[derive(Debug)]
 pub struct Propagation {
     /// The number of replicas of each shard, not counting the one that executes an update.
-    other_copies: Vec<u32>,
+    other_replicas: Vec<u32>,
     /// For each update and replica, the time from the acknowledgement until the replica applied the update.
     pub lag: Times,
     /// The acknowledged updates that a replica lacks, summed over all replicas.
@@ -22,11 +22,11 @@ pub struct Propagation {
 
 impl Propagation {
     pub fn new(placement: &Placement) -> Propagation {
-        let copies = placement
+        let replicas = placement
             .shards()
             .map(|shard| placement.copies(shard).len());
         Propagation {
-            other_copies: copies.map(|copies| copies as u32 - 1).collect(),
+            other_replicas: replicas.map(|replicas| replicas as u32 - 1).collect(),
             lag: Times::new(),
             missing: Gauge::default(),
             backlog: Backlog::default(),
@@ -37,17 +37,17 @@ impl Propagation {
     /// Returns the mean number of other replicas, over the shards that have any. The result is at least 1.
     pub fn mean_others(&self) -> f64 {
         let shards = self
-            .other_copies
+            .other_replicas
             .iter()
             .filter(|others| **others > 0)
             .count();
-        let copies: u32 = self.other_copies.iter().sum();
+        let copies: u32 = self.other_replicas.iter().sum();
         f64::from(copies.max(1)) / shards.max(1) as f64
     }
 
     /// Returns whether every shard has a second replica.
     pub fn is_replicated(&self) -> bool {
-        !self.other_copies.contains(&0)
+        !self.other_replicas.contains(&0)
     }
 
     /// Resets the statistics at the end of the warm-up.
@@ -65,7 +65,7 @@ impl Propagation {
         progress.acknowledged = Some(now);
         update.progress.set(progress);
         (0..progress.copies).for_each(|_| self.lag.add(0));
-        let others = self.other_copies[update.shard.0];
+        let others = self.other_replicas[update.shard.0];
         let missing = self.missing.value() as u64;
         self.backlog.on_arrival(missing, u64::from(others));
         let lacking = others.saturating_sub(progress.copies);
@@ -91,7 +91,7 @@ impl Propagation {
     pub fn on_applied(&mut self, update: &Transaction, now: u64) {
         self.on_stored(update, now);
         let mut progress = update.progress.get();
-        if progress.copies >= self.other_copies[update.shard.0] {
+        if progress.copies >= self.other_replicas[update.shard.0] {
             return;
         }
         progress.copies += 1;

@@ -129,15 +129,18 @@ impl<M> StepContext<'_, M> {
 
     /// Returns the shard's other replicas.
     pub fn others(&self, shard: Shard) -> Vec<Server> {
-        let copies = self.environment.placement.copies(shard).iter();
-        copies.copied().filter(|copy| *copy != self.at).collect()
+        let replicas = self.environment.placement.copies(shard).iter();
+        replicas
+            .copied()
+            .filter(|replica| *replica != self.at)
+            .collect()
     }
 
     /// Splits the other replicas into those that an eager algorithm waits for and those that it updates asynchronously.
     pub fn eager_and_later(&self, shard: Shard) -> (Vec<Server>, Vec<Server>) {
         let placement = &self.environment.placement;
         let others = self.others(shard).into_iter();
-        others.partition(|copy| placement.is_eager(self.at, *copy))
+        others.partition(|replica| placement.is_eager(self.at, *replica))
     }
 
     /// Charges the cost of executing all operations here, including cache misses.
@@ -267,8 +270,8 @@ impl<M> StepContext<'_, M> {
             self.output.answers.push((transaction.clone(), outcome));
         } else {
             let bytes = self.environment.sizes.answer(transaction);
-            let answer = ServerMessage::Answered(transaction.clone(), outcome);
-            self.push(entry, bytes, answer, true);
+            let response = ServerMessage::Answered(transaction.clone(), outcome);
+            self.push(entry, bytes, response, true);
         }
     }
 

@@ -92,16 +92,16 @@ pub fn summary(tables: &Tables, links: &[DegradedLink]) -> Vec<String> {
 fn sentence(tables: &Tables, link: &DegradedLink) -> String {
     let name = |id| tables.describe_node(NodeId(id));
     let (from, to, address) = (name(link.from_node), name(link.to_node), &link.address);
-    let copies = match link.copies {
+    let replicas = match link.copies {
         1 => "1 copy is degraded".to_string(),
-        copies => format!("{copies} copies are degraded"),
+        replicas => format!("{replicas} copies are degraded"),
     };
     match link.cause.as_str() {
         LINK_BROKEN => format!(
-            "{copies}, because the link from {from} to {to} at {address} is broken: check the network, and advertise.internal of {to}"
+            "{replicas}, because the link from {from} to {to} at {address} is broken: check the network, and advertise.internal of {to}"
         ),
         _ => format!(
-            "{copies}, because replication from {from} to {to} at {address} makes no progress: check the disk and the log of {to}"
+            "{replicas}, because replication from {from} to {to} at {address} makes no progress: check the disk and the log of {to}"
         ),
     }
 }

@@ -138,8 +138,8 @@ impl Failovers {
                 };
                 let mut client = ClusterClient::new(channel);
                 let call = timeout(FETCH_TIMEOUT, client.list_failovers(request.clone()));
-                if let Ok(Ok(answer)) = call.await {
-                    merged |= self.history.lock().merge(answer.into_inner());
+                if let Ok(Ok(response)) = call.await {
+                    merged |= self.history.lock().merge(response.into_inner());
                 }
             }
             // All managers are asked first, because one that started just before this one knows little more.
@@ -240,7 +240,7 @@ impl History {
         if let (None, Some(old), Some(begun), Some((_, why))) =
             (ongoing, real_old, row.begun, current.failover)
         {
-            let target = begun.preferred.map_or(0, |copy| copy.node.0);
+            let target = begun.preferred.map_or(0, |replica| replica.node.0);
             // A silent node's failovers are recorded just before the node is recorded as down.
             let state = tables.node(old.node).map(|node| node.state);
             let why = match (why, state) {
@@ -360,7 +360,7 @@ mod tests {
             let applied = self.tables.apply(index, &Envelope { id, command });
             self.history.follow(&self.tables, 10 * index);
             self.history.log_events();
-            applied.answer.unwrap()
+            applied.response.unwrap()
         }
 
         fn register(&mut self, n: u64) -> ProcessId {
@@ -379,10 +379,10 @@ mod tests {
                 revision: row.revision,
                 op: op.clone(),
             });
-            let answer = self.run(Command::ChangeRows(changes.collect()));
+            let response = self.run(Command::ChangeRows(changes.collect()));
             assert!(
-                matches!(answer, CommandResponse::Entries { refused: None, .. }),
-                "{answer:?}"
+                matches!(response, CommandResponse::Entries { refused: None, .. }),
+                "{response:?}"
             );
         }
     }

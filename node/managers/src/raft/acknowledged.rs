@@ -97,9 +97,9 @@ impl Acknowledged {
         }
     }
 
-    pub(super) fn on_response(&self, sent: &Sent, answer: &AppendEntriesResponse<TypeConfig>) {
+    pub(super) fn on_response(&self, sent: &Sent, response: &AppendEntriesResponse<TypeConfig>) {
         let mut inner = self.inner.lock();
-        match (answer, sent.last) {
+        match (response, sent.last) {
             (AppendEntriesResponse::Success, Some(last)) => {
                 inner.record(sent.manager, sent.following, last)
             }

@@ -97,8 +97,8 @@ async fn check_older(member: &Member, id: u64, at: &str) -> Result<(), Failure> 
         ..RaftRequest::default()
     };
     let mut client = RaftClient::new(channel);
-    let answer = tokio::time::timeout(PROBE_TIMEOUT, client.call(call)).await;
-    let failure = answer.ok().and_then(Result::err);
+    let response = tokio::time::timeout(PROBE_TIMEOUT, client.call(call)).await;
+    let failure = response.ok().and_then(Result::err);
     let failure = failure.and_then(|status| Failure::from_status(&status));
     match failure {
         Some(failure) if failure.reason == Reason::FieldInvalid => Ok(()),

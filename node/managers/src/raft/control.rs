@@ -84,10 +84,10 @@ impl ClusterControl {
 
     /// Handles a node's heartbeat. Fails if this manager leads but may not grant leases.
     pub async fn heartbeat(&self, request: HeartbeatRequest) -> Result<HeartbeatResponse, Failure> {
-        let (answer, answered) = oneshot::channel();
+        let (response, responded) = oneshot::channel();
         let request = Box::new(request);
-        inbox::send(&self.events, Event::Heartbeat { request, answer })?;
-        answered.await.map_err(|_| {
+        inbox::send(&self.events, Event::Heartbeat { request, response })?;
+        responded.await.map_err(|_| {
             let why = "this manager leads and no quorum acknowledges it at the moment";
             Failure::no(Reason::NoManager, why)
         })
@@ -156,36 +156,36 @@ impl Worker {
                 Event::Input(input) => inputs.push(*input),
                 Event::Request {
                     request: LeaderRequest::Transfer { shard, target },
-                    answer,
+                    response,
                 } => {
                     inputs.push(Input::TransferRequested { shard, target });
-                    transfers.push(answer);
+                    transfers.push(response);
                 }
                 Event::Request {
                     request: LeaderRequest::Safety(query),
-                    answer,
+                    response,
                 } => {
                     // The caller may have timed out.
-                    let _ = answer.send(self.check_safety(query));
+                    let _ = response.send(self.check_safety(query));
                 }
-                Event::Request { request, answer } => {
+                Event::Request { request, response } => {
                     // The caller may have timed out.
-                    let _ = answer.send(self.respond(request));
+                    let _ = response.send(self.respond(request));
                 }
-                Event::Heartbeat { request, answer } => {
+                Event::Heartbeat { request, response } => {
                     self.waiting
-                        .insert((request.process, request.sequence), answer);
+                        .insert((request.process, request.sequence), response);
                     beats.push(Input::Heartbeat(*request));
                 }
             }
         }
-        if !beats.is_empty() && self.check_may_answer(&mut inputs).await {
+        if !beats.is_empty() && self.check_may_respond(&mut inputs).await {
             inputs.extend(beats);
         }
         self.step(inputs);
-        for answer in transfers {
+        for response in transfers {
             // The caller may have timed out.
-            let _ = answer.send(self.controller.is_active().then_some(LeaderResponse::Taken));
+            let _ = response.send(self.controller.is_active().then_some(LeaderResponse::Taken));
         }
         // Dropping the senders fails the pending heartbeats at once.
         self.waiting.clear();
@@ -244,7 +244,7 @@ impl Worker {
 
     /// Returns whether heartbeats go to the controller. On a follower they always do, and the controller rejects them. On a leader they do
     /// only if a quorum acknowledges the leader, which is checked after the heartbeats arrived.
-    async fn check_may_answer(&mut self, inputs: &mut Vec<Input>) -> bool {
+    async fn check_may_respond(&mut self, inputs: &mut Vec<Input>) -> bool {
         let checked_at = clock::now();
         let Some(leading) = self.group.leadership.status() else {
             return true;
@@ -383,10 +383,10 @@ impl Worker {
 
     fn execute(&mut self, action: Action) {
         match action {
-            Action::RespondToHeartbeat(answer) => {
-                if let Some(waiting) = self.waiting.remove(&(answer.process, answer.sequence)) {
+            Action::RespondToHeartbeat(response) => {
+                if let Some(waiting) = self.waiting.remove(&(response.process, response.sequence)) {
                     // The node may have timed out.
-                    let _ = waiting.send(answer);
+                    let _ = waiting.send(response);
                 }
             }
             Action::Propose(command) => {

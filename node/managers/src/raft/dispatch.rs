@@ -111,8 +111,12 @@ impl Dispatcher {
     pub(super) fn seal(&self, request: SealRequest) {
         let payload = message::encode(&request);
         let (to, inbox) = (request.to, self.inbox.clone());
-        self.call(Call::Seal, to, payload, SEAL_TIMEOUT, move |answer| {
-            deliver(&inbox, message::decode(answer).map(Input::SealResponse), to);
+        self.call(Call::Seal, to, payload, SEAL_TIMEOUT, move |response| {
+            deliver(
+                &inbox,
+                message::decode(response).map(Input::SealResponse),
+                to,
+            );
         });
     }
 
@@ -120,9 +124,9 @@ impl Dispatcher {
         let payload = message::encode(&request);
         let (to, inbox) = (request.to, self.inbox.clone());
         let timeout = Duration::from_micros(request.limit.0) + SEAL_TIMEOUT;
-        self.call(Call::HandOver, to, payload, timeout, move |answer| {
-            let answer = message::decode(answer).inspect(log_failed_hand_overs);
-            deliver(&inbox, answer.map(Input::HandOverResponse), to);
+        self.call(Call::HandOver, to, payload, timeout, move |response| {
+            let response = message::decode(response).inspect(log_failed_hand_overs);
+            deliver(&inbox, response.map(Input::HandOverResponse), to);
         });
     }
 
@@ -231,27 +235,27 @@ impl Dispatcher {
 }
 
 /// Logs the failed hand-overs. A failed hand-over changes nothing in the tables, so only the leader knows of it.
-fn log_failed_hand_overs(answer: &HandOverResponse) {
-    let failed = answer
+fn log_failed_hand_overs(response: &HandOverResponse) {
+    let failed = response
         .hand_overs
         .iter()
         .filter(|(_, outcome)| matches!(outcome, HandOverOutcome::Failed));
     let shards: Vec<u64> = failed.map(|(hand_over, _)| hand_over.shard.0).collect();
     if !shards.is_empty() {
         tracing::info!(
-            primary = answer.from.node.0,
+            primary = response.from.node.0,
             ?shards,
             "hand-over: failed; the primary stays"
         );
     }
 }
 
-fn deliver(inbox: &mpsc::WeakSender<Event>, answer: Result<Input, String>, from: ProcessId) {
-    match answer {
+fn deliver(inbox: &mpsc::WeakSender<Event>, response: Result<Input, String>, from: ProcessId) {
+    match response {
         Ok(input) => {
-            if let Some(answers) = inbox.upgrade() {
+            if let Some(responses) = inbox.upgrade() {
                 // A full inbox drops the input, and the controller repeats its request.
-                let _ = answers.try_send(Event::Input(Box::new(input)));
+                let _ = responses.try_send(Event::Input(Box::new(input)));
             }
         }
         Err(why) => tracing::warn!(%from, %why, "control: cannot decode a node's response"),

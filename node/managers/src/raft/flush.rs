@@ -69,8 +69,8 @@ impl Waiter {
         Waiter(Some(Waiting::Append(flushed)))
     }
 
-    pub(super) fn vote(answer: oneshot::Sender<io::Result<()>>) -> Waiter {
-        Waiter(Some(Waiting::Vote(answer)))
+    pub(super) fn vote(response: oneshot::Sender<io::Result<()>>) -> Waiter {
+        Waiter(Some(Waiting::Vote(response)))
     }
 
     fn answer(mut self, result: io::Result<()>) {
@@ -81,7 +81,7 @@ impl Waiter {
         match self.0.take() {
             Some(Waiting::Append(flushed)) => flushed.io_completed(result),
             // The receiver is gone if the group is stopping.
-            Some(Waiting::Vote(answer)) => drop(answer.send(result)),
+            Some(Waiting::Vote(response)) => drop(response.send(result)),
             None => {}
         }
     }

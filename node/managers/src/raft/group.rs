@@ -332,7 +332,7 @@ impl Group {
             let request = request.clone();
             async move {
                 match leader {
-                    Leader::Here => self.answer_as_leader(request).await,
+                    Leader::Here => self.respond_as_leader(request).await,
                     Leader::At(node) => forward(self, &node, Kind::Duty, &request, left).await,
                 }
             }
@@ -341,7 +341,7 @@ impl Group {
     }
 
     /// Handles the request, or fails unless this manager leads.
-    pub(super) async fn answer_as_leader(
+    pub(super) async fn respond_as_leader(
         &self,
         request: LeaderRequest,
     ) -> Result<LeaderResponse, Failure> {

@@ -11,14 +11,14 @@ use understudy_protocol::control::message::{HeartbeatRequest, HeartbeatResponse}
 pub(super) enum Event {
     Heartbeat {
         request: Box<HeartbeatRequest>,
-        answer: oneshot::Sender<HeartbeatResponse>,
+        response: oneshot::Sender<HeartbeatResponse>,
     },
     /// An input for the controller that needs no response.
     Input(Box<Input>),
     /// A request for the controller. The response is `None` if the controller does not act as leader.
     Request {
         request: LeaderRequest,
-        answer: oneshot::Sender<Option<LeaderResponse>>,
+        response: oneshot::Sender<Option<LeaderResponse>>,
     },
 }
 
@@ -45,7 +45,13 @@ pub(super) async fn call(
         return Ok(LeaderResponse::Taken);
     }
     let (answer, response) = oneshot::channel();
-    send(inbox, Event::Request { request, answer })?;
+    send(
+        inbox,
+        Event::Request {
+            request,
+            response: answer,
+        },
+    )?;
     let response = response.await.ok().flatten();
     response.ok_or_else(|| not_leader(&"leadership is changing"))
 }

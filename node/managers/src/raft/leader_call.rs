@@ -20,7 +20,7 @@ use understudy_proto::limits::DEADLINE_MS_MAX;
 use understudy_proto::no_answer::why_no_answer;
 use understudy_proto::v1::ForwardRequest;
 use understudy_proto::v1::forward_request::Kind;
-use understudy_proto::{CopyId, NodeId, Revision, ShardId};
+use understudy_proto::{NodeId, ReplicaId, Revision, ShardId};
 use understudy_protocol::control::message::ExitReport;
 use understudy_protocol::control::{
     Degradation, FailoverProgress, Lags, MemberLevels, NodeProblems, SafetyQuery,
@@ -56,7 +56,7 @@ pub enum LeaderRequest {
     /// Lists the managers that do not respond to the leader. Earlier versions lack this request.
     Silent,
     /// The operator wants that replica to become primary.
-    Transfer { shard: ShardId, target: CopyId },
+    Transfer { shard: ShardId, target: ReplicaId },
     /// Returns the number of orphan records that each node reported.
     Orphans,
     /// An agent saw a process end.
@@ -169,7 +169,7 @@ where
             .map_err(|failure| Failure { applied, ..failure })?;
         let left = end.saturating_duration_since(Instant::now());
         let failure = match call(leader, left).await {
-            Ok(answer) => return Ok(answer),
+            Ok(response) => return Ok(response),
             Err(failure) => failure,
         };
         if failure.applied == Applied::Unknown {

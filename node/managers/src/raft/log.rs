@@ -409,8 +409,8 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.put_meta(VOTE, vote)?;
-        let (answer, durable) = oneshot::channel();
-        self.shared.flusher.submit(Waiter::vote(answer));
+        let (response, durable) = oneshot::channel();
+        self.shared.flusher.submit(Waiter::vote(response));
         durable
             .await
             .map_err(|_| io::Error::other("the log's writer thread has ended"))?

@@ -295,13 +295,13 @@ impl Reconfigurer {
             .collect();
         let others = left.iter().filter(|manager| manager.id != self.member.id());
         let probing = others.map(|manager| {
-            let answer = self
+            let response = self
                 .prober
                 .probe_manager(manager.id, &manager.node, PROBE_TIMEOUT);
             let (id, at) = (manager.id, manager.node.internal_address.clone());
             let bound = self.member.admission().bound_dir_id(id);
             async move {
-                let is_silent = match answer.await {
+                let is_silent = match response.await {
                     // A manager with another directory id does not count: its readmission needs a majority of the others.
                     ProbeResult::Manager(greeting) => !bound.is_empty() && greeting.folder != bound,
                     other => matches!(other, ProbeResult::Unreachable(_)),

@@ -255,11 +255,11 @@ impl Peer {
         let channel = self.channel(lane)?;
         let mut client = Links::client(channel.clone());
         let timeout = timeout + extra_time(request.payload.len());
-        let answer = with_own_timeout(tokio::time::timeout(timeout, client.call(request))).await;
-        let answer = answer.map_err(|_| RPCError::Timeout(self.timeout(kind, timeout)))?;
-        let answer = answer.map_err(|status| self.on_error(&channel, &status))?;
+        let response = with_own_timeout(tokio::time::timeout(timeout, client.call(request))).await;
+        let response = response.map_err(|_| RPCError::Timeout(self.timeout(kind, timeout)))?;
+        let response = response.map_err(|status| self.on_error(&channel, &status))?;
         self.reject_if_rolled_back(bound)?;
-        codec::decode(&answer.into_inner().payload).map_err(|error| codec_error(&error))
+        codec::decode(&response.into_inner().payload).map_err(|error| codec_error(&error))
     }
 
     fn on_error(&self, channel: &Channel, status: &Status) -> RPCError<TypeConfig> {
@@ -328,12 +328,12 @@ impl Peer {
             progress.add(part.data.len());
             sent.fetch_add(1, Ordering::Relaxed);
         });
-        let answer = client
+        let response = client
             .install_snapshot(futures::stream::iter(parts))
             .await
             .map_err(|status| self.on_error(&channel, &status))?;
         self.reject_if_rolled_back(bound)?;
-        codec::decode(&answer.into_inner().payload).map_err(|error| codec_error(&error))
+        codec::decode(&response.into_inner().payload).map_err(|error| codec_error(&error))
     }
 }
 
@@ -383,15 +383,15 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let bound = self.bound_id();
         let call = acknowledged.on_send(self.target, &bound, &rpc);
         let sent = Instant::now();
-        let answer = self.call_bound(&bound, Kind::Append, &rpc).await?;
-        acknowledged.on_response(&call, &answer);
+        let response = self.call_bound(&bound, Kind::Append, &rpc).await?;
+        acknowledged.on_response(&call, &response);
         self.reject_if_rolled_back(&bound)?;
         // Only empty appends are measured, because the others include the peer's disk.
         if rpc.entries.is_empty() {
             let round_trips = self.links.round_trips();
             round_trips.record(self.target, sent.elapsed());
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn vote(
@@ -431,19 +431,19 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         );
         let bound = self.bound_id();
         let sending = async {
-            let answer = self
+            let response = self
                 .send_snapshot(&bound, header, snapshot.snapshot, progress.clone())
                 .await?;
-            if let Some(last) = snapshot.meta.last_log_id.filter(|_| answer.vote == vote) {
+            if let Some(last) = snapshot.meta.last_log_id.filter(|_| response.vote == vote) {
                 let acknowledged = self.links.acknowledged();
                 acknowledged.on_snapshot(self.target, &bound, vote, last.index);
             }
-            Ok::<_, RPCError<TypeConfig>>(answer)
+            Ok::<_, RPCError<TypeConfig>>(response)
         };
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = progress.unless_stalled(timeout, 1, sending) => match sent {
-                Ok(answer) => answer.map_err(StreamingError::from),
+                Ok(response) => response.map_err(StreamingError::from),
                 Err(_) => Err(StreamingError::Timeout(self.timeout(Kind::Append, timeout))),
             },
         }

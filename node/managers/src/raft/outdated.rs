@@ -263,10 +263,10 @@ impl OutdatedCheck {
             return;
         };
         // A node that is down, or of an earlier version, reports nothing.
-        let Ok(answer) = ReplicaClient::new(channel).managers(request).await else {
+        let Ok(response) = ReplicaClient::new(channel).managers(request).await else {
             return;
         };
-        if let Some(tables) = answer.into_inner().tables {
+        if let Some(tables) = response.into_inner().tables {
             let who = understudy_proto::member_name::node(node.id.0, &node.name);
             let _ = self.check_tables(to_seen_tables(tables), &who).await;
         }

@@ -141,8 +141,8 @@ impl LostManager {
             ..RaftRequest::default()
         };
         let mut client = RaftClient::new(channel);
-        let answer = tokio::time::timeout(TIMEOUT, client.call(request)).await;
-        let Ok(Err(status)) = answer else {
+        let response = tokio::time::timeout(TIMEOUT, client.call(request)).await;
+        let Ok(Err(status)) = response else {
             return false;
         };
         let failure = Failure::from_status(&status);

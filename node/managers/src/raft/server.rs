@@ -87,9 +87,9 @@ impl RaftService for RaftServer {
             raft.install_full_snapshot(header.vote, Snapshot { meta, snapshot })
                 .await
         };
-        let answer = detached(install).await?.map_err(|error| stopped(&error))?;
+        let response = detached(install).await?.map_err(|error| stopped(&error))?;
         Ok(Response::new(RaftResponse {
-            payload: encode(&answer)?,
+            payload: encode(&response)?,
         }))
     }
 
@@ -146,14 +146,14 @@ pub(super) async fn dispatch(group: &Group, request: RaftRequest) -> Result<Byte
             let arrived = Instant::now();
             let entries = decode(payload)?;
             group.outdated.check_leader_log(&entries)?;
-            let answer = raft.append_entries(entries).await;
-            let answer = answer.map_err(|e| stopped(&e))?;
+            let response = raft.append_entries(entries).await;
+            let response = response.map_err(|e| stopped(&e))?;
             // A deposed leader that does not receive the responses must not count as the leader, or the lack of a real one would go
             // unnoticed.
-            if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+            if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                 admission.on_leader_call(arrived);
             }
-            encode(&answer)
+            encode(&response)
         }
         Kind::Vote => {
             calls.vote.fetch_add(1, Ordering::Relaxed);
@@ -201,7 +201,7 @@ async fn on_forward(group: &Group, request: ForwardRequest) -> Result<Bytes, Sta
         }
         forward_request::Kind::Duty => {
             let call: Timed<LeaderRequest> = decode(payload)?;
-            encode(&group.answer_as_leader(call.request).await?)
+            encode(&group.respond_as_leader(call.request).await?)
         }
         forward_request::Kind::Join | forward_request::Kind::Unspecified => {
             Err(invalid("kind", "kind is not known to this version"))
@@ -279,8 +279,8 @@ fn decode<T: serde::de::DeserializeOwned>(payload: &[u8]) -> Result<T, Status> {
     codec::decode(payload).map_err(|error| invalid("payload", &error.to_string()))
 }
 
-fn encode<T: Serialize>(answer: &T) -> Result<Bytes, Status> {
-    codec::encode_bytes(answer)
+fn encode<T: Serialize>(response: &T) -> Result<Bytes, Status> {
+    codec::encode_bytes(response)
         .map_err(|error| Failure::unknown(Reason::Internal, error.to_string()).into())
 }
 

@@ -136,8 +136,10 @@ impl State {
     fn apply(&mut self, id: LogId, payload: Payload) -> Reply {
         self.terms.record(id.leader_id.term, self.tables.revision());
         self.applied = Some(id);
-        let answer = match payload {
-            EntryPayload::Normal(proposal) => Some(self.tables.apply(id.index, &proposal.0).answer),
+        let response = match payload {
+            EntryPayload::Normal(proposal) => {
+                Some(self.tables.apply(id.index, &proposal.0).response)
+            }
             EntryPayload::Blank => None,
             EntryPayload::Membership(membership) => {
                 self.ever.extend(membership.nodes().map(|(id, _)| *id));
@@ -146,10 +148,10 @@ impl State {
             }
         };
         // The first entry of all has index 0, which the tables start from.
-        if answer.is_none() && id.index > self.tables.applied() {
+        if response.is_none() && id.index > self.tables.applied() {
             self.tables.skip(id.index);
         }
-        Reply(answer)
+        Reply(response)
     }
 
     fn meta(&self) -> SnapshotMeta {
@@ -264,10 +266,10 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 async fn on_a_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let (answer, result) = oneshot::channel();
+    let (response, result) = oneshot::channel();
     std::thread::Builder::new()
         .name("raft-snapshot".to_string())
-        .spawn(move || drop(answer.send(work())))?;
+        .spawn(move || drop(response.send(work())))?;
     result
         .await
         .map_err(|_| io::Error::other("the snapshot's thread has ended"))?

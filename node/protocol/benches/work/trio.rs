@@ -92,8 +92,8 @@ impl Member {
             match effect {
                 Effect::Persist(batch) => pending.persist = Some(batch.number),
                 Effect::Send { to, message } => pending.sent.push((to, message)),
-                Effect::Reply { answer, .. } => {
-                    answer.expect("a write is answered");
+                Effect::Reply { response, .. } => {
+                    response.expect("a write is answered");
                     pending.answered += 1;
                 }
                 _ => {}

@@ -11,11 +11,11 @@ pub const DELETE_PREFIX: &str = "delete-prefix";
 
 pub(super) fn delete_prefix(prefix: &Bytes, state: &mut dyn State) -> Result<Computed, Failure> {
     let objects = state.range(prefix, after_prefix(prefix).as_deref())?;
-    let answer = objects.len().to_string().into();
+    let response = objects.len().to_string().into();
     let ops = objects.into_iter().map(|(key, _)| Op::Delete { key });
     Ok(Computed {
         is_cleanup: true,
         ops: ops.collect(),
-        answer,
+        response,
     })
 }

@@ -45,7 +45,7 @@ pub use delete_prefix::DELETE_PREFIX;
 pub struct Computed {
     /// The operations to apply, without any `Get` or `Expire`. Empty if nothing changes.
     pub ops: Vec<Op>,
-    pub answer: Bytes,
+    pub response: Bytes,
     /// Whether the operations only delete, or keep small records of what to delete. A nearly full disk then treats them as
     /// a deletion. This decides only whether the request is admitted, before anything is logged.
     pub is_cleanup: bool,
@@ -127,9 +127,9 @@ pub fn after_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Wraps a function's response in an outcome.
-pub(crate) fn outcome_of(answer: Object) -> Outcome {
+pub(crate) fn outcome_of(response: Object) -> Outcome {
     let mut results = Results::default();
-    results.push(OpResult::Object(Some(answer.into())));
+    results.push(OpResult::Object(Some(response.into())));
     Outcome::Applied(results)
 }
 
@@ -142,7 +142,7 @@ pub fn answer_of(outcome: &Outcome) -> Option<&Bytes> {
         return None;
     };
     match &object.component(b"")?.value {
-        Value::Data(answer) => Some(answer),
+        Value::Data(response) => Some(response),
         Value::Counter(_) => None,
     }
 }

@@ -27,7 +27,7 @@ use crate::tables::{NodeRow, NodeState, RowOp, ShardRow};
 use crate::time::{Duration, Instant};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
-use understudy_proto::ids::{CopyId, NodeId, ShardId};
+use understudy_proto::ids::{NodeId, ReplicaId, ShardId};
 
 /// A replica that joins for rebalancing is removed again if it is not complete within this time.
 const JOIN_TIMEOUT: Duration = Duration::from_millis(30 * 60_000);
@@ -58,7 +58,7 @@ pub(super) struct Balance {
     /// True if the last round could start nothing, and no shard row, node or move has changed since.
     exhausted: bool,
     /// The shards after which the next searches for a replica and for a primary start.
-    copy_cursor: ShardId,
+    replica_cursor: ShardId,
     primary_cursor: ShardId,
     /// The replica moves in progress.
     moves: BTreeMap<ShardId, Move>,
@@ -78,19 +78,23 @@ impl Balance {
         self.quick_moves = 0;
     }
 
-    /// Returns whether a move in progress is meant to replace `copy`.
-    pub(super) fn is_move_source(&self, shard: ShardId, copy: CopyId) -> bool {
-        self.moves.get(&shard).is_some_and(|it| it.source == copy)
+    /// Returns whether a move in progress is meant to replace `replica`.
+    pub(super) fn is_move_source(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        self.moves
+            .get(&shard)
+            .is_some_and(|it| it.source == replica)
     }
 
-    /// Returns whether `copy` is the extra replica of a move in progress.
-    pub(super) fn is_move_target(&self, shard: ShardId, copy: CopyId) -> bool {
-        self.moves.get(&shard).is_some_and(|it| it.target == copy)
+    /// Returns whether `replica` is the extra replica of a move in progress.
+    pub(super) fn is_move_target(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        self.moves
+            .get(&shard)
+            .is_some_and(|it| it.target == replica)
     }
 
     fn cursor(&mut self, role: Role) -> &mut ShardId {
         match role {
-            Role::Copy => &mut self.copy_cursor,
+            Role::Copy => &mut self.replica_cursor,
             Role::Primary => &mut self.primary_cursor,
         }
     }
@@ -99,8 +103,8 @@ impl Balance {
 /// A replica move. It lasts from the proposal of the extra replica until the shard has no surplus replica.
 #[derive(Clone, Copy, Debug)]
 struct Move {
-    source: CopyId,
-    target: CopyId,
+    source: ReplicaId,
+    target: ReplicaId,
     since: Instant,
 }
 
@@ -167,7 +171,7 @@ impl Leader {
         for (shard, it) in self.balance.moves.clone() {
             let age = ctx.now.since(it.since);
             let row = ctx.tables.shard(shard);
-            let row = row.filter(|row| row.has_copy(it.target));
+            let row = row.filter(|row| row.has_replica(it.target));
             let is_finished = row.is_some_and(|row| !has_surplus(ctx, row));
             let has_failed = match row {
                 Some(_) => age >= JOIN_TIMEOUT || !self.is_usable(ctx, it.target.node),
@@ -250,8 +254,8 @@ impl Leader {
         &mut self,
         ctx: &mut StepContext,
         shard: ShardId,
-        source: CopyId,
-        target: CopyId,
+        source: ReplicaId,
+        target: ReplicaId,
     ) {
         let Some(row) = ctx.tables.shard(shard) else {
             return;
@@ -265,15 +269,23 @@ impl Leader {
                 since,
             },
         );
-        let (copy, leaving) = (target, false);
-        self.propose_change(ctx, shard, row, RowOp::AddJoining { copy, leaving });
+        let (replica, leaving) = (target, false);
+        self.propose_change(
+            ctx,
+            shard,
+            row,
+            RowOp::AddJoining {
+                copy: replica,
+                leaving,
+            },
+        );
     }
 
     /// Returns the number of replicas or primaries that each usable node will have after the moves in progress.
     fn counts(&self, ctx: &StepContext, role: Role) -> BTreeMap<NodeId, usize> {
         let copies = |node: NodeId| {
             let shards = self.index.copies.get(&node);
-            let mut count = self.index.copies_at(node);
+            let mut count = self.index.replicas_at(node);
             for (shard, it) in &self.balance.moves {
                 match shards.is_some_and(|shards| shards.contains(shard)) {
                     true => count -= usize::from(it.source.node == node),
@@ -299,7 +311,7 @@ impl Leader {
         role: Role,
         counts: &BTreeMap<NodeId, usize>,
         tried: &mut BTreeSet<(NodeId, NodeId)>,
-    ) -> Option<(ShardId, CopyId, CopyId)> {
+    ) -> Option<(ShardId, ReplicaId, ReplicaId)> {
         let cursor = *self.balance.cursor(role);
         let mut last = None;
         for (source, target) in uneven_pairs(ctx, counts) {
@@ -348,14 +360,15 @@ impl Leader {
         };
         let movable = is_settled(row) && row.is_secondary(source.copy());
         let for_writers = self.near_writers.writer_site(shard) == Some(source.site.as_str());
-        if !movable || row.has_copy(target.copy()) || (for_writers && source.site != target.site) {
+        if !movable || row.has_replica(target.copy()) || (for_writers && source.site != target.site)
+        {
             return false;
         }
         let Some(namespace) = ctx.tables.namespace(row.namespace) else {
             return false;
         };
         let settings = &namespace.settings;
-        let rest = row.copies().filter(|copy| *copy != source.copy());
+        let rest = row.copies().filter(|replica| *replica != source.copy());
         let rest: Vec<&NodeRow> = rest.filter_map(|c| ctx.tables.node(c.node)).collect();
         let in_site = |site: &str| rest.iter().filter(|node| node.site == site).count();
         settings.allows_site(&target.site)

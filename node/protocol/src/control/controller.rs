@@ -20,7 +20,7 @@ use crate::features::FeatureLevel;
 use crate::tables::{Command, Tables};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
-use understudy_proto::ids::{CopyId, NodeId, ProcessId, Revision, ShardId};
+use understudy_proto::ids::{NodeId, ProcessId, ReplicaId, Revision, ShardId};
 
 /// The leader's timing and rate limits. None of them affects safety.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,7 +140,7 @@ pub enum Input {
     /// The operator requested that `target` become the primary.
     TransferRequested {
         shard: ShardId,
-        target: CopyId,
+        target: ReplicaId,
     },
     /// The feature level that each manager, including this one, has just reported. `None` if it did not respond.
     ManagerLevels(BTreeMap<NodeId, Option<FeatureLevel>>),
@@ -330,9 +330,13 @@ impl Controller {
     }
 
     /// Returns the latest report that this leader has received about the replica.
-    pub fn report(&self, shard: ShardId, copy: CopyId) -> Option<&super::message::CopyReport> {
+    pub fn report(
+        &self,
+        shard: ShardId,
+        replica: ReplicaId,
+    ) -> Option<&super::message::ReplicaReport> {
         match &self.role {
-            Role::Leading(leader) => leader.nodes.report(shard, copy),
+            Role::Leading(leader) => leader.nodes.report(shard, replica),
             Role::Following { .. } => None,
         }
     }

@@ -8,7 +8,7 @@
 
 use crate::tables::{NodeRow, NodeState, ShardRow};
 use std::fmt;
-use understudy_proto::ids::{CopyId, NodeId, ProcessId, ShardId};
+use understudy_proto::ids::{NodeId, ProcessId, ReplicaId, ShardId};
 
 /// The reason why a damaged store cannot be discarded yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,19 +36,19 @@ pub fn still_needed<'a>(
     if !marked {
         return Some(StillNeeded::NotMarked);
     }
-    let is_up = |copy: &CopyId| node(copy.node).is_some_and(|row| is_up(row, *copy));
-    let is_sound = |copy: &CopyId| node(copy.node).is_some_and(|row| !row.store_damaged);
+    let is_up = |replica: &ReplicaId| node(replica.node).is_some_and(|row| is_up(row, *replica));
+    let is_sound = |replica: &ReplicaId| node(replica.node).is_some_and(|row| !row.store_damaged);
     let me = me.copy();
     rows.into_iter().find_map(|(shard, row)| {
         if row.is_in_open_cut(me) {
             return Some(StillNeeded::Unsettled(shard));
         }
-        if !row.has_copy(me) {
+        if !row.has_replica(me) {
             return None;
         }
-        let others = |copy: &CopyId| *copy != me && is_up(copy);
+        let others = |replica: &ReplicaId| *replica != me && is_up(replica);
         let is_filling = row.joining.difference(&row.leaving).any(others);
-        let is_fallback = |copy: CopyId| others(&copy) && is_sound(&copy);
+        let is_fallback = |replica: ReplicaId| others(&replica) && is_sound(&replica);
         if row.primary.map(ProcessId::copy) == Some(me) {
             Some(StillNeeded::Primary(shard))
         } else if row.begun.is_some() {
@@ -63,8 +63,8 @@ pub fn still_needed<'a>(
     })
 }
 
-fn is_up(row: &NodeRow, copy: CopyId) -> bool {
-    row.copy() == copy && matches!(row.state, NodeState::Up | NodeState::Draining)
+fn is_up(row: &NodeRow, replica: ReplicaId) -> bool {
+    row.copy() == replica && matches!(row.state, NodeState::Up | NodeState::Draining)
 }
 
 impl fmt::Display for StillNeeded {

@@ -14,7 +14,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
-use understudy_proto::ids::{CopyId, Epoch, LogPosition, ProcessId, RequestId, Revision, ShardId};
+use understudy_proto::ids::{
+    Epoch, LogPosition, ProcessId, ReplicaId, RequestId, Revision, ShardId,
+};
 
 /// The maximum number of requests in one response.
 pub const LACKING_MAX: usize = 1_000;
@@ -43,11 +45,11 @@ pub struct DescribeRequest {
 pub struct DescribeResponse {
     pub from: ProcessId,
     /// `None` if the process has no readable replica of the shard.
-    pub copy: Option<DescribedCopy>,
+    pub copy: Option<DescribedReplica>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DescribedCopy {
+pub struct DescribedReplica {
     pub log: LogEnd,
     /// The highest epoch that the replica has promised to a failover.
     pub promise: Epoch,
@@ -137,25 +139,25 @@ pub fn list_beyond(
 pub struct LackingRequest {
     pub pair: LogPosition,
     pub request: RequestId,
-    pub at: BTreeSet<CopyId>,
+    pub at: BTreeSet<ReplicaId>,
 }
 
 /// Merges the replicas' responses in log position order. Returns the first `limit` requests, and whether there are
 /// more.
 pub fn merge_lacking(
-    tails: &BTreeMap<CopyId, Beyond>,
+    tails: &BTreeMap<ReplicaId, Beyond>,
     limit: usize,
 ) -> (Vec<LackingRequest>, bool) {
-    let mut all: BTreeMap<(LogPosition, RequestId), BTreeSet<CopyId>> = BTreeMap::new();
+    let mut all: BTreeMap<(LogPosition, RequestId), BTreeSet<ReplicaId>> = BTreeMap::new();
     // Stop at the earliest end of a partial page, because that replica's later requests are unknown.
     let ends = tails.values().filter(|beyond| beyond.more);
     let end = ends
         .filter_map(|b| b.requests.last().map(|(position, _)| *position))
         .min();
     let mut more = end.is_some();
-    for (copy, beyond) in tails {
+    for (replica, beyond) in tails {
         for request in &beyond.requests {
-            all.entry(*request).or_default().insert(*copy);
+            all.entry(*request).or_default().insert(*replica);
         }
     }
     let within = |position: &LogPosition| end.is_none_or(|end| *position <= end);
@@ -193,8 +195,8 @@ impl StateToken {
     pub fn compute(
         shard: ShardId,
         row: &ShardRow,
-        chosen: CopyId,
-        ends: &BTreeMap<CopyId, Option<LogPosition>>,
+        chosen: ReplicaId,
+        ends: &BTreeMap<ReplicaId, Option<LogPosition>>,
     ) -> Option<StateToken> {
         let state = (shard, row.revision, row.primary, chosen, ends);
         Some(StateToken {
@@ -248,8 +250,8 @@ mod tests {
     use crate::testing::MemoryStore;
     use understudy_proto::ids::{ClientId, NodeId, Sequence, StoreId};
 
-    fn copy(n: u64) -> CopyId {
-        CopyId {
+    fn copy(n: u64) -> ReplicaId {
+        ReplicaId {
             node: NodeId(n),
             store: StoreId(n.into()),
         }

@@ -1,26 +1,26 @@
 //! The state of one shard's failover: the seal requests that were sent to each replica, and their results.
 //!
 //! A replica that is sealed for an epoch *promises* to accept no records from earlier epochs, like a Raft vote.
-//! Responses take effect only through [`Failover::on_answer`]. This file knows nothing about tables or nodes:
+//! Responses take effect only through [`Failover::on_response`]. This file knows nothing about tables or nodes:
 //! `latch.rs` starts and ends a failover, and `promotion.rs` acts on its state.
 
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
-use understudy_proto::ids::{CopyId, Epoch, LogPosition, ProcessId};
+use understudy_proto::ids::{Epoch, LogPosition, ProcessId, ReplicaId};
 
 /// One shard's failover, as run by this leader.
 #[derive(Debug)]
 pub(super) struct Failover {
     old_epoch: Epoch,
     epoch: Epoch,
-    preferred: Option<CopyId>,
+    preferred: Option<ReplicaId>,
     primary: ProcessId,
     /// The time of this leader's last heartbeat response to the old primary, from which its lease is counted.
     last_grant_at: Option<Instant>,
     /// A replica that is excluded from promotion, and the end of the exclusion.
-    excluded: Option<(CopyId, Instant)>,
+    excluded: Option<(ReplicaId, Instant)>,
     /// The candidates, witnesses and old primary that were sent a seal request or have responded.
-    copies: BTreeMap<CopyId, PromiseRequest>,
+    copies: BTreeMap<ReplicaId, PromiseRequest>,
 }
 
 /// The state of the seal request to one replica.
@@ -65,7 +65,7 @@ impl Failover {
         (old_epoch, epoch): (Epoch, Epoch),
         primary: ProcessId,
         last_grant_at: Option<Instant>,
-        preferred: Option<CopyId>,
+        preferred: Option<ReplicaId>,
     ) -> Failover {
         assert!(epoch > old_epoch, "a failover from {old_epoch} to {epoch}");
         Failover {
@@ -98,7 +98,7 @@ impl Failover {
         self.last_grant_at
     }
 
-    pub(super) fn preferred(&self) -> Option<CopyId> {
+    pub(super) fn preferred(&self) -> Option<ReplicaId> {
         self.preferred
     }
 
@@ -107,14 +107,14 @@ impl Failover {
         self.preferred == Some(self.primary.copy())
     }
 
-    /// Excludes `copy` from promotion until `until`, so that another replica that promises by then is promoted instead.
-    pub(super) fn exclude(&mut self, copy: CopyId, until: Instant) {
-        self.excluded = Some((copy, until));
+    /// Excludes `replica` from promotion until `until`, so that another replica that promises by then is promoted instead.
+    pub(super) fn exclude(&mut self, replica: ReplicaId, until: Instant) {
+        self.excluded = Some((replica, until));
     }
 
-    pub(super) fn is_excluded(&self, copy: CopyId, now: Instant) -> bool {
+    pub(super) fn is_excluded(&self, replica: ReplicaId, now: Instant) -> bool {
         self.excluded
-            .is_some_and(|(excluded, until)| excluded == copy && now < until)
+            .is_some_and(|(excluded, until)| excluded == replica && now < until)
     }
 
     /// Raises the epoch after a higher promise was found, and discards all responses for the lower epoch. Returns false
@@ -128,17 +128,17 @@ impl Failover {
         higher
     }
 
-    /// Returns true and records the request if a seal request to `copy` is due. Requests repeat every `retry`.
+    /// Returns true and records the request if a seal request to `replica` is due. Requests repeat every `retry`.
     /// `leases_ended` means that the request says that the old primary's leases have ended.
     pub(super) fn try_request(
         &mut self,
-        copy: CopyId,
+        replica: ReplicaId,
         candidate: bool,
         leases_ended: bool,
         now: Instant,
         retry: Duration,
     ) -> bool {
-        let request = self.copies.entry(copy).or_default();
+        let request = self.copies.entry(replica).or_default();
         let done = match request.promise {
             Promise::Awaited => false,
             Promise::Given => !candidate,
@@ -156,11 +156,11 @@ impl Failover {
     }
 
     /// Records a process's response for `epoch`. Responses may be late, duplicated and reordered.
-    pub(super) fn on_answer(
+    pub(super) fn on_response(
         &mut self,
         epoch: Epoch,
         from: ProcessId,
-        answer: PromiseResponse,
+        response: PromiseResponse,
         now: Instant,
     ) {
         if epoch != self.epoch {
@@ -169,7 +169,7 @@ impl Failover {
         // A promise from an earlier incarnation does not bind the old primary.
         let binds = !self.is_earlier(from);
         let request = self.copies.entry(from.copy()).or_default();
-        match answer {
+        match response {
             PromiseResponse::NoCopy => request.unfit = true,
             PromiseResponse::Incomplete => {
                 request.unfit = true;
@@ -192,8 +192,8 @@ impl Failover {
     }
 
     /// Returns the replica's last log position if it is sealed and may be promoted.
-    pub(super) fn sealed(&self, copy: CopyId) -> Option<LogPosition> {
-        match self.copies.get(&copy)?.promise {
+    pub(super) fn sealed(&self, replica: ReplicaId) -> Option<LogPosition> {
+        match self.copies.get(&replica)?.promise {
             Promise::Sealed { last, .. } => Some(last),
             Promise::Awaited | Promise::Given => None,
         }
@@ -209,23 +209,25 @@ impl Failover {
     }
 
     /// Returns whether the replica has promised, complete or not.
-    pub(super) fn promised(&self, copy: CopyId) -> bool {
-        let request = self.copies.get(&copy);
+    pub(super) fn promised(&self, replica: ReplicaId) -> bool {
+        let request = self.copies.get(&replica);
         request.is_some_and(|request| request.promise != Promise::Awaited)
     }
 
     /// Returns whether the replica has promised and is complete.
-    pub(super) fn promised_complete(&self, copy: CopyId) -> bool {
-        self.promised(copy) && !self.is_unfit(copy)
+    pub(super) fn promised_complete(&self, replica: ReplicaId) -> bool {
+        self.promised(replica) && !self.is_unfit(replica)
     }
 
     /// Returns whether the candidate is not sealed yet, but could be if it is reachable.
-    pub(super) fn is_sealable(&self, candidate: CopyId) -> bool {
+    pub(super) fn is_sealable(&self, candidate: ReplicaId) -> bool {
         self.sealed(candidate).is_none() && !self.is_unfit(candidate)
     }
 
-    fn is_unfit(&self, copy: CopyId) -> bool {
-        self.copies.get(&copy).is_some_and(|request| request.unfit)
+    fn is_unfit(&self, replica: ReplicaId) -> bool {
+        self.copies
+            .get(&replica)
+            .is_some_and(|request| request.unfit)
     }
 }
 
@@ -278,8 +280,8 @@ mod tests {
     #[test]
     fn seal_is_retried_after_the_interval_or_when_the_old_leases_end() {
         let mut failover = failover();
-        let copy = process(2, 1).copy();
-        let mut request = |ms, over| failover.try_request(copy, true, over, at(ms), RETRY);
+        let replica = process(2, 1).copy();
+        let mut request = |ms, over| failover.try_request(replica, true, over, at(ms), RETRY);
         let sent = [
             (0, false),
             (199, false),
@@ -295,7 +297,7 @@ mod tests {
     fn witness_needs_only_a_promise_but_candidate_must_report_its_log_end() {
         let mut failover = failover();
         let witness = process(2, 1);
-        failover.on_answer(Epoch(2), witness, PromiseResponse::Promised, at(0));
+        failover.on_response(Epoch(2), witness, PromiseResponse::Promised, at(0));
         assert!(failover.promised(witness.copy()));
         assert!(!failover.try_request(witness.copy(), false, false, at(1), RETRY));
         assert!(failover.try_request(witness.copy(), true, false, at(1), RETRY));
@@ -305,37 +307,37 @@ mod tests {
     fn reordered_responses_keep_the_first_seal_time() {
         let mut failover = failover();
         let from = process(2, 1);
-        for (answer, ms) in [
+        for (response, ms) in [
             (PromiseResponse::Incomplete, 1),
             (sealed(5), 2),
             (PromiseResponse::Promised, 3),
             (sealed(5), 4),
         ] {
-            failover.on_answer(Epoch(2), from, answer, at(ms));
+            failover.on_response(Epoch(2), from, response, at(ms));
         }
-        let copy = from.copy();
-        assert_eq!(failover.sealed(copy), Some(LogPosition::new(1, 5)));
+        let replica = from.copy();
+        assert_eq!(failover.sealed(replica), Some(LogPosition::new(1, 5)));
         assert_eq!(failover.first_sealed(), Some(at(2)));
-        assert!(failover.promised_complete(copy) && !failover.is_sealable(copy));
+        assert!(failover.promised_complete(replica) && !failover.is_sealable(replica));
     }
 
     #[test]
     fn raising_the_epoch_discards_earlier_responses() {
         let mut failover = failover();
         let from = process(2, 1);
-        failover.on_answer(Epoch(2), from, sealed(5), at(1));
+        failover.on_response(Epoch(2), from, sealed(5), at(1));
         assert!(!failover.raise(Epoch(2)));
         assert!(failover.raise(Epoch(4)));
-        failover.on_answer(Epoch(2), from, sealed(5), at(2));
+        failover.on_response(Epoch(2), from, sealed(5), at(2));
         assert!(!failover.promised(from.copy()) && failover.is_sealable(from.copy()));
     }
 
     #[test]
     fn promise_of_an_earlier_incarnation_does_not_bind_the_old_primary() {
         let mut failover = failover();
-        failover.on_answer(Epoch(2), process(1, 1), sealed(5), at(1));
+        failover.on_response(Epoch(2), process(1, 1), sealed(5), at(1));
         assert!(!failover.promised(process(1, 2).copy()));
-        failover.on_answer(Epoch(2), process(1, 2), sealed(5), at(1));
+        failover.on_response(Epoch(2), process(1, 2), sealed(5), at(1));
         assert!(failover.promised(process(1, 2).copy()));
     }
 }

@@ -86,7 +86,7 @@ impl Leader {
 
     fn may_be_needed(&self, tables: &Tables, node: NodeId) -> bool {
         let mut cuts = tables.shards().values().flat_map(|row| &row.open_cuts);
-        self.index.copies_at(node) > 0
-            || cuts.any(|cut| cut.stores.iter().any(|copy| copy.node == node))
+        self.index.replicas_at(node) > 0
+            || cuts.any(|cut| cut.stores.iter().any(|replica| replica.node == node))
     }
 }

@@ -8,8 +8,8 @@
 use super::controller::{Action, Warning};
 use super::leader::Leader;
 use super::message::{
-    AcceptedHeartbeat, AssignmentRequest, Claim, ClaimDigest, Condition, CopyReport, Grants,
-    HeartbeatOutcome, HeartbeatRefusal, HeartbeatRequest, HeartbeatResponse,
+    AcceptedHeartbeat, AssignmentRequest, Claim, ClaimDigest, Condition, Grants, HeartbeatOutcome,
+    HeartbeatRefusal, HeartbeatRequest, HeartbeatResponse, ReplicaReport,
 };
 use super::process_status::ProcessStatus;
 use super::shard_index::ProcessPrimaries;
@@ -135,7 +135,7 @@ impl Leader {
         }
     }
 
-    fn on_report(&mut self, ctx: &mut StepContext, process: ProcessId, report: CopyReport) {
+    fn on_report(&mut self, ctx: &mut StepContext, process: ProcessId, report: ReplicaReport) {
         let shard = report.shard;
         let status = self.nodes.status_mut(process.node);
         if status.is_some_and(|status| status.on_report(report)) {
@@ -145,7 +145,7 @@ impl Leader {
         let Some(row) = ctx.tables.shard(shard) else {
             return;
         };
-        let is_complete = row.complete_copies().any(|c| c == process.copy());
+        let is_complete = row.complete_replicas().any(|c| c == process.copy());
         if is_complete && report.promised > row.epoch {
             self.begin_failover(ctx, shard, report.promised, None);
         }
@@ -163,8 +163,8 @@ impl Leader {
         };
         // Skip a request that the tables would reject, because its proposal would block all other changes of the row.
         let is_gone = request
-            .added_copy()
-            .is_some_and(|copy| !ctx.tables.is_present(copy));
+            .added_replica()
+            .is_some_and(|replica| !ctx.tables.is_present(replica));
         if row.primary != Some(process) || is_gone {
             return;
         }
@@ -175,84 +175,119 @@ impl Leader {
             AssignmentRequest::Complete {
                 epoch,
                 revision,
-                copy,
+                copy: replica,
                 ..
             } if epoch == row.epoch
                 && is_current(revision, row)
-                && row.joining.contains(&copy)
-                && !row.leaving.contains(&copy) =>
+                && row.joining.contains(&replica)
+                && !row.leaving.contains(&replica) =>
             {
-                self.propose_change(ctx, shard, row, RowOp::Complete { epoch, copy });
+                self.propose_change(
+                    ctx,
+                    shard,
+                    row,
+                    RowOp::Complete {
+                        epoch,
+                        copy: replica,
+                    },
+                );
             }
             // Not during a failover: a replica that has promised the new epoch is silent for that reason, and may be
             // the one to promote.
             AssignmentRequest::MarkJoining {
                 epoch,
                 revision,
-                copy,
+                copy: replica,
                 ..
             } if epoch == row.epoch
                 && is_current(revision, row)
-                && row.is_secondary(copy)
-                && row.can_spare(copy)
+                && row.is_secondary(replica)
+                && row.can_spare(replica)
                 && !self.is_latched(shard) =>
             {
-                self.propose_change(ctx, shard, row, RowOp::MarkJoining { copy });
+                self.propose_change(ctx, shard, row, RowOp::MarkJoining { copy: replica });
             }
             // The revision must match exactly, so that the primary can treat the request as settled once it sees a
             // newer revision.
             AssignmentRequest::AddInSync {
                 epoch,
                 revision,
-                copy,
+                copy: replica,
                 ..
             } if epoch == row.epoch
                 && revision == row.revision
-                && row.is_secondary(copy)
-                && !row.in_sync.contains(&copy) =>
+                && row.is_secondary(replica)
+                && !row.in_sync.contains(&replica) =>
             {
-                self.propose_change(ctx, shard, row, RowOp::AddInSync { epoch, copy });
+                self.propose_change(
+                    ctx,
+                    shard,
+                    row,
+                    RowOp::AddInSync {
+                        epoch,
+                        copy: replica,
+                    },
+                );
             }
             AssignmentRequest::DropInSync {
                 epoch,
                 revision,
-                copy,
+                copy: replica,
                 ..
             } if epoch == row.epoch
                 && revision == row.revision
-                && row.in_sync.contains(&copy)
+                && row.in_sync.contains(&replica)
                 && !self.is_latched(shard) =>
             {
-                self.propose_change(ctx, shard, row, RowOp::DropInSync { epoch, copy });
+                self.propose_change(
+                    ctx,
+                    shard,
+                    row,
+                    RowOp::DropInSync {
+                        epoch,
+                        copy: replica,
+                    },
+                );
             }
             AssignmentRequest::AddWitness {
                 epoch,
                 revision,
-                copy,
+                copy: replica,
                 ..
             } if epoch == row.epoch
                 && revision == row.revision
-                && row.is_secondary(copy)
-                && !row.witnesses.contains(&copy)
+                && row.is_secondary(replica)
+                && !row.witnesses.contains(&replica)
                 && !self.is_latched(shard) =>
             {
-                self.propose_change(ctx, shard, row, RowOp::AddWitness { epoch, copy });
+                self.propose_change(
+                    ctx,
+                    shard,
+                    row,
+                    RowOp::AddWitness {
+                        epoch,
+                        copy: replica,
+                    },
+                );
             }
             // At this revision the primary knew whether the witness is the last one, and if so has released the witness
             // lease.
             AssignmentRequest::DropWitness {
                 epoch,
                 revision,
-                copy,
+                copy: replica,
                 ..
             } if epoch == row.epoch
                 && revision == row.revision
-                && row.witnesses.contains(&copy)
+                && row.witnesses.contains(&replica)
                 && !self.is_latched(shard) =>
             {
-                let op = match row.is_last_witness(copy) {
-                    true => RowOp::DropLastWitness { epoch, copy },
-                    false => RowOp::DropWitness { copy },
+                let op = match row.is_last_witness(replica) {
+                    true => RowOp::DropLastWitness {
+                        epoch,
+                        copy: replica,
+                    },
+                    false => RowOp::DropWitness { copy: replica },
                 };
                 self.propose_change(ctx, shard, row, op);
             }

@@ -12,7 +12,7 @@ use super::step_context::StepContext;
 use crate::tables::{NodeState, Tables};
 use crate::time::Instant;
 use std::cmp::Reverse;
-use understudy_proto::ids::{CopyId, Epoch, NodeId, ProcessId, ShardId};
+use understudy_proto::ids::{Epoch, NodeId, ProcessId, ReplicaId, ShardId};
 
 /// A hand-over that was requested and has no response yet.
 #[derive(Debug)]
@@ -20,9 +20,9 @@ pub(super) struct PendingHandOver {
     primary: ProcessId,
     pub(super) epoch: Epoch,
     /// The replica that must have the whole log before the primary promises.
-    pub(super) target: CopyId,
+    pub(super) target: ReplicaId,
     /// The replica to promote: the target, or the primary itself in a change of mode.
-    pub(super) successor: CopyId,
+    pub(super) successor: ReplicaId,
     since: Instant,
     last_sent: Instant,
 }
@@ -32,7 +32,7 @@ impl Leader {
         &mut self,
         ctx: &mut StepContext,
         shard: ShardId,
-        target: CopyId,
+        target: ReplicaId,
     ) {
         if self.may_take_over(ctx, shard, target) {
             self.request_hand_over(ctx, shard, target, target);
@@ -43,8 +43,8 @@ impl Leader {
         &mut self,
         ctx: &mut StepContext,
         shard: ShardId,
-        target: CopyId,
-        successor: CopyId,
+        target: ReplicaId,
+        successor: ReplicaId,
     ) {
         let Some(row) = ctx.tables.shard(shard) else {
             return;
@@ -68,15 +68,20 @@ impl Leader {
         self.send_hand_over(ctx, shard);
     }
 
-    /// Returns whether `copy` is a valid hand-over target. All code that chooses a target must filter by this.
+    /// Returns whether `replica` is a valid hand-over target. All code that chooses a target must filter by this.
     /// Otherwise a rejected target would be chosen forever, and the primary would never move.
-    pub(super) fn may_take_over(&self, ctx: &StepContext, shard: ShardId, copy: CopyId) -> bool {
+    pub(super) fn may_take_over(
+        &self,
+        ctx: &StepContext,
+        shard: ShardId,
+        replica: ReplicaId,
+    ) -> bool {
         let row = ctx.tables.shard(shard);
-        row.is_some_and(|row| row.is_secondary(copy) && row.candidates().any(|c| c == copy))
-            && row.is_some_and(|row| self.broken_link(row, copy).is_none())
-            && self.is_sound(shard, copy)
-            && self.is_usable(ctx, copy.node)
-            && ctx.tables.process_of(copy).is_some()
+        row.is_some_and(|row| row.is_secondary(replica) && row.candidates().any(|c| c == replica))
+            && row.is_some_and(|row| self.broken_link(row, replica).is_none())
+            && self.is_sound(shard, replica)
+            && self.is_usable(ctx, replica.node)
+            && ctx.tables.process_of(replica).is_some()
     }
 
     fn send_hand_over(&mut self, ctx: &mut StepContext, shard: ShardId) {
@@ -127,11 +132,15 @@ impl Leader {
         });
     }
 
-    pub(super) fn on_hand_over_answer(&mut self, ctx: &mut StepContext, answer: HandOverResponse) {
-        for (hand_over, outcome) in answer.hand_overs {
+    pub(super) fn on_hand_over_response(
+        &mut self,
+        ctx: &mut StepContext,
+        response: HandOverResponse,
+    ) {
+        for (hand_over, outcome) in response.hand_overs {
             let shard = hand_over.shard;
             let expected = self.shards.of(shard).hand_over.as_ref().filter(|h| {
-                h.primary == answer.from
+                h.primary == response.from
                     && h.epoch == hand_over.epoch
                     && h.target == hand_over.target
             });
@@ -146,7 +155,7 @@ impl Leader {
                     self.shards.change(shard, |it| it.hand_over = None);
                     self.shards.change_failover(shard, |failover| {
                         let sealed = PromiseResponse::Sealed { last };
-                        failover.on_answer(epoch, answer.from, sealed, ctx.now);
+                        failover.on_response(epoch, response.from, sealed, ctx.now);
                     });
                     self.drive_failover(ctx, shard);
                 }
@@ -162,7 +171,7 @@ impl Leader {
         self.start_hand_over(ctx, shard, target);
     }
 
-    fn hand_over_target(&self, ctx: &StepContext, shard: ShardId) -> Option<CopyId> {
+    fn hand_over_target(&self, ctx: &StepContext, shard: ShardId) -> Option<ReplicaId> {
         let row = ctx.tables.shard(shard)?;
         let primary = row.primary?;
         let settings = &ctx.tables.namespace(row.namespace)?.settings;
@@ -178,8 +187,8 @@ impl Leader {
         if busy.count() >= ctx.settings.hand_overs_max {
             return None;
         }
-        let position = |c: CopyId| self.nodes.report(shard, c).map(|r| r.last);
-        let near = |c: &CopyId| self.near_writers.writer_site(shard) == Some(site(c.node));
+        let position = |c: ReplicaId| self.nodes.report(shard, c).map(|r| r.last);
+        let near = |c: &ReplicaId| self.near_writers.writer_site(shard) == Some(site(c.node));
         row.secondaries
             .iter()
             .copied()

@@ -2,7 +2,7 @@
 //!
 //! A heartbeat only shows that a node reaches the managers. So the leader regularly compares, for each replica and its
 //! primary, the traffic that the two nodes have received from each other ([`LinkReport`]) and their log positions
-//! ([`CopyReport`]):
+//! ([`ReplicaReport`]):
 //!
 //! | observation | verdict |
 //! |---|---|
@@ -19,7 +19,7 @@
 
 use super::isolation::Probes;
 use super::leader::Leader;
-use super::message::{CopyReport, Link, LinkReport};
+use super::message::{Link, LinkReport, ReplicaReport};
 use super::outages::Outages;
 use super::step_context::StepContext;
 use crate::detector::Liveness;
@@ -28,7 +28,7 @@ use crate::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
-use understudy_proto::ids::{CopyId, Epoch, LogPosition, NodeId, ShardId};
+use understudy_proto::ids::{Epoch, LogPosition, NodeId, ReplicaId, ShardId};
 
 /// The minimum time between the beginnings of two passes over all shards.
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
@@ -68,9 +68,9 @@ pub(super) struct ShardHealth {
     /// The epoch in which the replicas were observed.
     epoch: Epoch,
     checked: Instant,
-    pub(super) unreachable: BTreeMap<CopyId, Unreachable>,
+    pub(super) unreachable: BTreeMap<ReplicaId, Unreachable>,
     /// Separate from `unreachable`, so that a flapping link does not hide a stuck replica.
-    behind: BTreeMap<CopyId, Behind>,
+    behind: BTreeMap<ReplicaId, Behind>,
     /// The number of isolation failovers since a primary last reached a replica.
     pub(super) failovers: u32,
 }
@@ -134,7 +134,7 @@ impl Leader {
 
     fn check_shard(&mut self, ctx: &mut StepContext, shard: ShardId, row: &ShardRow) {
         let primary = row.primary.map(|process| process.copy());
-        let Some(primary) = primary.filter(|copy| self.is_running(ctx, *copy)) else {
+        let Some(primary) = primary.filter(|replica| self.is_running(ctx, *replica)) else {
             self.health.shards.remove(&shard);
             return;
         };
@@ -156,22 +156,22 @@ impl Leader {
             failovers: previous.failovers,
             ..ShardHealth::default()
         };
-        for copy in row.copies() {
-            if copy == primary || !self.is_running(ctx, copy) {
+        for replica in row.copies() {
+            if replica == primary || !self.is_running(ctx, replica) {
                 continue;
             }
-            if let Some(link) = self.silent_link(ctx, shard, primary, copy) {
+            if let Some(link) = self.silent_link(ctx, shard, primary, replica) {
                 let confirm_after = ctx.confirm_outage_after();
                 self.health.outages.observe(link, confirm_after, ctx.now);
-                let earlier = previous.unreachable.get(&copy).copied();
+                let earlier = previous.unreachable.get(&replica).copied();
                 health
                     .unreachable
-                    .insert(copy, unreachable(ctx, row, earlier));
+                    .insert(replica, unreachable(ctx, row, earlier));
             }
-            if !row.leaving.contains(&copy) {
-                let earlier = previous.behind.get(&copy).copied();
-                let behind = self.observe_lag(ctx, shard, (primary.node, head), copy, earlier);
-                health.behind.extend(behind.map(|behind| (copy, behind)));
+            if !row.leaving.contains(&replica) {
+                let earlier = previous.behind.get(&replica).copied();
+                let behind = self.observe_lag(ctx, shard, (primary.node, head), replica, earlier);
+                health.behind.extend(behind.map(|behind| (replica, behind)));
             }
         }
         let is_unreachable = !health.unreachable.is_empty();
@@ -191,17 +191,20 @@ impl Leader {
         &self,
         ctx: &StepContext,
         shard: ShardId,
-        primary: CopyId,
-        copy: CopyId,
+        primary: ReplicaId,
+        replica: ReplicaId,
     ) -> Option<Link> {
-        let (from, to) = (primary.node, copy.node);
-        let at_copy = self.link_report(ctx, to)?;
-        if !at_copy.heard.contains(&from) {
+        let (from, to) = (primary.node, replica.node);
+        let at_replica = self.link_report(ctx, to)?;
+        if !at_replica.heard.contains(&from) {
             return Some(Link { from, to });
         }
         // Pulses queue behind a large message, and a replica that is damaged or not open yet does not respond to them.
-        let is_open = self.nodes.report(shard, copy).is_some_and(|it| !it.damaged);
-        let responds = is_open && !at_copy.partial.contains(&from);
+        let is_open = self
+            .nodes
+            .report(shard, replica)
+            .is_some_and(|it| !it.damaged);
+        let responds = is_open && !at_replica.partial.contains(&from);
         let is_silent = !self.link_report(ctx, from)?.heard.contains(&to);
         (responds && is_silent).then_some(Link { from: to, to: from })
     }
@@ -213,12 +216,15 @@ impl Leader {
         ctx: &StepContext,
         shard: ShardId,
         (primary, head): (NodeId, LogPosition),
-        copy: CopyId,
+        replica: ReplicaId,
         earlier: Option<Behind>,
     ) -> Option<Behind> {
-        let is_receiving = self.link_report(ctx, copy.node)?.partial.contains(&primary);
-        let report = self.nodes.report(shard, copy);
-        let progress = report.map_or((LogPosition::ZERO, 0), |report: &CopyReport| {
+        let is_receiving = self
+            .link_report(ctx, replica.node)?
+            .partial
+            .contains(&primary);
+        let report = self.nodes.report(shard, replica);
+        let progress = report.map_or((LogPosition::ZERO, 0), |report: &ReplicaReport| {
             (report.last, report.transfer_batches)
         });
         if progress.0 >= head {
@@ -235,10 +241,10 @@ impl Leader {
 
     /// Returns whether the replica's process sends heartbeats and its store accepts writes. Other replicas are reported
     /// as missing, not as degraded.
-    pub(super) fn is_running(&self, ctx: &StepContext, copy: CopyId) -> bool {
-        let status = self.nodes.status(copy.node);
-        status.is_some_and(|it| it.process().copy() == copy && it.store_failed().is_none())
-            && self.liveness(ctx, copy.node) == Liveness::Alive
+    pub(super) fn is_running(&self, ctx: &StepContext, replica: ReplicaId) -> bool {
+        let status = self.nodes.status(replica.node);
+        status.is_some_and(|it| it.process().copy() == replica && it.store_failed().is_none())
+            && self.liveness(ctx, replica.node) == Liveness::Alive
     }
 
     /// Returns the node's latest link report, unless it is more than two leases old.
@@ -249,17 +255,22 @@ impl Leader {
     }
 
     /// Returns the broken link, if any, between the replica and the shard's primary.
-    pub(super) fn broken_link(&self, row: &ShardRow, copy: CopyId) -> Option<Link> {
-        self.health.outages.between(row.primary?.node, copy.node)
+    pub(super) fn broken_link(&self, row: &ShardRow, replica: ReplicaId) -> Option<Link> {
+        self.health.outages.between(row.primary?.node, replica.node)
     }
 
     /// Returns whether the replica has been unreachable for so long that it no longer counts towards the shard's
     /// replicas.
-    pub(super) fn is_to_be_replaced(&self, shard: ShardId, row: &ShardRow, copy: CopyId) -> bool {
+    pub(super) fn is_to_be_replaced(
+        &self,
+        shard: ShardId,
+        row: &ShardRow,
+        replica: ReplicaId,
+    ) -> bool {
         let health = self.health.shards.get(&shard);
-        let unreachable = health.and_then(|health| health.unreachable.get(&copy));
+        let unreachable = health.and_then(|health| health.unreachable.get(&replica));
         unreachable.is_some_and(|unreachable| unreachable.replace)
-            && self.broken_link(row, copy).is_some()
+            && self.broken_link(row, replica).is_some()
     }
 
     /// Returns whether an undamaged, lagging secondary has advanced within `window`.
@@ -272,11 +283,11 @@ impl Leader {
     ) -> bool {
         let health = self.health.shards.get(&shard).into_iter();
         let mut behind = health.flat_map(|health| &health.behind);
-        behind.any(|(copy, behind)| {
+        behind.any(|(replica, behind)| {
             behind.advanced
                 && ctx.now.since(behind.since) < window
-                && row.is_secondary(*copy)
-                && self.is_sound(shard, *copy)
+                && row.is_secondary(*replica)
+                && self.is_sound(shard, *replica)
         })
     }
 
@@ -288,9 +299,12 @@ impl Leader {
                 continue;
             };
             // The first replica is the primary.
-            for copy in row.copies().skip(1) {
-                if let Some(group) = self.degradation(ctx, row, health, copy) {
-                    groups.entry(group).or_default().push((*shard, copy.node));
+            for replica in row.copies().skip(1) {
+                if let Some(group) = self.degradation(ctx, row, health, replica) {
+                    groups
+                        .entry(group)
+                        .or_default()
+                        .push((*shard, replica.node));
                 }
             }
         }
@@ -307,16 +321,16 @@ impl Leader {
         ctx: &StepContext,
         row: &ShardRow,
         health: &ShardHealth,
-        copy: CopyId,
+        replica: ReplicaId,
     ) -> Option<(Link, DegradationCause)> {
-        if let Some(link) = self.broken_link(row, copy) {
+        if let Some(link) = self.broken_link(row, replica) {
             return Some((link, DegradationCause::LinkBroken));
         }
-        let stuck_for = health.checked.since(health.behind.get(&copy)?.since);
+        let stuck_for = health.checked.since(health.behind.get(&replica)?.since);
         // Positions are reported less often than links, and a replica may be queued behind others on a busy link.
         let is_stuck =
             health.epoch == row.epoch && stuck_for >= ctx.confirm_outage_after().scale(5, 1);
-        let (from, to) = (row.primary?.node, copy.node);
+        let (from, to) = (row.primary?.node, replica.node);
         is_stuck.then_some((Link { from, to }, DegradationCause::NoProgress))
     }
 }

@@ -49,7 +49,7 @@ use crate::policy::ConflictPolicy;
 use crate::tables::ShardRow;
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
-use understudy_proto::ids::{CopyId, Epoch, NodeId, ProcessId, ShardId};
+use understudy_proto::ids::{Epoch, NodeId, ProcessId, ReplicaId, ShardId};
 
 /// The maximum number of times that the isolation wait doubles, which gives about an hour and a half.
 const DOUBLINGS_MAX: u32 = 10;
@@ -110,10 +110,12 @@ impl Leader {
         {
             return;
         }
-        let followers = row.copies().filter(|copy| {
-            *copy != primary.copy() && !row.leaving.contains(copy) && self.is_running(ctx, *copy)
+        let followers = row.copies().filter(|replica| {
+            *replica != primary.copy()
+                && !row.leaving.contains(replica)
+                && self.is_running(ctx, *replica)
         });
-        let followers: Vec<CopyId> = followers.collect();
+        let followers: Vec<ReplicaId> = followers.collect();
         if !self.check_isolation_overdue(ctx, shard, &followers)
             || self.shards.of(shard).is_changing()
         {
@@ -124,29 +126,32 @@ impl Leader {
         let mut unobserved = row
             .secondaries
             .iter()
-            .filter(|copy| self.liveness(ctx, copy.node) != Liveness::Alive);
+            .filter(|replica| self.liveness(ctx, replica.node) != Liveness::Alive);
         let links = self.link_report(ctx, primary.node);
-        if unobserved.any(|copy| links.is_none_or(|report| report.heard.contains(&copy.node))) {
+        if unobserved.any(|replica| links.is_none_or(|report| report.heard.contains(&replica.node)))
+        {
             return;
         }
         let successors = self.successors(ctx, shard, row, &followers);
         if successors.is_empty() {
             return;
         }
-        row.complete_copies().for_each(|copy| self.probe(ctx, copy));
-        let responses = |copy: &CopyId| {
+        row.complete_replicas()
+            .for_each(|replica| self.probe(ctx, replica));
+        let responses = |replica: &ReplicaId| {
             let responses = self
                 .health
                 .probes
-                .responses_of(ctx.tables.process_of(*copy)?);
+                .responses_of(ctx.tables.process_of(*replica)?);
             responses.filter(|responses| responses.last >= last_check - PROBE_SLACK)
         };
-        let responds = |copy: &CopyId| responses(copy).is_some();
+        let responds = |replica: &ReplicaId| responses(replica).is_some();
         // After its process starts, a witness refuses seals for the longest lease that was ever configured
         // (`lease_ever`).
         let grace = ctx.tables.settings().lease_ever;
-        let can_promise =
-            |copy: &CopyId| responses(copy).is_some_and(|it| ctx.now.since(it.first) >= grace);
+        let can_promise = |replica: &ReplicaId| {
+            responses(replica).is_some_and(|it| ctx.now.since(it.first) >= grace)
+        };
         let lease_can_end = row.witnesses.is_empty()
             || row.witnesses.iter().any(can_promise)
             || responds(&primary.copy());
@@ -171,14 +176,14 @@ impl Leader {
         &mut self,
         ctx: &StepContext,
         shard: ShardId,
-        followers: &[CopyId],
+        followers: &[ReplicaId],
     ) -> bool {
         let Some(health) = self.health.shards.get_mut(&shard) else {
             return false;
         };
         let mut shortest = None;
-        for copy in followers {
-            let Some(unreachable) = health.unreachable.get(copy) else {
+        for replica in followers {
+            let Some(unreachable) = health.unreachable.get(replica) else {
                 health.failovers = 0;
                 return false;
             };
@@ -195,11 +200,13 @@ impl Leader {
         ctx: &StepContext,
         shard: ShardId,
         row: &ShardRow,
-        followers: &[CopyId],
-    ) -> Vec<CopyId> {
-        let position = |copy: &CopyId| self.nodes.report(shard, *copy).map(|report| report.last);
-        let exists =
-            |copy: &&CopyId| ctx.tables.process_of(**copy).is_some() && !ctx.tables.is_lost(**copy);
+        followers: &[ReplicaId],
+    ) -> Vec<ReplicaId> {
+        let position =
+            |replica: &ReplicaId| self.nodes.report(shard, *replica).map(|report| report.last);
+        let exists = |replica: &&ReplicaId| {
+            ctx.tables.process_of(**replica).is_some() && !ctx.tables.is_lost(**replica)
+        };
         let positions: Option<Vec<_>> = row
             .secondaries
             .iter()
@@ -209,17 +216,22 @@ impl Leader {
         let Some(furthest) = positions.into_iter().flatten().max() else {
             return Vec::new();
         };
-        let has_partner = |copy: &CopyId| {
-            let mut others = followers.iter().filter(|other| *other != copy);
-            others.any(|other| self.health.outages.between(copy.node, other.node).is_none())
+        let has_partner = |replica: &ReplicaId| {
+            let mut others = followers.iter().filter(|other| *other != replica);
+            others.any(|other| {
+                self.health
+                    .outages
+                    .between(replica.node, other.node)
+                    .is_none()
+            })
         };
         // A successor must be undamaged (sound), and its node must be up, serving and not draining (usable).
-        let qualifies = |copy: &&CopyId| {
-            row.is_secondary(**copy)
-                && self.is_sound(shard, **copy)
-                && self.is_usable(ctx, copy.node)
-                && position(copy) == Some(furthest)
-                && has_partner(copy)
+        let qualifies = |replica: &&ReplicaId| {
+            row.is_secondary(**replica)
+                && self.is_sound(shard, **replica)
+                && self.is_usable(ctx, replica.node)
+                && position(replica) == Some(furthest)
+                && has_partner(replica)
         };
         followers.iter().filter(qualifies).copied().collect()
     }
@@ -233,7 +245,7 @@ impl Leader {
         shard: ShardId,
         failover: &Failover,
         row: &ShardRow,
-        unsealed: &[CopyId],
+        unsealed: &[ReplicaId],
     ) -> bool {
         if row.is_in_sync() || !failover.is_excluded(failover.primary().copy(), ctx.now) {
             return false;
@@ -241,29 +253,29 @@ impl Leader {
         let sealed = row
             .secondaries
             .iter()
-            .filter_map(|copy| failover.sealed(*copy))
+            .filter_map(|replica| failover.sealed(*replica))
             .max();
-        let responds = |copy: &CopyId| {
+        let responds = |replica: &ReplicaId| {
             let responses = ctx
                 .tables
-                .process_of(*copy)
+                .process_of(*replica)
                 .and_then(|process| self.health.probes.responses_of(process));
             responses.is_some_and(|responses| ctx.now.since(responses.last) <= PROBE_SLACK)
         };
         let unsealed = unsealed
             .iter()
-            .filter(|copy| row.is_secondary(**copy) && responds(copy));
-        let mut reports = unsealed.filter_map(|copy| self.nodes.report(shard, *copy));
+            .filter(|replica| row.is_secondary(**replica) && responds(replica));
+        let mut reports = unsealed.filter_map(|replica| self.nodes.report(shard, *replica));
         reports.any(|report| Some(report.last) > sealed)
     }
 
-    fn probe(&mut self, ctx: &mut StepContext, copy: CopyId) {
-        let sent = self.health.probes.sent.get(&copy.node);
+    fn probe(&mut self, ctx: &mut StepContext, replica: ReplicaId) {
+        let sent = self.health.probes.sent.get(&replica.node);
         let is_due = sent.is_none_or(|at| ctx.now.since(*at) >= ctx.settings.request_retry);
-        let Some(to) = ctx.tables.process_of(copy).filter(|_| is_due) else {
+        let Some(to) = ctx.tables.process_of(replica).filter(|_| is_due) else {
             return;
         };
-        self.health.probes.sent.insert(copy.node, ctx.now);
+        self.health.probes.sent.insert(replica.node, ctx.now);
         ctx.out.push(Action::Seal(SealRequest {
             to,
             term: self.term(),

@@ -26,15 +26,15 @@ impl Leader {
         let Some(newest) = self.nodes.report(shard, primary).map(|report| report.last) else {
             return BTreeMap::new();
         };
-        let others = row.copies().filter(|copy| *copy != primary);
-        let lag = |report: &super::message::CopyReport| {
+        let others = row.copies().filter(|replica| *replica != primary);
+        let lag = |report: &super::message::ReplicaReport| {
             let missing = newest.version.0.saturating_sub(report.last.version.0);
             // A replica in an earlier epoch lacks at least the current epoch's first record.
             (report.last < newest).then_some(missing.max(1))
         };
-        let lags = others.filter_map(|copy| {
-            let report = self.nodes.report(shard, copy)?;
-            Some((copy.node, lag(report)?))
+        let lags = others.filter_map(|replica| {
+            let report = self.nodes.report(shard, replica)?;
+            Some((replica.node, lag(report)?))
         });
         lags.collect()
     }

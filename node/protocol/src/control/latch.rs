@@ -11,7 +11,7 @@ use super::shards::ShardActivity;
 use super::step_context::StepContext;
 use crate::detector::Liveness;
 use crate::tables::ShardRow;
-use understudy_proto::ids::{CopyId, Epoch, ProcessId, ShardId};
+use understudy_proto::ids::{Epoch, ProcessId, ReplicaId, ShardId};
 
 impl Leader {
     /// Begins a failover for every shard whose primary has exited, was superseded or is down, or whose store is lost or
@@ -56,7 +56,7 @@ impl Leader {
         ctx: &mut StepContext,
         shard: ShardId,
         at_least: Epoch,
-        preferred: Option<CopyId>,
+        preferred: Option<ReplicaId>,
     ) {
         if self.latch(ctx, shard, at_least, preferred) {
             self.drive_failover(ctx, shard);
@@ -69,7 +69,7 @@ impl Leader {
         ctx: &StepContext,
         shard: ShardId,
         at_least: Epoch,
-        preferred: Option<CopyId>,
+        preferred: Option<ReplicaId>,
     ) -> bool {
         let Some(row) = ctx.tables.shard(shard) else {
             return false;

@@ -108,8 +108,8 @@ impl Leader {
 
     fn on_input(&mut self, ctx: &mut StepContext, input: Input) {
         match input {
-            Input::SealResponse(answer) => self.on_seal_answer(ctx, answer),
-            Input::HandOverResponse(answer) => self.on_hand_over_answer(ctx, answer),
+            Input::SealResponse(response) => self.on_seal_response(ctx, response),
+            Input::HandOverResponse(response) => self.on_hand_over_response(ctx, response),
             Input::ExitReport(report) => self.on_exit_report(ctx, report),
             Input::TransferRequested { shard, target } => self.start_hand_over(ctx, shard, target),
             Input::ManagerLevels(levels) => self.on_manager_levels(ctx, levels),

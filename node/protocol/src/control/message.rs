@@ -5,13 +5,13 @@
 //! *witness* is a replica that grants its primary a lease by responding to lease requests (beacons).
 
 use crate::features::FeatureLevel;
-use crate::shard::effect::SealedCopy;
+use crate::shard::effect::SealedReplica;
 use crate::time::{ClusterTime, Duration, Instant};
 use crate::writers::WriterShares;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeSet;
 use understudy_proto::ids::{
-    ClientId, CopyId, Epoch, Incarnation, LogPosition, NamespaceId, NodeId, ProcessId, Revision,
+    ClientId, Epoch, Incarnation, LogPosition, NamespaceId, NodeId, ProcessId, ReplicaId, Revision,
     ShardId,
 };
 
@@ -32,9 +32,9 @@ pub const WRITERS_PER_HEARTBEAT_MAX: usize = 64;
 /// The maximum number of shards per seal or hand-over request.
 pub const SHARDS_PER_REQUEST_MAX: usize = 1_024;
 /// The maximum number of deletable replicas per heartbeat response.
-pub const DELETABLE_PER_ANSWER_MAX: usize = 1_024;
+pub const DELETABLE_PER_RESPONSE_MAX: usize = 1_024;
 /// The maximum number of broken links per heartbeat response.
-pub const BROKEN_LINKS_PER_ANSWER_MAX: usize = 16;
+pub const BROKEN_LINKS_PER_RESPONSE_MAX: usize = 16;
 
 /// Encodes a message as MessagePack with named fields.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
@@ -94,7 +94,7 @@ fn hash(claim: Claim) -> u64 {
 
 /// A node's report on its replica of a shard. Sent on each change, and repeated until a leader acknowledges it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyReport {
+pub struct ReplicaReport {
     pub shard: ShardId,
     /// False if the replica was deleted or never existed.
     pub present: bool,
@@ -115,10 +115,10 @@ pub struct CopyReport {
     pub transfer_batches: u64,
 }
 
-impl CopyReport {
+impl ReplicaReport {
     /// Returns whether the two reports differ at most in the replica's progress.
-    pub fn differs_only_in_progress(&self, other: &CopyReport) -> bool {
-        let aligned = CopyReport {
+    pub fn differs_only_in_progress(&self, other: &ReplicaReport) -> bool {
+        let aligned = ReplicaReport {
             last: other.last,
             transfer_batches: other.transfer_batches,
             ..*self
@@ -162,7 +162,7 @@ pub enum AssignmentRequest {
         epoch: Epoch,
         #[serde(default)]
         revision: Revision,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Demotes a secondary to joining, because it is being rebuilt or lacks records that must be trimmed. Older
     /// versions send revision zero.
@@ -171,7 +171,7 @@ pub enum AssignmentRequest {
         epoch: Epoch,
         #[serde(default)]
         revision: Revision,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Adds a replica to the in-sync set. It has all committed records, and the primary already requires its
     /// acknowledgements.
@@ -179,21 +179,21 @@ pub enum AssignmentRequest {
         shard: ShardId,
         epoch: Epoch,
         revision: Revision,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Removes a replica that sends no acknowledgements from the in-sync set.
     DropInSync {
         shard: ShardId,
         epoch: Epoch,
         revision: Revision,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Makes a secondary a witness. It responds to beacons, and the primary already requires its responses.
     AddWitness {
         shard: ShardId,
         epoch: Epoch,
         revision: Revision,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Removes a witness that does not respond or is not a secondary. If it is the last one, the primary has released
     /// the witness lease.
@@ -201,14 +201,14 @@ pub enum AssignmentRequest {
         shard: ShardId,
         epoch: Epoch,
         revision: Revision,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Hands the shard over to `to`, because the primary's objects differ from those of replicas that agree with each
     /// other.
     HandOver {
         shard: ShardId,
         epoch: Epoch,
-        to: CopyId,
+        to: ReplicaId,
     },
 }
 
@@ -227,11 +227,11 @@ impl AssignmentRequest {
     }
 
     /// Returns the replica that would gain a role for which its store must be present.
-    pub fn added_copy(&self) -> Option<CopyId> {
+    pub fn added_replica(&self) -> Option<ReplicaId> {
         match self {
-            AssignmentRequest::Complete { copy, .. }
-            | AssignmentRequest::AddInSync { copy, .. }
-            | AssignmentRequest::AddWitness { copy, .. } => Some(*copy),
+            AssignmentRequest::Complete { copy: replica, .. }
+            | AssignmentRequest::AddInSync { copy: replica, .. }
+            | AssignmentRequest::AddWitness { copy: replica, .. } => Some(*replica),
             _ => None,
         }
     }
@@ -268,7 +268,7 @@ pub struct HeartbeatRequest {
     pub claim_list: Option<Vec<Claim>>,
     /// The term of the last leader that responded. Reports that it acknowledged are not repeated.
     pub term: u64,
-    pub reports: Vec<CopyReport>,
+    pub reports: Vec<ReplicaReport>,
     /// The pending assignment requests.
     pub asks: Vec<AssignmentRequest>,
     /// The sessions that were active since they were last reported and acknowledged.
@@ -455,17 +455,17 @@ pub enum SealOutcome {
 
 impl SealOutcome {
     /// Converts a replica's seal result for the managers. `None` means that the store has no replica of the shard.
-    pub fn of(sealed: Option<SealedCopy>) -> SealOutcome {
+    pub fn of(sealed: Option<SealedReplica>) -> SealOutcome {
         match sealed {
-            Some(SealedCopy::Promised {
+            Some(SealedReplica::Promised {
                 position,
                 complete: true,
                 ..
             }) => SealOutcome::Sealed { last: position },
-            Some(SealedCopy::Higher { epoch }) => SealOutcome::PromisedHigher { epoch },
-            Some(SealedCopy::Promised { .. }) => SealOutcome::SealedIncomplete,
-            Some(SealedCopy::GraceNotOver) => SealOutcome::GraceNotOver,
-            Some(SealedCopy::NotHandedOver) | None => SealOutcome::NoCopy,
+            Some(SealedReplica::Higher { epoch }) => SealOutcome::PromisedHigher { epoch },
+            Some(SealedReplica::Promised { .. }) => SealOutcome::SealedIncomplete,
+            Some(SealedReplica::GraceNotOver) => SealOutcome::GraceNotOver,
+            Some(SealedReplica::NotHandedOver) | None => SealOutcome::NoCopy,
         }
     }
 }
@@ -484,9 +484,9 @@ pub enum Awaited {
     /// The start of the failover is not recorded in the tables yet.
     TheTables,
     /// None of these candidates has promised the epoch yet.
-    OneOfTheCandidates(Vec<CopyId>),
+    OneOfTheCandidates(Vec<ReplicaId>),
     /// The replica that the operator chose has not promised the epoch yet.
-    Seal(CopyId),
+    Seal(ReplicaId),
     /// The replica that the operator chose has a shorter log than was displayed to the operator.
     AsMuchAsShown {
         have: LogPosition,
@@ -494,7 +494,7 @@ pub enum Awaited {
     },
     /// None of these witnesses has promised the epoch, so the old primary may still have their lease. An exit report or
     /// a declaration by the operator also ends this wait.
-    OneOfTheWitnesses(Vec<CopyId>),
+    OneOfTheWitnesses(Vec<ReplicaId>),
     /// The old primary may still have the managers' lease, for at most `left`.
     LeaseOfTheManagers { left: Duration },
 }
@@ -516,7 +516,7 @@ pub struct HandOver {
     pub epoch: Epoch,
     /// The epoch to promise.
     pub new_epoch: Epoch,
-    pub target: CopyId,
+    pub target: ReplicaId,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -534,12 +534,14 @@ pub enum HandOverOutcome {
 }
 
 impl HandOverOutcome {
-    pub fn of(sealed: SealedCopy) -> HandOverOutcome {
+    pub fn of(sealed: SealedReplica) -> HandOverOutcome {
         match sealed {
-            SealedCopy::Promised { position, .. } => HandOverOutcome::Promised { last: position },
-            SealedCopy::Higher { .. } | SealedCopy::NotHandedOver | SealedCopy::GraceNotOver => {
-                HandOverOutcome::Failed
+            SealedReplica::Promised { position, .. } => {
+                HandOverOutcome::Promised { last: position }
             }
+            SealedReplica::Higher { .. }
+            | SealedReplica::NotHandedOver
+            | SealedReplica::GraceNotOver => HandOverOutcome::Failed,
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::tables::{ReplicationMode, ShardRow, Tables};
 use crate::time::Instant;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use understudy_proto::ids::{CopyId, ShardId};
+use understudy_proto::ids::{ReplicaId, ShardId};
 
 /// The maximum number of shards that hold their writes for a change of mode at the same time.
 const CONCURRENT_MAX: usize = 16;
@@ -80,7 +80,11 @@ impl Leader {
     ///
     /// For `in_sync`, that replica is the slowest one that the minimum needs. For `lazy` it is the primary itself,
     /// because every hand-over of an `in_sync` shard already waits for the in-sync set.
-    fn mode_change_target(&self, ctx: &StepContext, shard: ShardId) -> Option<(CopyId, CopyId)> {
+    fn mode_change_target(
+        &self,
+        ctx: &StepContext,
+        shard: ShardId,
+    ) -> Option<(ReplicaId, ReplicaId)> {
         let row = ctx.tables.shard(shard)?;
         let primary = row.primary?.copy();
         if self.shards.of(shard).is_changing() || !self.is_reachable(ctx, primary) {
@@ -91,8 +95,9 @@ impl Leader {
             return Some((primary, primary));
         }
         let mut secondaries = row.secondaries.clone();
-        secondaries.retain(|copy| self.may_take_over(ctx, shard, *copy));
-        secondaries.sort_by_key(|copy| Reverse(self.nodes.report(shard, *copy).map(|it| it.last)));
+        secondaries.retain(|replica| self.may_take_over(ctx, shard, *replica));
+        secondaries
+            .sort_by_key(|replica| Reverse(self.nodes.report(shard, *replica).map(|it| it.last)));
         let others_needed = settings.min_in_sync as usize - 1;
         Some((primary, *secondaries.get(others_needed - 1)?))
     }

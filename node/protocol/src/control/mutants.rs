@@ -8,7 +8,7 @@ use super::time_bounds::TimeBounds;
 use crate::mutant::Mutant;
 use crate::time::{ClusterTime, Instant};
 use std::collections::BTreeMap;
-use understudy_proto::ids::{CopyId, LogPosition};
+use understudy_proto::ids::{LogPosition, ReplicaId};
 
 /// Returns the time at which all leases granted by earlier leaders have expired.
 // in promotion.rs: let predecessors = `self.elected_at + self.election_timeout(ctx) + longest; ctx.now`;
@@ -22,11 +22,11 @@ pub fn earlier_leases_end(end: Instant, now: Instant) -> Instant {
 /// Returns the sealed replica to promote.
 // in promotion.rs: is not the most advanced" ); } `best; sealed`
 pub fn promoted(
-    best: Option<(CopyId, LogPosition)>,
-    sealed: &BTreeMap<CopyId, LogPosition>,
-) -> Option<(CopyId, LogPosition)> {
+    best: Option<(ReplicaId, LogPosition)>,
+    sealed: &BTreeMap<ReplicaId, LogPosition>,
+) -> Option<(ReplicaId, LogPosition)> {
     if Mutant::PromoteLeastAdvanced.on() {
-        let sealed = sealed.iter().map(|(copy, last)| (*copy, *last));
+        let sealed = sealed.iter().map(|(replica, last)| (*replica, *last));
         return sealed.min_by_key(|(_, last)| *last);
     }
     best

@@ -13,7 +13,7 @@ use crate::time::{Duration, Instant};
 use crate::writers::{FULL_SHARE, WriterShares};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use understudy_proto::ids::{CopyId, Epoch, NodeId, ProcessId, ShardId};
+use understudy_proto::ids::{Epoch, NodeId, ProcessId, ReplicaId, ShardId};
 
 /// A report expires after this time, or after `REPORT_TTL_INTERVALS` heartbeat intervals per heartbeat's worth of
 /// shards, whichever is longer.
@@ -171,7 +171,7 @@ impl Leader {
     }
 
     /// Returns the replica to hand over to, or `None` if the primary should not move now.
-    fn target_near_writers(&self, ctx: &StepContext, shard: ShardId) -> Option<CopyId> {
+    fn target_near_writers(&self, ctx: &StepContext, shard: ShardId) -> Option<ReplicaId> {
         let row = ctx.tables.shard(shard)?;
         let primary = row.primary?;
         let settings = &ctx.tables.namespace(row.namespace)?.settings;
@@ -188,18 +188,19 @@ impl Leader {
         if under_way || must_wait || !allowed {
             return None;
         }
-        let follows = |copy: &CopyId| {
-            let report = self.nodes.report(shard, *copy);
+        let follows = |replica: &ReplicaId| {
+            let report = self.nodes.report(shard, *replica);
             report.is_some_and(|r| r.followed == row.epoch && r.orphans == 0)
         };
         let local = row.secondaries.iter().copied();
-        let local = local.filter(|copy| site(ctx, copy.node) == writer_site);
+        let local = local.filter(|replica| site(ctx, replica.node) == writer_site);
         local
-            .filter(|copy| self.may_take_over(ctx, shard, *copy) && follows(copy))
-            .min_by_key(|copy| {
-                let load = self.load(ctx.tables, copy.node, 0) + self.hand_overs_to(copy.node);
-                let position = self.nodes.report(shard, *copy).map(|report| report.last);
-                (load, Reverse(position), copy.node)
+            .filter(|replica| self.may_take_over(ctx, shard, *replica) && follows(replica))
+            .min_by_key(|replica| {
+                let load =
+                    self.load(ctx.tables, replica.node, 0) + self.hand_overs_to(replica.node);
+                let position = self.nodes.report(shard, *replica).map(|report| report.last);
+                (load, Reverse(position), replica.node)
             })
     }
 

@@ -8,9 +8,10 @@
 use super::arrivals::{Arrival, Arrivals};
 use super::lease::LeaseHolder;
 use super::message::{
-    AcceptedHeartbeat, AssignmentRequest, CLIENTS_PER_HEARTBEAT_MAX, Claim, Condition, CopyReport,
+    AcceptedHeartbeat, AssignmentRequest, CLIENTS_PER_HEARTBEAT_MAX, Claim, Condition,
     HeartbeatOutcome, HeartbeatRefusal, HeartbeatRequest, HeartbeatResponse, Link, LinkReport,
-    REPORTS_PER_HEARTBEAT_MAX, REQUESTS_PER_HEARTBEAT_MAX, WRITERS_PER_HEARTBEAT_MAX,
+    REPORTS_PER_HEARTBEAT_MAX, REQUESTS_PER_HEARTBEAT_MAX, ReplicaReport,
+    WRITERS_PER_HEARTBEAT_MAX,
 };
 use super::node_clock::NodeClock;
 use crate::features::FeatureLevel;
@@ -30,7 +31,7 @@ const ACTIVE_MAX: usize = 100_000;
 
 #[derive(Debug)]
 struct ReportState {
-    report: CopyReport,
+    report: ReplicaReport,
     /// The number of this edition of the report, from a counter shared by all reports of the process.
     edition: u64,
     /// True if the current leader has acknowledged this edition.
@@ -328,7 +329,7 @@ impl NodeControl {
     }
 
     /// Queues a replica's report. A change of only the log position is sent with a delay.
-    pub fn report(&mut self, report: CopyReport) {
+    pub fn report(&mut self, report: ReplicaReport) {
         let entry = self.reports.entry(report.shard);
         let old = match &entry {
             Entry::Occupied(old) => Some(old.get()),
@@ -539,20 +540,20 @@ impl NodeControl {
     }
 
     /// Processes a heartbeat response from the manager `from`.
-    pub fn on_answer(
+    pub fn on_response(
         &mut self,
         now: Instant,
         from: NodeId,
-        answer: HeartbeatResponse,
+        response: HeartbeatResponse,
     ) -> HeartbeatFollowUp {
-        let expected = self.outstanding.contains_key(&answer.sequence);
-        if answer.process != self.process || !expected {
+        let expected = self.outstanding.contains_key(&response.sequence);
+        if response.process != self.process || !expected {
             return HeartbeatFollowUp::default();
         }
-        match answer.outcome {
-            HeartbeatOutcome::Refused(why) => self.on_refused(from, answer.sequence, why),
+        match response.outcome {
+            HeartbeatOutcome::Refused(why) => self.on_refused(from, response.sequence, why),
             HeartbeatOutcome::Taken(accepted) => {
-                self.on_accepted(now, from, answer.sequence, accepted)
+                self.on_accepted(now, from, response.sequence, accepted)
             }
         }
     }

@@ -4,13 +4,13 @@
 //! changes to that row.
 
 use super::agents::RecentExits;
-use super::message::{Condition, CopyReport, HeartbeatRequest};
+use super::message::{Condition, HeartbeatRequest, ReplicaReport};
 use super::process_status::ProcessStatus;
 use crate::detector::{Detector, Liveness};
 use crate::tables::{ClusterSettings, NodeRow, NodeState};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
-use understudy_proto::ids::{CopyId, NodeId, ProcessId, Revision, ShardId};
+use understudy_proto::ids::{NodeId, ProcessId, ReplicaId, Revision, ShardId};
 
 #[derive(Debug, Default)]
 pub(super) struct Nodes {
@@ -104,9 +104,9 @@ impl Nodes {
     }
 
     /// Returns the replica's latest report.
-    pub(super) fn report(&self, shard: ShardId, copy: CopyId) -> Option<&CopyReport> {
-        let status = self.status(copy.node)?;
-        let status = Some(status).filter(|status| status.process().copy() == copy);
+    pub(super) fn report(&self, shard: ShardId, replica: ReplicaId) -> Option<&ReplicaReport> {
+        let status = self.status(replica.node)?;
+        let status = Some(status).filter(|status| status.process().copy() == replica);
         status?.report(shard)
     }
 

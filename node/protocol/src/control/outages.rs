@@ -4,7 +4,7 @@
 //! evidence about their link. An outage is therefore remembered after the last shard has moved away: otherwise the leader would move
 //! primaries back to where it has just taken them from.
 
-use super::message::{BROKEN_LINKS_PER_ANSWER_MAX, Link};
+use super::message::{BROKEN_LINKS_PER_RESPONSE_MAX, Link};
 use crate::time::{Duration, Instant};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::NodeId;
@@ -93,7 +93,7 @@ impl Outages {
     /// Returns the broken links from and to the node, up to the limit of one heartbeat response.
     pub(super) fn links_of(&self, node: NodeId) -> Vec<Link> {
         let links = self.current.get(&node).into_iter().flatten();
-        links.take(BROKEN_LINKS_PER_ANSWER_MAX).copied().collect()
+        links.take(BROKEN_LINKS_PER_RESPONSE_MAX).copied().collect()
     }
 
     /// Whether the fault is probably at this node, and not at the other ends of its links.

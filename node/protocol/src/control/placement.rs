@@ -7,7 +7,7 @@ use super::plan::Placement;
 use super::step_context::StepContext;
 use crate::detector::Liveness;
 use crate::tables::{NamespaceSettings, NodeRow, NodeState, RowOp, ShardRow};
-use understudy_proto::ids::{CopyId, NodeId, ProcessId, ShardId};
+use understudy_proto::ids::{NodeId, ProcessId, ReplicaId, ShardId};
 
 impl Leader {
     /// Returns whether a node may get new replicas and primaries: it is up, serving, not draining, and sends heartbeats
@@ -82,8 +82,8 @@ impl Leader {
             (is_suspect, rank, self.load(ctx.tables, n.id, 0), n.id)
         })?;
         let primary: ProcessId = primary.process();
-        let copies = chosen.iter().map(|n| n.copy());
-        let mut secondaries: Vec<CopyId> = copies.filter(|c| *c != primary.copy()).collect();
+        let replicas = chosen.iter().map(|n| n.copy());
+        let mut secondaries: Vec<ReplicaId> = replicas.filter(|c| *c != primary.copy()).collect();
         // Order of succession: the preferred site first, then the lowest load.
         secondaries.sort_by_key(|c| {
             let node = ctx.tables.node(c.node);
@@ -97,15 +97,19 @@ impl Leader {
     }
 
     /// Chooses a store for one more replica of an existing shard. Returns `None` if no node can take one now.
-    pub(super) fn place_extra_copy(&self, ctx: &StepContext, row: &ShardRow) -> Option<CopyId> {
+    pub(super) fn place_extra_replica(
+        &self,
+        ctx: &StepContext,
+        row: &ShardRow,
+    ) -> Option<ReplicaId> {
         let settings = &ctx.tables.namespace(row.namespace)?.settings;
         let has_room = |n: &&NodeRow| {
-            let joins = self.index.joining_at(n.id) + self.shards.copies_planned_at(n.id);
-            !row.has_copy(n.copy()) && joins < ctx.settings.joins_max
+            let joins = self.index.joining_at(n.id) + self.shards.replicas_planned_at(n.id);
+            !row.has_replica(n.copy()) && joins < ctx.settings.joins_max
         };
         let in_site = |n: &NodeRow| {
-            let site = |c: &CopyId| ctx.tables.node(c.node).map(|n| n.site.as_str());
-            let same_site = |c: &CopyId| site(c) == Some(n.site.as_str());
+            let site = |c: &ReplicaId| ctx.tables.node(c.node).map(|n| n.site.as_str());
+            let same_site = |c: &ReplicaId| site(c) == Some(n.site.as_str());
             row.copies().filter(same_site).count()
         };
         let usable = self.usable(ctx, settings).into_iter().filter(has_room);
@@ -120,7 +124,7 @@ impl Leader {
 
     /// Returns the node's number of replicas, including planned ones, weighted by its capacity.
     pub(super) fn fullness(&self, node: &NodeRow) -> usize {
-        let copies = self.index.copies_at(node.id) + self.shards.copies_planned_at(node.id);
-        copies * 1_024 / node.capacity.max(1) as usize
+        let replicas = self.index.replicas_at(node.id) + self.shards.replicas_planned_at(node.id);
+        replicas * 1_024 / node.capacity.max(1) as usize
     }
 }

@@ -4,11 +4,11 @@
 //! A *leaving* replica is to be removed once it has submitted its orphans. An *unassigned* replica exists on a node,
 //! but the shard's row does not name it. A shard is *latched* while its failover is in progress.
 //!
-//! `place_extra_copy` chooses the node for a new replica, and limits how many replicas join one node at a time. A
+//! `place_extra_replica` chooses the node for a new replica, and limits how many replicas join one node at a time. A
 //! shard's damaged replicas are rebuilt one at a time.
 
 use super::leader::Leader;
-use super::message::{Condition, CopyReport};
+use super::message::{Condition, ReplicaReport};
 use super::shards::ShardActivity;
 use super::step_context::StepContext;
 use crate::features::Feature;
@@ -16,7 +16,7 @@ use crate::tables::{NodeState, RowOp, ShardRow};
 use crate::time::Instant;
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
-use understudy_proto::ids::{CopyId, Epoch, NodeId, ProcessId, ShardId};
+use understudy_proto::ids::{Epoch, NodeId, ProcessId, ReplicaId, ShardId};
 
 /// With this many unreachable replacements a shard gets no further one: the fault is probably at its primary.
 const UNREACHABLE_JOINS_MAX: usize = 3;
@@ -48,7 +48,7 @@ impl Dirty {
 
 /// A replica's availability, for planning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CopyState {
+enum ReplicaState {
     Available,
     /// The node is down or cannot write, but not yet for long.
     Unavailable,
@@ -75,7 +75,7 @@ impl Leader {
         };
         if self.is_latched(shard) {
             self.drive_failover(ctx, shard);
-            self.add_fallback_copy(ctx, shard, row);
+            self.add_fallback_replica(ctx, shard, row);
             return;
         }
         if self.is_pending(ctx, shard, row) {
@@ -118,39 +118,46 @@ impl Leader {
         shard: ShardId,
         row: &ShardRow,
     ) -> Option<RowOp> {
-        let lost = |copy: &&CopyId| {
-            let copy_state = self.copy_state(ctx, row, **copy);
-            matches!(copy_state, CopyState::Unavailable | CopyState::Gone)
+        let lost = |replica: &&ReplicaId| {
+            let replica_state = self.replica_state(ctx, row, **replica);
+            matches!(
+                replica_state,
+                ReplicaState::Unavailable | ReplicaState::Gone
+            )
         };
-        let is_open = |copy: &CopyId| self.nodes.report(shard, *copy).is_some();
-        let stays = |copy: &CopyId| !lost(&copy) && self.is_alive(ctx, *copy) && is_open(copy);
+        let is_open = |replica: &ReplicaId| self.nodes.report(shard, *replica).is_some();
+        let stays = |replica: &ReplicaId| {
+            !lost(&replica) && self.is_alive(ctx, *replica) && is_open(replica)
+        };
         let other_stays = row.witnesses.iter().any(stays);
-        let copy = *row.witnesses.iter().find(lost).filter(|_| other_stays)?;
-        Some(RowOp::DropWitness { copy })
+        let replica = *row.witnesses.iter().find(lost).filter(|_| other_stays)?;
+        Some(RowOp::DropWitness { copy: replica })
     }
 
     /// Returns the reports of the shard's unassigned replicas.
-    fn unassigned(&self, shard: ShardId, row: &ShardRow) -> Vec<(CopyId, CopyReport)> {
+    fn unassigned(&self, shard: ShardId, row: &ShardRow) -> Vec<(ReplicaId, ReplicaReport)> {
         let reports = self.nodes.statuses();
         let reports = reports.filter_map(|h| Some((h.process().copy(), *h.report(shard)?)));
-        reports.filter(|(copy, _)| !row.has_copy(*copy)).collect()
+        reports
+            .filter(|(replica, _)| !row.has_replica(*replica))
+            .collect()
     }
 
     /// Releases unassigned replicas for deletion by their nodes. An old replica is better than none, so it is kept
     /// until its replacements are complete. On a full or damaged store (`StoreUnwell`) it is not kept, or two shards
     /// could wait for each other's space.
     fn release_unassigned(&mut self, ctx: &StepContext, shard: ShardId, row: &ShardRow) {
-        let is_complete = self.has_all_copies(ctx, row);
-        for (copy, report) in self.unassigned(shard, row) {
-            if let Some(status) = self.nodes.status_mut(copy.node) {
+        let is_complete = self.has_all_replicas(ctx, row);
+        for (replica, report) in self.unassigned(shard, row) {
+            if let Some(status) = self.nodes.status_mut(replica.node) {
                 let expendable = is_complete || status.condition() == Condition::StoreUnwell;
-                let deletable = expendable && is_reconciled(&report, row, copy);
+                let deletable = expendable && is_reconciled(&report, row, replica);
                 status.set_deletable(shard, deletable.then_some(ctx.tables.revision()));
             }
         }
-        for copy in row.copies() {
-            if let Some(status) = self.nodes.status_mut(copy.node)
-                && status.process().copy() == copy
+        for replica in row.copies() {
+            if let Some(status) = self.nodes.status_mut(replica.node)
+                && status.process().copy() == replica
             {
                 status.set_deletable(shard, None);
             }
@@ -158,11 +165,12 @@ impl Leader {
     }
 
     /// Returns whether the shard has enough complete replicas, counting those that are briefly unavailable.
-    fn has_all_copies(&self, ctx: &StepContext, row: &ShardRow) -> bool {
+    fn has_all_replicas(&self, ctx: &StepContext, row: &ShardRow) -> bool {
         let namespace = ctx.tables.namespace(row.namespace);
         let required = namespace.map_or(0, |it| it.settings.copies as usize);
-        let stays = |copy: &CopyId| self.copy_state(ctx, row, *copy) != CopyState::Gone;
-        row.complete_copies().filter(stays).count() >= required
+        let stays =
+            |replica: &ReplicaId| self.replica_state(ctx, row, *replica) != ReplicaState::Gone;
+        row.complete_replicas().filter(stays).count() >= required
     }
 
     fn release_deleted_shard(&mut self, ctx: &StepContext, shard: ShardId) {
@@ -183,21 +191,24 @@ impl Leader {
         row: &ShardRow,
     ) -> Option<RowOp> {
         let mut unassigned = self.unassigned(shard, row).into_iter();
-        let (copy, _) = unassigned.find(|(copy, report)| {
-            !is_reconciled(report, row, *copy)
-                && ctx.tables.process_of(*copy).is_some()
-                && self.copy_state(ctx, row, *copy) != CopyState::Gone
+        let (replica, _) = unassigned.find(|(replica, report)| {
+            !is_reconciled(report, row, *replica)
+                && ctx.tables.process_of(*replica).is_some()
+                && self.replica_state(ctx, row, *replica) != ReplicaState::Gone
         })?;
         let leaving = true;
-        Some(RowOp::AddJoining { copy, leaving })
+        Some(RowOp::AddJoining {
+            copy: replica,
+            leaving,
+        })
     }
 
     /// Adds an unassigned replica to the row if no complete replica is up, so that the operator can promote it. The
     /// complete ones may never return, and a replica that was moved away may have much more data than the joining ones.
-    fn add_fallback_copy(&mut self, ctx: &mut StepContext, shard: ShardId, row: &ShardRow) {
+    fn add_fallback_replica(&mut self, ctx: &mut StepContext, shard: ShardId, row: &ShardRow) {
         let is_up = row
-            .complete_copies()
-            .any(|copy| self.is_reachable(ctx, copy));
+            .complete_replicas()
+            .any(|replica| self.is_reachable(ctx, replica));
         // This change needs the cluster's feature level to include `StrictTables`, with which the tables reject late
         // commands.
         if is_up || !ctx.tables.may_use(Feature::StrictTables) {
@@ -206,14 +217,22 @@ impl Leader {
         let mut unassigned = self
             .unassigned(shard, row)
             .into_iter()
-            .map(|(copy, _)| copy);
-        let reachable = |copy: &CopyId| self.is_reachable(ctx, *copy);
-        if let Some(copy) = unassigned.find(reachable) {
-            if let Some(status) = self.nodes.status_mut(copy.node) {
+            .map(|(replica, _)| replica);
+        let reachable = |replica: &ReplicaId| self.is_reachable(ctx, *replica);
+        if let Some(replica) = unassigned.find(reachable) {
+            if let Some(status) = self.nodes.status_mut(replica.node) {
                 status.set_deletable(shard, None);
             }
             let leaving = true;
-            self.propose_change(ctx, shard, row, RowOp::AddJoining { copy, leaving });
+            self.propose_change(
+                ctx,
+                shard,
+                row,
+                RowOp::AddJoining {
+                    copy: replica,
+                    leaving,
+                },
+            );
         }
     }
 
@@ -235,16 +254,16 @@ impl Leader {
     }
 
     fn finish_leaving(&self, ctx: &StepContext, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
-        let done = |copy: &&CopyId| {
-            let report = self.nodes.report(shard, **copy);
-            let resolved = report.is_some_and(|r| is_reconciled(r, row, **copy));
+        let done = |replica: &&ReplicaId| {
+            let report = self.nodes.report(shard, **replica);
+            let resolved = report.is_some_and(|r| is_reconciled(r, row, **replica));
             // The last witness is removed only at the primary's request, which the primary makes for any witness that
             // is not a secondary.
-            (resolved || self.copy_state(ctx, row, **copy) == CopyState::Gone)
-                && !row.is_last_witness(**copy)
+            (resolved || self.replica_state(ctx, row, **replica) == ReplicaState::Gone)
+                && !row.is_last_witness(**replica)
         };
-        let copy = *row.leaving.iter().find(done)?;
-        Some(RowOp::Remove { copy })
+        let replica = *row.leaving.iter().find(done)?;
+        Some(RowOp::Remove { copy: replica })
     }
 
     /// Demotes a damaged replica to joining, so that it is rebuilt. This happens one replica at a time, only while the
@@ -256,10 +275,10 @@ impl Leader {
     /// demoted while the primary is silent: the primary may be gone, and the damaged replica may be the only one that
     /// can take over.
     fn rebuild_damaged(&self, ctx: &StepContext, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
-        let report = |copy: CopyId| self.nodes.report(shard, copy);
-        let damaged = |copy: &CopyId| {
-            let available = self.copy_state(ctx, row, *copy) == CopyState::Available;
-            available && report(*copy).is_some_and(|r| r.damaged)
+        let report = |replica: ReplicaId| self.nodes.report(shard, replica);
+        let damaged = |replica: &ReplicaId| {
+            let available = self.replica_state(ctx, row, *replica) == ReplicaState::Available;
+            available && report(*replica).is_some_and(|r| r.damaged)
         };
         let primary = report(row.primary?.copy())?;
         // A primary normally shows that it has begun its epoch by reporting that epoch in `followed`. An in_sync
@@ -269,24 +288,27 @@ impl Leader {
             primary.followed == row.epoch || (row.is_in_sync() && primary.last.epoch == row.epoch);
         let is_sound = !primary.damaged && self.is_alive(ctx, row.primary?.copy());
         let allowed = is_sound && has_begun && !row.joining.iter().any(&damaged);
-        let resolved = |copy: &CopyId| {
-            let report = report(*copy);
-            report.is_some_and(|report| is_reconciled(report, row, *copy))
+        let resolved = |replica: &ReplicaId| {
+            let report = report(*replica);
+            report.is_some_and(|report| is_reconciled(report, row, *replica))
         };
         let mut secondaries = row.secondaries.iter().copied().filter(|_| allowed);
-        let stays_out = |copy| row.eligible.contains(&copy) && self.is_stalled(ctx, shard);
-        let is_spare = |copy| row.can_spare(copy) || stays_out(copy);
-        let copy = secondaries.find(|c| damaged(c) && resolved(c) && is_spare(*c))?;
-        Some(RowOp::MarkJoining { copy })
+        let stays_out = |replica| row.eligible.contains(&replica) && self.is_stalled(ctx, shard);
+        let is_spare = |replica| row.can_spare(replica) || stays_out(replica);
+        let replica = secondaries.find(|c| damaged(c) && resolved(c) && is_spare(*c))?;
+        Some(RowOp::MarkJoining { copy: replica })
     }
 
     /// Adds a replica if the shard has too few.
     fn add_missing(&mut self, ctx: &StepContext, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
         let required = ctx.tables.namespace(row.namespace)?.settings.copies as usize;
-        let counts = |c: &CopyId| {
-            let copy_state = self.copy_state(ctx, row, *c);
+        let counts = |c: &ReplicaId| {
+            let replica_state = self.replica_state(ctx, row, *c);
             !row.leaving.contains(c)
-                && matches!(copy_state, CopyState::Available | CopyState::Unavailable)
+                && matches!(
+                    replica_state,
+                    ReplicaState::Available | ReplicaState::Unavailable
+                )
                 && !self.is_to_be_replaced(shard, row, *c)
         };
         if row.copies().filter(counts).count() >= required {
@@ -295,20 +317,25 @@ impl Leader {
         }
         self.mark_short(shard, ctx.now);
         let joins = row.joining.difference(&row.leaving);
-        let unreachable = joins.filter(|copy| self.broken_link(row, **copy).is_some());
+        let unreachable = joins.filter(|replica| self.broken_link(row, **replica).is_some());
         if unreachable.count() >= UNREACHABLE_JOINS_MAX {
             return None;
         }
-        let copy = self.place_extra_copy(ctx, row);
-        let copy = copy.or_else(|| self.reusable_copy(ctx, row))?;
+        let replica = self.place_extra_replica(ctx, row);
+        let replica = replica.or_else(|| self.reusable_replica(ctx, row))?;
         let leaving = false;
-        Some(RowOp::AddJoining { copy, leaving })
+        Some(RowOp::AddJoining {
+            copy: replica,
+            leaving,
+        })
     }
 
     /// Returns a leaving replica that can be kept instead. Without it, an in_sync shard might have too few members to
     /// commit that replica's orphans, and the replica could never finish leaving.
-    fn reusable_copy(&self, ctx: &StepContext, row: &ShardRow) -> Option<CopyId> {
-        let available = |copy: &&CopyId| self.copy_state(ctx, row, **copy) == CopyState::Available;
+    fn reusable_replica(&self, ctx: &StepContext, row: &ShardRow) -> Option<ReplicaId> {
+        let available = |replica: &&ReplicaId| {
+            self.replica_state(ctx, row, **replica) == ReplicaState::Available
+        };
         row.leaving.iter().find(available).copied()
     }
 
@@ -318,84 +345,90 @@ impl Leader {
         // A shard that is about to become lazy still needs its minimum, which may exceed the new number of replicas.
         let required = required.max(row.min_in_sync.unwrap_or(0)) as usize;
         // A replica that the primary cannot reach does not replace another, and is the first to be removed.
-        let copy_state = |c: CopyId| match self.copy_state(ctx, row, c) {
-            CopyState::Available if self.broken_link(row, c).is_some() => CopyState::Unwanted,
+        let replica_state = |c: ReplicaId| match self.replica_state(ctx, row, c) {
+            ReplicaState::Available if self.broken_link(row, c).is_some() => ReplicaState::Unwanted,
             state => state,
         };
         let joins = || row.joining.difference(&row.leaving).copied();
-        let removable = |c: &CopyId| copy_state(*c) == CopyState::Gone && !row.is_last_witness(*c);
-        if let Some(copy) = joins().find(removable) {
-            return Some(RowOp::Remove { copy });
+        let removable =
+            |c: &ReplicaId| replica_state(*c) == ReplicaState::Gone && !row.is_last_witness(*c);
+        if let Some(replica) = joins().find(removable) {
+            return Some(RowOp::Remove { copy: replica });
         }
         // In an in_sync shard, only members of the in-sync set can replace another replica.
-        let counts = |c: &CopyId| !row.is_in_sync() || row.in_sync.contains(c);
-        let available = row.complete_copies().filter(counts);
+        let counts = |c: &ReplicaId| !row.is_in_sync() || row.in_sync.contains(c);
+        let available = row.complete_replicas().filter(counts);
         let available = available
-            .filter(|c| copy_state(*c) == CopyState::Available)
+            .filter(|c| replica_state(*c) == ReplicaState::Available)
             .count();
         if available < required {
             return None;
         }
         let mut secondaries = row.secondaries.iter().copied();
-        if let Some(copy) = secondaries
+        if let Some(replica) = secondaries
             .clone()
-            .find(|c| copy_state(*c) == CopyState::Gone)
+            .find(|c| replica_state(*c) == ReplicaState::Gone)
         {
-            return Some(RowOp::Remove { copy });
+            return Some(RowOp::Remove { copy: replica });
         }
-        if let Some(copy) = joins().find(|copy| !self.balance.is_move_target(shard, *copy)) {
-            return Some(RowOp::MarkLeaving { copy });
+        if let Some(replica) = joins().find(|replica| !self.balance.is_move_target(shard, *replica))
+        {
+            return Some(RowOp::MarkLeaving { copy: replica });
         }
-        if let Some(copy) = secondaries.find(|c| copy_state(*c) == CopyState::Unwanted) {
-            return Some(RowOp::MarkLeaving { copy });
+        if let Some(replica) = secondaries.find(|c| replica_state(*c) == ReplicaState::Unwanted) {
+            return Some(RowOp::MarkLeaving { copy: replica });
         }
         if available == required {
             return None;
         }
         let present = row.secondaries.iter().copied();
-        let present = present.filter(|c| copy_state(*c) == CopyState::Available);
+        let present = present.filter(|c| replica_state(*c) == ReplicaState::Available);
         // Remove from the site with the most replicas, then from the least preferred site, then from the source of a
         // rebalancing move, then from the fullest node.
-        let site = |c: &CopyId| ctx.tables.node(c.node).map(|node| node.site.as_str());
-        let in_site = |c: &CopyId| row.complete_copies().filter(|o| site(o) == site(c)).count();
+        let site = |c: &ReplicaId| ctx.tables.node(c.node).map(|node| node.site.as_str());
+        let in_site = |c: &ReplicaId| {
+            row.complete_replicas()
+                .filter(|o| site(o) == site(c))
+                .count()
+        };
         let settings = &ctx.tables.namespace(row.namespace)?.settings;
-        let rank = |c: &CopyId| site(c).map(|site| settings.site_rank(site));
-        let fullness = |c: &CopyId| ctx.tables.node(c.node).map(|node| self.fullness(node));
-        let is_source = |c: &CopyId| self.balance.is_move_source(shard, *c);
-        let copy = present.max_by_key(|c| (in_site(c), rank(c), is_source(c), fullness(c)))?;
-        Some(RowOp::MarkLeaving { copy })
+        let rank = |c: &ReplicaId| site(c).map(|site| settings.site_rank(site));
+        let fullness = |c: &ReplicaId| ctx.tables.node(c.node).map(|node| self.fullness(node));
+        let is_source = |c: &ReplicaId| self.balance.is_move_source(shard, *c);
+        let replica = present.max_by_key(|c| (in_site(c), rank(c), is_source(c), fullness(c)))?;
+        Some(RowOp::MarkLeaving { copy: replica })
     }
 
-    fn copy_state(&self, ctx: &StepContext, row: &ShardRow, copy: CopyId) -> CopyState {
-        let Some(node) = ctx.tables.node(copy.node) else {
-            return CopyState::Gone;
+    fn replica_state(&self, ctx: &StepContext, row: &ShardRow, replica: ReplicaId) -> ReplicaState {
+        let Some(node) = ctx.tables.node(replica.node) else {
+            return ReplicaState::Gone;
         };
-        let replaced = node.store != copy.store || ctx.tables.is_lost(copy);
+        let replaced = node.store != replica.store || ctx.tables.is_lost(replica);
         if replaced || node.state == NodeState::Removed {
-            return CopyState::Gone;
+            return ReplicaState::Gone;
         }
-        let down_since = self.nodes.unavailable_since(copy.node);
-        if down_since.is_some() && self.is_abandoned(ctx, copy.node) {
-            return CopyState::Gone;
+        let down_since = self.nodes.unavailable_since(replica.node);
+        if down_since.is_some() && self.is_abandoned(ctx, replica.node) {
+            return ReplicaState::Gone;
         }
         let namespace = ctx.tables.namespace(row.namespace);
         if node.drain || namespace.is_some_and(|n| !n.settings.allows_site(&node.site)) {
-            return CopyState::Unwanted;
+            return ReplicaState::Unwanted;
         }
         // A node that cannot write cannot replicate either.
         match down_since {
-            Some(_) => CopyState::Unavailable,
-            None => CopyState::Available,
+            Some(_) => ReplicaState::Unavailable,
+            None => ReplicaState::Available,
         }
     }
 
     /// Returns whether the replica's process has sent this leader a heartbeat and is not suspect. This uses the node's
     /// state in the tables and not the age of its last heartbeat, because the shards are replanned when that state
     /// changes and on a process's first reports, but not when time passes.
-    fn is_alive(&self, ctx: &StepContext, copy: CopyId) -> bool {
-        let status = self.nodes.status(copy.node);
-        let state = ctx.tables.node(copy.node).map(|node| node.state);
-        status.is_some_and(|status| status.process().copy() == copy)
+    fn is_alive(&self, ctx: &StepContext, replica: ReplicaId) -> bool {
+        let status = self.nodes.status(replica.node);
+        let state = ctx.tables.node(replica.node).map(|node| node.state);
+        status.is_some_and(|status| status.process().copy() == replica)
             && matches!(state, Some(NodeState::Up | NodeState::Draining))
     }
 
@@ -423,10 +456,11 @@ impl Leader {
 /// running.
 fn remove_lost(ctx: &StepContext, row: &ShardRow) -> Option<RowOp> {
     let others = row.secondaries.iter().chain(&row.joining).copied();
-    let mut lost = others.filter(|copy| ctx.tables.is_lost(*copy));
+    let mut lost = others.filter(|replica| ctx.tables.is_lost(*replica));
     // The last witness is removed only at the primary's request.
-    let copy = lost.find(|copy| !(row.is_last_witness(*copy) && row.leaving.contains(copy)))?;
-    Some(RowOp::Remove { copy })
+    let replica =
+        lost.find(|replica| !(row.is_last_witness(*replica) && row.leaving.contains(replica)))?;
+    Some(RowOp::Remove { copy: replica })
 }
 
 /// Replaces an `op` that removes a witness by one that first releases the replica from that duty, because it must leave
@@ -434,21 +468,25 @@ fn remove_lost(ctx: &StepContext, row: &ShardRow) -> Option<RowOp> {
 /// marked as leaving, after which the primary requests that it be dropped.
 fn release_witness(row: &ShardRow, op: RowOp) -> RowOp {
     match op {
-        RowOp::Remove { copy } if row.is_last_witness(copy) => RowOp::MarkLeaving { copy },
-        RowOp::Remove { copy } if row.witnesses.contains(&copy) => RowOp::DropWitness { copy },
+        RowOp::Remove { copy: replica } if row.is_last_witness(replica) => {
+            RowOp::MarkLeaving { copy: replica }
+        }
+        RowOp::Remove { copy: replica } if row.witnesses.contains(&replica) => {
+            RowOp::DropWitness { copy: replica }
+        }
         op => op,
     }
 }
 
 /// Returns whether the replica has followed the current primary and holds no unique records. After a recovery of the
 /// managers, an unplaced shard may have replicas. Those have followed no primary.
-fn is_reconciled(report: &CopyReport, row: &ShardRow, copy: CopyId) -> bool {
+fn is_reconciled(report: &ReplicaReport, row: &ShardRow, replica: ReplicaId) -> bool {
     let has_followed = row.primary.is_some() && report.followed == row.epoch;
-    report.orphans == 0 && has_followed && !row.is_in_open_cut(copy)
+    report.orphans == 0 && has_followed && !row.is_in_open_cut(replica)
 }
 
 /// The primary and secondaries of a first placement.
 pub(super) struct Placement {
     pub(super) primary: ProcessId,
-    pub(super) secondaries: Vec<CopyId>,
+    pub(super) secondaries: Vec<ReplicaId>,
 }

@@ -2,7 +2,7 @@
 //! delete.
 
 use super::message::{
-    Condition, CopyReport, DELETABLE_PER_ANSWER_MAX, HeartbeatRequest, InDoubt, LinkReport,
+    Condition, DELETABLE_PER_RESPONSE_MAX, HeartbeatRequest, InDoubt, LinkReport, ReplicaReport,
     TimeReport,
 };
 use crate::features::FeatureLevel;
@@ -25,7 +25,7 @@ pub(super) struct ProcessStatus {
     store_failed: Option<Instant>,
     /// The latest link report, and its arrival time.
     links: Option<(LinkReport, Instant)>,
-    reports: BTreeMap<ShardId, CopyReport>,
+    reports: BTreeMap<ShardId, ReplicaReport>,
     /// The reported replicas that the process may delete, each with the revision of the tables that allows it.
     deletable: BTreeMap<ShardId, Revision>,
 }
@@ -115,16 +115,16 @@ impl ProcessStatus {
         self.links.as_ref().map(|(report, at)| (report, *at))
     }
 
-    pub(super) fn report(&self, shard: ShardId) -> Option<&CopyReport> {
+    pub(super) fn report(&self, shard: ShardId) -> Option<&ReplicaReport> {
         self.reports.get(&shard)
     }
 
-    pub(super) fn reports(&self) -> impl Iterator<Item = &CopyReport> {
+    pub(super) fn reports(&self) -> impl Iterator<Item = &ReplicaReport> {
         self.reports.values()
     }
 
     /// Stores a report. Returns false if only the replica's progress has changed.
-    pub(super) fn on_report(&mut self, report: CopyReport) -> bool {
+    pub(super) fn on_report(&mut self, report: ReplicaReport) -> bool {
         let shard = report.shard;
         let old = match report.present {
             true => self.reports.insert(shard, report),
@@ -146,7 +146,7 @@ impl ProcessStatus {
 
     /// Returns the deletable replicas, up to the limit of one heartbeat response.
     pub(super) fn deletable(&self) -> Vec<(ShardId, Revision)> {
-        let entries = self.deletable.iter().take(DELETABLE_PER_ANSWER_MAX);
+        let entries = self.deletable.iter().take(DELETABLE_PER_RESPONSE_MAX);
         entries
             .map(|(shard, revision)| (*shard, *revision))
             .collect()

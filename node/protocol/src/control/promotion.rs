@@ -20,7 +20,7 @@ use crate::tables::{NodeState, RowOp, ShardRow};
 use crate::time::{Duration, Instant};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::ids::{CopyId, LogPosition, ProcessId, ShardId};
+use understudy_proto::ids::{LogPosition, ProcessId, ReplicaId, ShardId};
 
 impl Leader {
     /// Takes the failover's next possible step: record its start, request seals, or promote.
@@ -55,10 +55,10 @@ impl Leader {
         }
     }
 
-    pub(super) fn on_seal_answer(&mut self, ctx: &mut StepContext, answer: SealResponse) {
-        self.health.probes.on_response(answer.from, ctx.now);
-        for (seal, outcome) in answer.seals {
-            self.on_seal(ctx, answer.from, seal, outcome);
+    pub(super) fn on_seal_response(&mut self, ctx: &mut StepContext, response: SealResponse) {
+        self.health.probes.on_response(response.from, ctx.now);
+        for (seal, outcome) in response.seals {
+            self.on_seal(ctx, response.from, seal, outcome);
         }
     }
 
@@ -75,12 +75,12 @@ impl Leader {
         let Some(assignment) = ctx.tables.shard(seal.shard) else {
             return;
         };
-        let copy = from.copy();
-        if failover.epoch() != seal.epoch || !to_be_sealed(assignment).contains(&copy) {
+        let replica = from.copy();
+        if failover.epoch() != seal.epoch || !to_be_sealed(assignment).contains(&replica) {
             return;
         }
-        let answer = match outcome {
-            SealOutcome::Sealed { last } if may_be_promoted(assignment, copy) => {
+        let response = match outcome {
+            SealOutcome::Sealed { last } if may_be_promoted(assignment, replica) => {
                 Some(PromiseResponse::Sealed { last })
             }
             SealOutcome::Sealed { .. } => Some(PromiseResponse::Promised),
@@ -93,9 +93,9 @@ impl Leader {
                 None
             }
         };
-        if let Some(answer) = answer {
+        if let Some(response) = response {
             self.shards.change_failover(seal.shard, |failover| {
-                failover.on_answer(seal.epoch, from, answer, ctx.now);
+                failover.on_response(seal.epoch, from, response, ctx.now);
             });
         }
         self.drive_failover(ctx, seal.shard);
@@ -122,7 +122,7 @@ impl Leader {
         if !is_recorded(failover, assignment) {
             waits_for.push(Awaited::TheTables);
         }
-        let candidate = |c: &CopyId| !failover.is_excluded(*c, ctx.now);
+        let candidate = |c: &ReplicaId| !failover.is_excluded(*c, ctx.now);
         let mut candidates = assignment.promotable().filter(candidate);
         if !candidates.any(|c| failover.sealed(c).is_some()) {
             waits_for.push(match assignment.forcing() {
@@ -170,7 +170,7 @@ impl Leader {
         // The witness lease needs responses from all witnesses, so one promise ends it. Without witnesses there is no
         // such lease.
         let witnesses = &assignment.witnesses;
-        if !witnesses.is_empty() && !witnesses.iter().any(|copy| failover.promised(*copy)) {
+        if !witnesses.is_empty() && !witnesses.iter().any(|replica| failover.promised(*replica)) {
             let awaited = witnesses.iter().copied().collect();
             leases.push(Awaited::OneOfTheWitnesses(awaited));
         }
@@ -199,10 +199,10 @@ impl Leader {
         // A replica that died after it was sealed counts as not sealed, so an open cut lists its store as possibly
         // holding orphans. The same goes for one that has since been demoted to joining.
         let alive = assignment.promotable();
-        let alive = alive.filter(|copy| !failover.is_excluded(*copy, ctx.now));
-        let alive = alive.filter_map(|copy| Some((copy, failover.sealed(copy)?)));
-        let alive = alive.filter(|(copy, _)| self.is_reachable(ctx, *copy));
-        let mut alive: BTreeMap<CopyId, LogPosition> = alive.collect();
+        let alive = alive.filter(|replica| !failover.is_excluded(*replica, ctx.now));
+        let alive = alive.filter_map(|replica| Some((replica, failover.sealed(replica)?)));
+        let alive = alive.filter(|(replica, _)| self.is_reachable(ctx, *replica));
+        let mut alive: BTreeMap<ReplicaId, LogPosition> = alive.collect();
         // In an in_sync shard, records that a damaged replica has beyond an undamaged one were never acknowledged. The
         // damaged one counts as not sealed.
         let sound = alive.iter().filter(|(c, _)| self.is_sound(shard, **c));
@@ -210,22 +210,22 @@ impl Leader {
         if let Some(sound) = sound.filter(|_| assignment.is_in_sync()) {
             alive.retain(|_, last| *last <= sound);
         }
-        let (copy, last) = self.best(ctx, shard, failover, assignment, &alive)?;
-        let promoted = ctx.tables.process_of(copy)?;
-        let changes_mode =
-            copy == failover.primary().copy() && is_mode_change(ctx.tables, failover, assignment);
+        let (replica, last) = self.best(ctx, shard, failover, assignment, &alive)?;
+        let promoted = ctx.tables.process_of(replica)?;
+        let changes_mode = replica == failover.primary().copy()
+            && is_mode_change(ctx.tables, failover, assignment);
         let caught_up = alive
             .iter()
             .filter(|(_, end)| changes_mode && **end == last);
-        let caught_up = caught_up.map(|(copy, _)| *copy).collect();
-        let mut sealed: BTreeSet<CopyId> = alive.into_keys().collect();
+        let caught_up = caught_up.map(|(replica, _)| *replica).collect();
+        let mut sealed: BTreeSet<ReplicaId> = alive.into_keys().collect();
         if assignment.forcing().is_some() {
             // In a forced promotion the other complete replicas are not candidates, but they follow the new primary
             // too.
             let complete = assignment
-                .complete_copies()
+                .complete_replicas()
                 .filter(|c| failover.promised_complete(*c));
-            sealed.extend(complete.filter(|copy| self.is_reachable(ctx, *copy)));
+            sealed.extend(complete.filter(|replica| self.is_reachable(ctx, *replica)));
         }
         Some(RowOp::Promote {
             epoch: failover.epoch(),
@@ -246,7 +246,7 @@ impl Leader {
     ) -> bool {
         let slower = assignment.promotable();
         let slower = slower.filter(|c| failover.is_sealable(*c) && self.is_reachable(ctx, *c));
-        let slower: Vec<CopyId> = slower.collect();
+        let slower: Vec<ReplicaId> = slower.collect();
         if self.lacks_best_successor(ctx, shard, failover, assignment, &slower) {
             return true;
         }
@@ -263,21 +263,21 @@ impl Leader {
     }
 
     /// Returns whether the replica is worth waiting for or promoting.
-    pub(super) fn is_reachable(&self, ctx: &StepContext, copy: CopyId) -> bool {
-        let Some(process) = ctx.tables.process_of(copy) else {
+    pub(super) fn is_reachable(&self, ctx: &StepContext, replica: ReplicaId) -> bool {
+        let Some(process) = ctx.tables.process_of(replica) else {
             return false;
         };
-        let state = ctx.tables.node(copy.node).map(|n| n.state);
+        let state = ctx.tables.node(replica.node).map(|n| n.state);
         !matches!(state, None | Some(NodeState::Down | NodeState::Removed))
             && !ctx.tables.has_ended(process)
             && self.nodes.store_failed_since(process).is_none()
-            && !ctx.tables.is_lost(copy)
-            && self.liveness(ctx, copy.node) != Liveness::Down
+            && !ctx.tables.is_lost(replica)
+            && self.liveness(ctx, replica.node) != Liveness::Down
     }
 
     /// Returns whether the replica has reported no damage.
-    pub(super) fn is_sound(&self, shard: ShardId, copy: CopyId) -> bool {
-        let report = self.nodes.report(shard, copy);
+    pub(super) fn is_sound(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        let report = self.nodes.report(shard, replica);
         report.is_none_or(|report| !report.damaged)
     }
 
@@ -289,10 +289,10 @@ impl Leader {
         shard: ShardId,
         failover: &Failover,
         assignment: &ShardRow,
-        sealed: &BTreeMap<CopyId, LogPosition>,
-    ) -> Option<(CopyId, LogPosition)> {
+        sealed: &BTreeMap<ReplicaId, LogPosition>,
+    ) -> Option<(ReplicaId, LogPosition)> {
         let namespace = ctx.tables.namespace(assignment.namespace)?;
-        let rank = |copy: CopyId| {
+        let rank = |copy: ReplicaId| {
             let node = ctx.tables.node(copy.node);
             let site = node.map_or("", |n| n.site.as_str());
             let was_primary = usize::from(copy == failover.primary().copy());
@@ -323,7 +323,7 @@ impl StepContext<'_> {
     /// Returns whether the operator chose a replica whose store is gone, and the choice can be cancelled.
     fn is_choice_gone(&self, assignment: &ShardRow) -> bool {
         let tables = self.tables;
-        let is_gone = |copy| tables.process_of(copy).is_none() || tables.is_lost(copy);
+        let is_gone = |replica| tables.process_of(replica).is_none() || tables.is_lost(replica);
         let chosen = assignment.forcing().filter(|_| !assignment.is_in_sync());
         tables.may_use(Feature::StrictTables) && chosen.is_some_and(|it| is_gone(it.copy))
     }
@@ -338,13 +338,19 @@ fn request_seals(
     over: bool,
 ) {
     let epoch = failover.epoch();
-    for copy in to_be_sealed(assignment) {
-        let process = ctx.tables.process_of(copy);
+    for replica in to_be_sealed(assignment) {
+        let process = ctx.tables.process_of(replica);
         let Some(process) = process.filter(|process| !ctx.tables.has_ended(*process)) else {
             continue;
         };
-        let candidate = may_be_promoted(assignment, copy);
-        if failover.try_request(copy, candidate, over, ctx.now, ctx.settings.request_retry) {
+        let candidate = may_be_promoted(assignment, replica);
+        if failover.try_request(
+            replica,
+            candidate,
+            over,
+            ctx.now,
+            ctx.settings.request_retry,
+        ) {
             ctx.seal(process, Seal { shard, epoch, over });
         }
     }
@@ -352,11 +358,11 @@ fn request_seals(
 
 /// Returns the replicas to seal: the candidates, the witnesses and the old primary. A forced promotion adds all
 /// complete replicas, which may have more than the chosen one.
-fn to_be_sealed(assignment: &ShardRow) -> BTreeSet<CopyId> {
+fn to_be_sealed(assignment: &ShardRow) -> BTreeSet<ReplicaId> {
     let primary = assignment.primary.map(ProcessId::copy);
     let forced = assignment.forcing().is_some();
     let others = assignment.witnesses.iter().copied().chain(primary);
-    let complete = assignment.complete_copies().filter(|_| forced);
+    let complete = assignment.complete_replicas().filter(|_| forced);
     let chosen = assignment.promotable();
     assignment
         .candidates()
@@ -366,8 +372,10 @@ fn to_be_sealed(assignment: &ShardRow) -> BTreeSet<CopyId> {
         .collect()
 }
 
-fn may_be_promoted(assignment: &ShardRow, copy: CopyId) -> bool {
-    assignment.promotable().any(|candidate| candidate == copy)
+fn may_be_promoted(assignment: &ShardRow, replica: ReplicaId) -> bool {
+    assignment
+        .promotable()
+        .any(|candidate| candidate == replica)
 }
 
 fn is_recorded(failover: &Failover, assignment: &ShardRow) -> bool {

@@ -20,7 +20,7 @@ use crate::tables::{Namespace, NodeRow, NodeState, ShardRow, Tables};
 use crate::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use understudy_proto::ids::{CopyId, LogPosition, NodeId, ProcessId, ShardId};
+use understudy_proto::ids::{LogPosition, NodeId, ProcessId, ReplicaId, ShardId};
 
 /// The longest supported time between two checks by one caller. Kubernetes probes every 10 s by default.
 pub const CHECK_GAP_MAX: Duration = Duration::from_millis(15_000);
@@ -127,7 +127,7 @@ struct Check<'a> {
     /// The processes that send heartbeats and can store replicas.
     serving: BTreeSet<ProcessId>,
     /// The stores that report orphans of any shard.
-    with_orphans: Vec<CopyId>,
+    with_orphans: Vec<ReplicaId>,
 }
 
 impl<'a> Check<'a> {
@@ -192,7 +192,7 @@ impl<'a> Check<'a> {
                 let node = self.ctx.tables.node(primary.node);
                 !node.is_some_and(|node| node.store == primary.store && is_expected(&node))
             };
-            if row.primary.is_some_and(is_gone) && row.copies().all(|copy| copy.node != own) {
+            if row.primary.is_some_and(is_gone) && row.copies().all(|replica| replica.node != own) {
                 return None;
             }
             let settings = &namespace.settings;
@@ -203,7 +203,7 @@ impl<'a> Check<'a> {
         })
     }
 
-    fn own_faults(&self, own: CopyId, query: SafetyQuery) -> Vec<String> {
+    fn own_faults(&self, own: ReplicaId, query: SafetyQuery) -> Vec<String> {
         let was_away = matches!(query.scope, SafetyScope::Resuming(_));
         let degraded = self.leader.degradations(self.ctx).into_iter();
         let degraded: BTreeSet<_> = degraded.flat_map(|it| it.copies).collect();
@@ -214,14 +214,14 @@ impl<'a> Check<'a> {
             }
             // All nodes may get new replicas at once.
             let is_new = query.joins_only_new && row.joining.contains(&own);
-            if !row.has_copy(own) || row.leaving.contains(&own) || is_new {
+            if !row.has_replica(own) || row.leaving.contains(&own) || is_new {
                 return None;
             }
             // A replacement is complete for a moment before it enters the in-sync set.
             // An extra replica excuses nothing while the shard depends on one node.
-            let copies = namespace.settings.copies as usize;
+            let replicas = namespace.settings.copies as usize;
             let has_extra =
-                row.copies().count() > copies && row.candidates().count() >= copies.min(2);
+                row.copies().count() > replicas && row.candidates().count() >= replicas.min(2);
             let is_dropped =
                 row.is_in_sync() && row.is_secondary(own) && !row.in_sync.contains(&own);
             let fault = if self
@@ -274,22 +274,22 @@ impl<'a> Check<'a> {
         // A store outside the row may have the only copy of acknowledged writes.
         let listed = row.open_cuts.iter().flat_map(|cut| &cut.stores);
         let stores = listed.chain(&self.with_orphans).copied();
-        let mut stores = stores.filter(|copy| {
+        let mut stores = stores.filter(|replica| {
             self.ctx
                 .tables
-                .process_of(*copy)
+                .process_of(*replica)
                 .is_some_and(|it| self.is_serving(it))
         });
-        if let Some(holder) = stores.find(|copy| self.may_hold_orphans(shard, row, *copy)) {
+        if let Some(holder) = stores.find(|replica| self.may_hold_orphans(shard, row, *replica)) {
             return Some(format!(
                 "{} has yet to resubmit writes",
                 self.ctx.tables.describe_node(holder.node)
             ));
         }
         let target = self.target(shard, head);
-        let copies = row.complete_copies();
-        let current = copies
-            .filter(|copy| self.is_current(shard, row, *copy, target))
+        let replicas = row.complete_replicas();
+        let current = replicas
+            .filter(|replica| self.is_current(shard, row, *replica, target))
             .count();
         (current < required).then(|| {
             let hint = self.drain_hint(row).unwrap_or_default();
@@ -305,7 +305,7 @@ impl<'a> Check<'a> {
             .nodes()
             .filter(|node| self.is_serving(node.process()));
         let id = nodes
-            .find(|node| node.drain && !row.has_copy(node.copy()))?
+            .find(|node| node.drain && !row.has_replica(node.copy()))?
             .id;
         Some(format!(
             ", and {} gets none until `understudy cluster drain {id} --undo`",
@@ -313,12 +313,12 @@ impl<'a> Check<'a> {
         ))
     }
 
-    fn may_hold_orphans(&self, shard: ShardId, row: &ShardRow, copy: CopyId) -> bool {
-        row.is_in_open_cut(copy)
+    fn may_hold_orphans(&self, shard: ShardId, row: &ShardRow, replica: ReplicaId) -> bool {
+        row.is_in_open_cut(replica)
             || self
                 .leader
                 .nodes
-                .report(shard, copy)
+                .report(shard, replica)
                 .is_some_and(|it| it.orphans > 0)
     }
 
@@ -348,15 +348,15 @@ impl<'a> Check<'a> {
         &self,
         shard: ShardId,
         row: &ShardRow,
-        copy: CopyId,
+        replica: ReplicaId,
         target: Option<LogPosition>,
     ) -> bool {
-        let process = self.ctx.tables.process_of(copy);
-        let Some(report) = self.leader.nodes.report(shard, copy) else {
+        let process = self.ctx.tables.process_of(replica);
+        let Some(report) = self.leader.nodes.report(shard, replica) else {
             return false;
         };
         let has_writes = match row.is_in_sync() {
-            true => row.in_sync.contains(&copy),
+            true => row.in_sync.contains(&replica),
             false => target.is_some_and(|target| report.last >= target),
         };
         process.is_some_and(|process| self.is_serving(process))

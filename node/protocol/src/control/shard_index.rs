@@ -6,7 +6,7 @@
 use super::message::{Claim, ClaimDigest};
 use crate::tables::{Changed, ShardRow, Tables};
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::ids::{CopyId, NodeId, ProcessId, Revision, ShardId};
+use understudy_proto::ids::{NodeId, ProcessId, ReplicaId, Revision, ShardId};
 
 /// The shards whose primary is one process, and the digest of the lease claims that the process should send.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct ProcessPrimaries {
 #[derive(Debug, Default)]
 struct IndexedRow {
     primary: Option<(ProcessId, Claim)>,
-    copies: Vec<CopyId>,
+    copies: Vec<ReplicaId>,
     joining: Vec<NodeId>,
 }
 
@@ -98,8 +98,8 @@ impl ShardIndex {
             entry.shards.insert(shard);
             entry.digest.add(claim);
         }
-        for copy in &new.copies {
-            self.copies.entry(copy.node).or_default().insert(shard);
+        for replica in &new.copies {
+            self.copies.entry(replica.node).or_default().insert(shard);
         }
         for node in &new.joining {
             self.joining.entry(*node).or_default().insert(shard);
@@ -132,7 +132,7 @@ impl ShardIndex {
         processes.map(|p| self.primaries[p].shards.len()).sum()
     }
 
-    pub(super) fn copies_at(&self, node: NodeId) -> usize {
+    pub(super) fn replicas_at(&self, node: NodeId) -> usize {
         self.copies.get(&node).map_or(0, BTreeSet::len)
     }
 

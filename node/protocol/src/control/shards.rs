@@ -69,7 +69,7 @@ impl Proposed {
                 (Some(primary.node), nodes.chain([primary.node]).collect())
             }
             RowOp::Promote { promoted, .. } => (Some(promoted.node), Vec::new()),
-            RowOp::AddJoining { copy, .. } => (None, vec![copy.node]),
+            RowOp::AddJoining { copy: replica, .. } => (None, vec![replica.node]),
             _ => (None, Vec::new()),
         };
         Proposed {
@@ -121,8 +121,8 @@ impl Shards {
             *primaries = update_planned(*primaries);
         }
         for node in &proposed.copies {
-            let (_, copies) = self.planned.entry(*node).or_default();
-            *copies = update_planned(*copies);
+            let (_, replicas) = self.planned.entry(*node).or_default();
+            *replicas = update_planned(*replicas);
         }
     }
 
@@ -150,8 +150,8 @@ impl Shards {
             .map_or(0, |(primaries, _)| *primaries)
     }
 
-    pub(super) fn copies_planned_at(&self, node: NodeId) -> usize {
-        self.planned.get(&node).map_or(0, |(_, copies)| *copies)
+    pub(super) fn replicas_planned_at(&self, node: NodeId) -> usize {
+        self.planned.get(&node).map_or(0, |(_, replicas)| *replicas)
     }
 }
 

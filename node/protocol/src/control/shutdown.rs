@@ -106,10 +106,10 @@ pub struct Leaving {
 
 impl Leaving {
     /// Starts a shutdown that takes at most `limit`.
-    pub fn new(now: Instant, limit: Duration, has_copies: bool) -> Leaving {
+    pub fn new(now: Instant, limit: Duration, has_replicas: bool) -> Leaving {
         Leaving {
             deadline: now + limit,
-            linger_until: if has_copies { now + LINGER } else { now },
+            linger_until: if has_replicas { now + LINGER } else { now },
             may_write: true,
             fewest: usize::MAX,
             fewest_at: now,
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_stays_while_a_node_that_stops_may_write() {
+    fn a_replica_stays_while_a_node_that_stops_may_write() {
         let mut node = leaving();
         assert_eq!(node.next(&seen(0, 0, 0, 2, 0)), Step::Wait);
         assert_eq!(node.next(&seen(990, 0, 0, 1, 1)), Step::Wait);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_copies_or_without_others_ends_at_once() {
+    fn a_node_without_replicas_or_without_others_ends_at_once() {
         let mut alone = leaving();
         assert_eq!(alone.next(&seen(0, 1, 0, 0, 0)), Step::StopWriting);
         assert_eq!(alone.next(&seen(1, 1, 0, 0, 0)), Step::End);

@@ -21,12 +21,12 @@ use super::leader::Leader;
 use super::step_context::StepContext;
 use crate::tables::ShardRow;
 use crate::time::{Duration, Instant};
-use understudy_proto::ids::{CopyId, Epoch, ProcessId, ShardId};
+use understudy_proto::ids::{Epoch, ProcessId, ReplicaId, ShardId};
 
 /// The maximum number of times that the wait doubles.
 const DOUBLINGS_MAX: u32 = 5;
 /// The maximum number of doublings if the next primary would restart a snapshot. The longest wait is about a day.
-const FULL_COPY_DOUBLINGS_MAX: u32 = 14;
+const SNAPSHOT_DOUBLINGS_MAX: u32 = 14;
 
 /// The state of a shard whose in-sync set is too small to commit.
 #[derive(Clone, Copy, Debug)]
@@ -115,32 +115,31 @@ impl Leader {
         ctx: &StepContext,
         shard: ShardId,
         assignment: &ShardRow,
-        primary: CopyId,
+        primary: ReplicaId,
     ) -> bool {
-        let is_sound = |copy: &CopyId| {
-            let report = self.nodes.report(shard, *copy);
-            let is_usable = self.is_usable(ctx, copy.node);
+        let is_sound = |replica: &ReplicaId| {
+            let report = self.nodes.report(shard, *replica);
+            let is_usable = self.is_usable(ctx, replica.node);
             is_usable && report.is_some_and(|report| !report.damaged)
         };
-        let others = || assignment.copies().filter(|copy| *copy != primary);
+        let others = || assignment.copies().filter(|replica| *replica != primary);
         let successors = assignment
             .candidates()
             .filter(|it| *it != primary && is_sound(it));
-        let successors: Vec<CopyId> = successors.collect();
+        let successors: Vec<ReplicaId> = successors.collect();
         let wait = ctx.settings.stall_max;
         let stall = self.shards.of(shard).stall;
-        let had_time =
-            stall.is_some_and(|it| it.has_lasted(wait, FULL_COPY_DOUBLINGS_MAX, ctx.now));
+        let had_time = stall.is_some_and(|it| it.has_lasted(wait, SNAPSHOT_DOUBLINGS_MAX, ctx.now));
         let available = if had_time
             && successors
                 .iter()
-                .any(|copy| !assignment.in_sync.contains(copy))
+                .any(|replica| !assignment.in_sync.contains(replica))
         {
-            let stays = |copy: &CopyId| !assignment.leaving.contains(copy);
-            let is_usable = |copy: &CopyId| self.is_usable(ctx, copy.node);
+            let stays = |replica: &ReplicaId| !assignment.leaving.contains(replica);
+            let is_usable = |replica: &ReplicaId| self.is_usable(ctx, replica.node);
             others().filter(stays).filter(is_usable).count()
         } else {
-            let is_complete = |copy: &CopyId| assignment.is_secondary(*copy);
+            let is_complete = |replica: &ReplicaId| assignment.is_secondary(*replica);
             others().filter(is_complete).filter(is_sound).count()
         };
         !successors.is_empty()

@@ -50,7 +50,7 @@ mod tests {
     use crate::shard::message::BeaconResponse;
     use crate::time::{Duration, Instant};
     use std::ops::Range;
-    use understudy_proto::{CopyId, Epoch, LogPosition, NodeId, Revision, StoreId};
+    use understudy_proto::{Epoch, LogPosition, NodeId, ReplicaId, Revision, StoreId};
 
     fn records(versions: Range<u64>) -> Records {
         let record = |version| {
@@ -74,7 +74,7 @@ mod tests {
             low_space: false,
             epoch: Epoch(1),
             stream: 1,
-            copy: CopyId {
+            copy: ReplicaId {
                 node: NodeId(2),
                 store: StoreId(9),
             },

@@ -10,10 +10,10 @@
 
 use super::shadow::Touched;
 use super::{Checked, Violation};
-use understudy_proto::{CopyId, LogPosition, ShardId};
+use understudy_proto::{LogPosition, ReplicaId, ShardId};
 
 pub(super) fn check_decrease(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
     before: LogPosition,
     after: LogPosition,
@@ -23,12 +23,13 @@ pub(super) fn check_decrease(
     if after >= before || allowed {
         return Ok(());
     }
-    let what = format!("shard {shard} at {copy}: the position goes back from {before} to {after}");
+    let what =
+        format!("shard {shard} at {replica}: the position goes back from {before} to {after}");
     Err(Violation::new("I12", what))
 }
 
 pub(super) fn opened_at_disk_position(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
     disk: LogPosition,
     opened: LogPosition,
@@ -36,6 +37,6 @@ pub(super) fn opened_at_disk_position(
     if disk == opened {
         return Ok(());
     }
-    let what = format!("shard {shard} at {copy}: opened at {opened}, its disk is at {disk}");
+    let what = format!("shard {shard} at {replica}: opened at {opened}, its disk is at {disk}");
     Err(Violation::new("I12", what))
 }

@@ -14,7 +14,7 @@
 //! acknowledged write. In that case the operator decides.
 
 use crate::shard::effect::Report;
-use understudy_proto::{CopyId, Epoch, ShardId};
+use understudy_proto::{Epoch, ReplicaId, ShardId};
 
 /// A shard's assignment, and the reports of the replicas that it names.
 #[derive(Clone, Debug)]
@@ -25,11 +25,11 @@ pub struct ShardReports {
     pub required: usize,
     /// True while a failover is in progress.
     pub begun: bool,
-    pub primary: Option<(CopyId, Option<Report>)>,
-    pub secondaries: Vec<(CopyId, Option<Report>)>,
+    pub primary: Option<(ReplicaId, Option<Report>)>,
+    pub secondaries: Vec<(ReplicaId, Option<Report>)>,
     /// Includes the replicas that only follow to submit their orphans. Those are also in `leaving`.
-    pub joining: Vec<(CopyId, Option<Report>)>,
-    pub leaving: Vec<CopyId>,
+    pub joining: Vec<(ReplicaId, Option<Report>)>,
+    pub leaving: Vec<ReplicaId>,
     /// The size of the in-sync set, or `None` for a lazy shard.
     pub in_sync: Option<usize>,
     /// The size of the witness set.
@@ -43,19 +43,19 @@ pub fn unconverged(state: &ShardReports) -> Option<String> {
     if state.begun {
         return reason("a begun failover is not finished".to_string());
     }
-    let Some((copy, Some(primary))) = &state.primary else {
+    let Some((replica, Some(primary))) = &state.primary else {
         return reason(format!("there is no primary in epoch {}", state.epoch));
     };
     if primary.serving != Some(state.epoch) {
-        return reason(format!("{copy} does not serve in epoch {}", state.epoch));
+        return reason(format!("{replica} does not serve in epoch {}", state.epoch));
     }
     let complete = 1 + state.secondaries.len();
     if complete < state.required {
         return reason(format!("{complete} copies of {}", state.required));
     }
-    let joins = |c: &&(CopyId, Option<Report>)| !state.leaving.contains(&c.0);
-    if let Some((copy, _)) = state.joining.iter().find(joins) {
-        return reason(format!("{copy} still joins"));
+    let joins = |c: &&(ReplicaId, Option<Report>)| !state.leaving.contains(&c.0);
+    if let Some((replica, _)) = state.joining.iter().find(joins) {
+        return reason(format!("{replica} still joins"));
     }
     if let Some(members) = state.in_sync.filter(|members| *members < complete) {
         return reason(format!("{members} of {complete} copies are in sync"));
@@ -64,17 +64,17 @@ pub fn unconverged(state: &ShardReports) -> Option<String> {
     if witnesses != others {
         return reason(format!("{witnesses} of {others} secondaries are witnesses"));
     }
-    for (copy, report) in state.secondaries.iter().chain(&state.joining) {
+    for (replica, report) in state.secondaries.iter().chain(&state.joining) {
         let Some(report) = report else {
-            return reason(format!("{copy} is not there"));
+            return reason(format!("{replica} is not there"));
         };
         if report.applied != primary.applied {
             let (have, expected) = (report.applied, primary.applied);
-            return reason(format!("{copy} shows {have}, its primary {expected}"));
+            return reason(format!("{replica} shows {have}, its primary {expected}"));
         }
         if (report.durable, report.checksum) != (primary.durable, primary.checksum) {
             let (have, expected) = (report.durable, primary.durable);
-            return reason(format!("{copy} is at {have}, its primary at {expected}"));
+            return reason(format!("{replica} is at {have}, its primary at {expected}"));
         }
     }
     None

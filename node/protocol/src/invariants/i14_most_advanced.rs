@@ -19,46 +19,53 @@
 
 use super::{Checked, Violation};
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, Epoch, LogPosition, ShardId};
+use understudy_proto::{Epoch, LogPosition, ReplicaId, ShardId};
 
 #[derive(Debug, Default)]
 pub(super) struct Seals {
-    log_ends: BTreeMap<(ShardId, Epoch), BTreeMap<CopyId, LogPosition>>,
+    log_ends: BTreeMap<(ShardId, Epoch), BTreeMap<ReplicaId, LogPosition>>,
 }
 
 impl Seals {
-    pub(super) fn add(&mut self, copy: CopyId, shard: ShardId, epoch: Epoch, last: LogPosition) {
+    pub(super) fn add(
+        &mut self,
+        replica: ReplicaId,
+        shard: ShardId,
+        epoch: Epoch,
+        last: LogPosition,
+    ) {
         let reported = self.log_ends.entry((shard, epoch)).or_default();
-        reported.insert(copy, last);
+        reported.insert(replica, last);
     }
 
     pub(super) fn check_promoted(
         &self,
         shard: ShardId,
         epoch: Epoch,
-        promoted: CopyId,
-        sealed: &BTreeSet<CopyId>,
-        candidates: &BTreeSet<CopyId>,
+        promoted: ReplicaId,
+        sealed: &BTreeSet<ReplicaId>,
+        candidates: &BTreeSet<ReplicaId>,
     ) -> Checked {
         let reported = self.log_ends.get(&(shard, epoch));
-        let last = |copy: &CopyId| reported.and_then(|reported| reported.get(copy)).copied();
+        let last =
+            |replica: &ReplicaId| reported.and_then(|reported| reported.get(replica)).copied();
         let Some(own) = last(&promoted) else {
             let what =
                 format!("shard {shard}: {promoted} is promoted for {epoch} and never promised it");
             return Err(Violation::new("I14", what));
         };
-        for copy in sealed.intersection(candidates) {
-            match last(copy) {
+        for replica in sealed.intersection(candidates) {
+            match last(replica) {
                 Some(other) if other <= own => {}
                 Some(other) => {
                     let what = format!(
-                        "shard {shard} epoch {epoch}: {promoted} at {own} is promoted, {copy} was sealed at {other}"
+                        "shard {shard} epoch {epoch}: {promoted} at {own} is promoted, {replica} was sealed at {other}"
                     );
                     return Err(Violation::new("I14", what));
                 }
                 None => {
                     let what = format!(
-                        "shard {shard}: {copy} counts as sealed for {epoch} and never promised"
+                        "shard {shard}: {replica} counts as sealed for {epoch} and never promised"
                     );
                     return Err(Violation::new("I14", what));
                 }
@@ -71,7 +78,7 @@ impl Seals {
 /// Checks that a sealed replica reported the end of its log. Only valid before it follows a primary of the sealed
 /// epoch, because its log is frozen until then.
 pub(super) fn seal_reports_log_end(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
     epoch: Epoch,
     position: LogPosition,
@@ -81,7 +88,7 @@ pub(super) fn seal_reports_log_end(
         return Ok(());
     }
     let what = format!(
-        "shard {shard}: {copy} sealed for {epoch} reports {reported}, its log ends with {position}"
+        "shard {shard}: {replica} sealed for {epoch} reports {reported}, its log ends with {position}"
     );
     Err(Violation::new("I14", what))
 }

@@ -8,7 +8,7 @@
 //! `control/clock.rs` has the argument for the time, `shard/primary/object_expiry.rs` for deletions, and `ttl.rs` for the
 //! index.
 
-use super::{Branches, Checked, CopyShadow, Row, Violation};
+use super::{Branches, Checked, ReplicaShadow, Row, Violation};
 use crate::object::Object;
 use crate::record::conflict::is_reserved;
 use crate::record::{Body, Record, RequestBody};
@@ -16,7 +16,7 @@ use crate::request::Op;
 use crate::ttl::{index_key, is_expiry_name, is_index_key};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, LogPosition, ShardId};
+use understudy_proto::{LogPosition, ReplicaId, ShardId};
 
 #[derive(Debug, Default)]
 pub(super) struct Expiries {
@@ -148,7 +148,12 @@ impl Expiries {
     }
 
     /// Checks that the replica has exactly the index entries of its objects. I5 shows that its disk equals the shadow.
-    pub(super) fn check_index(&self, copy: CopyId, shard: ShardId, shadow: &CopyShadow) -> Checked {
+    pub(super) fn check_index(
+        &self,
+        replica: ReplicaId,
+        shard: ShardId,
+        shadow: &ReplicaShadow,
+    ) -> Checked {
         if !self.shards.contains(&shard) {
             return Ok(());
         }
@@ -168,7 +173,7 @@ impl Expiries {
         let at = shadow.applied_upto();
         violation(
             shard,
-            format!("at {at} the index of {copy} {fault} {entry:?}"),
+            format!("at {at} the index of {replica} {fault} {entry:?}"),
         )
     }
 }

@@ -24,7 +24,7 @@
 
 use super::{Checked, Violation};
 use std::collections::BTreeSet;
-use understudy_proto::{CopyId, Epoch, ProcessId, ShardId};
+use understudy_proto::{Epoch, ProcessId, ReplicaId, ShardId};
 
 /// A process that holds a lease now, from the managers or from its witnesses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,8 +74,8 @@ pub(super) fn holder_is_primary(
 pub(super) fn needs_every_witness(
     shard: ShardId,
     process: ProcessId,
-    witnesses: &BTreeSet<CopyId>,
-    required: &BTreeSet<CopyId>,
+    witnesses: &BTreeSet<ReplicaId>,
+    required: &BTreeSet<ReplicaId>,
 ) -> Checked {
     if !witnesses.is_empty() && witnesses.is_subset(required) {
         return Ok(());

@@ -9,10 +9,10 @@
 //! and counts on from there. After a restart it may have lost the last positions that it assigned. So it assigns no
 //! more in that epoch, and requests a new one.
 
-use super::{Branches, Checked, CopyShadow, Violation};
+use super::{Branches, Checked, ReplicaShadow, Violation};
 use crate::record::{EncodedRecord, Record};
 use crate::store::Stored;
-use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, ShardId};
+use understudy_proto::{Epoch, LogPosition, ProcessId, ReplicaId, ShardId};
 
 fn violation(what: String) -> Checked {
     Err(Violation::new("I3", what))
@@ -22,7 +22,7 @@ fn violation(what: String) -> Checked {
 pub(super) fn position_is_used_once(
     branches: &mut Branches,
     shard: ShardId,
-    copy: CopyId,
+    replica: ReplicaId,
     record: &EncodedRecord,
 ) -> Checked {
     if branches.insert(shard, record)? {
@@ -30,19 +30,19 @@ pub(super) fn position_is_used_once(
     }
     let position = record.position;
     violation(format!(
-        "shard {shard} at {copy}: {position} is used for a second attempt"
+        "shard {shard} at {replica}: {position} is used for a second attempt"
     ))
 }
 
 /// Checks that `record` directly continues a log that ends at `last`.
 pub(super) fn check_next(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
     last: LogPosition,
     record: &Record,
 ) -> Checked {
     let position = record.position;
-    let at = format!("shard {shard} at {copy}");
+    let at = format!("shard {shard} at {replica}");
     if record.previous != last {
         let previous = record.previous;
         return violation(format!(
@@ -62,9 +62,9 @@ pub(super) fn check_next(
 
 /// Checks that the replica's list of epoch starts matches its log.
 pub(super) fn check_epoch_starts(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
-    shadow: &CopyShadow,
+    shadow: &ReplicaShadow,
     branches: &Branches,
 ) -> Checked {
     let Some(meta) = &shadow.meta else {
@@ -82,7 +82,7 @@ pub(super) fn check_epoch_starts(
     if meta.live.epoch_starts != expected {
         let have = &meta.live.epoch_starts;
         return violation(format!(
-            "shard {shard} at {copy}: epoch starts {have:?} are kept, the log has {expected:?}"
+            "shard {shard} at {replica}: epoch starts {have:?} are kept, the log has {expected:?}"
         ));
     }
     Ok(())
@@ -90,7 +90,7 @@ pub(super) fn check_epoch_starts(
 
 /// Checks that a primary responds only once its epoch has a durable record. Otherwise (epoch, version) would not order
 /// the branches.
-pub(super) fn answering_epoch_has_a_record(
+pub(super) fn responding_epoch_has_a_record(
     process: ProcessId,
     shard: ShardId,
     serving: Option<Epoch>,
@@ -107,9 +107,9 @@ pub(super) fn answering_epoch_has_a_record(
 /// Checks that the log on disk is a suffix, without gaps, of the log in the shadow (the checker's model of the
 /// replica).
 pub(super) fn check_log(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
-    shadow: &CopyShadow,
+    shadow: &ReplicaShadow,
     stored: &dyn Stored,
 ) -> Checked {
     let base = shadow
@@ -118,7 +118,7 @@ pub(super) fn check_log(
         .map_or(LogPosition::ZERO, |meta| meta.live.base);
     let records = stored
         .records(shard, shadow.generation(), base.version.next(), usize::MAX)
-        .map_err(|error| Violation::new("I3", format!("shard {shard} at {copy}: {error}")))?;
+        .map_err(|error| Violation::new("I3", format!("shard {shard} at {replica}: {error}")))?;
     let expected = &shadow.path[(base.version.0 as usize).min(shadow.path.len())..];
     if !records
         .iter()
@@ -127,7 +127,7 @@ pub(super) fn check_log(
     {
         let (have, needed) = (records.len(), expected.len());
         return violation(format!(
-            "shard {shard} at {copy}: {have} records after {base} are on disk, {needed} should be"
+            "shard {shard} at {replica}: {have} records after {base} are on disk, {needed} should be"
         ));
     }
     Ok(())

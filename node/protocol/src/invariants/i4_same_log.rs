@@ -11,11 +11,11 @@
 
 use super::{Branches, Checked, Violation};
 use crate::record::EncodedRecord;
-use understudy_proto::{CopyId, ShardId};
+use understudy_proto::{ReplicaId, ShardId};
 
 pub(super) fn same_record(
     branches: &mut Branches,
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
     record: &EncodedRecord,
 ) -> Checked {
@@ -24,7 +24,7 @@ pub(super) fn same_record(
     }
     let position = record.position;
     let what = format!(
-        "shard {shard} at {copy}: {position} differs from the record at that position elsewhere"
+        "shard {shard} at {replica}: {position} differs from the record at that position elsewhere"
     );
     Err(Violation::new("I4", what))
 }

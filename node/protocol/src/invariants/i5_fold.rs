@@ -13,16 +13,16 @@
 //! accepted only if it was read after the staged log begins, so the records supply everything that it lacks.
 
 use super::shadow::Touched;
-use super::{Branches, Checked, CopyShadow, Violation};
+use super::{Branches, Checked, ReplicaShadow, Violation};
 use crate::object::{Component, LastWrite, Object, Value};
 use crate::record::change::{Change, ObjectChange};
 use crate::store::Stored;
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use understudy_proto::{CopyId, LogPosition, ProcessId, RequestId, ShardId};
+use understudy_proto::{LogPosition, ProcessId, ReplicaId, RequestId, ShardId};
 
-fn violation(copy: CopyId, shard: ShardId, what: impl std::fmt::Display) -> Violation {
-    Violation::new("I5", format!("shard {shard} at {copy}: {what}"))
+fn violation(replica: ReplicaId, shard: ShardId, what: impl std::fmt::Display) -> Violation {
+    Violation::new("I5", format!("shard {shard} at {replica}: {what}"))
 }
 
 /// Returns the object after the change.
@@ -75,21 +75,21 @@ fn fold_value(before: Option<Value>, change: &Change) -> Option<Value> {
 
 /// Checks the objects that one batch touched against the shadow.
 pub(super) fn touched_objects(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
-    shadow: &CopyShadow,
+    shadow: &ReplicaShadow,
     touched: &Touched,
     stored: &dyn Stored,
 ) -> Checked {
     for key in &touched.keys {
         let actual = stored
             .object(shard, shadow.generation(), key)
-            .map_err(|error| violation(copy, shard, error))?;
+            .map_err(|error| violation(replica, shard, error))?;
         let expected = shadow.objects.get(key);
         if actual.as_ref() != expected {
             let position = shadow.position();
             let what = format!("at {position} {key:?} is {actual:?}, the log says {expected:?}");
-            return Err(violation(copy, shard, what));
+            return Err(violation(replica, shard, what));
         }
     }
     Ok(())
@@ -97,40 +97,40 @@ pub(super) fn touched_objects(
 
 /// Checks the objects on disk against the shadow.
 pub(super) fn stored_objects(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
-    shadow: &CopyShadow,
+    shadow: &ReplicaShadow,
     stored: &dyn Stored,
 ) -> Checked {
     let page = stored
         .objects_after(shard, shadow.generation(), None, usize::MAX)
-        .map_err(|error| violation(copy, shard, error))?;
+        .map_err(|error| violation(replica, shard, error))?;
     let actual: BTreeMap<Bytes, Object> = page.items.into_iter().collect();
     if actual != shadow.objects {
         let (actual, expected) = (actual.len(), shadow.objects.len());
         let what = format!("{actual} objects differ from the {expected} of the log");
-        return Err(violation(copy, shard, what));
+        return Err(violation(replica, shard, what));
     }
     Ok(())
 }
 
 /// Checks the disk against the shadow, and the shadow against a fold from the first record.
 pub(super) fn all_objects(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
-    shadow: &CopyShadow,
+    shadow: &ReplicaShadow,
     branches: &Branches,
     stored: &dyn Stored,
 ) -> Checked {
-    stored_objects(copy, shard, shadow, stored)?;
-    let mut replayed = CopyShadow {
+    stored_objects(replica, shard, shadow, stored)?;
+    let mut replayed = ReplicaShadow {
         meta: shadow.meta.clone(),
-        ..CopyShadow::default()
+        ..ReplicaShadow::default()
     };
     for position in &shadow.path {
         let known = branches.get(shard, *position);
         let known =
-            known.ok_or_else(|| violation(copy, shard, format!("{position} is unknown")))?;
+            known.ok_or_else(|| violation(replica, shard, format!("{position} is unknown")))?;
         replayed.push(&known.record);
     }
     if shadow.is_in_sync() {
@@ -139,7 +139,7 @@ pub(super) fn all_objects(
     }
     if replayed.objects != shadow.objects || replayed.dedup != shadow.dedup {
         return Err(violation(
-            copy,
+            replica,
             shard,
             "the undo did not restore what was before",
         ));
@@ -151,7 +151,7 @@ pub(super) fn all_objects(
 pub(super) fn token_is_reached(
     process: ProcessId,
     shard: ShardId,
-    shadow: Option<&CopyShadow>,
+    shadow: Option<&ReplicaShadow>,
     token: LogPosition,
 ) -> Checked {
     if token == LogPosition::ZERO || shadow.is_some_and(|shadow| shadow.holds(token)) {

@@ -38,17 +38,17 @@
 //!    both prefixes of the primary's log, so the new log has every committed record that the old one had.
 
 use super::i5_fold::fold;
-use super::{Branches, Checked, CopyShadow, Row, Violation};
+use super::{Branches, Checked, ReplicaShadow, Row, Violation};
 use crate::assignment::InSyncSet;
 use crate::object::Object;
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, ShardId};
+use understudy_proto::{Epoch, LogPosition, ProcessId, ReplicaId, ShardId};
 
 /// A primary's new commit point.
 #[derive(Clone, Debug)]
 pub struct Commit {
-    pub copy: CopyId,
+    pub copy: ReplicaId,
     pub epoch: Epoch,
     pub position: LogPosition,
     /// The in-sync set as the primary knows it.
@@ -107,7 +107,7 @@ impl CommittedLog {
 pub(super) struct Committed {
     logs: BTreeMap<ShardId, CommittedLog>,
     /// The commit point at the time when each replica last decided to undo records.
-    at_undo: BTreeMap<(ShardId, CopyId), LogPosition>,
+    at_undo: BTreeMap<(ShardId, ReplicaId), LogPosition>,
 }
 
 fn violation(shard: ShardId, what: impl std::fmt::Display) -> Violation {
@@ -122,12 +122,12 @@ pub(super) fn promoted_is_in_sync(shard: ShardId, old: Option<&Row>, row: &Row) 
     let (Some(set), Some(promoted)) = (&old.in_sync, row.primary) else {
         return Ok(());
     };
-    let copy = promoted.copy();
+    let replica = promoted.copy();
     let forced = row.forced == Some(row.epoch);
-    if forced || set.members.contains(&copy) || old.eligible.contains(&copy) {
+    if forced || set.members.contains(&replica) || old.eligible.contains(&replica) {
         return Ok(());
     }
-    let what = format!("{copy} is promoted and was neither in sync nor eligible");
+    let what = format!("{replica} is promoted and was neither in sync nor eligible");
     Err(violation(shard, what))
 }
 
@@ -143,10 +143,10 @@ impl Committed {
         commit: &Commit,
         row: Option<&Row>,
         branches: &Branches,
-        copies: &BTreeMap<(ShardId, CopyId), CopyShadow>,
+        replicas: &BTreeMap<(ShardId, ReplicaId), ReplicaShadow>,
     ) -> Checked {
         let Commit {
-            copy,
+            copy: replica,
             epoch,
             position,
             ..
@@ -159,12 +159,12 @@ impl Committed {
         }
         if position.epoch != epoch {
             let what =
-                format!("{copy} commits {position} in epoch {epoch}, without its epoch start");
+                format!("{replica} commits {position} in epoch {epoch}, without its epoch start");
             return Err(violation(shard, what));
         }
         if !commit.set.can_commit() {
             let (have, min) = (commit.set.members.len(), commit.set.min);
-            let what = format!("{copy} commits {position} with {have} in sync of {min}");
+            let what = format!("{replica} commits {position} with {have} in sync of {min}");
             return Err(violation(shard, what));
         }
         let required = row.filter(|row| row.epoch == epoch);
@@ -175,11 +175,11 @@ impl Committed {
         // Ignore the members of an older row that the primary may still use. A replica that left the set may have been
         // deleted since.
         for member in required {
-            let holds = copies
+            let holds = replicas
                 .get(&(shard, *member))
                 .is_some_and(|shadow| shadow.holds(position));
             if !holds {
-                let what = format!("{copy} commits {position}, which {member} does not have");
+                let what = format!("{replica} commits {position}, which {member} does not have");
                 return Err(violation(shard, what));
             }
         }
@@ -191,7 +191,7 @@ impl Committed {
         &self,
         shard: ShardId,
         row: &Row,
-        copies: &BTreeMap<(ShardId, CopyId), CopyShadow>,
+        replicas: &BTreeMap<(ShardId, ReplicaId), ReplicaShadow>,
     ) -> Checked {
         let end = self.logs.get(&shard).map(CommittedLog::end);
         let Some(end) = end.filter(|end| *end != LogPosition::ZERO) else {
@@ -201,12 +201,12 @@ impl Committed {
             .in_sync
             .as_ref()
             .map_or(&row.secondaries, |set| &set.members);
-        for copy in members.iter().chain(&row.eligible) {
-            let shadow = copies.get(&(shard, *copy));
+        for replica in members.iter().chain(&row.eligible) {
+            let shadow = replicas.get(&(shard, *replica));
             if !shadow.is_some_and(|shadow| shadow.holds(end)) {
-                let at = shadow.map_or(LogPosition::ZERO, CopyShadow::position);
+                let at = shadow.map_or(LogPosition::ZERO, ReplicaShadow::position);
                 let what =
-                    format!("{copy} may be promoted with {at}, and lacks the committed {end}");
+                    format!("{replica} may be promoted with {at}, and lacks the committed {end}");
                 return Err(violation(shard, what));
             }
         }
@@ -290,9 +290,9 @@ impl Committed {
     }
 
     /// Records that the replica emitted a batch that undoes records.
-    pub(super) fn on_undo_formed(&mut self, copy: CopyId, shard: ShardId) {
+    pub(super) fn on_undo_formed(&mut self, replica: ReplicaId, shard: ShardId) {
         if let Some(log) = self.logs.get(&shard) {
-            self.at_undo.insert((shard, copy), log.end());
+            self.at_undo.insert((shard, replica), log.end());
         }
     }
 
@@ -300,23 +300,23 @@ impl Committed {
     /// replica.
     pub(super) fn not_undone(
         &self,
-        copy: CopyId,
+        replica: ReplicaId,
         shard: ShardId,
         position: LogPosition,
         row: Option<&Row>,
     ) -> Checked {
         let is_candidate = row.is_none_or(|row| {
             let mut members = row.in_sync.iter().flat_map(|set| &set.members);
-            members.any(|member| *member == copy) || row.eligible.contains(&copy)
+            members.any(|member| *member == replica) || row.eligible.contains(&replica)
         });
-        let commit = self.at_undo.get(&(shard, copy));
+        let commit = self.at_undo.get(&(shard, replica));
         let was_committed = commit.is_some_and(|commit| position.version <= commit.version);
         let is_committed = self
             .logs
             .get(&shard)
             .is_some_and(|log| log.contains(position));
         if is_committed && (was_committed || is_candidate) {
-            let what = format!("{copy} undoes {position}, which is committed");
+            let what = format!("{replica} undoes {position}, which is committed");
             return Err(violation(shard, what));
         }
         Ok(())

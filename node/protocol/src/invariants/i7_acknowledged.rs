@@ -39,7 +39,7 @@ mod discarded;
 
 pub(super) use discarded::check_discard;
 
-use super::{Branches, Checked, CopyShadow, Row, Violation};
+use super::{Branches, Checked, ReplicaShadow, Row, Violation};
 use crate::dedup::DedupEntry;
 use crate::outcome::Outcome;
 use crate::record::conflict::{Conflict, is_reserved};
@@ -48,28 +48,28 @@ use crate::request::Op;
 use crate::transaction::writing_intent;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{
-    CopyId, Epoch, LogPosition, NodeId, ProcessId, RequestId, ShardId, StoreId,
+    Epoch, LogPosition, NodeId, ProcessId, ReplicaId, RequestId, ShardId, StoreId,
 };
 
 #[derive(Debug, Default)]
 pub(super) struct Acknowledged {
     writes: BTreeMap<ShardId, BTreeMap<LogPosition, RequestId>>,
     /// The stores that the operator declared lost.
-    lost: BTreeSet<CopyId>,
+    lost: BTreeSet<ReplicaId>,
     in_sync_epochs: BTreeSet<(ShardId, Epoch)>,
 }
 
 /// The lowest and the highest replica id, for ranges over one shard.
-const FIRST: CopyId = CopyId {
+const FIRST: ReplicaId = ReplicaId {
     node: NodeId(0),
     store: StoreId(0),
 };
-const LAST: CopyId = CopyId {
+const LAST: ReplicaId = ReplicaId {
     node: NodeId(u64::MAX),
     store: StoreId(u128::MAX),
 };
 
-pub(super) type CopyShadows = BTreeMap<(ShardId, CopyId), CopyShadow>;
+pub(super) type ReplicaShadows = BTreeMap<(ShardId, ReplicaId), ReplicaShadow>;
 
 /// The outcome of a request as it was acknowledged to the client.
 pub(super) struct AcknowledgedOutcome<'a> {
@@ -185,12 +185,12 @@ impl<'a> AcknowledgedOutcome<'a> {
     pub fn is_in_log(
         &self,
         position: LogPosition,
-        copy: &CopyShadow,
+        replica: &ReplicaShadow,
         shard: ShardId,
         branches: &Branches,
     ) -> bool {
-        let mut entries = copy.all_entries(self.id);
-        copy.marks_lost(position, shard, branches)
+        let mut entries = replica.all_entries(self.id);
+        replica.marks_lost(position, shard, branches)
             || entries.any(|entry| self.is_in(entry, shard, branches))
     }
 
@@ -209,8 +209,13 @@ impl<'a> AcknowledgedOutcome<'a> {
     }
 
     /// Returns whether one of the replica's orphans has this outcome.
-    pub fn is_orphan_of(&self, copy: &CopyShadow, shard: ShardId, branches: &Branches) -> bool {
-        copy.orphans.iter().any(|position| {
+    pub fn is_orphan_of(
+        &self,
+        replica: &ReplicaShadow,
+        shard: ShardId,
+        branches: &Branches,
+    ) -> bool {
+        replica.orphans.iter().any(|position| {
             let record = branches.get(shard, *position).map(|known| &known.record);
             // A conflict also covers the dedup entry that it replaced.
             let entry = record.and_then(Record::dedup);
@@ -235,8 +240,8 @@ impl Acknowledged {
         self.in_sync_epochs.contains(&(shard, position.epoch))
     }
 
-    pub(super) fn mark_lost(&mut self, copy: CopyId) {
-        self.lost.insert(copy);
+    pub(super) fn mark_lost(&mut self, replica: ReplicaId) {
+        self.lost.insert(replica);
     }
 
     pub(super) fn newest(&self, shard: ShardId) -> LogPosition {
@@ -253,12 +258,12 @@ impl Acknowledged {
         &self,
         shard: ShardId,
         row: &Row,
-        copies: &CopyShadows,
+        replicas: &ReplicaShadows,
         branches: &Branches,
     ) -> Checked {
         let positions = self.writes.get(&shard).into_iter().flatten();
         for (position, _) in positions {
-            self.one_is_kept(shard, *position, row, copies, branches)?;
+            self.one_is_kept(shard, *position, row, replicas, branches)?;
         }
         Ok(())
     }
@@ -268,15 +273,15 @@ impl Acknowledged {
         shard: ShardId,
         position: LogPosition,
         row: &Row,
-        copies: &CopyShadows,
+        replicas: &ReplicaShadows,
         branches: &Branches,
     ) -> Checked {
         let id = self.writes[&shard][&position];
         let primary = row.primary.map(ProcessId::copy);
         // Most writes are still at the position with which they were acknowledged.
-        let has_position = |copy: CopyId| {
-            copies
-                .get(&(shard, copy))
+        let has_position = |replica: ReplicaId| {
+            replicas
+                .get(&(shard, replica))
                 .is_some_and(|c| c.holds(position))
         };
         if primary.is_some_and(has_position) {
@@ -288,13 +293,13 @@ impl Acknowledged {
         let acked = entry
             .as_ref()
             .map(|entry| AcknowledgedOutcome::of_entry(id, entry, shard, branches));
-        let in_log = |shadow: &CopyShadow| {
+        let in_log = |shadow: &ReplicaShadow| {
             let has_outcome =
                 |acked: &AcknowledgedOutcome| acked.is_in_log(position, shadow, shard, branches);
             shadow.holds(position) || acked.as_ref().is_some_and(has_outcome)
         };
-        let holds = |copy: CopyId| copies.get(&(shard, copy)).is_some_and(in_log);
-        if primary.is_some_and(holds) || row.cut_stores.iter().any(|copy| holds(*copy)) {
+        let holds = |replica: ReplicaId| replicas.get(&(shard, replica)).is_some_and(in_log);
+        if primary.is_some_and(holds) || row.cut_stores.iter().any(|replica| holds(*replica)) {
             return Ok(());
         }
         if self.was_in_sync(shard, position) && !row.precedes_forced(position) {
@@ -304,20 +309,21 @@ impl Acknowledged {
             );
             return Err(Violation::new("I6", what));
         }
-        let of_shard = copies.range((shard, FIRST)..=(shard, LAST));
-        let has_orphan = |copy: &CopyShadow| {
-            copy.has_orphan(position)
-                || (acked.as_ref()).is_some_and(|acked| acked.is_orphan_of(copy, shard, branches))
+        let of_shard = replicas.range((shard, FIRST)..=(shard, LAST));
+        let has_orphan = |replica: &ReplicaShadow| {
+            replica.has_orphan(position)
+                || (acked.as_ref())
+                    .is_some_and(|acked| acked.is_orphan_of(replica, shard, branches))
         };
-        if of_shard.clone().any(|(_, copy)| has_orphan(copy)) {
+        if of_shard.clone().any(|(_, replica)| has_orphan(replica)) {
             return Ok(());
         }
-        if self.lost.iter().any(|copy| holds(*copy)) {
+        if self.lost.iter().any(|replica| holds(*replica)) {
             return Ok(());
         }
         let elsewhere: Vec<String> = of_shard
-            .filter(|(_, copy)| in_log(copy))
-            .map(|((_, copy), _)| copy.to_string())
+            .filter(|(_, replica)| in_log(replica))
+            .map(|((_, replica), _)| replica.to_string())
             .collect();
         Err(Violation::new(
             "I7",
@@ -333,7 +339,7 @@ impl Acknowledged {
 /// Checks that a request's record leaves a log only for the orphan log. Internal records, such as an epoch start or an
 /// expiry, may be dropped.
 pub(super) fn only_internal_dropped(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
     position: LogPosition,
     branches: &Branches,
@@ -342,6 +348,7 @@ pub(super) fn only_internal_dropped(
     if known.is_none_or(|known| known.record.is_internal()) {
         return Ok(());
     }
-    let what = format!("shard {shard} at {copy}: {position} is removed and not kept as an orphan");
+    let what =
+        format!("shard {shard} at {replica}: {position} is removed and not kept as an orphan");
     Err(Violation::new("I7", what))
 }

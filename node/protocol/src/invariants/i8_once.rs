@@ -25,9 +25,9 @@ mod reapplied;
 
 pub(super) use reapplied::check_reapplied;
 
-use super::i7_acknowledged::CopyShadows;
+use super::i7_acknowledged::ReplicaShadows;
 use super::shadow::Touched;
-use super::{Branches, Checked, CopyShadow, Row, Violation};
+use super::{Branches, Checked, ReplicaShadow, Row, Violation};
 use crate::dedup::Fate;
 use crate::fence::is_fenced;
 use crate::record::{Body, Record};
@@ -35,10 +35,10 @@ use crate::request::Request;
 use crate::shard::effect::WriteResponse;
 use crate::store::Stored;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, LogPosition, ProcessId, RequestId, ShardId};
+use understudy_proto::{LogPosition, ProcessId, ReplicaId, RequestId, ShardId};
 
-fn violation(copy: CopyId, shard: ShardId, what: impl std::fmt::Display) -> Violation {
-    Violation::new("I8", format!("shard {shard} at {copy}: {what}"))
+fn violation(replica: ReplicaId, shard: ShardId, what: impl std::fmt::Display) -> Violation {
+    Violation::new("I8", format!("shard {shard} at {replica}: {what}"))
 }
 
 /// The requests for which a client was guaranteed that they never run.
@@ -46,18 +46,18 @@ fn violation(copy: CopyId, shard: ShardId, what: impl std::fmt::Display) -> Viol
 pub(super) struct NeverRun(BTreeSet<(ShardId, RequestId)>);
 
 /// Checks that no log has or had the request. Otherwise resending it under a new id would run it twice.
-pub(super) fn check_not_run(shard: ShardId, id: RequestId, copies: &CopyShadows) -> Checked {
-    let of_shard = copies.iter().filter(|((other, _), _)| *other == shard);
+pub(super) fn check_not_run(shard: ShardId, id: RequestId, replicas: &ReplicaShadows) -> Checked {
+    let of_shard = replicas.iter().filter(|((other, _), _)| *other == shard);
     let mut entries =
-        of_shard.filter_map(|((_, copy), shadow)| Some((copy, shadow.any_entry(id)?)));
-    let Some((copy, entry)) = entries.find(|(_, entry)| !is_fenced(entry)) else {
+        of_shard.filter_map(|((_, replica), shadow)| Some((replica, shadow.any_entry(id)?)));
+    let Some((replica, entry)) = entries.find(|(_, entry)| !is_fenced(entry)) else {
         return Ok(());
     };
     let what = format!(
         "{id} is sent again under another id, and is {}",
         entry.position
     );
-    Err(violation(*copy, shard, what))
+    Err(violation(*replica, shard, what))
 }
 
 impl NeverRun {
@@ -67,7 +67,7 @@ impl NeverRun {
         shard: ShardId,
         id: RequestId,
         row: &Row,
-        copies: &CopyShadows,
+        replicas: &ReplicaShadows,
     ) -> Checked {
         self.0.insert((shard, id));
         let primary = row.primary.map(ProcessId::copy);
@@ -76,12 +76,14 @@ impl NeverRun {
             Some(set) => &set.members,
             None => &row.secondaries,
         };
-        for copy in others.iter().copied().chain(primary) {
-            let entry = copies.get(&(shard, copy)).and_then(|it| it.dedup.get(&id));
+        for replica in others.iter().copied().chain(primary) {
+            let entry = replicas
+                .get(&(shard, replica))
+                .and_then(|it| it.dedup.get(&id));
             if let Some(entry) = entry.filter(|entry| !is_fenced(entry)) {
                 let position = entry.position;
                 let what = format!("{id} was reported as never run, but ran at {position}");
-                return Err(violation(copy, shard, what));
+                return Err(violation(replica, shard, what));
             }
         }
         Ok(())
@@ -90,7 +92,7 @@ impl NeverRun {
     /// Checks that a new record is not for a request that must never run.
     pub(super) fn check_record(
         &self,
-        copy: CopyId,
+        replica: ReplicaId,
         shard: ShardId,
         position: LogPosition,
         branches: &Branches,
@@ -103,16 +105,16 @@ impl NeverRun {
             return Ok(());
         }
         let what = format!("{id} must never run, but is recorded at {position}");
-        Err(violation(copy, shard, what))
+        Err(violation(replica, shard, what))
     }
 }
 
 /// Checks that a request's record is the first with its id. A conflict must name the dedup entry that it replaces, and
 /// leaves the earlier record's effect alone. I16 checks the finish records that have no entry.
 pub(super) fn takes_effect_once(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
-    shadow: &CopyShadow,
+    shadow: &ReplicaShadow,
     record: &Record,
 ) -> Checked {
     let Some((id, _)) = record.dedup() else {
@@ -126,7 +128,7 @@ pub(super) fn takes_effect_once(
             let what = format!(
                 "the conflict {position} about {id} takes the place of {replaced:?}, there is {first:?}"
             );
-            Err(violation(copy, shard, what))
+            Err(violation(replica, shard, what))
         }
         (_, None) if id.client.is_keyed() => Ok(()),
         (_, None) => match shadow.expired_entries(id).next() {
@@ -136,51 +138,51 @@ pub(super) fn takes_effect_once(
                 let what = format!(
                     "{id} took effect with {first}, was forgotten, and again with {second}"
                 );
-                Err(violation(copy, shard, what))
+                Err(violation(replica, shard, what))
             }
         },
         (_, Some(first)) => {
             let (first, second) = (first.position, record.position);
             let what = format!("{id} took effect with {first} and with {second}");
-            Err(violation(copy, shard, what))
+            Err(violation(replica, shard, what))
         }
     }
 }
 
 pub(super) fn touched_entries(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
-    shadow: &CopyShadow,
+    shadow: &ReplicaShadow,
     touched: &Touched,
     stored: &dyn Stored,
 ) -> Checked {
     for id in &touched.ids {
         let actual = stored
             .dedup(shard, shadow.generation(), *id)
-            .map_err(|error| violation(copy, shard, error))?;
+            .map_err(|error| violation(replica, shard, error))?;
         let expected = shadow.dedup.get(id);
         if actual.as_ref() != expected {
             let what = format!("the dedup entry of {id} is {actual:?}, the log says {expected:?}");
-            return Err(violation(copy, shard, what));
+            return Err(violation(replica, shard, what));
         }
     }
     Ok(())
 }
 
 pub(super) fn all_entries(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
-    shadow: &CopyShadow,
+    shadow: &ReplicaShadow,
     stored: &dyn Stored,
 ) -> Checked {
     let page = stored
         .dedup_after(shard, shadow.generation(), None, usize::MAX)
-        .map_err(|error| violation(copy, shard, error))?;
+        .map_err(|error| violation(replica, shard, error))?;
     let actual: BTreeMap<_, _> = page.items.into_iter().collect();
     if actual != shadow.dedup {
         let (actual, expected) = (actual.len(), shadow.dedup.len());
         let what = format!("{actual} dedup entries differ from the {expected} of the log");
-        return Err(violation(copy, shard, what));
+        return Err(violation(replica, shard, what));
     }
     Ok(())
 }
@@ -188,17 +190,17 @@ pub(super) fn all_entries(
 /// Checks a response without a record, for a request that changed nothing. It must be for a first attempt, and based on
 /// a durable state.
 pub(super) fn unrecorded_is_the_first(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
-    shadow: &CopyShadow,
+    shadow: &ReplicaShadow,
     request: &Request,
-    answer: &WriteResponse,
+    response: &WriteResponse,
 ) -> Checked {
-    let (id, position) = (request.id, answer.pair);
+    let (id, position) = (request.id, response.pair);
     if !shadow.holds(position) {
         let what =
             format!("{id} is answered by the state at {position}, which is not durable there");
-        return Err(violation(copy, shard, what));
+        return Err(violation(replica, shard, what));
     }
     let is_first = request.call.as_ref().is_some_and(|call| call.first_attempt);
     match is_first {
@@ -206,32 +208,32 @@ pub(super) fn unrecorded_is_the_first(
         false => {
             let what =
                 format!("{id} changed nothing and is in no record: an earlier attempt may run");
-            Err(violation(copy, shard, what))
+            Err(violation(replica, shard, what))
         }
     }
 }
 
 /// Checks that a response's record is durable, and has the request's id, content and outcome.
-pub(super) fn answer_is_the_record(
-    copy: CopyId,
+pub(super) fn response_is_the_record(
+    replica: ReplicaId,
     shard: ShardId,
-    shadow: &CopyShadow,
+    shadow: &ReplicaShadow,
     branches: &Branches,
     request: &Request,
-    answer: &WriteResponse,
+    response: &WriteResponse,
 ) -> Checked {
-    let (position, id) = (answer.pair, request.id);
+    let (position, id) = (response.pair, request.id);
     if !shadow.holds(position) {
         let what = format!("{id} is answered with {position}, which is not durable there");
         return Err(Violation::new(
             "I7",
-            format!("shard {shard} at {copy}: {what}"),
+            format!("shard {shard} at {replica}: {what}"),
         ));
     }
     let record = branches.get(shard, position).map(|known| &known.record);
     let Some((record_id, entry)) = record.and_then(Record::dedup) else {
         return Err(violation(
-            copy,
+            replica,
             shard,
             format!("{id} is answered with {position}, no request"),
         ));
@@ -239,17 +241,17 @@ pub(super) fn answer_is_the_record(
     if record_id != id || entry.fingerprint != request.fingerprint {
         let what =
             format!("{id} is answered with {position}, which is {record_id} or other content");
-        return Err(violation(copy, shard, what));
+        return Err(violation(replica, shard, what));
     }
-    if entry.outcome != answer.outcome {
-        let (responded, logged) = (&answer.outcome, &entry.outcome);
+    if entry.outcome != response.outcome {
+        let (responded, logged) = (&response.outcome, &entry.outcome);
         return Err(violation(
-            copy,
+            replica,
             shard,
             format!("{id} has outcome {logged:?}, but the response is {responded:?}"),
         ));
     }
-    let is_wrong = match answer.fate {
+    let is_wrong = match response.fate {
         Fate::InEffect => !has_taken_effect(shard, position, branches),
         Fate::Discarded => has_taken_effect(shard, position, branches),
         Fate::InConflict | Fate::Unknown => entry.conflicts.is_empty(),
@@ -257,9 +259,9 @@ pub(super) fn answer_is_the_record(
     if is_wrong {
         let what = format!(
             "{id} is answered with {position} as {:?}, which the log contradicts",
-            answer.fate
+            response.fate
         );
-        return Err(violation(copy, shard, what));
+        return Err(violation(replica, shard, what));
     }
     Ok(())
 }

@@ -15,53 +15,65 @@
 //! request. While a cut is open another store may have it, and the rejection says `unknown` (`shard/primary/write.rs`).
 //! A node that cannot register a client id responds `no` only if the id was never registered (`shard/forwarding.rs`).
 
-use super::i7_acknowledged::{AcknowledgedOutcome, CopyShadows};
-use super::{Branches, Checked, CopyShadow, Row, Violation};
+use super::i7_acknowledged::{AcknowledgedOutcome, ReplicaShadows};
+use super::{Branches, Checked, ReplicaShadow, Row, Violation};
 use crate::record::{Body, Record};
 use crate::request::Request;
 use std::collections::BTreeMap;
 use understudy_proto::failure::{Applied, Failure};
-use understudy_proto::{CopyId, LogPosition, ProcessId, RequestId, ShardId};
+use understudy_proto::{LogPosition, ProcessId, ReplicaId, RequestId, ShardId};
 
 /// The number of attempts that have neither run nor been rejected, by replica, request id and fingerprint.
 #[derive(Debug, Default)]
-pub(super) struct OpenAttempts(BTreeMap<(CopyId, ShardId, RequestId, u64), u64>);
+pub(super) struct OpenAttempts(BTreeMap<(ReplicaId, ShardId, RequestId, u64), u64>);
 
 impl OpenAttempts {
-    pub(super) fn on_received(&mut self, copy: CopyId, shard: ShardId, request: &Request) {
-        let key = (copy, shard, request.id, request.fingerprint);
+    pub(super) fn on_received(&mut self, replica: ReplicaId, shard: ShardId, request: &Request) {
+        let key = (replica, shard, request.id, request.fingerprint);
         *self.0.entry(key).or_default() += 1;
     }
 
     pub(super) fn on_refused(
         &mut self,
-        copy: CopyId,
+        replica: ReplicaId,
         shard: ShardId,
         request: &Request,
         failure: &Failure,
     ) -> Checked {
         match failure.attempt_applied() {
-            Applied::No => self.close(copy, shard, request.id, request.fingerprint),
+            Applied::No => self.close(replica, shard, request.id, request.fingerprint),
             Applied::Unknown => Ok(()),
         }
     }
 
     /// Counts an attempt as run. The replica must be the first to have this record.
-    pub(super) fn on_formed(&mut self, copy: CopyId, shard: ShardId, record: &Record) -> Checked {
+    pub(super) fn on_formed(
+        &mut self,
+        replica: ReplicaId,
+        shard: ShardId,
+        record: &Record,
+    ) -> Checked {
         match &record.body {
             Body::Request(body) if body.earlier.is_empty() && body.finished_intent().is_none() => {
-                self.close(copy, shard, body.id, body.fingerprint)
+                self.close(replica, shard, body.id, body.fingerprint)
             }
             _ => Ok(()),
         }
     }
 
-    fn close(&mut self, copy: CopyId, shard: ShardId, id: RequestId, fingerprint: u64) -> Checked {
-        let Some(open) = self.0.get_mut(&(copy, shard, id, fingerprint)) else {
+    fn close(
+        &mut self,
+        replica: ReplicaId,
+        shard: ShardId,
+        id: RequestId,
+        fingerprint: u64,
+    ) -> Checked {
+        let Some(open) = self.0.get_mut(&(replica, shard, id, fingerprint)) else {
             return Ok(());
         };
         *open = open.checked_sub(1).ok_or_else(|| {
-            let what = format!("shard {shard} at {copy}: an attempt of {id} ran, and was refused");
+            let what =
+                format!("shard {shard} at {replica}: an attempt of {id} ran, and was refused");
             Violation::new("I8", what)
         })?;
         Ok(())
@@ -74,7 +86,7 @@ pub(super) fn final_no_is_true(
     request: &Request,
     failure: &Failure,
     row: &Row,
-    copies: &CopyShadows,
+    replicas: &ReplicaShadows,
     branches: &Branches,
 ) -> Checked {
     if failure.applied != Applied::No || !failure.ends_retries() {
@@ -87,7 +99,7 @@ pub(super) fn final_no_is_true(
             known.and_then(|it| AcknowledgedOutcome::of_record(&it.record, shard, branches));
         attempt.is_some_and(|it| it.id == id && it.fingerprint == request.fingerprint)
     };
-    let has_request = |shadow: &CopyShadow| {
+    let has_request = |shadow: &ReplicaShadow| {
         let in_log = shadow.any_entry(id).is_some_and(|entry| {
             entry.fingerprint == request.fingerprint || entry.conflicts.iter().any(is_attempt)
         });
@@ -95,10 +107,11 @@ pub(super) fn final_no_is_true(
     };
     let primary = row.primary.map(ProcessId::copy);
     let mut stores = row.cut_stores.iter().copied().chain(primary);
-    let Some(copy) = stores.find(|copy| copies.get(&(shard, *copy)).is_some_and(has_request))
+    let Some(replica) =
+        stores.find(|replica| replicas.get(&(shard, *replica)).is_some_and(has_request))
     else {
         return Ok(());
     };
-    let what = format!("shard {shard}: {id} ran at {copy}, and a retry ends with {failure}");
+    let what = format!("shard {shard}: {id} ran at {replica}, and a retry ends with {failure}");
     Err(Violation::new("I8", what))
 }

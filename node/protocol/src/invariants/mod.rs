@@ -37,7 +37,7 @@ pub use i2_leases::Holder;
 pub use i6_committed::Commit;
 pub use i13_convergence::{ShardReports, unconverged};
 pub use i16_transactions::TransactionCounts;
-pub use shadow::CopyShadow;
+pub use shadow::ReplicaShadow;
 
 use crate::assignment::InSyncSet;
 use crate::object::{Object, Value};
@@ -54,7 +54,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use understudy_proto::failure::Failure;
 use understudy_proto::scope::Scope;
-use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, RequestId, ShardId, SubscriberId};
+use understudy_proto::{
+    Epoch, LogPosition, ProcessId, ReplicaId, RequestId, ShardId, SubscriberId,
+};
 
 /// A violated invariant, and the observation that shows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -87,14 +89,14 @@ pub struct Row {
     pub epoch: Epoch,
     pub primary: Option<ProcessId>,
     /// The stores that an open cut lists.
-    pub cut_stores: BTreeSet<CopyId>,
+    pub cut_stores: BTreeSet<ReplicaId>,
     /// The complete replicas other than the primary.
-    pub secondaries: BTreeSet<CopyId>,
+    pub secondaries: BTreeSet<ReplicaId>,
     /// `None` for a lazy shard.
     pub in_sync: Option<InSyncSet>,
     /// The replicas that have left the in-sync set but can still be promoted.
-    pub eligible: BTreeSet<CopyId>,
-    pub witnesses: BTreeSet<CopyId>,
+    pub eligible: BTreeSet<ReplicaId>,
+    pub witnesses: BTreeSet<ReplicaId>,
     /// The newest epoch that a forced promotion began.
     pub forced: Option<Epoch>,
 }
@@ -110,7 +112,7 @@ impl Row {
 #[derive(Debug, Default)]
 pub struct Invariants {
     branches: Branches,
-    copies: BTreeMap<(ShardId, CopyId), CopyShadow>,
+    copies: BTreeMap<(ShardId, ReplicaId), ReplicaShadow>,
     rows: BTreeMap<ShardId, Row>,
     primaries: i1_one_primary::Primaries,
     acknowledged: i7_acknowledged::Acknowledged,
@@ -156,20 +158,30 @@ impl Invariants {
 
     /// Checks a batch that a replica has emitted. Its records exist from now on, even if the batch never becomes
     /// durable.
-    pub fn on_formed(&mut self, copy: CopyId, batch: &Batch) -> Checked {
+    pub fn on_formed(&mut self, replica: ReplicaId, batch: &Batch) -> Checked {
         for change in batch.expanded().iter() {
             if let StoreChange::MoveToOrphans { .. } | StoreChange::RemoveRecord { .. } = change {
-                self.committed.on_undo_formed(copy, batch.shard);
+                self.committed.on_undo_formed(replica, batch.shard);
             }
             if let StoreChange::AppendRecord { record, .. } = change {
                 let is_new = self.branches.get(batch.shard, record.position).is_none();
-                i3_versions::position_is_used_once(&mut self.branches, batch.shard, copy, record)?;
-                self.never_run
-                    .check_record(copy, batch.shard, record.position, &self.branches)?;
+                i3_versions::position_is_used_once(
+                    &mut self.branches,
+                    batch.shard,
+                    replica,
+                    record,
+                )?;
+                self.never_run.check_record(
+                    replica,
+                    batch.shard,
+                    record.position,
+                    &self.branches,
+                )?;
                 if let Some(known) = self.branches.get(batch.shard, record.position) {
                     self.consents.on_formed(batch.shard, &known.record)?;
                     if is_new {
-                        self.attempts.on_formed(copy, batch.shard, &known.record)?;
+                        self.attempts
+                            .on_formed(replica, batch.shard, &known.record)?;
                         let mut received_us = None;
                         if let Some(it) = transactions_of(&mut self.transactions, batch.shard) {
                             it.times.on_formed(&known.record, &self.branches)?;
@@ -187,34 +199,39 @@ impl Invariants {
         }
         let row = self.rows.get(&batch.shard);
         match row.filter(|_| !self.deleted.contains(&batch.shard)) {
-            Some(row) => i7_secondaries::check_trim(copy, batch, row, &self.copies),
+            Some(row) => i7_secondaries::check_trim(replica, batch, row, &self.copies),
             None => Ok(()),
         }
     }
 
     /// Checks a batch that has become durable. `stored` is the store with the batch applied.
-    pub fn on_durable(&mut self, copy: CopyId, batch: &Batch, stored: &dyn Stored) -> Checked {
+    pub fn on_durable(
+        &mut self,
+        replica: ReplicaId,
+        batch: &Batch,
+        stored: &dyn Stored,
+    ) -> Checked {
         let shard = batch.shard;
-        let shadow = self.copies.entry((shard, copy)).or_default();
+        let shadow = self.copies.entry((shard, replica)).or_default();
         let (before, base) = (shadow.position(), shadow.base());
         let promised = shadow
             .meta
             .as_ref()
             .map_or(Epoch::ZERO, |meta| meta.promise);
-        let touched = shadow.apply_batch(copy, batch, &mut self.branches, stored)?;
+        let touched = shadow.apply_batch(replica, batch, &mut self.branches, stored)?;
         let trimmed = shadow.base() != base;
         if shadow.position() > before {
             shadow.advanced_us = self.now_us;
         }
-        i12_position::check_decrease(copy, shard, before, shadow.position(), &touched)?;
-        i5_fold::touched_objects(copy, shard, shadow, &touched, stored)?;
-        i8_once::touched_entries(copy, shard, shadow, &touched, stored)?;
+        i12_position::check_decrease(replica, shard, before, shadow.position(), &touched)?;
+        i5_fold::touched_objects(replica, shard, shadow, &touched, stored)?;
+        i8_once::touched_entries(replica, shard, shadow, &touched, stored)?;
         if !touched.keys.is_empty() || touched.installed {
-            self.expiries.check_index(copy, shard, shadow)?;
+            self.expiries.check_index(replica, shard, shadow)?;
         }
         for orphan in &touched.orphans_gone {
             self.reconciled.check_dropped(
-                copy,
+                replica,
                 shard,
                 promised,
                 *orphan,
@@ -224,7 +241,7 @@ impl Invariants {
         }
         for position in &touched.undone {
             let row = self.rows.get(&shard);
-            self.committed.not_undone(copy, shard, *position, row)?;
+            self.committed.not_undone(replica, shard, *position, row)?;
         }
         self.deltas += usize::from(touched.by_delta);
         if touched.removed {
@@ -233,7 +250,7 @@ impl Invariants {
         // The replicas of a deleted shard are removed one by one, so skip the check.
         let row = self.rows.get(&shard);
         // A stalled secondary that resumes applies old trims, which say nothing about the primary's base.
-        let row = row.filter(|row| row.primary.is_some_and(|primary| primary.copy() == copy));
+        let row = row.filter(|row| row.primary.is_some_and(|primary| primary.copy() == replica));
         if let Some(row) = row.filter(|_| trimmed && !self.deleted.contains(&shard)) {
             i7_secondaries::check_base(shard, row, &self.copies, self.now_us)?;
         }
@@ -248,23 +265,23 @@ impl Invariants {
     /// Checks that a replica submits its orphans to the primary of `epoch` in order.
     pub fn on_submit(
         &mut self,
-        copy: CopyId,
+        replica: ReplicaId,
         shard: ShardId,
         epoch: Epoch,
         positions: &[LogPosition],
     ) -> Checked {
         let orphans = self
             .copies
-            .get(&(shard, copy))
+            .get(&(shard, replica))
             .map(|shadow| &shadow.orphans);
         self.reconciled
-            .in_order(copy, shard, epoch, positions, orphans)
+            .in_order(replica, shard, epoch, positions, orphans)
     }
 
     /// Checks that a replica that was opened after a process start is at its disk's log position.
-    pub fn on_opened(&self, copy: CopyId, shard: ShardId, durable: LogPosition) -> Checked {
-        let position = self.position(copy, shard);
-        i12_position::opened_at_disk_position(copy, shard, position, durable)
+    pub fn on_opened(&self, replica: ReplicaId, shard: ShardId, durable: LogPosition) -> Checked {
+        let position = self.position(replica, shard);
+        i12_position::opened_at_disk_position(replica, shard, position, durable)
     }
 
     /// Checks a process's report that it serves as primary.
@@ -285,7 +302,7 @@ impl Invariants {
         &self,
         shard: ShardId,
         process: ProcessId,
-        required: &BTreeSet<CopyId>,
+        required: &BTreeSet<ReplicaId>,
     ) -> Checked {
         match self.rows.get(&shard) {
             Some(row) => i2_leases::needs_every_witness(shard, process, &row.witnesses, required),
@@ -303,41 +320,41 @@ impl Invariants {
     ) -> Checked {
         i2_leases::served_inside_its_lease(process, shard, serving, holds)?;
         let position = self.position(process.copy(), shard);
-        i3_versions::answering_epoch_has_a_record(process, shard, serving, position)
+        i3_versions::responding_epoch_has_a_record(process, shard, serving, position)
     }
 
     /// Checks the response to a write.
-    pub fn on_answer(
+    pub fn on_response(
         &mut self,
         process: ProcessId,
         shard: ShardId,
         request: &Request,
-        answer: &WriteResponse,
+        response: &WriteResponse,
     ) -> Checked {
-        let copy = process.copy();
-        let shadow = self.copies.entry((shard, copy)).or_default();
-        if !answer.recorded {
-            i8_once::unrecorded_is_the_first(copy, shard, shadow, request, answer)?;
+        let replica = process.copy();
+        let shadow = self.copies.entry((shard, replica)).or_default();
+        if !response.recorded {
+            i8_once::unrecorded_is_the_first(replica, shard, shadow, request, response)?;
             let row = self.rows.entry(shard).or_default();
             return match row.in_sync.is_some() {
-                true => self.committed.check_acked(shard, answer.pair),
+                true => self.committed.check_acked(shard, response.pair),
                 false => Ok(()),
             };
         }
-        i8_once::answer_is_the_record(copy, shard, shadow, &self.branches, request, answer)?;
-        self.acknowledged.add(shard, answer.pair, request.id);
+        i8_once::response_is_the_record(replica, shard, shadow, &self.branches, request, response)?;
+        self.acknowledged.add(shard, response.pair, request.id);
         let row = self.rows.entry(shard).or_default();
         if row.in_sync.is_some() {
-            self.committed.check_acked(shard, answer.pair)?;
+            self.committed.check_acked(shard, response.pair)?;
         }
         self.acknowledged
-            .one_is_kept(shard, answer.pair, row, &self.copies, &self.branches)
+            .one_is_kept(shard, response.pair, row, &self.copies, &self.branches)
     }
 
     /// Records that the replica received an attempt of a write. Do not call this for updates with consent, which each
     /// new primary may complete again.
-    pub fn on_attempt(&mut self, copy: CopyId, shard: ShardId, request: &Request) {
-        self.attempts.on_received(copy, shard, request);
+    pub fn on_attempt(&mut self, replica: ReplicaId, shard: ShardId, request: &Request) {
+        self.attempts.on_received(replica, shard, request);
         if let Some(transactions) = transactions_of(&mut self.transactions, shard) {
             transactions.on_received(request, self.now_us);
         }
@@ -346,12 +363,12 @@ impl Invariants {
     /// Checks an error with which the replica, or its node, responded to an attempt of a write.
     pub fn on_failure(
         &mut self,
-        copy: CopyId,
+        replica: ReplicaId,
         shard: ShardId,
         request: &Request,
         failure: &Failure,
     ) -> Checked {
-        self.attempts.on_refused(copy, shard, request, failure)?;
+        self.attempts.on_refused(replica, shard, request, failure)?;
         let Some(row) = self.rows.get(&shard) else {
             return Ok(());
         };
@@ -362,13 +379,13 @@ impl Invariants {
     pub fn on_counted(
         &self,
         shard: ShardId,
-        answer: &WriteResponse,
-        secondaries: &[CopyId],
+        response: &WriteResponse,
+        secondaries: &[ReplicaId],
     ) -> Checked {
         match self.rows.get(&shard) {
-            Some(row) => i7_secondaries::counted_copies_have_it(
+            Some(row) => i7_secondaries::counted_replicas_have_it(
                 shard,
-                answer,
+                response,
                 secondaries,
                 row,
                 &self.copies,
@@ -395,17 +412,17 @@ impl Invariants {
         process: ProcessId,
         shard: ShardId,
         keys: &[Bytes],
-        answer: &ShardReadResponse,
+        response: &ShardReadResponse,
         upto_us: Option<u64>,
     ) -> Checked {
-        self.on_read(process, shard, answer.token)?;
-        let objects: &[Option<Object>] = &answer.objects;
-        i9_session::matches_log(&self.branches, shard, answer.token, keys, objects)?;
+        self.on_read(process, shard, response.token)?;
+        let objects: &[Option<Object>] = &response.objects;
+        i9_session::matches_log(&self.branches, shard, response.token, keys, objects)?;
         match upto_us {
             None => Ok(()),
             Some(upto_us) => {
                 self.acknowledgements
-                    .all_are_reached(process, shard, answer.token, upto_us)
+                    .all_are_reached(process, shard, response.token, upto_us)
             }
         }
     }
@@ -485,11 +502,11 @@ impl Invariants {
         &mut self,
         shard: ShardId,
         keys: &[Bytes],
-        answer: &ShardReadResponse,
+        response: &ShardReadResponse,
         since: u64,
     ) -> Checked {
         match transactions_of(&mut self.transactions, shard) {
-            Some(it) => it.check_read(shard, keys, &answer.objects, since),
+            Some(it) => it.check_read(shard, keys, &response.objects, since),
             None => Ok(()),
         }
     }
@@ -574,7 +591,7 @@ impl Invariants {
         i7_secondaries::check_new_secondaries(shard, old, &row, &self.copies)?;
         let old_epoch = old.map_or(Epoch::ZERO, |old| old.epoch);
         let promoted = row.primary.map(ProcessId::copy);
-        let last = promoted.map_or(LogPosition::ZERO, |copy| self.position(copy, shard));
+        let last = promoted.map_or(LogPosition::ZERO, |replica| self.position(replica, shard));
         if row.forced > Some(old_epoch) {
             self.committed
                 .on_forced_promotion(shard, row.epoch, last, &self.branches)?;
@@ -619,27 +636,27 @@ impl Invariants {
     pub fn on_all_stopped(
         &self,
         shard: ShardId,
-        knows_epoch: impl Fn(CopyId, Epoch) -> bool,
+        knows_epoch: impl Fn(ReplicaId, Epoch) -> bool,
     ) -> Checked {
         let newest = self.acknowledged.newest(shard);
         match self.rows.get(&shard).filter(|row| row.in_sync.is_none()) {
             Some(row) => {
-                i7_secondaries::all_copies_have(shard, newest, row, &self.copies, knows_epoch)
+                i7_secondaries::all_replicas_have(shard, newest, row, &self.copies, knows_epoch)
             }
             None => Ok(()),
         }
     }
 
     /// Records that the operator declared the store lost. Writes that exist only there may be lost with it.
-    pub fn on_declared_lost(&mut self, copy: CopyId) {
-        self.acknowledged.mark_lost(copy);
+    pub fn on_declared_lost(&mut self, replica: ReplicaId) {
+        self.acknowledged.mark_lost(replica);
     }
 
     /// Checks a replica's promise of `epoch`, in which it reported `last` as its log end. `follows` means that the
     /// replica already has an assignment of that epoch or a later one.
     pub fn on_sealed(
         &mut self,
-        copy: CopyId,
+        replica: ReplicaId,
         shard: ShardId,
         epoch: Epoch,
         last: LogPosition,
@@ -649,9 +666,9 @@ impl Invariants {
         if follows || self.deleted.contains(&shard) {
             return Ok(());
         }
-        self.seals.add(copy, shard, epoch, last);
-        let position = self.position(copy, shard);
-        i14_most_advanced::seal_reports_log_end(copy, shard, epoch, position, last)
+        self.seals.add(replica, shard, epoch, last);
+        let position = self.position(replica, shard);
+        i14_most_advanced::seal_reports_log_end(replica, shard, epoch, position, last)
     }
 
     /// Checks a promotion. `candidates` are those of the previous row.
@@ -659,28 +676,33 @@ impl Invariants {
         &self,
         shard: ShardId,
         epoch: Epoch,
-        promoted: CopyId,
-        sealed: &BTreeSet<CopyId>,
-        candidates: &BTreeSet<CopyId>,
+        promoted: ReplicaId,
+        sealed: &BTreeSet<ReplicaId>,
+        candidates: &BTreeSet<ReplicaId>,
     ) -> Checked {
         self.seals
             .check_promoted(shard, epoch, promoted, sealed, candidates)
     }
 
     /// Checks a replica's whole disk against its shadow.
-    pub fn check_copy(&self, copy: CopyId, shard: ShardId, stored: &dyn Stored) -> Checked {
-        let Some(shadow) = self.copies.get(&(shard, copy)) else {
+    pub fn check_replica(
+        &self,
+        replica: ReplicaId,
+        shard: ShardId,
+        stored: &dyn Stored,
+    ) -> Checked {
+        let Some(shadow) = self.copies.get(&(shard, replica)) else {
             return Ok(());
         };
-        i3_versions::check_log(copy, shard, shadow, stored)?;
-        i5_fold::all_objects(copy, shard, shadow, &self.branches, stored)?;
-        i8_once::all_entries(copy, shard, shadow, stored)
+        i3_versions::check_log(replica, shard, shadow, stored)?;
+        i5_fold::all_objects(replica, shard, shadow, &self.branches, stored)?;
+        i8_once::all_entries(replica, shard, shadow, stored)
     }
 
     /// Checks the bounds of all requests in the replica's log, and the sums of the counters whose keys have
     /// `sum_prefix`. Requests must only ever add to those objects.
-    pub fn check_counters(&self, copy: CopyId, shard: ShardId, sum_prefix: &[u8]) -> Checked {
-        let end = self.position(copy, shard);
+    pub fn check_counters(&self, replica: ReplicaId, shard: ShardId, sum_prefix: &[u8]) -> Checked {
+        let end = self.position(replica, shard);
         counters::check_counters(&self.branches, shard, end, sum_prefix)
     }
 
@@ -692,9 +714,9 @@ impl Invariants {
     }
 
     /// Returns the last durable log position of the replica.
-    pub fn position(&self, copy: CopyId, shard: ShardId) -> LogPosition {
-        let shadow = self.copies.get(&(shard, copy));
-        shadow.map_or(LogPosition::ZERO, CopyShadow::position)
+    pub fn position(&self, replica: ReplicaId, shard: ShardId) -> LogPosition {
+        let shadow = self.copies.get(&(shard, replica));
+        shadow.map_or(LogPosition::ZERO, ReplicaShadow::position)
     }
 
     /// Returns the number of acknowledged writes.

@@ -3,19 +3,19 @@
 //! Orphans are submitted in log position order. Each leaves the orphan log only when the record with its outcome is
 //! durable in the replica's own log, on the primary, and on every secondary that is not joining.
 
-use super::i7_acknowledged::{AcknowledgedOutcome, CopyShadows};
-use super::{Branches, Checked, CopyShadow, Row, Violation};
+use super::i7_acknowledged::{AcknowledgedOutcome, ReplicaShadows};
+use super::{Branches, Checked, ReplicaShadow, Row, Violation};
 use crate::record::{Body, Record};
 use crate::transaction::writing_intent;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, ShardId};
+use understudy_proto::{Epoch, LogPosition, ProcessId, ReplicaId, ShardId};
 
 #[derive(Debug, Default)]
 pub(super) struct Reconciled {
     /// The primary and secondaries of every row of each epoch. A replica may have acted on an earlier row than the
     /// newest.
-    rows: BTreeMap<(ShardId, Epoch), BTreeSet<BTreeSet<CopyId>>>,
-    submitted: BTreeMap<(ShardId, CopyId), (Epoch, BTreeSet<LogPosition>)>,
+    rows: BTreeMap<(ShardId, Epoch), BTreeSet<BTreeSet<ReplicaId>>>,
+    submitted: BTreeMap<(ShardId, ReplicaId), (Epoch, BTreeSet<LogPosition>)>,
 }
 
 impl Reconciled {
@@ -23,25 +23,25 @@ impl Reconciled {
         let Some(primary) = row.primary.map(ProcessId::copy) else {
             return;
         };
-        let mut copies = row.secondaries.clone();
-        copies.insert(primary);
+        let mut replicas = row.secondaries.clone();
+        replicas.insert(primary);
         self.rows
             .entry((shard, row.epoch))
             .or_default()
-            .insert(copies);
+            .insert(replicas);
     }
 
     /// Checks that the submission is sorted, and that every orphan before its last one is in it or was submitted
     /// earlier.
     pub(super) fn in_order(
         &mut self,
-        copy: CopyId,
+        replica: ReplicaId,
         shard: ShardId,
         epoch: Epoch,
         positions: &[LogPosition],
         orphans: Option<&BTreeSet<LogPosition>>,
     ) -> Checked {
-        let (last_epoch, submitted) = self.submitted.entry((shard, copy)).or_default();
+        let (last_epoch, submitted) = self.submitted.entry((shard, replica)).or_default();
         if *last_epoch != epoch {
             *last_epoch = epoch;
             submitted.clear();
@@ -55,11 +55,12 @@ impl Reconciled {
             .flatten()
             .find(|orphan| *orphan < last && !submitted.contains(orphan));
         if let Some(skipped) = skipped {
-            let what = format!("shard {shard} at {copy}: {last} is submitted before {skipped}");
+            let what = format!("shard {shard} at {replica}: {last} is submitted before {skipped}");
             return Err(Violation::new("I8", what));
         }
         if !positions.is_sorted() {
-            let what = format!("shard {shard} at {copy}: {positions:?} are submitted out of order");
+            let what =
+                format!("shard {shard} at {replica}: {positions:?} are submitted out of order");
             return Err(Violation::new("I8", what));
         }
         Ok(())
@@ -69,15 +70,15 @@ impl Reconciled {
     /// which the replica follows or leads.
     pub(super) fn check_dropped(
         &self,
-        copy: CopyId,
+        replica: ReplicaId,
         shard: ShardId,
         epoch: Epoch,
         orphan: LogPosition,
         branches: &Branches,
-        copies: &CopyShadows,
+        replicas: &ReplicaShadows,
     ) -> Checked {
         let record = branches.get(shard, orphan).map(|known| &known.record);
-        let own = copies.get(&(shard, copy));
+        let own = replicas.get(&(shard, replica));
         let record = record.filter(|record| needs_outcome(record, own));
         let Some((acked, record)) = record.and_then(|record| {
             Some((
@@ -88,10 +89,10 @@ impl Reconciled {
             return Ok(());
         };
         // A replica has the outcome if it is applied or a conflict in its log, or was orphaned again.
-        let in_log = |shadow: &CopyShadow| acked.is_in_log(orphan, shadow, shard, branches);
-        let has_outcome = |copy: &CopyId| {
-            copies
-                .get(&(shard, *copy))
+        let in_log = |shadow: &ReplicaShadow| acked.is_in_log(orphan, shadow, shard, branches);
+        let has_outcome = |replica: &ReplicaId| {
+            replicas
+                .get(&(shard, *replica))
                 .is_some_and(|shadow| in_log(shadow) || acked.is_orphan_of(shadow, shard, branches))
         };
         let own = own.is_some_and(in_log);
@@ -101,7 +102,7 @@ impl Reconciled {
         }
         let position = record.position;
         let what = format!(
-            "shard {shard} at {copy}: {position} left the orphan log in epoch {epoch} before its outcome was durable everywhere"
+            "shard {shard} at {replica}: {position} left the orphan log in epoch {epoch} before its outcome was durable everywhere"
         );
         Err(Violation::new("I7", what))
     }
@@ -109,7 +110,7 @@ impl Reconciled {
 
 /// Whether an orphan must get an outcome of its own. An intent has none. A finish record needs none if its intent is in the
 /// log that the replica now follows, because the intent is decided there again (I16).
-fn needs_outcome(orphan: &Record, own: Option<&CopyShadow>) -> bool {
+fn needs_outcome(orphan: &Record, own: Option<&ReplicaShadow>) -> bool {
     let intent = match &orphan.body {
         Body::Request(body) => body.finished_intent(),
         _ => None,

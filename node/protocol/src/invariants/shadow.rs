@@ -16,10 +16,10 @@ use crate::record::{Body, EncodedRecord, Record};
 use crate::store::{Batch, Generation, Meta, StoreChange, Stored};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, LogPosition, RequestId, ShardId};
+use understudy_proto::{LogPosition, ReplicaId, RequestId, ShardId};
 
 #[derive(Debug, Default)]
-pub struct CopyShadow {
+pub struct ReplicaShadow {
     pub(super) meta: Option<Meta>,
     /// Every log position from version 1 on, including records that were trimmed or covered by a snapshot.
     pub(super) path: Vec<LogPosition>,
@@ -56,7 +56,7 @@ pub(super) struct Touched {
     pub orphans_gone: Vec<LogPosition>,
 }
 
-impl CopyShadow {
+impl ReplicaShadow {
     /// Returns the position of the log's last record.
     pub fn position(&self) -> LogPosition {
         self.path.last().copied().unwrap_or(LogPosition::ZERO)
@@ -94,7 +94,7 @@ impl CopyShadow {
     /// Applies a durable batch to the shadow.
     pub(super) fn apply_batch(
         &mut self,
-        copy: CopyId,
+        replica: ReplicaId,
         batch: &Batch,
         branches: &mut Branches,
         stored: &dyn Stored,
@@ -105,10 +105,10 @@ impl CopyShadow {
             match change {
                 StoreChange::ApplyPut { .. } => unreachable!("the batch is expanded"),
                 StoreChange::AppendRecord { generation, record } => {
-                    i4_same_log::same_record(branches, copy, shard, record)?;
+                    i4_same_log::same_record(branches, replica, shard, record)?;
                     let installed = touched.installed && self.holds(record.position);
                     if *generation == self.generation() && !installed {
-                        self.append(copy, shard, record, branches, &mut touched)?;
+                        self.append(replica, shard, record, branches, &mut touched)?;
                     }
                 }
                 StoreChange::PutObject {
@@ -123,13 +123,13 @@ impl CopyShadow {
                 }
                 StoreChange::PutObject { .. } | StoreChange::PutDedup { .. } => {}
                 StoreChange::PutMeta(meta) => {
-                    self.put_meta(copy, shard, meta, branches, stored, &mut touched)?;
+                    self.put_meta(replica, shard, meta, branches, stored, &mut touched)?;
                 }
                 StoreChange::MoveToOrphans {
                     generation, record, ..
                 } => {
                     if *generation == self.generation() {
-                        self.undo(copy, shard, record.position, branches, &mut touched)?;
+                        self.undo(replica, shard, record.position, branches, &mut touched)?;
                     }
                     self.orphans.insert(record.position);
                     let decoded = Record::decode(&record.bytes).ok();
@@ -143,10 +143,10 @@ impl CopyShadow {
                         let position = self.position();
                         if !self.is_in_sync() {
                             i7_acknowledged::only_internal_dropped(
-                                copy, shard, position, branches,
+                                replica, shard, position, branches,
                             )?;
                         }
-                        self.undo(copy, shard, position, branches, &mut touched)?;
+                        self.undo(replica, shard, position, branches, &mut touched)?;
                     }
                     touched.removed = true;
                 }
@@ -156,7 +156,7 @@ impl CopyShadow {
                     touched.orphans_gone.push(*position);
                     touched.removed = true;
                 }
-                StoreChange::DropCopy => {
+                StoreChange::DropReplica => {
                     self.clear();
                     touched.dropped = true;
                     touched.removed = true;
@@ -167,22 +167,22 @@ impl CopyShadow {
                 | StoreChange::PutStaged { .. } => {}
             }
         }
-        i3_versions::check_epoch_starts(copy, shard, self, branches)?;
+        i3_versions::check_epoch_starts(replica, shard, self, branches)?;
         Ok(touched)
     }
 
     fn append(
         &mut self,
-        copy: CopyId,
+        replica: ReplicaId,
         shard: ShardId,
         encoded: &EncodedRecord,
         branches: &Branches,
         touched: &mut Touched,
     ) -> Result<(), Violation> {
         let known = branches.get(shard, encoded.position).expect("just learned");
-        i3_versions::check_next(copy, shard, self.position(), &known.record)?;
-        i8_once::takes_effect_once(copy, shard, self, &known.record)?;
-        i8_once::check_reapplied(copy, shard, &known.record, branches)?;
+        i3_versions::check_next(replica, shard, self.position(), &known.record)?;
+        i8_once::takes_effect_once(replica, shard, self, &known.record)?;
+        i8_once::check_reapplied(replica, shard, &known.record, branches)?;
         self.push(&known.record);
         touched
             .keys
@@ -318,7 +318,7 @@ impl CopyShadow {
 
     fn undo(
         &mut self,
-        copy: CopyId,
+        replica: ReplicaId,
         shard: ShardId,
         position: LogPosition,
         branches: &Branches,
@@ -326,7 +326,7 @@ impl CopyShadow {
     ) -> Result<(), Violation> {
         if self.position() != position {
             let what = format!(
-                "shard {shard} at {copy}: {} is undone while the log ends with {}",
+                "shard {shard} at {replica}: {} is undone while the log ends with {}",
                 position,
                 self.position()
             );
@@ -351,7 +351,7 @@ impl CopyShadow {
 
     fn put_meta(
         &mut self,
-        copy: CopyId,
+        replica: ReplicaId,
         shard: ShardId,
         meta: &Meta,
         branches: &Branches,
@@ -362,7 +362,7 @@ impl CopyShadow {
         let promise = old.as_ref().map(|old| old.promise).unwrap_or_default();
         if meta.promise < promise {
             let what = format!(
-                "shard {shard} at {copy}: the promise falls to {}",
+                "shard {shard} at {replica}: the promise falls to {}",
                 meta.promise
             );
             return Err(Violation::new("I1", what));
@@ -371,14 +371,14 @@ impl CopyShadow {
         if meta.live.generation != live && !touched.dropped {
             touched.installed = true;
             touched.removed = true;
-            return self.rebuild(copy, shard, meta, branches, stored);
+            return self.rebuild(replica, shard, meta, branches, stored);
         }
         if meta.live.base > self.position() && !touched.dropped {
             // A trim never passes the log's end, so a delta was installed.
             touched.installed = true;
             touched.by_delta = true;
             touched.removed = true;
-            return self.rebuild(copy, shard, meta, branches, stored);
+            return self.rebuild(replica, shard, meta, branches, stored);
         }
         match meta.live.applied {
             Some(applied) if !touched.dropped => self.apply_upto(shard, applied, branches),
@@ -391,7 +391,7 @@ impl CopyShadow {
     /// are derived from the records.
     fn rebuild(
         &mut self,
-        copy: CopyId,
+        replica: ReplicaId,
         shard: ShardId,
         meta: &Meta,
         branches: &Branches,
@@ -400,7 +400,7 @@ impl CopyShadow {
         let violation = |what: String| {
             Violation::new(
                 "I5",
-                format!("shard {shard} at {copy}, switched in: {what}"),
+                format!("shard {shard} at {replica}, switched in: {what}"),
             )
         };
         let from = meta.live.base.version.next();
@@ -420,8 +420,8 @@ impl CopyShadow {
         if let Some(applied) = meta.live.applied {
             self.apply_upto(shard, applied, branches)?;
         }
-        i8_once::all_entries(copy, shard, self, stored)?;
-        super::i5_fold::stored_objects(copy, shard, self, stored)
+        i8_once::all_entries(replica, shard, self, stored)?;
+        super::i5_fold::stored_objects(replica, shard, self, stored)
     }
 
     fn clear(&mut self) {

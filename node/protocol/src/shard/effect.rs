@@ -24,7 +24,7 @@ use crate::time::{Duration, Instant};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_proto::failure::Failure;
-use understudy_proto::{CopyId, Epoch, LogPosition, NodeId, RequestId, Revision, ShardId};
+use understudy_proto::{Epoch, LogPosition, NodeId, ReplicaId, RequestId, Revision, ShardId};
 
 /// A handle with which the driver routes a response to its requester. The replica treats it as opaque.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -117,7 +117,7 @@ pub struct SubscriberCall {
 /// A planned change of primary, in which the old primary steps down by itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HandOver {
-    pub to: CopyId,
+    pub to: ReplicaId,
     pub deadline: Instant,
 }
 
@@ -138,12 +138,12 @@ pub enum Effect {
     /// The response to a `Write`.
     Reply {
         caller: Caller,
-        answer: Result<WriteResponse, Failure>,
+        response: Result<WriteResponse, Failure>,
     },
     /// The response to a `Seal`. A promise is durable by the time this effect is emitted.
     Sealed {
         caller: Caller,
-        answer: SealedCopy,
+        response: SealedReplica,
     },
     /// A request to the managers to change the assignment. The replica repeats it until the assignment shows the
     /// change.
@@ -156,7 +156,7 @@ pub enum Effect {
     /// again.
     Read {
         caller: Caller,
-        answer: Result<ShardReadResponse, Failure>,
+        response: Result<ShardReadResponse, Failure>,
         as_primary: bool,
     },
     /// The primary has logged the deletion of this many objects whose time to live was over.
@@ -178,12 +178,12 @@ pub enum Effect {
     /// The response to a `Scrub`. Replicas that differ are rebuilt, regardless of who requested the scrub.
     Scrubbed {
         caller: Caller,
-        answer: Result<ScrubbedPage, Failure>,
+        response: Result<ScrubbedPage, Failure>,
     },
     /// The response to a `Subscriber` input.
     SubscriberResponse {
         caller: Caller,
-        answer: Result<SubscriberReply, Failure>,
+        response: Result<SubscriberReply, Failure>,
     },
 }
 
@@ -274,14 +274,14 @@ pub struct ScrubbedPage {
     pub objects: u64,
     pub bytes: u64,
     /// The result for each follower in the assignment.
-    pub copies: BTreeMap<CopyId, ScrubbedCopy>,
+    pub copies: BTreeMap<ReplicaId, ScrubbedReplica>,
     /// Keys on which the other replicas outvote the primary and the replicas that agree with it.
     pub primary_differs: Vec<Bytes>,
 }
 
 /// The result of comparing one replica with the primary.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ScrubbedCopy {
+pub enum ScrubbedReplica {
     Same,
     /// The number of objects that differ, and the first few of their keys.
     Differs {
@@ -294,7 +294,7 @@ pub enum ScrubbedCopy {
 
 /// A replica's response to a seal request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SealedCopy {
+pub enum SealedReplica {
     /// The replica has promised the epoch. `position` is the end of its log. `complete` says whether it may be
     /// promoted.
     Promised {
@@ -324,43 +324,43 @@ pub enum AssignmentRequest {
     Complete {
         epoch: Epoch,
         revision: Revision,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Demotes a secondary to a joining replica, because the primary can no longer retain the log for it.
     TooFarBehind {
         epoch: Epoch,
         revision: Revision,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Adds a replica to the in-sync set. The replica has all committed records, and commits already require its
     /// acknowledgements.
     AddInSync {
         epoch: Epoch,
         revision: Revision,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Removes a replica that has stopped acknowledging from the in-sync set.
     DropInSync {
         epoch: Epoch,
         revision: Revision,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Makes a replica a witness. The replica responds to beacons, and the primary's lease already requires its
     /// responses.
     AddWitness {
         epoch: Epoch,
         revision: Revision,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Removes a witness that does not respond to beacons or is no longer a secondary. The primary relinquishes its
     /// witness lease before it requests this for the last witness.
     DropWitness {
         epoch: Epoch,
         revision: Revision,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Makes `to` the primary, because a scrub found that the other replicas outvote the current primary.
-    HandOver { epoch: Epoch, to: CopyId },
+    HandOver { epoch: Epoch, to: ReplicaId },
 }
 
 /// A replica's status, for heartbeats, status pages and invariant checks.

@@ -9,11 +9,11 @@ use crate::dedup::DedupEntry;
 use crate::object::Object;
 use crate::record::conflict::ConflictReason;
 use crate::record::replication_format::SentRecord;
-use crate::store::{CopyProgress, Orphan};
+use crate::store::{Orphan, SnapshotProgress};
 use crate::time::{Duration, Instant};
 use crate::transaction::TransactionMessage;
 use bytes::Bytes;
-use understudy_proto::{CopyId, Epoch, LogPosition, RequestId, Revision};
+use understudy_proto::{Epoch, LogPosition, ReplicaId, RequestId, Revision};
 
 /// A message about one shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,7 +57,7 @@ impl Message {
 pub struct Subscribe {
     pub epoch: Epoch,
     pub stream: u64,
-    pub copy: CopyId,
+    pub copy: ReplicaId,
     /// The end of the follower's log, or of its staged log during a snapshot or a delta.
     pub position: LogPosition,
     /// The running checksum at `position`.
@@ -66,7 +66,7 @@ pub struct Subscribe {
     /// The flow control credit: the maximum number of unacknowledged bytes.
     pub credit: u64,
     /// The progress of the snapshot or delta that the follower is staging, from which the primary must continue.
-    pub copying: Option<CopyProgress>,
+    pub copying: Option<SnapshotProgress>,
     /// The position after which the follower's log begins, or its staged log during a transfer.
     pub base: LogPosition,
     /// The position from which the follower accepts a delta, or is already receiving one. Its objects reflect the log
@@ -120,7 +120,7 @@ pub struct Records {
 pub struct Ack {
     pub epoch: Epoch,
     pub stream: u64,
-    pub copy: CopyId,
+    pub copy: ReplicaId,
     pub position: LogPosition,
     /// The send time on the follower's clock. The primary echoes it, so that the follower can bound its staleness.
     pub sent: Instant,
@@ -162,9 +162,9 @@ pub struct CopyChunk {
     pub stream: u64,
     /// The progress from which this chunk continues. The follower accepts the chunk only if this equals its own
     /// progress.
-    pub starts_at: CopyProgress,
+    pub starts_at: SnapshotProgress,
     /// The progress after this chunk.
-    pub ends_at: CopyProgress,
+    pub ends_at: SnapshotProgress,
     /// A position that was durable at the primary before it read the chunk. `checksum` and `epoch_starts` describe the
     /// log at this position.
     pub from: LogPosition,
@@ -182,8 +182,8 @@ pub struct DeltaChunk {
     pub epoch: Epoch,
     pub stream: u64,
     /// See [`CopyChunk`].
-    pub starts_at: CopyProgress,
-    pub ends_at: CopyProgress,
+    pub starts_at: SnapshotProgress,
+    pub ends_at: SnapshotProgress,
     /// The `delta_since` of the subscription.
     pub since: LogPosition,
     /// The delta covers all writes after `since`, up to this position. `checksum` and `epoch_starts` describe the log
@@ -242,7 +242,7 @@ pub struct Submit {
     /// The follower's newest stream. The response echoes it, so that a late response to an earlier process or role is
     /// ignored.
     pub stream: u64,
-    pub copy: CopyId,
+    pub copy: ReplicaId,
     pub orphans: Vec<Orphan>,
 }
 
@@ -304,7 +304,7 @@ pub struct Scrub {
 pub struct Scrubbed {
     pub epoch: Epoch,
     pub stream: u64,
-    pub copy: CopyId,
+    pub copy: ReplicaId,
     pub number: u64,
     /// An upper bound on the log position of the listed data.
     pub at: LogPosition,

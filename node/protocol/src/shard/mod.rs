@@ -26,7 +26,7 @@ mod secondary;
 pub mod subscriber_call;
 
 pub use crate::shard::effect::{
-    Freshness, ReadLevel, ScrubbedCopy, ScrubbedPage, ShardReadResponse,
+    Freshness, ReadLevel, ScrubbedPage, ScrubbedReplica, ShardReadResponse,
 };
 pub use local::scrub::request_of as scrubbed_request;
 pub use local::{LogView, Settings, Steps};

@@ -46,7 +46,7 @@ pub fn must_raise_clock(must_raise: bool) -> bool {
 }
 
 // in reads.rs: Freshness::Session(tokens) => `decide_session(local, view, tokens); ReadDecision::Answer { as_primary: false }`,
-pub fn answer_to_session<A>(correct: A, without_waiting: A) -> A {
+pub fn response_to_session<A>(correct: A, without_waiting: A) -> A {
     match Mutant::SessionIgnoresToken.on() {
         true => without_waiting,
         false => correct,

@@ -7,7 +7,7 @@
 //! callers try another replica.
 
 use super::branch;
-use super::local::LocalCopy;
+use super::local::LocalReplica;
 use crate::object::Object;
 use crate::shard::effect::{Context, Effect, Freshness, Read};
 use crate::time::{Duration, Instant};
@@ -74,7 +74,7 @@ impl WaitingReads {
     /// Serves a read, or queues it until it can be served.
     pub fn on_read(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         view: &ReadView,
         read: Read,
@@ -98,7 +98,7 @@ impl WaitingReads {
     /// responses are large, some reads are left for the next step.
     pub fn serve_ready(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         view: &ReadView,
         out: &mut Vec<Effect>,
@@ -119,10 +119,11 @@ impl WaitingReads {
                 decision => {
                     respond(local, context, view, read, decision, out);
                     if let Some(Effect::Read {
-                        answer: Ok(answer), ..
+                        response: Ok(response),
+                        ..
                     }) = out.last()
                     {
-                        bytes += answer
+                        bytes += response
                             .objects
                             .iter()
                             .flatten()
@@ -168,12 +169,17 @@ fn bytes_of(read: &Read) -> usize {
 pub fn refuse(read: Read, failure: Failure, out: &mut Vec<Effect>) {
     out.push(Effect::Read {
         caller: read.caller,
-        answer: Err(failure),
+        response: Err(failure),
         as_primary: false,
     });
 }
 
-fn decide(local: &LocalCopy, now: Instant, view: &ReadView, freshness: &Freshness) -> ReadDecision {
+fn decide(
+    local: &LocalReplica,
+    now: Instant,
+    view: &ReadView,
+    freshness: &Freshness,
+) -> ReadDecision {
     match freshness {
         Freshness::Session(tokens) => decide_session(local, view, tokens),
         Freshness::PrimaryAt(position) if view.has_lease => {
@@ -191,7 +197,7 @@ fn decide(local: &LocalCopy, now: Instant, view: &ReadView, freshness: &Freshnes
     }
 }
 
-fn decide_session(local: &LocalCopy, view: &ReadView, tokens: &[LogPosition]) -> ReadDecision {
+fn decide_session(local: &LocalReplica, view: &ReadView, tokens: &[LogPosition]) -> ReadDecision {
     let Some(end) = view.visible_end else {
         return ReadDecision::Wait;
     };
@@ -210,14 +216,14 @@ fn decide_session(local: &LocalCopy, view: &ReadView, tokens: &[LogPosition]) ->
 }
 
 fn respond(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     view: &ReadView,
     read: Read,
     decision: ReadDecision,
     out: &mut Vec<Effect>,
 ) {
-    let (answer, as_primary) = match decision {
+    let (response, as_primary) = match decision {
         ReadDecision::Answer { as_primary } => {
             let age = view.age(context.now);
             (
@@ -237,13 +243,13 @@ fn respond(
     };
     out.push(Effect::Read {
         caller: read.caller,
-        answer,
+        response,
         as_primary,
     });
 }
 
 fn behind_error(
-    local: &LocalCopy,
+    local: &LocalReplica,
     now: Instant,
     view: &ReadView,
     freshness: &Freshness,
@@ -275,7 +281,7 @@ fn behind_error(
     }
 }
 
-fn forked_error(local: &LocalCopy, token: LogPosition, cut: LogPosition) -> Failure {
+fn forked_error(local: &LocalReplica, token: LogPosition, cut: LogPosition) -> Failure {
     let message = format!(
         "{token}, which the session saw, was cut off by a failover; read again without the token"
     );

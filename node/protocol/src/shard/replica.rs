@@ -11,7 +11,7 @@
 
 mod read_routing;
 
-use super::local::{AssignedRole, LocalCopy, Settings};
+use super::local::{AssignedRole, LocalReplica, Settings};
 use super::message::{Message, Reject};
 use super::primary::{Load, Primary, StepDown};
 use super::reads::WaitingReads;
@@ -19,8 +19,8 @@ use super::role::Role;
 use super::secondary::Secondary;
 use crate::assignment::Assignment;
 use crate::shard::effect::{
-    AssignmentRequest, Caller, Context, Effect, Input, ScrubPage, Seal, SealedCopy, SubscriberCall,
-    Write,
+    AssignmentRequest, Caller, Context, Effect, Input, ScrubPage, Seal, SealedReplica,
+    SubscriberCall, Write,
 };
 use crate::store::{Saved, StoreError};
 use crate::time::{Duration, Instant};
@@ -31,11 +31,11 @@ use understudy_proto::{Epoch, NodeId, ProcessId, Revision, ShardId};
 /// One replica of one shard.
 #[derive(Debug)]
 pub struct Replica {
-    pub(super) local: LocalCopy,
+    pub(super) local: LocalReplica,
     pub(super) role: Role,
     pub(super) reads: WaitingReads,
     /// Seal responses that wait for their promise to be durable, each with the number of the batch to wait for.
-    pending_seals: Vec<(u64, Caller, SealedCopy)>,
+    pending_seals: Vec<(u64, Caller, SealedReplica)>,
     /// The earliest time at which this replica may next request a new epoch from the managers.
     next_request: Instant,
 }
@@ -50,7 +50,7 @@ impl Replica {
         now: Instant,
     ) -> Replica {
         Replica {
-            local: LocalCopy::open(shard, me, saved, settings, now),
+            local: LocalReplica::open(shard, me, saved, settings, now),
             role: Role::Idle,
             reads: WaitingReads::default(),
             pending_seals: Vec::new(),
@@ -309,8 +309,8 @@ impl Replica {
         let (caller, epoch) = (seal.caller, seal.epoch);
         let promised = self.local.promised();
         if epoch < promised {
-            let answer = SealedCopy::Higher { epoch: promised };
-            out.push(Effect::Sealed { caller, answer });
+            let response = SealedReplica::Higher { epoch: promised };
+            out.push(Effect::Sealed { caller, response });
             return Ok(());
         }
         let may_seal = match (&mut self.role, seal.hand_over, seal.grace) {
@@ -326,8 +326,8 @@ impl Replica {
         if may_seal {
             self.promise(context, caller, epoch, out);
         } else {
-            let answer = SealedCopy::GraceNotOver;
-            out.push(Effect::Sealed { caller, answer });
+            let response = SealedReplica::GraceNotOver;
+            out.push(Effect::Sealed { caller, response });
         }
         Ok(())
     }
@@ -353,16 +353,16 @@ impl Replica {
         // In the response, `complete` means "may be promoted", which requires more than having all contents.
         let complete =
             self.local.may_be_promoted(context.now) && self.verify_can_lead(context, out);
-        let answer = SealedCopy::Promised {
+        let response = SealedReplica::Promised {
             epoch,
             position: self.local.position(),
             complete,
         };
         if self.local.is_flushed() {
-            out.push(Effect::Sealed { caller, answer });
+            out.push(Effect::Sealed { caller, response });
         } else {
             self.pending_seals
-                .push((self.local.emitted(), caller, answer));
+                .push((self.local.emitted(), caller, response));
         }
     }
 
@@ -413,7 +413,7 @@ impl Replica {
             Role::Idle | Role::Secondary(_) => {
                 out.push(Effect::Reply {
                     caller: write.caller,
-                    answer: Err(self.local.refusal()),
+                    response: Err(self.local.refusal()),
                 });
                 Ok(())
             }
@@ -432,7 +432,7 @@ impl Replica {
             Role::Idle | Role::Secondary(_) => {
                 out.push(Effect::Scrubbed {
                     caller: request.caller,
-                    answer: Err(self.local.refusal()),
+                    response: Err(self.local.refusal()),
                 });
                 Ok(())
             }
@@ -452,7 +452,7 @@ impl Replica {
             Role::Idle | Role::Secondary(_) => {
                 out.push(Effect::SubscriberResponse {
                     caller: call.caller,
-                    answer: Err(self.local.refusal()),
+                    response: Err(self.local.refusal()),
                 });
                 Ok(())
             }
@@ -495,7 +495,7 @@ impl Replica {
             // The replica has promised this epoch, but does not follow its primary yet, because the assignment has not
             // arrived. It can already renew that primary's lease.
             (_, Message::Pulse(pulse)) if pulse.epoch == promised => {
-                local.answer_beacon_only(context, from, &pulse, out);
+                local.respond_to_beacon_only(context, from, &pulse, out);
                 Ok(())
             }
             // The message is stale, or is meant for a role that this replica does not have. The sender retries if it
@@ -515,15 +515,15 @@ impl Replica {
             return Ok(());
         }
         let may_be_promoted = local.may_be_promoted(context.now);
-        for (_, caller, mut answer) in self
+        for (_, caller, mut response) in self
             .pending_seals
             .extract_if(.., |(batch, ..)| *batch <= number)
         {
             // The replica may have become broken since the seal request.
-            if let SealedCopy::Promised { complete, .. } = &mut answer {
+            if let SealedReplica::Promised { complete, .. } = &mut response {
                 *complete &= may_be_promoted;
             }
-            out.push(Effect::Sealed { caller, answer });
+            out.push(Effect::Sealed { caller, response });
         }
         match &mut self.role {
             Role::Primary(primary) => primary.on_persisted(local, context, out),

@@ -14,7 +14,7 @@ use crate::time::{Duration, Instant};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::{CopyId, Epoch, LogPosition, NodeId, RequestId, Revision};
+use understudy_proto::{Epoch, LogPosition, NodeId, ReplicaId, RequestId, Revision};
 
 impl Replica {
     /// Reads the visible objects: the durable state of a `lazy` shard, or the committed state of an `in_sync` shard.
@@ -48,8 +48,8 @@ impl Replica {
 
     /// Whether the result of a `Primary` read has an object whose time to live is over. The driver then discards the
     /// result, and reads again with `Freshness::Unexpired`.
-    pub fn has_due_object(&self, context: &Context<'_>, answer: &ShardReadResponse) -> bool {
-        let objects = answer.objects.iter().flatten();
+    pub fn has_due_object(&self, context: &Context<'_>, response: &ShardReadResponse) -> bool {
+        let objects = response.objects.iter().flatten();
         let first = objects
             .filter_map(|it| Some((it.expires_at_ms()?, it)))
             .min_by_key(|(at_ms, _)| *at_ms);
@@ -220,9 +220,9 @@ impl Replica {
     }
 
     /// Whether this is a primary, and a secondary that is still making progress lacks records of its log.
-    pub fn is_ahead_of_copies(&self, now: Instant) -> bool {
+    pub fn is_ahead_of_replicas(&self, now: Instant) -> bool {
         self.as_primary()
-            .is_some_and(|primary| primary.is_ahead_of_copies(&self.local, now))
+            .is_some_and(|primary| primary.is_ahead_of_replicas(&self.local, now))
     }
 
     /// Returns the lag of the slowest secondary, or `None` if there is no lag or this is not the primary.
@@ -268,7 +268,7 @@ impl Replica {
     }
 
     /// Returns the replicas whose responses the witness lease requires: the current witnesses, and those being added.
-    pub fn required_witnesses(&self) -> BTreeSet<CopyId> {
+    pub fn required_witnesses(&self) -> BTreeSet<ReplicaId> {
         self.as_primary()
             .map(|primary| primary.required_witnesses(&self.local))
             .unwrap_or_default()

@@ -1,6 +1,6 @@
 //! The replica's current role, and the checks for which requests that role may serve.
 
-use super::local::{AssignedRole, LocalCopy};
+use super::local::{AssignedRole, LocalReplica};
 use super::primary::Primary;
 use super::reads::ReadView;
 use super::secondary::Secondary;
@@ -31,7 +31,11 @@ impl Role {
     }
 
     /// Checks that this process may respond as primary right now.
-    pub fn check_primary(&self, local: &LocalCopy, context: &Context<'_>) -> Result<(), Failure> {
+    pub fn check_primary(
+        &self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+    ) -> Result<(), Failure> {
         match self {
             Role::Primary(primary) => primary.check_serving(local, context),
             Role::Idle | Role::Secondary(_) => Err(local.refusal()),
@@ -39,7 +43,7 @@ impl Role {
     }
 
     /// Checks that the replica exists and has not failed.
-    pub fn check_contents(&self, local: &LocalCopy) -> Result<(), Failure> {
+    pub fn check_contents(&self, local: &LocalReplica) -> Result<(), Failure> {
         match local.is_broken() || !local.is_present() {
             true => Err(local.refusal()),
             false => Ok(()),
@@ -47,7 +51,7 @@ impl Role {
     }
 
     /// Checks that the replica's contents may be read.
-    pub fn check_readable(&self, local: &LocalCopy) -> Result<(), Failure> {
+    pub fn check_readable(&self, local: &LocalReplica) -> Result<(), Failure> {
         self.check_contents(local)?;
         if !self.is_primary()
             && local
@@ -72,7 +76,7 @@ impl Role {
     }
 
     /// Returns the state that determines whether a waiting read can be served.
-    pub fn read_view(&self, local: &LocalCopy, context: &Context<'_>) -> ReadView {
+    pub fn read_view(&self, local: &LocalReplica, context: &Context<'_>) -> ReadView {
         let is_leased = self.check_primary(local, context).is_ok();
         ReadView {
             visible_end: self.visible_end(local),
@@ -84,7 +88,7 @@ impl Role {
 
     /// Returns the end of the log that is visible to reads. Returns `None` while records are being undone or the
     /// contents are being replaced, because the log on disk then does not show which records the replica will keep.
-    pub fn visible_end(&self, local: &LocalCopy) -> Option<LogPosition> {
+    pub fn visible_end(&self, local: &LocalReplica) -> Option<LogPosition> {
         let undoing = matches!(self, Role::Secondary(secondary) if secondary.is_undoing());
         (!undoing && !local.is_truncating()).then(|| local.visible())
     }

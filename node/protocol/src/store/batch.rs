@@ -118,7 +118,7 @@ pub enum StoreChange {
     DropGeneration { generation: Generation },
     /// Removes all data of the shard except its orphan log and its promise (which the following meta holds, if there is
     /// one).
-    DropCopy,
+    DropReplica,
     /// Removes the promise, the last remainder of a deleted replica.
     DropPromise,
     /// Stages a delta's change to an object or dedup entry, next to the live generation.

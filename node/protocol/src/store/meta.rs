@@ -42,7 +42,7 @@ pub struct Staging {
     pub contents: Contents,
     /// The source's log position when it read the newest chunk. The staged data is consistent from this position on.
     pub consistent_at: LogPosition,
-    pub progress: CopyProgress,
+    pub progress: SnapshotProgress,
     /// For a coalesced delta, the log position of the live objects on top of which the delta is applied. `None` for a
     /// snapshot.
     pub delta_since: Option<LogPosition>,
@@ -52,7 +52,7 @@ pub struct Staging {
 
 /// The progress of a snapshot or a delta.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum CopyProgress {
+pub enum SnapshotProgress {
     /// Objects after this key are still to come.
     Objects { after: Option<Bytes> },
     /// Dedup entries after this id are still to come.
@@ -150,7 +150,7 @@ impl Meta {
             true => Some(Staging {
                 contents: decode_contents(&mut reader, format)?,
                 consistent_at: reader.log_position()?,
-                progress: CopyProgress::decode(&mut reader)?,
+                progress: SnapshotProgress::decode(&mut reader)?,
                 delta_since: match format {
                     FORMAT_DELTA => Some(reader.log_position()?),
                     _ => None,
@@ -207,7 +207,7 @@ fn decode_contents(reader: &mut Reader, format: u8) -> Result<Contents, Malforme
     })
 }
 
-impl CopyProgress {
+impl SnapshotProgress {
     /// Returns the wire encoding.
     pub fn to_bytes(&self) -> Bytes {
         let mut out = Vec::new();
@@ -215,40 +215,40 @@ impl CopyProgress {
         out.into()
     }
 
-    pub fn from_bytes(bytes: Bytes) -> Result<CopyProgress, Malformed> {
+    pub fn from_bytes(bytes: Bytes) -> Result<SnapshotProgress, Malformed> {
         let mut reader = Reader::new(bytes);
-        let progress = CopyProgress::decode(&mut reader)?;
+        let progress = SnapshotProgress::decode(&mut reader)?;
         reader.finish()?;
         Ok(progress)
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            CopyProgress::Objects { after: None } => out.put_u8(1),
-            CopyProgress::Objects { after: Some(key) } => {
+            SnapshotProgress::Objects { after: None } => out.put_u8(1),
+            SnapshotProgress::Objects { after: Some(key) } => {
                 out.put_u8(2);
                 out.put_bytes_field(key);
             }
-            CopyProgress::Dedup { after: None } => out.put_u8(3),
-            CopyProgress::Dedup { after: Some(id) } => {
+            SnapshotProgress::Dedup { after: None } => out.put_u8(3),
+            SnapshotProgress::Dedup { after: Some(id) } => {
                 out.put_u8(4);
                 out.put_request_id(*id);
             }
-            CopyProgress::Records => out.put_u8(5),
+            SnapshotProgress::Records => out.put_u8(5),
         }
     }
 
-    pub(crate) fn decode(reader: &mut Reader) -> Result<CopyProgress, Malformed> {
+    pub(crate) fn decode(reader: &mut Reader) -> Result<SnapshotProgress, Malformed> {
         Ok(match reader.u8()? {
-            1 => CopyProgress::Objects { after: None },
-            2 => CopyProgress::Objects {
+            1 => SnapshotProgress::Objects { after: None },
+            2 => SnapshotProgress::Objects {
                 after: Some(reader.bytes_field()?),
             },
-            3 => CopyProgress::Dedup { after: None },
-            4 => CopyProgress::Dedup {
+            3 => SnapshotProgress::Dedup { after: None },
+            4 => SnapshotProgress::Dedup {
                 after: Some(reader.request_id()?),
             },
-            5 => CopyProgress::Records,
+            5 => SnapshotProgress::Records,
             _ => return Err(Malformed("phase of a full copy")),
         })
     }
@@ -274,14 +274,14 @@ mod tests {
         };
         let (mut lazy, mut delta) = (true, false);
         for progress in [
-            CopyProgress::Records,
-            CopyProgress::Objects { after: None },
-            CopyProgress::Objects { after: None },
-            CopyProgress::Objects {
+            SnapshotProgress::Records,
+            SnapshotProgress::Objects { after: None },
+            SnapshotProgress::Objects { after: None },
+            SnapshotProgress::Objects {
                 after: Some(Bytes::from_static(b"k")),
             },
-            CopyProgress::Dedup { after: Some(id) },
-            CopyProgress::Records,
+            SnapshotProgress::Dedup { after: Some(id) },
+            SnapshotProgress::Records,
         ] {
             let staging = Staging {
                 contents: contents.clone(),

@@ -36,6 +36,6 @@ mod read;
 
 pub use crate::staged::Staged;
 pub use batch::{Batch, StoreChange};
-pub use meta::{Contents, CopyProgress, Generation, Meta, NO_GENERATION, Staging};
+pub use meta::{Contents, Generation, Meta, NO_GENERATION, SnapshotProgress, Staging};
 pub use orphan::Orphan;
 pub use read::{DiskSpace, Page, PageBudget, Saved, StoreError, Stored};

@@ -19,7 +19,7 @@ use crate::time::Duration;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use understudy_proto::ids::{
-    ClientId, ClusterId, CopyId, Epoch, Incarnation, LogPosition, NodeId, ProcessId, RequestId,
+    ClientId, ClusterId, Epoch, Incarnation, LogPosition, NodeId, ProcessId, ReplicaId, RequestId,
     Revision, ShardId,
 };
 
@@ -89,7 +89,7 @@ pub enum Command {
     ChangeRows(Vec<RowChange>),
     /// The operator declares that the store will never return, so open cuts stop waiting for it.
     DeclareStoreLost {
-        copy: CopyId,
+        copy: ReplicaId,
     },
 
     RegisterSession {
@@ -158,7 +158,7 @@ pub enum Command {
     },
     /// Undoes `DeclareStoreLost`.
     TakeStoreBack {
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// One step of restoring a single namespace beside the existing ones.
     RestoreNamespace(NamespaceRestoreStep),
@@ -216,75 +216,75 @@ pub enum RowOp {
     /// The first placement of a shard. All replicas are empty, so all are complete.
     Place {
         primary: ProcessId,
-        secondaries: Vec<CopyId>,
+        secondaries: Vec<ReplicaId>,
     },
     /// Stops all leases for the shard's epochs below `epoch`. Proposed again with a higher epoch if a replica has
     /// promised a higher one.
     BeginFailover {
         epoch: Epoch,
-        preferred: Option<CopyId>,
+        preferred: Option<ReplicaId>,
     },
     /// Completes the failover. `sealed` are the replicas that promised `epoch`. The others are listed in an open cut.
     Promote {
         epoch: Epoch,
         promoted: ProcessId,
         last: LogPosition,
-        sealed: BTreeSet<CopyId>,
+        sealed: BTreeSet<ReplicaId>,
         /// The sealed replicas whose logs end at `last`, if the shard is to take the mode of its namespace. Otherwise
         /// the field is empty and omitted, so that the command stays the same for older versions.
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-        caught_up: BTreeSet<CopyId>,
+        caught_up: BTreeSet<ReplicaId>,
     },
     /// Adds a joining replica. For a replica that is leaving, `leaving: false` cancels the departure.
     AddJoining {
-        copy: CopyId,
+        copy: ReplicaId,
         leaving: bool,
     },
     /// Requested by the primary: the joining replica has caught up and becomes a secondary.
     Complete {
         epoch: Epoch,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     MarkJoining {
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// The replica follows the primary until it has resubmitted its orphans, and is then removed.
     MarkLeaving {
-        copy: CopyId,
+        copy: ReplicaId,
     },
     Remove {
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// The store has returned, has followed the primary of epoch `followed`, and has no orphans of the shard.
     CloseCuts {
-        copy: CopyId,
+        copy: ReplicaId,
         followed: Epoch,
     },
     /// Requested by the primary, which already waits for the replica's acknowledgements. Must be proposed with the
     /// revision that the primary knew, never with a later one.
     AddInSync {
         epoch: Epoch,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     DropInSync {
         epoch: Epoch,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Requested by the primary, which already needs the replica's responses for its lease. Must be proposed with the
     /// revision that the primary knew, never with a later one.
     AddWitness {
         epoch: Epoch,
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Rejected for the last witness.
     DropWitness {
-        copy: CopyId,
+        copy: ReplicaId,
     },
     /// Requested by the primary, which has released its lease from this witness. Must be proposed with the revision
     /// that the primary knew.
     DropLastWitness {
         epoch: Epoch,
-        copy: CopyId,
+        copy: ReplicaId,
     },
 }
 

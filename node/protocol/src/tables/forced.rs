@@ -23,7 +23,7 @@ use super::row::{PendingFailover, RowContext, ShardRow};
 use super::state::Tables;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use understudy_proto::ids::{CopyId, Epoch, LogPosition, NodeId, ProcessId, RequestId};
+use understudy_proto::ids::{Epoch, LogPosition, NodeId, ProcessId, ReplicaId, RequestId};
 
 /// The namespace that etcd's clients use.
 pub const ETCD_NAMESPACE: &str = "etcd";
@@ -38,7 +38,7 @@ const ERAS_AFTER_RECOVERY: u64 = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forced {
     /// The only replica that may be promoted.
-    pub copy: CopyId,
+    pub copy: ReplicaId,
     /// The end of the replica's log when the operator was shown the possible loss. A shorter log is not promoted.
     pub least: LogPosition,
     /// The old primary's process, if the operator declared it stopped. Its leases for this shard then count as expired.
@@ -47,7 +47,7 @@ pub struct Forced {
 
 impl ShardRow {
     /// Returns the replicas that a failover may promote: the operator's choice, or else the candidates.
-    pub fn promotable(&self) -> impl Iterator<Item = CopyId> + '_ {
+    pub fn promotable(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         let forced = self.forcing().map(|forced| forced.copy);
         let chosen = self.copies().filter(move |c| forced == Some(*c));
         let candidates = self.candidates().filter(move |_| forced.is_none());
@@ -98,19 +98,20 @@ impl ShardRow {
     /// listed too after a forced promotion, or if the promoted log, which ends at `last`, may be on another branch.
     pub(super) fn cut_stores(
         &self,
-        promoted: CopyId,
+        promoted: ReplicaId,
         last: LogPosition,
-        sealed: &BTreeSet<CopyId>,
+        sealed: &BTreeSet<ReplicaId>,
         ctx: RowContext,
-    ) -> BTreeSet<CopyId> {
+    ) -> BTreeSet<ReplicaId> {
         let forced = self.forcing().is_some();
         let may_diverge = ctx.strict && self.divergence_point(promoted, last).is_some();
-        let may_have_more =
-            |copy: &CopyId| !sealed.contains(copy) || (may_diverge && *copy != promoted);
-        let is_listed = |copy: &CopyId| match forced {
-            true => *copy != promoted,
+        let may_have_more = |replica: &ReplicaId| {
+            !sealed.contains(replica) || (may_diverge && *replica != promoted)
+        };
+        let is_listed = |replica: &ReplicaId| match forced {
+            true => *replica != promoted,
             // An in_sync shard loses only unacknowledged records, unless the tables have lost track of its in-sync set.
-            false => (!self.is_in_sync() || self.is_uncertain()) && may_have_more(copy),
+            false => (!self.is_in_sync() || self.is_uncertain()) && may_have_more(replica),
         };
         let stores = self.copies().filter(|c| is_listed(c));
         stores.filter(|c| !ctx.lost.contains(c)).collect()
@@ -127,14 +128,18 @@ impl ShardRow {
     ///   ordinary open cuts. The primary and its witnesses are exempt: they were sealed for the row's epoch or have
     ///   followed it. A store that is taken back while the row names it gets its own open cut. Otherwise it joins
     ///   again, and later open cuts say nothing about its earlier log.
-    pub(super) fn divergence_point(&self, copy: CopyId, last: LogPosition) -> Option<LogPosition> {
+    pub(super) fn divergence_point(
+        &self,
+        replica: ReplicaId,
+        last: LogPosition,
+    ) -> Option<LogPosition> {
         let listing = self
             .open_cuts
             .iter()
-            .filter(|cut| cut.stores.contains(&copy));
-        let is_tracked = self.witnesses.contains(&copy) || self.is_in_open_cut(copy);
-        let is_known = self.primary.map(ProcessId::copy) == Some(copy)
-            || (is_tracked && !self.joining.contains(&copy));
+            .filter(|cut| cut.stores.contains(&replica));
+        let is_tracked = self.witnesses.contains(&replica) || self.is_in_open_cut(replica);
+        let is_known = self.primary.map(ProcessId::copy) == Some(replica)
+            || (is_tracked && !self.joining.contains(&replica));
         let is_unknown = last.epoch > self.epoch || (last.epoch < self.epoch && !is_known);
         let anywhere = is_unknown.then_some(LogPosition::ZERO);
         listing.map(|cut| cut.cut).chain(anywhere).min()
@@ -199,18 +204,18 @@ impl Tables {
 
     /// Resolves the node that the operator named to a replica, preferring the node's current store. The row may also
     /// name a former store of the node, since no replica is removed during a failover.
-    pub fn copy_at(&self, row: &ShardRow, node: NodeId) -> Option<CopyId> {
-        let of_node = || row.copies().filter(|copy| copy.node == node);
-        let present = of_node().find(|copy| self.process_of(*copy).is_some());
+    pub fn replica_at(&self, row: &ShardRow, node: NodeId) -> Option<ReplicaId> {
+        let of_node = || row.copies().filter(|replica| replica.node == node);
+        let present = of_node().find(|replica| self.process_of(*replica).is_some());
         present.or_else(|| of_node().next())
     }
 
     /// Checks that the operator may choose the replica: a complete one, or a joining one if no complete replica is up.
-    pub fn check_choice(&self, row: &ShardRow, copy: CopyId) -> Result<(), Refusal> {
-        if row.complete_copies().any(|other| other == copy) {
+    pub fn check_choice(&self, row: &ShardRow, replica: ReplicaId) -> Result<(), Refusal> {
+        if row.complete_replicas().any(|other| other == replica) {
             return Ok(());
         }
-        if !row.joining.contains(&copy) {
+        if !row.joining.contains(&replica) {
             return Err(not_allowed("that node has no copy of the shard"));
         }
         let joins = "that copy joins, and others may have trimmed what it lacks";
@@ -218,10 +223,10 @@ impl Tables {
             return Err(not_allowed(joins));
         }
         match row
-            .complete_copies()
+            .complete_replicas()
             .find(|other| self.is_available(*other))
         {
-            Some(CopyId { node, .. }) => {
+            Some(ReplicaId { node, .. }) => {
                 let why = format!("{joins}: choose that of node {node}, which is complete");
                 Err(not_allowed(&why))
             }
@@ -229,9 +234,11 @@ impl Tables {
         }
     }
 
-    fn is_available(&self, copy: CopyId) -> bool {
-        let node = self.node(copy.node).filter(|node| node.copy() == copy);
+    fn is_available(&self, replica: ReplicaId) -> bool {
+        let node = self
+            .node(replica.node)
+            .filter(|node| node.copy() == replica);
         node.is_some_and(|node| !matches!(node.state, NodeState::Down | NodeState::Removed))
-            && !self.is_lost(copy)
+            && !self.is_lost(replica)
     }
 }

@@ -17,10 +17,10 @@
 use super::refusal::{Refusal, not_allowed};
 use super::row::ShardRow;
 use std::collections::BTreeSet;
-use understudy_proto::ids::{CopyId, Epoch, ProcessId};
+use understudy_proto::ids::{Epoch, ProcessId, ReplicaId};
 
 /// A predicate: whether the replica's store is the current store of its node.
-pub(super) type Present<'a> = &'a dyn Fn(CopyId) -> bool;
+pub(super) type Present<'a> = &'a dyn Fn(ReplicaId) -> bool;
 
 impl ShardRow {
     /// Whether the shard's mode is `in_sync`. During a change of mode, its namespace already has the other one.
@@ -29,16 +29,16 @@ impl ShardRow {
     }
 
     /// Returns the complete replicas: the secondaries in order, then the primary.
-    pub fn complete_copies(&self) -> impl Iterator<Item = CopyId> + '_ {
+    pub fn complete_replicas(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         let primary = self.primary.map(ProcessId::copy);
         self.secondaries.iter().copied().chain(primary)
     }
 
     /// Returns the replicas that may be promoted. In a lazy shard these are all complete replicas. In an in_sync shard
     /// they are the members and the eligible replicas, which exist only while the set is below its minimum.
-    pub fn candidates(&self) -> impl Iterator<Item = CopyId> + '_ {
+    pub fn candidates(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         let any = !self.is_in_sync();
-        self.complete_copies()
+        self.complete_replicas()
             .filter(move |c| any || self.in_sync.contains(c) || self.eligible.contains(c))
     }
 
@@ -53,25 +53,25 @@ impl ShardRow {
     /// A replica that the in-sync set needs is not rebuilt while another replica could still enter the set. Nothing
     /// would commit until one of the two is complete, and no replica could take over. An eligible replica counts as
     /// needed too: one that was briefly unreachable, or was damaged when it was to be sealed, re-enters at once.
-    pub fn can_spare(&self, copy: CopyId) -> bool {
+    pub fn can_spare(&self, replica: ReplicaId) -> bool {
         let Some(min) = self.min_in_sync else {
             return true;
         };
-        let counts = self.in_sync.contains(&copy) || self.eligible.contains(&copy);
-        let others = self.in_sync.iter().filter(|c| **c != copy);
-        let is_outside = |c: &CopyId| *c != copy && !self.in_sync.contains(c);
+        let counts = self.in_sync.contains(&replica) || self.eligible.contains(&replica);
+        let others = self.in_sync.iter().filter(|c| **c != replica);
+        let is_outside = |c: &ReplicaId| *c != replica && !self.in_sync.contains(c);
         let mut may_enter = self.copies().filter(|c| !self.leaving.contains(c));
         !counts || others.count() >= min as usize || !may_enter.any(|c| is_outside(&c))
     }
 
-    pub(super) fn add_in_sync(&mut self, epoch: Epoch, copy: CopyId) -> Result<(), Refusal> {
-        if !self.is_in_sync() || epoch != self.epoch || !self.is_secondary(copy) {
+    pub(super) fn add_in_sync(&mut self, epoch: Epoch, replica: ReplicaId) -> Result<(), Refusal> {
+        if !self.is_in_sync() || epoch != self.epoch || !self.is_secondary(replica) {
             return Err(not_allowed("that copy is no secondary in that epoch"));
         }
-        if !self.in_sync.insert(copy) {
+        if !self.in_sync.insert(replica) {
             return Err(not_allowed("that copy is in the in-sync set already"));
         }
-        self.eligible.remove(&copy);
+        self.eligible.remove(&replica);
         self.prune_eligible();
         Ok(())
     }
@@ -79,14 +79,14 @@ impl ShardRow {
     pub(super) fn drop_in_sync(
         &mut self,
         epoch: Epoch,
-        copy: CopyId,
+        replica: ReplicaId,
         present: Present,
     ) -> Result<(), Refusal> {
-        let primary = self.primary.map(ProcessId::copy) == Some(copy);
-        if epoch != self.epoch || primary || !self.in_sync.contains(&copy) {
+        let primary = self.primary.map(ProcessId::copy) == Some(replica);
+        if epoch != self.epoch || primary || !self.in_sync.contains(&replica) {
             return Err(not_allowed("that copy is no other member in that epoch"));
         }
-        let rest = self.in_sync.iter().copied().filter(|c| *c != copy);
+        let rest = self.in_sync.iter().copied().filter(|c| *c != replica);
         self.set_in_sync(rest.collect(), present);
         Ok(())
     }
@@ -94,19 +94,19 @@ impl ShardRow {
     /// Initializes the set at the first placement. All replicas are empty, so all are in sync.
     pub(super) fn init_in_sync(&mut self) {
         if self.is_in_sync() {
-            self.in_sync = self.complete_copies().collect();
+            self.in_sync = self.complete_replicas().collect();
         }
     }
 
     /// Sets the members after a promotion: the sealed members of the old set, and the promoted replica.
     pub(super) fn promote_in_sync(
         &mut self,
-        promoted: CopyId,
-        sealed: &BTreeSet<CopyId>,
+        promoted: ReplicaId,
+        sealed: &BTreeSet<ReplicaId>,
         present: Present,
     ) {
         if self.is_in_sync() {
-            let mut members: BTreeSet<CopyId> =
+            let mut members: BTreeSet<ReplicaId> =
                 self.in_sync.intersection(sealed).copied().collect();
             members.insert(promoted);
             self.set_in_sync(members, present);
@@ -115,9 +115,9 @@ impl ShardRow {
 
     /// Replaces the members. Replicas that leave a set that is or becomes too small to commit become eligible: they
     /// have every committed record until the set is large enough again.
-    fn set_in_sync(&mut self, members: BTreeSet<CopyId>, present: Present) {
+    fn set_in_sync(&mut self, members: BTreeSet<ReplicaId>, present: Present) {
         let left = self.in_sync.iter().filter(|c| !members.contains(c));
-        let left: Vec<CopyId> = left.copied().filter(|c| present(*c)).collect();
+        let left: Vec<ReplicaId> = left.copied().filter(|c| present(*c)).collect();
         self.in_sync = members;
         self.eligible.extend(left);
         self.eligible.retain(|c| !self.in_sync.contains(c));
@@ -131,9 +131,9 @@ impl ShardRow {
     }
 
     /// Removes a replica that rejoins or is deleted. The replica does not become eligible.
-    pub(super) fn leave_in_sync(&mut self, copy: CopyId) {
-        self.in_sync.remove(&copy);
-        self.eligible.remove(&copy);
+    pub(super) fn leave_in_sync(&mut self, replica: ReplicaId) {
+        self.in_sync.remove(&replica);
+        self.eligible.remove(&replica);
     }
 
     /// Applies the namespace's new minimum, and returns whether the row changed. During a failover the change waits for
@@ -158,8 +158,10 @@ impl ShardRow {
                 faults.push(what);
             }
         };
-        let are_complete =
-            |set: &BTreeSet<CopyId>| set.iter().all(|c| self.complete_copies().any(|d| d == *c));
+        let are_complete = |set: &BTreeSet<ReplicaId>| {
+            set.iter()
+                .all(|c| self.complete_replicas().any(|d| d == *c))
+        };
         check(
             are_complete(&self.in_sync),
             "the in-sync set holds full copies",

@@ -73,8 +73,8 @@ fn shards(tables: &Tables, faults: &mut Vec<String>) {
         if row.revision > tables.revision() {
             faults.push(format!("shard {shard} has a revision of the future"));
         }
-        for copy in row.copies().filter(|c| tables.node(c.node).is_none()) {
-            faults.push(format!("shard {shard} names {copy} of an unknown node"));
+        for replica in row.copies().filter(|c| tables.node(c.node).is_none()) {
+            faults.push(format!("shard {shard} names {replica} of an unknown node"));
         }
         if let Some(p) = row.primary
             && tables

@@ -55,7 +55,7 @@ pub use namespace_restore::{NamespaceRestoreStep, Reservation};
 pub use naming::{Namespace, NamespaceChange, NamespaceSettings, ReplicationMode};
 pub use refusal::Refusal;
 pub use row::{OpenCut, PendingFailover, ShardRow};
-pub use saved::{RestoreStep, RestoredCopy, RestoredRow, SavedTables};
+pub use saved::{RestoreStep, RestoredReplica, RestoredRow, SavedTables};
 pub use sessions::{Session, SessionState};
 pub use settings::{ClusterSettings, SettingsChange};
 pub use snapshot::SnapshotError;

@@ -12,7 +12,7 @@ use super::row::ShardRow;
 use super::state::Tables;
 use crate::features::Feature;
 use std::collections::BTreeSet;
-use understudy_proto::ids::CopyId;
+use understudy_proto::ids::ReplicaId;
 
 impl Tables {
     /// Returns the number of the namespace's shards that are not in its mode yet.
@@ -80,15 +80,19 @@ impl ShardRow {
 
     /// Takes the namespace's mode at the end of a promotion, if enough replicas have caught up. `min_in_sync` is the
     /// namespace's value, which is `None` for `lazy`.
-    pub(super) fn change_mode(&mut self, min_in_sync: Option<u32>, caught_up: &BTreeSet<CopyId>) {
+    pub(super) fn change_mode(
+        &mut self,
+        min_in_sync: Option<u32>,
+        caught_up: &BTreeSet<ReplicaId>,
+    ) {
         let has_primary = self
             .primary
             .is_some_and(|it| caught_up.contains(&it.copy()));
         if !has_primary || self.is_in_sync() == min_in_sync.is_some() {
             return;
         }
-        let (current, stale): (BTreeSet<CopyId>, BTreeSet<CopyId>) = self
-            .complete_copies()
+        let (current, stale): (BTreeSet<ReplicaId>, BTreeSet<ReplicaId>) = self
+            .complete_replicas()
             .partition(|copy| caught_up.contains(copy));
         match min_in_sync {
             // A smaller set would refuse writes that the lazy shard accepts.

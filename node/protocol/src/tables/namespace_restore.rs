@@ -20,7 +20,7 @@ use super::state::Tables;
 use crate::features::{Feature, FeatureLevel};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use understudy_proto::ids::{ClientId, CopyId, Epoch, NamespaceId, Revision, ShardId};
+use understudy_proto::ids::{ClientId, Epoch, NamespaceId, ReplicaId, Revision, ShardId};
 
 /// The part of an unfinished restore that the nodes need.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct Reservation {
     /// The id of the first source shard in the backup.
     pub first_source: ShardId,
     /// The store of each source shard, by index. Its length divides the namespace's number of shards.
-    pub stores: Vec<CopyId>,
+    pub stores: Vec<ReplicaId>,
 }
 
 impl Reservation {
@@ -45,7 +45,7 @@ impl Reservation {
     }
 
     /// Returns the new shards whose data is written to this store.
-    pub fn shards_on(&self, store: CopyId) -> impl Iterator<Item = ShardId> {
+    pub fn shards_on(&self, store: ReplicaId) -> impl Iterator<Item = ShardId> {
         let placed = self.namespace.shard_ids().zip(self.stores.iter().cycle());
         placed.filter_map(move |(shard, on)| (*on == store).then_some(shard))
     }
@@ -99,7 +99,7 @@ pub struct RestorePlan {
     pub settings: NamespaceSettings,
     pub source: RestoreSource,
     /// The store for each source shard. A later attempt keeps the stores of the first.
-    pub stores: Vec<CopyId>,
+    pub stores: Vec<ReplicaId>,
     /// The grants that `Finish` adds, with the admin who requested them.
     pub grants: Option<(Administrator, Vec<Grant>)>,
 }

@@ -14,7 +14,7 @@ use crate::transaction::Layout;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use understudy_proto::ids::{CopyId, Epoch, NamespaceId, Revision, ShardId};
+use understudy_proto::ids::{Epoch, NamespaceId, ReplicaId, Revision, ShardId};
 use understudy_proto::limits;
 
 /// Determines when a write is acknowledged.
@@ -300,7 +300,7 @@ pub(super) struct Naming {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) spent_epoch: Epoch,
     /// The stores that the operator declared lost. No open cut waits for them.
-    pub(super) lost: BTreeSet<CopyId>,
+    pub(super) lost: BTreeSet<ReplicaId>,
     /// Inclusive ranges of shard ids that a recovery left out because their namespaces are unknown. Their replicas are
     /// never deleted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -13,7 +13,7 @@ use understudy_proto::ids::{ClientId, RequestId, Sequence};
 use understudy_proto::limits::CLIENT_ID_FUTURE_MS;
 
 /// The maximum number of cached responses over all clients. The oldest is evicted first.
-pub const ANSWERS_KEPT: usize = 4_096;
+pub const RESPONSES_KEPT: usize = 4_096;
 /// The maximum number of remembered clients. The one that was idle longest is evicted first.
 pub const CLIENTS_KEPT: usize = 4_096;
 /// The maximum number of evicted client ids that are ahead of the tables' clock. At the limit, further such ids are
@@ -129,7 +129,7 @@ impl KeptResponses {
     }
 
     fn evict(&mut self, latest_ms: Option<u64>) {
-        while self.order.len() > ANSWERS_KEPT
+        while self.order.len() > RESPONSES_KEPT
             && let Some((_, id)) = self.order.pop_first()
             && let Some(client) = self.clients.get_mut(&id.client)
         {
@@ -202,80 +202,80 @@ mod tests {
 
     #[test]
     fn an_evicted_command_is_rejected_and_never_runs_again() {
-        let mut answers = KeptResponses::default();
-        for n in 1..=ANSWERS_KEPT as u64 + 1 {
-            answers.keep(n, id(5, n), n, done(n), None);
+        let mut responses = KeptResponses::default();
+        for n in 1..=RESPONSES_KEPT as u64 + 1 {
+            responses.keep(n, id(5, n), n, done(n), None);
         }
-        assert_eq!(answers.find(id(5, 1), 1, 0), Some(Err(Refusal::Expired)));
-        assert_eq!(answers.find(id(5, 2), 2, 0), Some(done(2)));
-        assert_eq!(answers.find(id(5, 2), 3, 0), Some(Err(Refusal::IdReused)));
-        assert_eq!(answers.find(id(5, 1 << 40), 3, 0), None);
+        assert_eq!(responses.find(id(5, 1), 1, 0), Some(Err(Refusal::Expired)));
+        assert_eq!(responses.find(id(5, 2), 2, 0), Some(done(2)));
+        assert_eq!(responses.find(id(5, 2), 3, 0), Some(Err(Refusal::IdReused)));
+        assert_eq!(responses.find(id(5, 1 << 40), 3, 0), None);
     }
 
     #[test]
     fn an_evicted_client_is_rejected() {
-        let mut answers = KeptResponses::default();
+        let mut responses = KeptResponses::default();
         for n in 1..=CLIENTS_KEPT as u64 + 1 {
-            answers.keep(n, id(n, 1), n, done(n), None);
+            responses.keep(n, id(n, 1), n, done(n), None);
         }
-        assert_eq!(answers.find(id(1, 2), 1, 0), Some(Err(Refusal::Expired)));
-        assert_eq!(answers.find(id(1 << 40, 1), 1, 0), None);
-        assert_eq!(answers.clients.len(), CLIENTS_KEPT);
+        assert_eq!(responses.find(id(1, 2), 1, 0), Some(Err(Refusal::Expired)));
+        assert_eq!(responses.find(id(1 << 40, 1), 1, 0), None);
+        assert_eq!(responses.clients.len(), CLIENTS_KEPT);
         // A server's own command still runs, and its retry does not.
-        let own = answers.usable_id(ClientId::from_parts(1, 9), 0);
-        assert_eq!(own, answers.usable_id(ClientId::from_parts(1, 9), 0));
-        assert!(own.is_uuid_v7() && own != answers.usable_id(ClientId::from_parts(1, 8), 0));
+        let own = responses.usable_id(ClientId::from_parts(1, 9), 0);
+        assert_eq!(own, responses.usable_id(ClientId::from_parts(1, 9), 0));
+        assert!(own.is_uuid_v7() && own != responses.usable_id(ClientId::from_parts(1, 8), 0));
         let again = RequestId {
             client: own,
             sequence: Sequence(1),
         };
-        assert_eq!(answers.find(again, 1, 0), None);
-        answers.keep(1 << 20, again, 1, done(7), None);
-        assert_eq!(answers.find(again, 1, 0), Some(done(7)));
-        assert_eq!(answers.usable_id(own, 0), own);
-        assert_eq!(answers.order.len(), answers.silent.len());
+        assert_eq!(responses.find(again, 1, 0), None);
+        responses.keep(1 << 20, again, 1, done(7), None);
+        assert_eq!(responses.find(again, 1, 0), Some(done(7)));
+        assert_eq!(responses.usable_id(own, 0), own);
+        assert_eq!(responses.order.len(), responses.silent.len());
     }
     #[test]
     fn an_evicted_future_id_raises_no_floor_and_is_still_rejected() {
         const NOW: u64 = 1 << 40;
-        let mut answers = KeptResponses::default();
+        let mut responses = KeptResponses::default();
         let mut index = 0;
-        let mut keep = |answers: &mut KeptResponses, client| {
+        let mut keep = |responses: &mut KeptResponses, client| {
             index += 1;
-            answers.keep(index, id(client, 1), 1, done(index), Some(NOW));
+            responses.keep(index, id(client, 1), 1, done(index), Some(NOW));
         };
         let ahead = NOW + (1 << 35);
-        keep(&mut answers, ahead);
+        keep(&mut responses, ahead);
         for n in 0..CLIENTS_KEPT as u64 {
-            keep(&mut answers, NOW - 10_000 + n);
+            keep(&mut responses, NOW - 10_000 + n);
         }
         assert_eq!(
-            answers.find(id(ahead, 1), 1, NOW),
+            responses.find(id(ahead, 1), 1, NOW),
             Some(Err(Refusal::Expired))
         );
-        assert_eq!(answers.find(id(NOW, 1), 1, NOW), None);
-        assert_eq!(answers.find(id(ahead + 1, 1), 1, NOW), None);
+        assert_eq!(responses.find(id(NOW, 1), 1, NOW), None);
+        assert_eq!(responses.find(id(ahead + 1, 1), 1, NOW), None);
         // At the limit, new future ids are rejected. Other clients are unaffected.
         for n in 1..=(AHEAD_KEPT + CLIENTS_KEPT) as u64 {
-            keep(&mut answers, ahead + n);
+            keep(&mut responses, ahead + n);
         }
-        let refused = answers.find(id(ahead << 1, 1), 1, NOW);
+        let refused = responses.find(id(ahead << 1, 1), 1, NOW);
         let refused = refused.and_then(Result::err);
         assert!(matches!(
             refused,
             Some(Refusal::ClientIdRefused { future: true, .. })
         ));
-        assert_eq!(answers.find(id(NOW, 1), 1, NOW), None);
-        let own = answers.usable_id(ClientId::from_parts(ahead << 1, 0), NOW);
+        assert_eq!(responses.find(id(NOW, 1), 1, NOW), None);
+        let own = responses.usable_id(ClientId::from_parts(ahead << 1, 0), NOW);
         assert!(own.unix_ms() <= NOW);
         // Once the clock has passed them, the ids are ordinary old ids.
         let later = ahead << 1;
-        assert_eq!(answers.find(id(later, 1), 1, later), None);
+        assert_eq!(responses.find(id(later, 1), 1, later), None);
         index += 1;
-        answers.keep(index, id(later, 1), 1, done(index), Some(later));
-        assert!(answers.ahead.len() <= AHEAD_KEPT);
+        responses.keep(index, id(later, 1), 1, done(index), Some(later));
+        assert!(responses.ahead.len() <= AHEAD_KEPT);
         assert_eq!(
-            answers.find(id(ahead, 1), 1, later),
+            responses.find(id(ahead, 1), 1, later),
             Some(Err(Refusal::Expired))
         );
     }

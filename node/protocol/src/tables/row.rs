@@ -11,7 +11,7 @@ use crate::assignment::{Assignment, InSyncSet};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeSet;
-use understudy_proto::ids::{CopyId, Epoch, LogPosition, NamespaceId, ProcessId, Revision};
+use understudy_proto::ids::{Epoch, LogPosition, NamespaceId, ProcessId, ReplicaId, Revision};
 
 /// The maximum number of open cuts per shard. Beyond it, a new cut is merged into the newest, which then closes with
 /// the later of the two.
@@ -27,7 +27,7 @@ pub struct OpenCut {
     /// The divergence point: the last record that these stores' logs certainly share with the primary's.
     pub cut: LogPosition,
     /// The stores that may have orphans and have not returned yet. Never empty.
-    pub stores: BTreeSet<CopyId>,
+    pub stores: BTreeSet<ReplicaId>,
 }
 
 /// A failover in progress. No lease is granted for the shard until its epoch reaches `epoch`.
@@ -35,7 +35,7 @@ pub struct OpenCut {
 pub struct PendingFailover {
     pub epoch: Epoch,
     /// Wins a tie between equally advanced replicas. This is the target of a clean hand-over.
-    pub preferred: Option<CopyId>,
+    pub preferred: Option<ReplicaId>,
     /// The operator's choice, in a forced promotion.
     #[serde(default)]
     pub forced: Option<Forced>,
@@ -56,15 +56,15 @@ pub struct ShardRow {
     /// The one process that may act as primary. `None` exactly in epoch zero.
     pub primary: Option<ProcessId>,
     /// In the order of succession.
-    pub secondaries: Vec<CopyId>,
-    pub joining: BTreeSet<CopyId>,
+    pub secondaries: Vec<ReplicaId>,
+    pub joining: BTreeSet<ReplicaId>,
     /// The subset of `joining` that follows only to resubmit its orphans, and is then deleted.
-    pub leaving: BTreeSet<CopyId>,
-    pub in_sync: BTreeSet<CopyId>,
+    pub leaving: BTreeSet<ReplicaId>,
+    pub in_sync: BTreeSet<ReplicaId>,
     /// Former members of `in_sync` that still have every committed record. Empty unless the set is below its minimum.
-    pub eligible: BTreeSet<CopyId>,
+    pub eligible: BTreeSet<ReplicaId>,
     /// The replicas whose responses the primary needs for its witness lease.
-    pub witnesses: BTreeSet<CopyId>,
+    pub witnesses: BTreeSet<ReplicaId>,
     /// Unused. Released managers reject a row without this field.
     #[serde(default)]
     relays: EmptyMap,
@@ -87,7 +87,7 @@ pub struct ShardRow {
 #[derive(Clone, Copy)]
 pub(super) struct RowContext<'a> {
     /// The stores that the operator declared lost.
-    pub(super) lost: &'a BTreeSet<CopyId>,
+    pub(super) lost: &'a BTreeSet<ReplicaId>,
     /// Returns whether a replica's store is the current store of its node.
     pub(super) present: Present<'a>,
     /// The epoch in which a new shard starts.
@@ -136,7 +136,7 @@ impl ShardRow {
     }
 
     /// Returns all replicas of the row: the primary, the secondaries in order, and the joining replicas.
-    pub fn copies(&self) -> impl Iterator<Item = CopyId> + '_ {
+    pub fn copies(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         let primary = self.primary.map(ProcessId::copy);
         primary
             .into_iter()
@@ -144,12 +144,12 @@ impl ShardRow {
             .chain(self.joining.iter().copied())
     }
 
-    pub fn has_copy(&self, copy: CopyId) -> bool {
-        self.copies().any(|c| c == copy)
+    pub fn has_replica(&self, replica: ReplicaId) -> bool {
+        self.copies().any(|c| c == replica)
     }
 
     /// Returns the view of the row that the replica in this store needs.
-    pub fn assignment(&self, copy: CopyId) -> Assignment {
+    pub fn assignment(&self, replica: ReplicaId) -> Assignment {
         Assignment {
             revision: self.revision,
             epoch: self.epoch,
@@ -161,7 +161,7 @@ impl ShardRow {
             own_cuts: self
                 .open_cuts
                 .iter()
-                .filter(|it| it.stores.contains(&copy))
+                .filter(|it| it.stores.contains(&replica))
                 .map(|it| (it.cut, it.new_epoch))
                 .collect(),
             in_sync: self.min_in_sync.map(|min| InSyncSet {
@@ -175,13 +175,13 @@ impl ShardRow {
         }
     }
 
-    pub fn is_secondary(&self, copy: CopyId) -> bool {
-        self.secondaries.contains(&copy)
+    pub fn is_secondary(&self, replica: ReplicaId) -> bool {
+        self.secondaries.contains(&replica)
     }
 
     /// Whether an open cut waits for that store.
-    pub fn is_in_open_cut(&self, copy: CopyId) -> bool {
-        self.open_cuts.iter().any(|c| c.stores.contains(&copy))
+    pub fn is_in_open_cut(&self, replica: ReplicaId) -> bool {
+        self.open_cuts.iter().any(|c| c.stores.contains(&replica))
     }
 
     /// Applies the operation, or returns why the row's state does not allow it.
@@ -213,24 +213,45 @@ impl ShardRow {
                 self.change_mode(ctx.min_in_sync, caught_up);
                 Ok(())
             }
-            RowOp::AddJoining { copy, leaving } => self.add_joining(*copy, *leaving),
-            RowOp::Complete { epoch, copy } => self.complete(*epoch, *copy),
-            RowOp::MarkJoining { copy } => self.mark_joining(*copy, false),
-            RowOp::MarkLeaving { copy } => self.mark_joining(*copy, true),
-            RowOp::Remove { copy } => self.remove(*copy),
-            RowOp::CloseCuts { copy, followed } => self.close_cuts(*copy, *followed),
-            RowOp::AddInSync { epoch, copy } => self.add_in_sync(*epoch, *copy),
-            RowOp::DropInSync { epoch, copy } => self.drop_in_sync(*epoch, *copy, present),
-            RowOp::AddWitness { epoch, copy } => self.add_witness(*epoch, *copy),
-            RowOp::DropWitness { copy } => self.drop_witness(*copy),
-            RowOp::DropLastWitness { epoch, copy } => self.drop_last_witness(*epoch, *copy),
+            RowOp::AddJoining {
+                copy: replica,
+                leaving,
+            } => self.add_joining(*replica, *leaving),
+            RowOp::Complete {
+                epoch,
+                copy: replica,
+            } => self.complete(*epoch, *replica),
+            RowOp::MarkJoining { copy: replica } => self.mark_joining(*replica, false),
+            RowOp::MarkLeaving { copy: replica } => self.mark_joining(*replica, true),
+            RowOp::Remove { copy: replica } => self.remove(*replica),
+            RowOp::CloseCuts {
+                copy: replica,
+                followed,
+            } => self.close_cuts(*replica, *followed),
+            RowOp::AddInSync {
+                epoch,
+                copy: replica,
+            } => self.add_in_sync(*epoch, *replica),
+            RowOp::DropInSync {
+                epoch,
+                copy: replica,
+            } => self.drop_in_sync(*epoch, *replica, present),
+            RowOp::AddWitness {
+                epoch,
+                copy: replica,
+            } => self.add_witness(*epoch, *replica),
+            RowOp::DropWitness { copy: replica } => self.drop_witness(*replica),
+            RowOp::DropLastWitness {
+                epoch,
+                copy: replica,
+            } => self.drop_last_witness(*epoch, *replica),
         }
     }
 
     fn place_shard(
         &mut self,
         primary: ProcessId,
-        secondaries: &[CopyId],
+        secondaries: &[ReplicaId],
         epoch: Epoch,
     ) -> Result<(), Refusal> {
         if self.epoch != Epoch::ZERO {
@@ -248,7 +269,7 @@ impl ShardRow {
     fn begin_failover(
         &mut self,
         epoch: Epoch,
-        preferred: Option<CopyId>,
+        preferred: Option<ReplicaId>,
         ctx: RowContext,
     ) -> Result<(), Refusal> {
         let highest = self.begun.map_or(self.epoch, |b| b.epoch);
@@ -257,7 +278,7 @@ impl ShardRow {
         }
         // If the operator's choice is gone, a lazy shard returns to the normal rules. In an in_sync shard the set may
         // be uncertain after a recovery, so the operator must choose again.
-        let stays = |copy| !ctx.strict || self.is_in_sync() || (ctx.present)(copy);
+        let stays = |replica| !ctx.strict || self.is_in_sync() || (ctx.present)(replica);
         let forced = self.forcing().filter(|forced| stays(forced.copy));
         self.begun = Some(PendingFailover {
             epoch,
@@ -273,25 +294,25 @@ impl ShardRow {
         epoch: Epoch,
         promoted: ProcessId,
         last: LogPosition,
-        sealed: &BTreeSet<CopyId>,
+        sealed: &BTreeSet<ReplicaId>,
         ctx: RowContext,
     ) -> Result<(), Refusal> {
         if self.begun.map(|b| b.epoch) != Some(epoch) {
             return Err(not_allowed("no failover to that epoch has begun"));
         }
-        let copy = promoted.copy();
-        if !self.promotable().any(|c| c == copy) || !sealed.contains(&copy) {
+        let replica = promoted.copy();
+        if !self.promotable().any(|c| c == replica) || !sealed.contains(&replica) {
             return Err(not_allowed("only a sealed candidate is promoted"));
         }
         if self.forcing().is_some_and(|forced| last < forced.least) {
             return Err(not_allowed("the chosen copy has less than was shown"));
         }
         assert!(epoch > self.epoch, "epoch {epoch} after {}", self.epoch);
-        self.open_cut(epoch, last, self.cut_stores(copy, last, sealed, ctx));
+        self.open_cut(epoch, last, self.cut_stores(replica, last, sealed, ctx));
         self.record_forced(epoch);
         self.clear_guessed_set();
-        let old = self.primary.map(ProcessId::copy).filter(|c| *c != copy);
-        self.clear_role(copy);
+        let old = self.primary.map(ProcessId::copy).filter(|c| *c != replica);
+        self.clear_role(replica);
         self.secondaries.extend(old);
         self.epoch = epoch;
         self.primary = Some(promoted);
@@ -304,7 +325,7 @@ impl ShardRow {
         &mut self,
         new_epoch: Epoch,
         cut: LogPosition,
-        stores: BTreeSet<CopyId>,
+        stores: BTreeSet<ReplicaId>,
     ) {
         if stores.is_empty() {
             return;
@@ -331,7 +352,7 @@ impl ShardRow {
     pub(super) fn lower_divergence_points(
         &mut self,
         before: &ShardRow,
-        promoted: CopyId,
+        promoted: ReplicaId,
         last: LogPosition,
     ) {
         let diverged = before
@@ -342,79 +363,86 @@ impl ShardRow {
         }
     }
 
-    fn add_joining(&mut self, copy: CopyId, leaving: bool) -> Result<(), Refusal> {
-        let stays = !leaving && self.leaving.contains(&copy);
-        if self.has_copy(copy) && !stays || self.epoch == Epoch::ZERO {
+    fn add_joining(&mut self, replica: ReplicaId, leaving: bool) -> Result<(), Refusal> {
+        let stays = !leaving && self.leaving.contains(&replica);
+        if self.has_replica(replica) && !stays || self.epoch == Epoch::ZERO {
             return Err(not_allowed("the copy is named already, or none is placed"));
         }
-        self.joining.insert(copy);
+        self.joining.insert(replica);
         if leaving {
-            self.leaving.insert(copy);
+            self.leaving.insert(replica);
         } else {
-            self.leaving.remove(&copy);
+            self.leaving.remove(&replica);
         }
         Ok(())
     }
 
-    fn complete(&mut self, epoch: Epoch, copy: CopyId) -> Result<(), Refusal> {
-        if epoch != self.epoch || !self.joining.contains(&copy) || self.leaving.contains(&copy) {
+    fn complete(&mut self, epoch: Epoch, replica: ReplicaId) -> Result<(), Refusal> {
+        if epoch != self.epoch
+            || !self.joining.contains(&replica)
+            || self.leaving.contains(&replica)
+        {
             return Err(not_allowed("that copy does not join in that epoch"));
         }
-        self.joining.remove(&copy);
-        self.secondaries.push(copy);
+        self.joining.remove(&replica);
+        self.secondaries.push(replica);
         Ok(())
     }
 
-    pub(super) fn mark_joining(&mut self, copy: CopyId, leaving: bool) -> Result<(), Refusal> {
-        let may_leave = leaving && self.joining.contains(&copy);
-        if !(self.is_secondary(copy) || may_leave) {
+    pub(super) fn mark_joining(
+        &mut self,
+        replica: ReplicaId,
+        leaving: bool,
+    ) -> Result<(), Refusal> {
+        let may_leave = leaving && self.joining.contains(&replica);
+        if !(self.is_secondary(replica) || may_leave) {
             return Err(not_allowed("that copy is no secondary"));
         }
-        self.leave_in_sync(copy);
-        self.secondaries.retain(|c| *c != copy);
-        self.joining.insert(copy);
+        self.leave_in_sync(replica);
+        self.secondaries.retain(|c| *c != replica);
+        self.joining.insert(replica);
         if leaving {
-            self.leaving.insert(copy);
+            self.leaving.insert(replica);
         }
         Ok(())
     }
 
-    fn remove(&mut self, copy: CopyId) -> Result<(), Refusal> {
-        if !self.has_copy(copy) || self.primary.map(ProcessId::copy) == Some(copy) {
+    fn remove(&mut self, replica: ReplicaId) -> Result<(), Refusal> {
+        if !self.has_replica(replica) || self.primary.map(ProcessId::copy) == Some(replica) {
             return Err(not_allowed("that copy is the primary or not named"));
         }
-        if self.witnesses.contains(&copy) {
+        if self.witnesses.contains(&replica) {
             return Err(not_allowed("that copy is in the witness set"));
         }
-        self.drop_copy(copy);
+        self.drop_replica(replica);
         Ok(())
     }
 
-    fn drop_copy(&mut self, copy: CopyId) {
-        self.clear_role(copy);
-        self.leave_in_sync(copy);
+    fn drop_replica(&mut self, replica: ReplicaId) {
+        self.clear_role(replica);
+        self.leave_in_sync(replica);
     }
 
-    fn clear_role(&mut self, copy: CopyId) {
-        self.secondaries.retain(|c| *c != copy);
-        self.joining.remove(&copy);
-        self.leaving.remove(&copy);
+    fn clear_role(&mut self, replica: ReplicaId) {
+        self.secondaries.retain(|c| *c != replica);
+        self.joining.remove(&replica);
+        self.leaving.remove(&replica);
     }
 
-    fn close_cuts(&mut self, copy: CopyId, followed: Epoch) -> Result<(), Refusal> {
+    fn close_cuts(&mut self, replica: ReplicaId, followed: Epoch) -> Result<(), Refusal> {
         if followed > self.epoch {
             return Err(not_allowed("that epoch is not reached"));
         }
-        self.remove_from_cuts(copy, followed)
+        self.remove_from_cuts(replica, followed)
             .then_some(())
             .ok_or_else(|| not_allowed("no open cut lists that copy"))
     }
 
-    fn remove_from_cuts(&mut self, copy: CopyId, followed: Epoch) -> bool {
+    fn remove_from_cuts(&mut self, replica: ReplicaId, followed: Epoch) -> bool {
         let mut removed = false;
         for cut in &mut self.open_cuts {
             if cut.new_epoch <= followed {
-                removed |= cut.stores.remove(&copy);
+                removed |= cut.stores.remove(&replica);
             }
         }
         self.open_cuts.retain(|c| !c.stores.is_empty());
@@ -424,14 +452,14 @@ impl ShardRow {
     /// Removes a store that the operator declared lost, and returns whether the row changed. A primary is left to the
     /// failover. During a failover no replica is removed: the operator may have meant another store, and may take back
     /// the only one that is left.
-    pub(super) fn declare_lost(&mut self, copy: CopyId, strict: bool) -> bool {
+    pub(super) fn declare_lost(&mut self, replica: ReplicaId, strict: bool) -> bool {
         let before = (self.secondaries.len(), self.joining.len());
-        let mut changed = self.remove_from_cuts(copy, Epoch(u64::MAX));
-        let primary = self.primary.map(ProcessId::copy) == Some(copy);
-        let is_needed = primary || self.witnesses.contains(&copy);
+        let mut changed = self.remove_from_cuts(replica, Epoch(u64::MAX));
+        let primary = self.primary.map(ProcessId::copy) == Some(replica);
+        let is_needed = primary || self.witnesses.contains(&replica);
         let fails_over = strict && self.begun.is_some();
         if !(is_needed || fails_over) {
-            self.drop_copy(copy);
+            self.drop_replica(replica);
             changed |= before != (self.secondaries.len(), self.joining.len());
         }
         changed
@@ -445,8 +473,8 @@ impl ShardRow {
                 faults.push(what.to_string());
             }
         };
-        let all: Vec<CopyId> = self.copies().collect();
-        let distinct: BTreeSet<CopyId> = all.iter().copied().collect();
+        let all: Vec<ReplicaId> = self.copies().collect();
+        let distinct: BTreeSet<ReplicaId> = all.iter().copied().collect();
         check(distinct.len() == all.len(), "a copy has two roles");
         check(
             (self.epoch == Epoch::ZERO) == self.primary.is_none(),
@@ -459,7 +487,9 @@ impl ShardRow {
             "a primary is never its own witness",
         );
         check(
-            self.witnesses.iter().all(|copy| distinct.contains(copy)),
+            self.witnesses
+                .iter()
+                .all(|replica| distinct.contains(replica)),
             "a witness is a copy of the row",
         );
         check(

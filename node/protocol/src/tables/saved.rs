@@ -87,7 +87,7 @@ const GRANTS_MAX: usize = 256;
 
 /// The replica into which a shard was restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RestoredCopy {
+pub struct RestoredReplica {
     /// The highest epoch that the replica knows.
     pub epoch: Epoch,
     /// The process whose store holds the replica.
@@ -281,20 +281,20 @@ impl SavedTables {
     pub fn final_step(
         &self,
         restore: Revision,
-        restored: &BTreeMap<ShardId, RestoredCopy>,
+        restored: &BTreeMap<ShardId, RestoredReplica>,
     ) -> Result<RestoreStep, String> {
         let rows: BTreeMap<ShardId, &ShardRow> =
             self.shards.iter().map(|(id, row)| (*id, row)).collect();
         let mut copies: Vec<ProcessId> = Vec::new();
         let mut index_of = |process: ProcessId| {
-            let known = copies.iter().position(|copy| *copy == process);
+            let known = copies.iter().position(|replica| *replica == process);
             known.unwrap_or_else(|| {
                 copies.push(process);
                 copies.len() - 1
             }) as u32
         };
         let mut row_of = |shard: ShardId, transactions: bool| {
-            let Some(copy) = restored.get(&shard) else {
+            let Some(replica) = restored.get(&shard) else {
                 let placed = rows.get(&shard).is_some_and(|row| row.epoch > NOT_PLACED);
                 return match placed {
                     true => Err(format!("shard {shard} was not restored")),
@@ -304,8 +304,8 @@ impl SavedTables {
             let row = rows.get(&shard);
             let begun = row.and_then(|row| row.begun).map(|begun| begun.epoch);
             let known = row.map(|row| row.epoch).into_iter().chain(begun);
-            let epoch = known.fold(copy.epoch, Epoch::max).max(Epoch(1));
-            let (index, forced) = (index_of(copy.process), row.and_then(|row| row.forced));
+            let epoch = known.fold(replica.epoch, Epoch::max).max(Epoch(1));
+            let (index, forced) = (index_of(replica.process), row.and_then(|row| row.forced));
             let forced_epoch = forced.filter(|_| transactions);
             Ok(RestoredRow(epoch, index, forced.is_some(), forced_epoch))
         };

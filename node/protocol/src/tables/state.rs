@@ -12,7 +12,7 @@ use super::watch::{ChangeLog, Compacted, TableChange};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use understudy_proto::ids::{
-    ClientId, ClusterId, CopyId, NamespaceId, NodeId, ProcessId, Revision, ShardId,
+    ClientId, ClusterId, NamespaceId, NodeId, ProcessId, ReplicaId, Revision, ShardId,
 };
 
 /// The manager's replicated tables. `Default` is the state before the first command.
@@ -70,9 +70,9 @@ impl Tables {
     }
 
     /// Returns the newest process of the replica's store. `None` if the node is unknown or has another store now.
-    pub fn process_of(&self, copy: CopyId) -> Option<ProcessId> {
-        let node = self.node(copy.node)?;
-        (node.store == copy.store).then(|| node.process())
+    pub fn process_of(&self, replica: ReplicaId) -> Option<ProcessId> {
+        let node = self.node(replica.node)?;
+        (node.store == replica.store).then(|| node.process())
     }
 
     /// Whether the process, or a later process of the same store, is the node's current one.
@@ -122,16 +122,16 @@ impl Tables {
             && !self.naming.shards.contains_key(&shard)
     }
 
-    pub fn is_lost(&self, copy: CopyId) -> bool {
-        self.naming.lost.contains(&copy)
+    pub fn is_lost(&self, replica: ReplicaId) -> bool {
+        self.naming.lost.contains(&replica)
     }
 
     /// Whether another store of the same node was declared lost.
-    pub fn replaces_lost_store(&self, copy: CopyId) -> bool {
+    pub fn replaces_lost_store(&self, replica: ReplicaId) -> bool {
         self.naming
             .lost
             .iter()
-            .any(|lost| lost.node == copy.node && *lost != copy)
+            .any(|lost| lost.node == replica.node && *lost != replica)
     }
 
     pub fn session(&self, client: ClientId) -> Option<&Session> {

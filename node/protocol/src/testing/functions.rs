@@ -38,12 +38,12 @@ fn rename(input: &Bytes, state: &mut dyn State) -> Result<Computed, Failure> {
         Some(value) => Computed {
             is_cleanup: true,
             ops: vec![Op::Delete { key: old }, Op::Put { key: new, value }],
-            answer: Bytes::from_static(b"moved"),
+            response: Bytes::from_static(b"moved"),
         },
         None => Computed {
             is_cleanup: false,
             ops: Vec::new(),
-            answer: Bytes::from_static(b"nothing"),
+            response: Bytes::from_static(b"nothing"),
         },
     })
 }

@@ -97,7 +97,7 @@ impl MemoryTables {
                 self.objects
                     .insert((shard, *generation, item.key()), item.value());
             }
-            StoreChange::DropCopy => {
+            StoreChange::DropReplica => {
                 self.drop_generations(shard, 0..=Generation::MAX);
                 self.meta.remove(&shard);
             }

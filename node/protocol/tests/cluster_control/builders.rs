@@ -105,32 +105,32 @@ pub fn claim_of(shard: ShardId, epoch: Epoch) -> Claim {
     Claim { shard, epoch }
 }
 
-/// A primary's report that the joining `copy` has caught up.
+/// A primary's report that the joining `replica` has caught up.
 pub fn complete_request(
     shard: ShardId,
     epoch: Epoch,
     revision: Revision,
-    copy: CopyId,
+    replica: ReplicaId,
 ) -> AssignmentRequest {
     AssignmentRequest::Complete {
         shard,
         epoch,
         revision,
-        copy,
+        copy: replica,
     }
 }
 
-/// A primary's request to drop `copy` from the in-sync set.
+/// A primary's request to drop `replica` from the in-sync set.
 pub fn drop_request(
     shard: ShardId,
     epoch: Epoch,
     revision: Revision,
-    copy: CopyId,
+    replica: ReplicaId,
 ) -> AssignmentRequest {
     AssignmentRequest::DropInSync {
         shard,
         epoch,
         revision,
-        copy,
+        copy: replica,
     }
 }

@@ -5,10 +5,10 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use understudy_proto::failure::Failure;
 use understudy_proto::{
-    CopyId, Epoch, Incarnation, NodeId, ProcessId, RequestId, ShardId, StoreId,
+    Epoch, Incarnation, NodeId, ProcessId, ReplicaId, RequestId, ShardId, StoreId,
 };
 use understudy_protocol::dedup::DedupEntry;
-use understudy_protocol::pace::CopyPace;
+use understudy_protocol::pace::SnapshotPace;
 use understudy_protocol::shard::effect::{Context, Effect, Input, Lease};
 use understudy_protocol::shard::{ReadLevel, Replica, Settings, ShardReadResponse};
 use understudy_protocol::store::Batch;
@@ -36,7 +36,7 @@ pub struct Machine {
     /// The process's view of client sessions and of the namespace's settings.
     pub clients: KnownClients,
     /// The rate limit for sending snapshots.
-    pub pace: RefCell<CopyPace>,
+    pub pace: RefCell<SnapshotPace>,
 }
 
 /// The lease that the scenario gave this process.
@@ -96,11 +96,11 @@ impl Machine {
             unreported: None,
             lease: GrantedLease::default(),
             clients: KnownClients::default(),
-            pace: RefCell::new(CopyPace::new(0, Instant::ZERO)),
+            pace: RefCell::new(SnapshotPace::new(0, Instant::ZERO)),
         }
     }
 
-    pub fn copy(&self) -> CopyId {
+    pub fn copy(&self) -> ReplicaId {
         self.process().copy()
     }
 
@@ -169,11 +169,11 @@ impl Machine {
             .read(&context, keys, level))
     }
 
-    pub fn has_due_object(&self, now: Instant, answer: &ShardReadResponse) -> bool {
+    pub fn has_due_object(&self, now: Instant, response: &ShardReadResponse) -> bool {
         let context = context(now, &self.store, &self.lease, &self.clients, &self.pace);
         self.replica
             .as_ref()
-            .is_some_and(|it| it.has_due_object(&context, answer))
+            .is_some_and(|it| it.has_due_object(&context, response))
     }
 
     /// Returns an upper bound on the replica's staleness, or `None` if that is unknown.
@@ -206,7 +206,7 @@ fn context<'a>(
     store: &'a MemoryStore,
     lease: &'a GrantedLease,
     clients: &'a KnownClients,
-    pace: &'a RefCell<CopyPace>,
+    pace: &'a RefCell<SnapshotPace>,
 ) -> Context<'a> {
     Context {
         now,

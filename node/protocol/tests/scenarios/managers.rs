@@ -4,10 +4,10 @@ use super::command::{Args, Parsed, node, number, position};
 use super::machine::SHARD;
 use super::world::World;
 use std::collections::BTreeSet;
-use understudy_proto::{ClientId, CopyId, Epoch, LogPosition, NodeId, ProcessId, Revision};
+use understudy_proto::{ClientId, Epoch, LogPosition, NodeId, ProcessId, ReplicaId, Revision};
 use understudy_protocol::assignment::{Assignment, InSyncSet};
 use understudy_protocol::invariants::Row;
-use understudy_protocol::pace::CopyPace;
+use understudy_protocol::pace::SnapshotPace;
 use understudy_protocol::policy::{ConflictPolicy, ReplicationFormat};
 use understudy_protocol::shard::effect::{self, HandOver, Input};
 use understudy_protocol::time::Duration;
@@ -42,8 +42,8 @@ impl World {
         let min: Option<u32> = args.number_option("min-in-sync")?;
         let in_sync = match min {
             Some(min) => Some(InSyncSet {
-                members: self.copies_of(&members)?.into_iter().collect(),
-                eligible: self.copies_of(&eligible)?.into_iter().collect(),
+                members: self.replicas_of(&members)?.into_iter().collect(),
+                eligible: self.replicas_of(&eligible)?.into_iter().collect(),
                 min,
             }),
             None => None,
@@ -64,23 +64,23 @@ impl World {
             revision: revision.next(),
             epoch,
             primary,
-            secondaries: self.copies_of(&secondaries)?,
-            joining: self.copies_of(&joining)?,
+            secondaries: self.replicas_of(&secondaries)?,
+            joining: self.replicas_of(&joining)?,
             leaving: Vec::new(),
             oldest_open_cut: cuts.iter().map(|(cut, _)| *cut).min(),
             own_cuts: Vec::new(),
             in_sync: in_sync.clone(),
-            witnesses: self.copies_of(&witnesses)?.into_iter().collect(),
+            witnesses: self.replicas_of(&witnesses)?.into_iter().collect(),
             forced,
             deleted: false,
         };
         let row = Row {
             epoch,
             primary,
-            cut_stores: self.copies_of(&listed(&cuts))?.into_iter().collect(),
+            cut_stores: self.replicas_of(&listed(&cuts))?.into_iter().collect(),
             secondaries: assignment.secondaries.iter().copied().collect(),
             in_sync: in_sync.clone(),
-            eligible: self.copies_of(&eligible)?.into_iter().collect(),
+            eligible: self.replicas_of(&eligible)?.into_iter().collect(),
             witnesses: assignment.witnesses.clone(),
             forced,
         };
@@ -104,7 +104,7 @@ impl World {
         })
     }
 
-    pub(super) fn copies_of(&self, nodes: &[NodeId]) -> Parsed<Vec<CopyId>> {
+    pub(super) fn replicas_of(&self, nodes: &[NodeId]) -> Parsed<Vec<ReplicaId>> {
         nodes
             .iter()
             .map(|node| Ok(self.machine(*node)?.copy()))
@@ -149,7 +149,7 @@ impl World {
     pub(super) fn set_pace(&mut self, args: &mut Args) -> Parsed<()> {
         let node = args.next_node()?;
         let rate = args.number_option("bytes")?.ok_or("bytes= is missing")?;
-        let pace = CopyPace::new(rate, self.now);
+        let pace = SnapshotPace::new(rate, self.now);
         self.machine_mut(node)?.pace.replace(pace);
         Ok(())
     }

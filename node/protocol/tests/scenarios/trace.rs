@@ -15,14 +15,14 @@ use understudy_protocol::record::replication_format::SentRecord;
 use understudy_protocol::record::{Body, EncodedRecord, Record};
 use understudy_protocol::request::{INTERNAL, Op, Precondition};
 use understudy_protocol::shard::effect::{
-    AssignmentRequest, Difference, SealedCopy, WriteResponse,
+    AssignmentRequest, Difference, SealedReplica, WriteResponse,
 };
 use understudy_protocol::shard::message::{
     Beacon, BranchMode, Message, NO_STREAM, ReconciliationKind,
 };
 use understudy_protocol::shard::subscriber_call::{SubscriberReply, SubscriberRequest};
-use understudy_protocol::shard::{ScrubbedCopy, ScrubbedPage};
-use understudy_protocol::store::{Batch, CopyProgress, Meta, Staged, StoreChange};
+use understudy_protocol::shard::{ScrubbedPage, ScrubbedReplica};
+use understudy_protocol::store::{Batch, Meta, SnapshotProgress, Staged, StoreChange};
 use understudy_protocol::ttl::{is_expiry_name, parse_index_key};
 
 pub fn list<T>(
@@ -100,7 +100,7 @@ fn change(change: &StoreChange) -> String {
         StoreChange::DropOrphan { position } => format!("{position} out of the orphan log"),
         StoreChange::TrimLog { upto, .. } => format!("the log up to version {upto} goes"),
         StoreChange::DropGeneration { generation } => format!("generation {generation} goes"),
-        StoreChange::DropCopy => "the copy goes".to_string(),
+        StoreChange::DropReplica => "the copy goes".to_string(),
         StoreChange::DropPromise => "its promise goes".to_string(),
         StoreChange::PutStaged { generation, item } => staged(*generation, staged_item(item)),
     }
@@ -156,13 +156,13 @@ fn delta(since: Option<LogPosition>) -> String {
     since.map_or(String::new(), |since| format!(" of a delta since {since}"))
 }
 
-pub fn progress(progress: &CopyProgress) -> String {
+pub fn progress(progress: &SnapshotProgress) -> String {
     match progress {
-        CopyProgress::Objects { after: None } => "objects".to_string(),
-        CopyProgress::Objects { after: Some(key) } => format!("objects after {}", text(key)),
-        CopyProgress::Dedup { after: None } => "dedup".to_string(),
-        CopyProgress::Dedup { after: Some(id) } => format!("dedup after {}", request_id(*id)),
-        CopyProgress::Records => "records".to_string(),
+        SnapshotProgress::Objects { after: None } => "objects".to_string(),
+        SnapshotProgress::Objects { after: Some(key) } => format!("objects after {}", text(key)),
+        SnapshotProgress::Dedup { after: None } => "dedup".to_string(),
+        SnapshotProgress::Dedup { after: Some(id) } => format!("dedup after {}", request_id(*id)),
+        SnapshotProgress::Records => "records".to_string(),
     }
 }
 
@@ -365,8 +365,8 @@ fn stream(stream: u64) -> String {
     format!("{}/{}", stream >> 32, stream & 0xffff_ffff)
 }
 
-pub fn answer(answer: &Result<WriteResponse, Failure>) -> String {
-    match answer {
+pub fn answer(response: &Result<WriteResponse, Failure>) -> String {
+    match response {
         Ok(a) => {
             let duplicate = if a.duplicate { ", a duplicate" } else { "" };
             let copies = match a.copies_durable {
@@ -412,29 +412,53 @@ fn beacon(beacon: &Beacon) -> String {
 pub fn assignment_request(request: &AssignmentRequest) -> String {
     match request {
         AssignmentRequest::NewEpoch { epoch } => format!("for an epoch after {epoch}"),
-        AssignmentRequest::Complete { epoch, copy, .. } => {
-            format!("to let n{} be a secondary (epoch {epoch})", copy.node)
+        AssignmentRequest::Complete {
+            epoch,
+            copy: replica,
+            ..
+        } => {
+            format!("to let n{} be a secondary (epoch {epoch})", replica.node)
         }
-        AssignmentRequest::TooFarBehind { epoch, copy, .. } => {
-            format!("to mark n{} as joining (epoch {epoch})", copy.node)
+        AssignmentRequest::TooFarBehind {
+            epoch,
+            copy: replica,
+            ..
+        } => {
+            format!("to mark n{} as joining (epoch {epoch})", replica.node)
         }
-        AssignmentRequest::AddInSync { epoch, copy, .. } => {
+        AssignmentRequest::AddInSync {
+            epoch,
+            copy: replica,
+            ..
+        } => {
             format!(
                 "to take n{} into the in-sync set (epoch {epoch})",
-                copy.node
+                replica.node
             )
         }
-        AssignmentRequest::DropInSync { epoch, copy, .. } => {
+        AssignmentRequest::DropInSync {
+            epoch,
+            copy: replica,
+            ..
+        } => {
             format!(
                 "to drop n{} from the in-sync set (epoch {epoch})",
-                copy.node
+                replica.node
             )
         }
-        AssignmentRequest::AddWitness { epoch, copy, .. } => {
-            format!("to take n{} as a witness (epoch {epoch})", copy.node)
+        AssignmentRequest::AddWitness {
+            epoch,
+            copy: replica,
+            ..
+        } => {
+            format!("to take n{} as a witness (epoch {epoch})", replica.node)
         }
-        AssignmentRequest::DropWitness { epoch, copy, .. } => {
-            format!("to drop n{} as a witness (epoch {epoch})", copy.node)
+        AssignmentRequest::DropWitness {
+            epoch,
+            copy: replica,
+            ..
+        } => {
+            format!("to drop n{} as a witness (epoch {epoch})", replica.node)
         }
         AssignmentRequest::HandOver { epoch, to } => {
             format!("to hand over to n{} (epoch {epoch})", to.node)
@@ -444,14 +468,14 @@ pub fn assignment_request(request: &AssignmentRequest) -> String {
 
 pub fn scrubbed(page: &ScrubbedPage) -> String {
     let keys = |keys: &[Bytes]| list(keys, " ", text);
-    let copies = list(&page.copies, ", ", |(copy, result)| match result {
-        ScrubbedCopy::Same => format!("n{} the same", copy.node),
-        ScrubbedCopy::Differs {
+    let replicas = list(&page.copies, ", ", |(replica, result)| match result {
+        ScrubbedReplica::Same => format!("n{} the same", replica.node),
+        ScrubbedReplica::Differs {
             keys: differing, ..
         } => {
-            format!("n{} differs in {}", copy.node, keys(differing))
+            format!("n{} differs in {}", replica.node, keys(differing))
         }
-        ScrubbedCopy::NotCompared => format!("n{} not compared", copy.node),
+        ScrubbedReplica::NotCompared => format!("n{} not compared", replica.node),
     });
     let own = match page.primary_differs.is_empty() {
         true => String::new(),
@@ -462,15 +486,15 @@ pub fn scrubbed(page: &ScrubbedPage) -> String {
         .as_ref()
         .map(|key| format!(", on after {}", text(key)));
     format!(
-        "{} objects, {copies}{own}{}",
+        "{} objects, {replicas}{own}{}",
         page.objects,
         next.unwrap_or_default()
     )
 }
 
-pub fn sealed(answer: &SealedCopy) -> String {
-    match answer {
-        SealedCopy::Promised {
+pub fn sealed(response: &SealedReplica) -> String {
+    match response {
+        SealedReplica::Promised {
             epoch,
             position,
             complete,
@@ -482,9 +506,9 @@ pub fn sealed(answer: &SealedCopy) -> String {
             };
             format!("promised epoch {epoch}, at {position}, {completeness}")
         }
-        SealedCopy::Higher { epoch } => format!("promised epoch {epoch} before"),
-        SealedCopy::NotHandedOver => "nothing was handed over".to_string(),
-        SealedCopy::GraceNotOver => "its grace is not over, it promised nothing".to_string(),
+        SealedReplica::Higher { epoch } => format!("promised epoch {epoch} before"),
+        SealedReplica::NotHandedOver => "nothing was handed over".to_string(),
+        SealedReplica::GraceNotOver => "its grace is not over, it promised nothing".to_string(),
     }
 }
 
@@ -665,8 +689,8 @@ pub fn subscriber_request(request: &SubscriberRequest) -> String {
     }
 }
 
-pub fn subscriber_reply(answer: &Result<SubscriberReply, Failure>) -> String {
-    match answer {
+pub fn subscriber_reply(response: &Result<SubscriberReply, Failure>) -> String {
+    match response {
         Ok(SubscriberReply::Subscribed(since)) => format!("subscribed since {since}"),
         Ok(SubscriberReply::Renewed { unknown }) if unknown.is_empty() => "known".to_string(),
         Ok(SubscriberReply::Renewed { unknown }) => {

@@ -8,12 +8,12 @@ use super::machine::SHARD;
 use super::world::World;
 use std::collections::BTreeSet;
 use understudy_proto::{
-    ClientId, CopyId, Epoch, LogPosition, NodeId, ProcessId, RequestId, Sequence, ShardId, StoreId,
-    Version,
+    ClientId, Epoch, LogPosition, NodeId, ProcessId, ReplicaId, RequestId, Sequence, ShardId,
+    StoreId, Version,
 };
 use understudy_protocol::features::FeatureLevel;
 
-use understudy_protocol::shard::effect::{AssignmentRequest, Report, SealedCopy};
+use understudy_protocol::shard::effect::{AssignmentRequest, Report, SealedReplica};
 use understudy_protocol::store::Stored;
 use understudy_protocol::tables::command::{Command, CommandResponse, Envelope, RowChange, RowOp};
 use understudy_protocol::tables::{
@@ -44,7 +44,7 @@ pub struct Walk {
     /// All commands so far.
     pub commands: Vec<String>,
     nodes: Vec<u64>,
-    copy_count: usize,
+    replica_count: usize,
     /// The nodes that have not yet received the newest row.
     stale_nodes: BTreeSet<u64>,
     /// The ids and contents of earlier writes, for retries.
@@ -58,11 +58,11 @@ struct Managers {
     commands: u64,
     shard: ShardId,
     /// The replicas that promised an epoch, with the end of their logs.
-    sealed: Vec<(CopyId, Epoch, LogPosition)>,
+    sealed: Vec<(ReplicaId, Epoch, LogPosition)>,
     /// The replicas that the primary reported as complete under the current row.
-    complete: BTreeSet<CopyId>,
+    complete: BTreeSet<ReplicaId>,
     /// The replicas that the primary reported as too far behind under the current row.
-    too_far: BTreeSet<CopyId>,
+    too_far: BTreeSet<ReplicaId>,
     /// The highest epoch that any replica is known to have promised.
     promised: Epoch,
     /// Whether a replica has requested a new epoch.
@@ -95,8 +95,8 @@ impl Rng {
     }
 }
 
-const fn copy_of(node: u64) -> CopyId {
-    CopyId {
+const fn replica_of(node: u64) -> ReplicaId {
+    ReplicaId {
         node: NodeId(node),
         store: StoreId(node as u128),
     }
@@ -141,7 +141,7 @@ impl Managers {
             sequence: Sequence(self.commands),
         };
         let applied = self.tables.apply(self.commands, &Envelope { id, command });
-        applied.answer.expect("the walk asks for what is allowed")
+        applied.response.expect("the walk asks for what is allowed")
     }
 
     /// Registers a new process of the node.
@@ -150,7 +150,7 @@ impl Managers {
         let registration = Registration {
             revision: row.map(|row| row.revision),
             name: format!("n{node}"),
-            store: copy_of(node).store,
+            store: replica_of(node).store,
             launch: LaunchId(self.commands.to_string()),
             knows: FeatureLevel::KNOWN,
             ..Registration::default()
@@ -168,11 +168,11 @@ impl Managers {
         });
     }
 
-    /// Forces the promotion of `copy`, as the operator would.
-    fn force(&mut self, copy: CopyId) {
+    /// Forces the promotion of `replica`, as the operator would.
+    fn force(&mut self, replica: ReplicaId) {
         let (shard, revision) = (self.shard, self.row().revision);
         let forced = Forced {
-            copy,
+            copy: replica,
             least: LogPosition::new(0, 1),
             stopped: None,
         };
@@ -206,12 +206,15 @@ impl Managers {
     fn drop_witnesses(&mut self) {
         let row = self.row();
         let (epoch, revision) = (row.epoch, row.revision);
-        let Some(copy) = row.witnesses.first().copied() else {
+        let Some(replica) = row.witnesses.first().copied() else {
             return;
         };
-        let op = match row.is_last_witness(copy) {
-            true => RowOp::DropLastWitness { epoch, copy },
-            false => RowOp::DropWitness { copy },
+        let op = match row.is_last_witness(replica) {
+            true => RowOp::DropLastWitness {
+                epoch,
+                copy: replica,
+            },
+            false => RowOp::DropWitness { copy: replica },
         };
         let shard = self.shard;
         self.run(Command::ChangeRows(vec![RowChange {
@@ -228,14 +231,18 @@ impl Managers {
         match request {
             AssignmentRequest::NewEpoch { epoch: seen } => self.new_epoch |= seen == epoch,
             AssignmentRequest::Complete {
-                epoch: seen, copy, ..
+                epoch: seen,
+                copy: replica,
+                ..
             } if is_primary && seen == epoch => {
-                self.complete.insert(copy);
+                self.complete.insert(replica);
             }
             AssignmentRequest::TooFarBehind {
-                epoch: seen, copy, ..
+                epoch: seen,
+                copy: replica,
+                ..
             } if is_primary && seen == epoch => {
-                self.too_far.insert(copy);
+                self.too_far.insert(replica);
             }
             _ => {}
         }
@@ -246,15 +253,15 @@ impl Walk {
     /// Starts a deterministic walk, in which the replicas have this feature level.
     pub fn begin(seed: u64, load: Load, level: FeatureLevel) -> WalkResult<Walk> {
         let mut rng = Rng(seed);
-        let copies = 2 + rng.below(2);
-        let nodes: Vec<u64> = (1..=copies as u64 + rng.below(2) as u64).collect();
+        let replicas = 2 + rng.below(2);
+        let nodes: Vec<u64> = (1..=replicas as u64 + rng.below(2) as u64).collect();
         let mut walk = Walk {
             load,
             world: World::new(),
             managers: Managers::new(&nodes),
             rng,
             commands: Vec::new(),
-            copy_count: copies,
+            replica_count: replicas,
             stale_nodes: BTreeSet::new(),
             past_writes: Vec::new(),
             sequences: [0; CLIENTS],
@@ -287,7 +294,7 @@ impl Walk {
             let options = format!("keep={keep} age={age} cut-off={policy} forward={format}");
             self.exec(&format!("clients n{node} {options}"))?;
         }
-        let secondaries = (2..=self.copy_count as u64).map(copy_of).collect();
+        let secondaries = (2..=self.replica_count as u64).map(replica_of).collect();
         let place = RowOp::Place {
             primary: self.process(1),
             secondaries,
@@ -322,21 +329,21 @@ impl Walk {
         }
     }
 
-    fn on_sealed(&mut self, node: NodeId, sealed: SealedCopy) {
+    fn on_sealed(&mut self, node: NodeId, sealed: SealedReplica) {
         let managers = &mut self.managers;
         match sealed {
-            SealedCopy::Promised {
+            SealedReplica::Promised {
                 epoch,
                 position,
                 complete,
             } => {
                 managers.promised = managers.promised.max(epoch);
                 if complete {
-                    managers.sealed.push((copy_of(node.0), epoch, position));
+                    managers.sealed.push((replica_of(node.0), epoch, position));
                 }
             }
-            SealedCopy::Higher { epoch } => managers.promised = managers.promised.max(epoch),
-            SealedCopy::NotHandedOver | SealedCopy::GraceNotOver => {}
+            SealedReplica::Higher { epoch } => managers.promised = managers.promised.max(epoch),
+            SealedReplica::NotHandedOver | SealedReplica::GraceNotOver => {}
         }
     }
 
@@ -350,7 +357,7 @@ impl Walk {
         self.world.machines[&NodeId(node)].process()
     }
 
-    fn report(&self, copy: CopyId) -> Option<Report> {
+    fn report(&self, copy: ReplicaId) -> Option<Report> {
         let replica = self.world.machines[&copy.node].replica.as_ref()?;
         Some(replica.report())
     }
@@ -558,26 +565,26 @@ impl Walk {
         if row.begun.is_some() || row.secondaries.len() < 2 {
             return Ok(());
         }
-        let copy = self.rng.one(&row.secondaries);
-        self.change(RowOp::MarkLeaving { copy })
+        let replica = self.rng.one(&row.secondaries);
+        self.change(RowOp::MarkLeaving { copy: replica })
     }
 
     /// Takes all complete replicas down, and lets the operator force the promotion of an old one.
     fn force_old_replica(&mut self) -> WalkResult {
         let row = self.managers.row().clone();
-        let has_something = |copy: &CopyId| {
-            let report = self.report(*copy);
+        let has_something = |replica: &ReplicaId| {
+            let report = self.report(*replica);
             report.is_some_and(|it| it.complete && it.durable > LogPosition::ZERO)
         };
-        let old: Vec<CopyId> = row.joining.iter().copied().filter(has_something).collect();
-        let Some(copy) = self.rng.any(old) else {
+        let old: Vec<ReplicaId> = row.joining.iter().copied().filter(has_something).collect();
+        let Some(replica) = self.rng.any(old) else {
             return Ok(());
         };
-        for full in row.complete_copies() {
+        for full in row.complete_replicas() {
             self.crash_one(full.node.0)?;
             self.managers.mark_down(full.node);
         }
-        self.managers.force(copy);
+        self.managers.force(replica);
         for _ in 0..3 {
             self.fail_over(true)?;
         }
@@ -613,7 +620,7 @@ impl Walk {
     /// Sometimes corrupts a part of the tail that a returning replica has to undo.
     fn damage_tail(&mut self, node: u64) -> WalkResult {
         let (row, primary) = (self.managers.row(), self.primary());
-        let serving = self.report(copy_of(primary)).and_then(|it| it.serving);
+        let serving = self.report(replica_of(primary)).and_then(|it| it.serving);
         let undoes = row.begun.is_none() && primary != node && serving == Some(row.epoch);
         if !undoes || self.rng.percent(50) {
             return Ok(());
@@ -715,7 +722,7 @@ impl Walk {
     }
 
     fn next_change(&mut self, row: &ShardRow) -> Option<RowOp> {
-        let is_drained = |copy: &CopyId| {
+        let is_drained = |copy: &ReplicaId| {
             let report = self.report(*copy);
             report.is_some_and(|it| it.orphans == 0 && it.followed == row.epoch)
                 && !row.is_in_open_cut(*copy)
@@ -733,18 +740,18 @@ impl Walk {
         if let Some(copy) = row.leaving.iter().copied().find(is_drained) {
             return Some(RowOp::Remove { copy });
         }
-        let strays = self.nodes.iter().map(|node| copy_of(*node));
-        let is_stray = |copy: &CopyId| {
+        let strays = self.nodes.iter().map(|node| replica_of(*node));
+        let is_stray = |copy: &ReplicaId| {
             let replica = &self.world.machines[&copy.node].replica;
             let is_present = replica.as_ref().is_some_and(|it| it.is_present());
-            !row.has_copy(*copy) && is_present && !is_drained(copy)
+            !row.has_replica(*copy) && is_present && !is_drained(copy)
         };
         if let Some(copy) = strays.clone().find(is_stray) {
             let leaving = true;
             return Some(RowOp::AddJoining { copy, leaving });
         }
         let epoch = row.epoch;
-        let stays = |copy: &&CopyId| row.joining.contains(copy) && !row.leaving.contains(copy);
+        let stays = |copy: &&ReplicaId| row.joining.contains(copy) && !row.leaving.contains(copy);
         if let Some(copy) = self.managers.complete.iter().find(stays).copied() {
             return Some(RowOp::Complete { epoch, copy });
         }
@@ -753,18 +760,18 @@ impl Walk {
             return Some(RowOp::MarkJoining { copy });
         }
         let staying = row.copies().filter(|copy| !row.leaving.contains(copy));
-        if staying.count() < self.copy_count {
+        if staying.count() < self.replica_count {
             let free = strays.filter(|copy| {
-                let is_free = !row.has_copy(*copy) || row.leaving.contains(copy);
+                let is_free = !row.has_replica(*copy) || row.leaving.contains(copy);
                 is_free && self.is_up(copy.node.0)
             });
-            let free: Vec<CopyId> = free.collect();
+            let free: Vec<ReplicaId> = free.collect();
             let leaving = false;
             let add = |copy| RowOp::AddJoining { copy, leaving };
             return self.rng.any(free).map(add);
         }
         // The operator chose a replica that was leaving, after another had replaced it.
-        if row.complete_copies().count() > self.copy_count {
+        if row.complete_replicas().count() > self.replica_count {
             let surplus = self.rng.any(row.secondaries.clone());
             return surplus.map(|copy| RowOp::MarkLeaving { copy });
         }
@@ -775,7 +782,10 @@ impl Walk {
         for node in self.nodes.clone() {
             let replica = &self.world.machines[&NodeId(node)].replica;
             let is_present = replica.as_ref().is_some_and(|it| it.is_present());
-            if is_present && !row.has_copy(copy_of(node)) && !row.is_in_open_cut(copy_of(node)) {
+            if is_present
+                && !row.has_replica(replica_of(node))
+                && !row.is_in_open_cut(replica_of(node))
+            {
                 self.exec(&format!("delete n{node}"))?;
             }
         }
@@ -801,40 +811,43 @@ impl Walk {
             // The leases expire before any replica is promoted.
             return self.exec(&format!("lease n{old} none"));
         };
-        let targets: BTreeSet<CopyId> = row.complete_copies().chain(row.promotable()).collect();
-        for copy in targets {
+        let targets: BTreeSet<ReplicaId> =
+            row.complete_replicas().chain(row.promotable()).collect();
+        for replica in targets {
             let is_sealed = self
                 .managers
                 .sealed
                 .iter()
-                .any(|(it, promise, _)| (*it, *promise) == (copy, epoch));
-            if !is_sealed && self.is_up(copy.node.0) && (all || self.rng.percent(70)) {
-                self.exec(&format!("seal n{} epoch={epoch}", copy.node))?;
-                self.persist_one(copy.node.0, "")?;
+                .any(|(it, promise, _)| (*it, *promise) == (replica, epoch));
+            if !is_sealed && self.is_up(replica.node.0) && (all || self.rng.percent(70)) {
+                self.exec(&format!("seal n{} epoch={epoch}", replica.node))?;
+                self.persist_one(replica.node.0, "")?;
             }
         }
         // A replica that has died since, or was made joining, counts as not sealed.
-        let counts =
-            |copy: &CopyId| self.is_up(copy.node.0) && row.promotable().any(|it| it == *copy);
+        let counts = |replica: &ReplicaId| {
+            self.is_up(replica.node.0) && row.promotable().any(|it| it == *replica)
+        };
         let sealed = self.managers.sealed.iter();
-        let sealed = sealed.filter(|(copy, promise, _)| *promise == epoch && counts(copy));
-        let sealed: Vec<(LogPosition, CopyId)> = sealed.map(|(copy, _, at)| (*at, *copy)).collect();
-        let Some((last, copy)) = sealed.iter().max().copied() else {
+        let sealed = sealed.filter(|(replica, promise, _)| *promise == epoch && counts(replica));
+        let sealed: Vec<(LogPosition, ReplicaId)> =
+            sealed.map(|(replica, _, at)| (*at, *replica)).collect();
+        let Some((last, replica)) = sealed.iter().max().copied() else {
             return Ok(());
         };
         if self.managers.promised > epoch || !all && self.rng.percent(30) {
             return Ok(());
         }
-        let promoted = self.process(copy.node.0);
+        let promoted = self.process(replica.node.0);
         (self.managers.new_epoch, self.managers.promised) = (false, epoch);
         self.change(RowOp::Promote {
             epoch,
             promoted,
             last,
-            sealed: sealed.into_iter().map(|(_, copy)| copy).collect(),
+            sealed: sealed.into_iter().map(|(_, replica)| replica).collect(),
             caught_up: Default::default(),
         })?;
-        self.exec(&format!("lease n{} epoch={epoch}", copy.node))
+        self.exec(&format!("lease n{} epoch={epoch}", replica.node))
     }
 
     // ---- the end
@@ -862,7 +875,7 @@ impl Walk {
         let reports: Vec<_> = self
             .nodes
             .iter()
-            .map(|node| self.report(copy_of(*node)))
+            .map(|node| self.report(replica_of(*node)))
             .collect();
         Err(format!(
             "the cluster never converges: {:?} {reports:?}",
@@ -872,17 +885,17 @@ impl Walk {
 
     fn has_converged(&self) -> bool {
         let row = self.managers.row();
-        let position = |copy: CopyId| {
-            self.report(copy)
+        let position = |replica: ReplicaId| {
+            self.report(replica)
                 .map(|it| (it.orphans, it.followed, it.durable))
         };
-        let primary = position(copy_of(self.primary()));
-        let mut copies = row.copies();
+        let primary = position(replica_of(self.primary()));
+        let mut replicas = row.copies();
         row.open_cuts.is_empty()
             && row.begun.is_none()
             && row.joining.is_empty()
-            && row.secondaries.len() + 1 == self.copy_count
-            && copies.all(|copy| position(copy) == primary)
+            && row.secondaries.len() + 1 == self.replica_count
+            && replicas.all(|replica| position(replica) == primary)
             && primary.is_some_and(|(orphans, followed, _)| orphans == 0 && followed == row.epoch)
     }
 
@@ -891,7 +904,7 @@ impl Walk {
             .managers
             .row()
             .copies()
-            .map(|copy| format!("n{}", copy.node));
+            .map(|replica| format!("n{}", replica.node));
         let names: Vec<String> = names.collect();
         let command = format!("compare {}", names.join(" "));
         self.commands.push(command.clone());
@@ -907,8 +920,8 @@ impl Walk {
 
 /// Formats a row as the arguments of the `row` command.
 fn row_of(row: &ShardRow) -> String {
-    let names = |copies: Vec<CopyId>, between: &str| {
-        let names = copies.iter().map(|copy| format!("n{}", copy.node));
+    let names = |replicas: Vec<ReplicaId>, between: &str| {
+        let names = replicas.iter().map(|replica| format!("n{}", replica.node));
         names.collect::<Vec<_>>().join(between)
     };
     let primary = row.primary.expect("it is placed");
@@ -916,13 +929,13 @@ fn row_of(row: &ShardRow) -> String {
         "epoch={} primary=n{}#{}",
         row.epoch, primary.node, primary.incarnation
     );
-    for (what, copies) in [
+    for (what, replicas) in [
         (" secondaries=", row.secondaries.clone()),
         (" joining=", row.joining.iter().copied().collect()),
     ] {
-        if !copies.is_empty() {
+        if !replicas.is_empty() {
             text += what;
-            text += &names(copies, ",");
+            text += &names(replicas, ",");
         }
     }
     let cuts = row.open_cuts.iter().map(|cut| {

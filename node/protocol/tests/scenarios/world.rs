@@ -19,7 +19,7 @@ use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::invariants::{Checked, Commit, Holder, Invariants};
 use understudy_protocol::request::Request;
 use understudy_protocol::shard::effect::{
-    self, AssignmentRequest, Caller, Effect, Input, SealedCopy,
+    self, AssignmentRequest, Caller, Effect, Input, SealedReplica,
 };
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::{Freshness, ReadLevel, Settings, ShardReadResponse};
@@ -46,7 +46,7 @@ pub struct World {
     /// The assignment requests that the managers received, until a random scenario (`walk.rs`) takes them.
     pub(super) requests: Vec<(NodeId, AssignmentRequest)>,
     /// The responses to seals, until a random scenario (`walk.rs`) takes them.
-    pub(super) sealed: Vec<(NodeId, SealedCopy)>,
+    pub(super) sealed: Vec<(NodeId, SealedReplica)>,
 }
 
 /// A line of the trace, and whether it is addressed to a client or a manager rather than to a replica.
@@ -262,23 +262,28 @@ impl World {
         let machine = self.machine(node)?;
         let process = machine.process();
         match machine.read(now, std::slice::from_ref(&key), level)? {
-            Ok(answer) if level == ReadLevel::Primary && machine.has_due_object(now, &answer) => {
+            Ok(response)
+                if level == ReadLevel::Primary && machine.has_due_object(now, &response) =>
+            {
                 return self.fresh_read(node, key, Freshness::Unexpired, 10_000);
             }
-            Ok(answer) => {
-                let object = trace::object(&key, answer.objects[0].as_ref());
-                self.log_outside(format!("n{node} answers: {object}, token {}", answer.token));
-                let read = self.invariants.on_read(process, SHARD, answer.token);
+            Ok(response) => {
+                let object = trace::object(&key, response.objects[0].as_ref());
+                self.log_outside(format!(
+                    "n{node} answers: {object}, token {}",
+                    response.token
+                ));
+                let read = self.invariants.on_read(process, SHARD, response.token);
                 self.check(read);
                 let assignment = assignment_of(self.machine(node)?);
                 if assignment.is_some_and(|row| row.in_sync.is_some()) {
-                    let objects = [(key.clone(), answer.objects[0].clone())];
+                    let objects = [(key.clone(), response.objects[0].clone())];
                     let newest = level == ReadLevel::Primary;
                     let read = self.invariants.on_committed_read(
                         process,
                         SHARD,
                         newest,
-                        answer.token,
+                        response.token,
                         &objects,
                     );
                     self.check(read);
@@ -327,24 +332,24 @@ impl World {
         &mut self,
         node: NodeId,
         caller: Caller,
-        answer: Result<ShardReadResponse, Failure>,
+        response: Result<ShardReadResponse, Failure>,
         as_primary: bool,
     ) -> Parsed<()> {
         let call = &self.callers[caller.0 as usize];
         let name = call.name.clone();
         let read = call.read.as_ref().ok_or("an answer to no read")?;
         let (key, freshness) = (read.key.clone(), read.freshness.clone());
-        let answer = match answer {
-            Ok(answer) => answer,
+        let response = match response {
+            Ok(response) => response,
             Err(failure) => {
                 let why = trace::failed(&failure);
                 self.log_outside(format!("  n{node} refuses {name}: {why}"));
                 return Ok(());
             }
         };
-        let object = trace::object(&key, answer.objects[0].as_ref());
-        let token = answer.token;
-        let age = match answer.age {
+        let object = trace::object(&key, response.objects[0].as_ref());
+        let token = response.token;
+        let age = match response.age {
             Some(age) => format!("{} ms old at most", age.as_millis()),
             None => "of unknown age".to_string(),
         };
@@ -365,7 +370,7 @@ impl World {
         let keys = [key];
         let checked = self
             .invariants
-            .on_fresh_read(process, SHARD, &keys, &answer, upto_us);
+            .on_fresh_read(process, SHARD, &keys, &response, upto_us);
         self.check(checked);
         let session = self.invariants.on_session_read(SHARD, tokens_seen, token);
         self.check(session);
@@ -491,9 +496,9 @@ impl World {
             && before.1 != after.1
             && before.1.is_some()
         {
-            let copy = machine.copy();
+            let replica = machine.copy();
             let commit = Commit {
-                copy,
+                copy: replica,
                 epoch,
                 position,
                 set,
@@ -525,10 +530,10 @@ impl World {
                 if let Message::Submit(submit) = &message {
                     let positions: Vec<_> =
                         submit.orphans.iter().map(|o| o.record.position).collect();
-                    let copy = self.machine(node)?.copy();
+                    let replica = self.machine(node)?.copy();
                     let submitted =
                         self.invariants
-                            .on_submit(copy, SHARD, submit.epoch, &positions);
+                            .on_submit(replica, SHARD, submit.epoch, &positions);
                     self.check(submitted);
                 }
                 self.network
@@ -536,35 +541,41 @@ impl World {
                     .or_default()
                     .push_back(message);
             }
-            Effect::Reply { caller, answer } => {
+            Effect::Reply { caller, response } => {
                 let call = &self.callers[caller.0 as usize];
                 let (name, request) = (call.name.clone(), call.request.clone());
-                let verb = if answer.is_ok() { "answers" } else { "refuses" };
+                let verb = if response.is_ok() {
+                    "answers"
+                } else {
+                    "refuses"
+                };
                 self.log_outside(format!(
                     "  n{node} {verb} {name}: {}",
-                    trace::answer(&answer)
+                    trace::answer(&response)
                 ));
-                if let (Err(failure), Some(request)) = (&answer, &request)
+                if let (Err(failure), Some(request)) = (&response, &request)
                     && !understudy_protocol::fence::is_fence(request)
                 {
-                    let copy = self.machine(node)?.copy();
-                    let refused = self.invariants.on_failure(copy, SHARD, request, failure);
+                    let replica = self.machine(node)?.copy();
+                    let refused = self.invariants.on_failure(replica, SHARD, request, failure);
                     self.check(refused);
                 }
-                if let (Ok(answer), Some(request)) = (&answer, request) {
+                if let (Ok(response), Some(request)) = (&response, request) {
                     self.check_served(node)?;
                     let process = self.machine(node)?.process();
-                    let answered = self.invariants.on_answer(process, SHARD, &request, answer);
+                    let answered = self
+                        .invariants
+                        .on_response(process, SHARD, &request, response);
                     self.check(answered);
                     let now = self.now.0;
-                    self.invariants.on_acknowledged(SHARD, answer.pair, now);
+                    self.invariants.on_acknowledged(SHARD, response.pair, now);
                 }
             }
-            Effect::Sealed { answer, .. } => {
-                self.sealed.push((node, answer));
+            Effect::Sealed { response, .. } => {
+                self.sealed.push((node, response));
                 self.log_outside(format!(
                     "  n{node} tells the managers: {}",
-                    trace::sealed(&answer)
+                    trace::sealed(&response)
                 ));
             }
             Effect::Request(request) => {
@@ -598,24 +609,24 @@ impl World {
             }
             // The trace of the record already shows this.
             Effect::Reconciled(_) => {}
-            Effect::Scrubbed { answer, .. } => {
-                let text = match &answer {
+            Effect::Scrubbed { response, .. } => {
+                let text = match &response {
                     Ok(page) => trace::scrubbed(page),
                     Err(failure) => trace::failed(failure),
                 };
                 self.log_outside(format!("  n{node} compared: {text}"));
             }
-            Effect::SubscriberResponse { caller, answer } => {
+            Effect::SubscriberResponse { caller, response } => {
                 let name = &self.callers[caller.0 as usize].name;
-                let reply = trace::subscriber_reply(&answer);
+                let reply = trace::subscriber_reply(&response);
                 self.log_outside(format!("  n{node} tells {name}: {reply}"));
             }
             Effect::Broken(error) => self.log_outside(format!("  n{node} IS BROKEN: {error}")),
             Effect::Read {
                 caller,
-                answer,
+                response,
                 as_primary,
-            } => self.on_read_response(node, caller, answer, as_primary)?,
+            } => self.on_read_response(node, caller, response, as_primary)?,
         }
         Ok(())
     }
@@ -690,7 +701,7 @@ impl World {
             .iter()
             .map(|machine| {
                 self.invariants
-                    .check_copy(machine.copy(), SHARD, &machine.store)
+                    .check_replica(machine.copy(), SHARD, &machine.store)
             })
             .collect();
         let summary = show::compare(&machines)?;

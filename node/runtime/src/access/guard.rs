@@ -101,19 +101,19 @@ pub fn status_of(failure: &Failure) -> StatusCode {
 
 /// Adds the `WWW-Authenticate` header that HTTP requires on a 401 response, and `Retry-After` to 429 and 503.
 /// Every port applies this to all responses.
-pub fn with_status_headers<B>(mut answer: Response<B>) -> Response<B> {
-    if answer.status() == StatusCode::UNAUTHORIZED {
+pub fn with_status_headers<B>(mut response: Response<B>) -> Response<B> {
+    if response.status() == StatusCode::UNAUTHORIZED {
         let challenge = HeaderValue::from_static("Bearer realm=\"understudy\"");
-        answer.headers_mut().insert(WWW_AUTHENTICATE, challenge);
+        response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
     } else if matches!(
-        answer.status(),
+        response.status(),
         StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
     ) {
-        answer
+        response
             .headers_mut()
             .insert("retry-after", HeaderValue::from_static("1"));
     }
-    answer
+    response
 }
 
 /// Checks the role of a TLS caller. Where plaintext callers are accepted, the network has to keep strangers out.

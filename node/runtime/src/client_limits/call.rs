@@ -8,7 +8,7 @@ use std::sync::Arc;
 use understudy_proto::failure::{Applied, Failure};
 
 /// Smaller responses are not counted. For all pending requests of a client, they total at most 512 MiB.
-pub(super) const LARGE_ANSWER: usize = 16 * 1024;
+pub(super) const LARGE_RESPONSE: usize = 16 * 1024;
 
 /// A request passes the memory throttle when this much of it has arrived, so that it is not refused just before its end.
 /// Its size is still unknown then, so it is charged as `UPLOAD_CHARGE`.
@@ -114,7 +114,7 @@ impl Call {
 
     /// Counts the response of a call until it is sent. On an error, the error must be sent instead.
     pub fn add_response(&self, bytes: usize) -> Result<(), Failure> {
-        if bytes >= LARGE_ANSWER {
+        if bytes >= LARGE_RESPONSE {
             THROTTLE.admit(Work::Response, bytes)?;
             self.slot.acquire(Limit::Bytes, bytes as u64)?;
             self.usage.lock().bytes += bytes as u64;
@@ -124,7 +124,7 @@ impl Call {
 
     /// Like `add_response`, for one response in a stream.
     pub fn add_stream_item(self: &Arc<Call>, bytes: usize) -> Result<Option<Unsent>, Failure> {
-        if bytes < LARGE_ANSWER {
+        if bytes < LARGE_RESPONSE {
             return Ok(None);
         }
         THROTTLE.admit(Work::Response, bytes)?;

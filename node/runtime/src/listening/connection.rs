@@ -290,11 +290,11 @@ mod tests {
         let (mut connection, _) = Port::grpc(listener, 1).next().await;
         assert!(connection.read(&mut [0; 256]).await.is_err());
         drop(connection);
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
         assert!(
-            answer.starts_with("HTTP/1.1 400") && answer.contains("admin port"),
-            "{answer}"
+            response.starts_with("HTTP/1.1 400") && response.contains("admin port"),
+            "{response}"
         );
     }
 
@@ -313,8 +313,8 @@ mod tests {
         client.write_all(b"UT /").await.unwrap();
         connection.read_exact(&mut [0; 4]).await.unwrap();
         connection.write_timeout = Some(WriteTimeout::after(Duration::from_millis(50)));
-        let answer = vec![b'x'; 64 * 1024 * 1024];
-        let written = connection.write_all(&answer).await;
+        let response = vec![b'x'; 64 * 1024 * 1024];
+        let written = connection.write_all(&response).await;
         assert_eq!(written.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 

@@ -149,24 +149,24 @@ fn refuse(uri: &Uri, is_grpc: bool, failure: Failure) -> Guarded {
 }
 
 /// Whether the response is a success. A gRPC refusal has its status in the headers.
-fn is_success(answer: &Response<Body>) -> bool {
+fn is_success(response: &Response<Body>) -> bool {
     const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
-    let grpc_status = answer.headers().get(GRPC_STATUS);
-    answer.status().is_success() && grpc_status.is_none_or(|status| status == "0")
+    let grpc_status = response.headers().get(GRPC_STATUS);
+    response.status().is_success() && grpc_status.is_none_or(|status| status == "0")
 }
 
 /// Derives the audit outcome of an admin command from its response.
-fn outcome(answer: &Response<Body>) -> Outcome {
-    if is_success(answer) {
+fn outcome(response: &Response<Body>) -> Outcome {
+    if is_success(response) {
         return Outcome::Done;
     }
-    let status = Status::from_header_map(answer.headers());
+    let status = Status::from_header_map(response.headers());
     let failure = status.as_ref().and_then(Failure::from_status);
     match (failure, status) {
         (Some(failure), _) if failure.applied == Applied::No => Outcome::Failed(failure.message),
         (Some(failure), _) => Outcome::Unknown(failure.message),
         (None, Some(status)) => Outcome::Unknown(status.message().to_string()),
-        (None, None) => Outcome::Unknown(answer.status().to_string()),
+        (None, None) => Outcome::Unknown(response.status().to_string()),
     }
 }
 

@@ -91,10 +91,10 @@ impl Reporter {
             let addresses = self.managers.addresses();
             let calls = addresses.iter().map(|manager| self.poll_manager(manager));
             let results = futures::future::join_all(calls).await;
-            let mut answers = results.iter().flatten().peekable();
-            if answers.peek().is_some() {
+            let mut responses = results.iter().flatten().peekable();
+            if responses.peek().is_some() {
                 // One manager that requires roles is enough, because it may be ahead of the others.
-                access.set_requires_roles(answers.any(|asks_for_roles| *asks_for_roles));
+                access.set_requires_roles(responses.any(|asks_for_roles| *asks_for_roles));
             } else {
                 // All managers may have been replaced while this agent was down.
                 self.managers.query_nodes(&self.channels, None).await;
@@ -267,10 +267,10 @@ impl Reporter {
     async fn send_to_all(&self, launch: &Launch) -> Option<ExitReportState> {
         let managers = self.managers.addresses();
         let calls = managers.iter().map(|m| self.send_to(m, launch));
-        let mut answers: FuturesUnordered<_> = calls.collect();
+        let mut responses: FuturesUnordered<_> = calls.collect();
         let mut state = None;
-        while let Some(answer) = answers.next().await {
-            match answer {
+        while let Some(response) = responses.next().await {
+            match response {
                 Ok(ExitReportState::Unknown) => state = state.or(Some(ExitReportState::Unknown)),
                 Ok(other) => return Some(other),
                 Err(why) => tracing::debug!(why, "agent: a manager did not accept an exit report"),

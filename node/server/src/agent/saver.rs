@@ -32,10 +32,10 @@ impl Saver {
 
     /// Queues the state for saving, without waiting.
     pub fn enqueue(&self, saved: SavedState) -> oneshot::Receiver<Result<(), String>> {
-        let (written, answer) = oneshot::channel();
+        let (written, response) = oneshot::channel();
         // The task lives as long as this handle.
         let _ = self.0.send((saved, written));
-        answer
+        response
     }
 }
 

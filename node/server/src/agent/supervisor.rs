@@ -118,19 +118,21 @@ impl Task {
                         true => self.on_removal(end),
                     },
                     request = inbox.recv() => match request {
-                        Some((action, answer)) => self.while_running(running, since, action, answer).await,
+                        Some((action, response)) => self.while_running(running, since, action, response).await,
                         None => return,
                     },
                 },
                 Phase::Waiting(until) => tokio::select! {
                     () = sleep_until(until) => self.launch().await.0,
                     request = inbox.recv() => match request {
-                        Some((action, answer)) => self.while_not_running(action, answer, Some(until)).await,
+                        Some((action, response)) => self.while_not_running(action, response, Some(until)).await,
                         None => return,
                     },
                 },
                 Phase::Stopped => match inbox.recv().await {
-                    Some((action, answer)) => self.while_not_running(action, answer, None).await,
+                    Some((action, response)) => {
+                        self.while_not_running(action, response, None).await
+                    }
                     None => return,
                 },
             };
@@ -271,7 +273,7 @@ impl Task {
         running: Running,
         since: Instant,
         action: Action,
-        answer: Responder,
+        response: Responder,
     ) -> Phase {
         let result = match action {
             Action::Start { launch } | Action::Stop { launch, .. }
@@ -298,7 +300,7 @@ impl Task {
                         Ok(()) => (self.stopped(), Ok(())),
                         Err((phase, failure)) => (phase, Err(failure)),
                     };
-                let _ = answer.send(result.and(saved));
+                let _ = response.send(result.and(saved));
                 return phase;
             }
             Action::Restart { grace, .. } => {
@@ -311,18 +313,18 @@ impl Task {
                             (phase, Err(failure))
                         }
                     };
-                let _ = answer.send(result);
+                let _ = response.send(result);
                 return phase;
             }
         };
-        let _ = answer.send(result);
+        let _ = response.send(result);
         Phase::Running(running, since)
     }
 
     async fn while_not_running(
         &mut self,
         action: Action,
-        answer: Responder,
+        response: Responder,
         until: Option<Instant>,
     ) -> Phase {
         let unchanged = match until {
@@ -357,7 +359,7 @@ impl Task {
                 self.launch().await
             }
         };
-        let _ = answer.send(result);
+        let _ = response.send(result);
         phase
     }
 

@@ -215,7 +215,7 @@ async fn without_lease(node: &Node) -> Option<WithoutLease> {
         .map(|claim| async move {
             let view = node.host.view(claim.shard, ReadLevel::Primary);
             match tokio::time::timeout(PROBE_TIMEOUT, view).await {
-                Ok(answer) => answer.is_err_and(|failure| failure.reason == Reason::NoLease),
+                Ok(response) => response.is_err_and(|failure| failure.reason == Reason::NoLease),
                 Err(_) => true,
             }
         });

@@ -40,11 +40,11 @@ const SLOW_AFTER: CoreDuration = CoreDuration::from_millis(500);
 
 /// Sends heartbeats until the process has to exit, and returns the reason.
 pub(super) async fn run(node: Arc<Node>) -> RoleError {
-    let (answers, mut inbox) = mpsc::channel::<(NodeId, HeartbeatResponse)>(CALLS_MAX * 2);
+    let (responses, mut inbox) = mpsc::channel::<(NodeId, HeartbeatResponse)>(CALLS_MAX * 2);
     let calls = Arc::new(tokio::sync::Semaphore::new(CALLS_MAX));
     let mut probed_at = Instant::ZERO;
     loop {
-        let next = send_due(&node, &calls, &answers, &mut probed_at);
+        let next = send_due(&node, &calls, &responses, &mut probed_at);
         let pause = Duration::from_micros(next.since(clock::now()).0);
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
@@ -73,7 +73,7 @@ async fn exit_error(node: &Node, why: String) -> RoleError {
 fn send_due(
     node: &Arc<Node>,
     calls: &Arc<tokio::sync::Semaphore>,
-    answers: &mpsc::Sender<(NodeId, HeartbeatResponse)>,
+    responses: &mpsc::Sender<(NodeId, HeartbeatResponse)>,
     probed_at: &mut Instant,
 ) -> Instant {
     let now = clock::now();
@@ -111,11 +111,11 @@ fn send_due(
     drop(control);
     request.conflicts = open_conflicts(node);
     request.in_doubt = node.metrics.transactions.lock().for_heartbeat();
-    let (node, answers) = (node.clone(), answers.clone());
+    let (node, responses) = (node.clone(), responses.clone());
     tokio::spawn(async move {
         let _permit = permit;
         match node.managers.heartbeat(to, &request, CALL_TIMEOUT).await {
-            Ok(answer) => drop(answers.send((to, answer)).await),
+            Ok(response) => drop(responses.send((to, response)).await),
             Err(failure) => {
                 tracing::trace!(%to, %failure, "heartbeat: no response from the manager")
             }
@@ -154,9 +154,9 @@ fn last_progress(node: &Node) -> Option<Instant> {
 }
 
 /// Handles a heartbeat response. Returns the reason if the process has to exit.
-fn on_response(node: &Node, from: NodeId, answer: HeartbeatResponse) -> Option<String> {
+fn on_response(node: &Node, from: NodeId, response: HeartbeatResponse) -> Option<String> {
     let mut control = lock_control(node);
-    let outcome = control.on_answer(clock::now(), from, answer);
+    let outcome = control.on_response(clock::now(), from, response);
     let sent_at = control.accepted_at();
     drop(control);
     if let (Some(sent_at), Some(revision)) = (sent_at, outcome.tables_revision) {

@@ -19,7 +19,7 @@ use understudy_protocol::control::message;
 use understudy_protocol::record::expiry::{ShardState, shard_state_id};
 use understudy_protocol::store::{Generation, StoreError, Stored};
 use understudy_protocol::tables::Registration;
-use understudy_protocol::tables::recovery::{CachedTables, HeldCopy, Inventory, LeaderMark};
+use understudy_protocol::tables::recovery::{CachedTables, HeldReplica, Inventory, LeaderMark};
 use understudy_store::storage::Database;
 
 const FILE: &str = "TABLES";
@@ -62,7 +62,7 @@ impl InventorySource {
             let newest = self.database.newest_client(shard, generation)?;
             newest_client_ms = newest_client_ms.max(newest.map_or(0, |client| client.unix_ms()));
             forgot = forgot.max(sessions_revision(&self.database, shard, generation)?);
-            copies.push(HeldCopy::of(shard, &saved));
+            copies.push(HeldReplica::of(shard, &saved));
         }
         // Read the tables after the replicas, so that the replicas show nothing from tables newer than the reported
         // ones.

@@ -30,7 +30,7 @@ pub(super) async fn run_elsewhere(
     }
     let mut running = AbortOnDrop(runtime.spawn(run_and_prefetch(next, request)));
     match (&mut running.0).await {
-        Ok(answer) => answer,
+        Ok(response) => response,
         Err(error) => on_join_error(error).await,
     }
 }
@@ -119,8 +119,8 @@ mod tests {
 
     async fn answer(router: &mut Router, path: &str) -> Response {
         let request = Request::get(path).body(Body::empty());
-        let Ok(answer) = router.call(request.expect("a path")).await;
-        answer
+        let Ok(response) = router.call(request.expect("a path")).await;
+        response
     }
 
     #[test]

@@ -279,15 +279,15 @@ impl ManagerClient {
             if let Some(address) = addresses.next() {
                 in_flight.push(self.call_one(address, request, limit));
             }
-            let answer = match addresses.len() {
+            let response = match addresses.len() {
                 0 => in_flight.next().await,
                 _ => match timeout(HEDGE_DELAY, in_flight.next()).await {
-                    Ok(answer) => answer,
+                    Ok(response) => response,
                     Err(_) => continue,
                 },
             };
-            match answer {
-                Some(Ok(answer)) => return Ok(answer),
+            match response {
+                Some(Ok(response)) => return Ok(response),
                 Some(Err(failure)) if !should_try_next(failure.reason) => return Err(failure),
                 Some(Err(failure)) => last_failure = failure,
                 None => return Err(last_failure),
@@ -435,7 +435,7 @@ async fn with_timeout<T>(
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Failure> {
     match timeout(limit, call).await {
-        Ok(Ok(answer)) => Ok(answer),
+        Ok(Ok(response)) => Ok(response),
         Ok(Err(status)) => Err(failure_of(address, &status)),
         Err(_) => Err(Failure::unknown(
             Reason::NoManager,

@@ -116,7 +116,7 @@ impl History {
                 && !row.leaving.contains(&own)
                 && earlier.contains(&shard);
             joins_only_new &= !is_demoted;
-            if is_demoted || row.complete_copies().any(|copy| copy == own) {
+            if is_demoted || row.complete_replicas().any(|replica| replica == own) {
                 self.were_complete.insert(shard);
             }
         }

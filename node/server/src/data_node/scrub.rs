@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use understudy_proto::ShardId;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::SCRUB_PAGE_BYTES;
-use understudy_protocol::shard::{ScrubbedCopy, ScrubbedPage};
+use understudy_protocol::shard::{ScrubbedPage, ScrubbedReplica};
 use understudy_runtime::config::ScrubSettings;
 
 /// The time that the replicas have to compare a page. A replica that is further behind is not compared.
@@ -37,10 +37,10 @@ pub(super) async fn compare(
         .await?;
     node.counts.scrubs.objects.fetch_add(page.objects, Relaxed);
     node.counts.scrubs.bytes.fetch_add(page.bytes, Relaxed);
-    for (copy, result) in &page.copies {
-        if let ScrubbedCopy::Differs { objects, keys } = result {
+    for (replica, result) in &page.copies {
+        if let ScrubbedReplica::Differs { objects, keys } = result {
             node.counts.scrubs.differing.fetch_add(*objects, Relaxed);
-            tracing::error!(%shard, node = %copy.node, store = %copy.store, objects, ?keys, "scrub: a copy has other objects than its primary; it will be rebuilt if most copies agree with the primary, and otherwise `understudy cluster verify` says how to decide");
+            tracing::error!(%shard, node = %replica.node, store = %replica.store, objects, ?keys, "scrub: a copy has other objects than its primary; it will be rebuilt if most copies agree with the primary, and otherwise `understudy cluster verify` says how to decide");
         }
     }
     if !page.primary_differs.is_empty() {
@@ -130,7 +130,7 @@ async fn pass(
                 return PassResult::Interrupted(after);
             }
         };
-        let differs = |result: &ScrubbedCopy| matches!(result, ScrubbedCopy::Differs { .. });
+        let differs = |result: &ScrubbedReplica| matches!(result, ScrubbedReplica::Differs { .. });
         different |= page.copies.values().any(differs);
         // Even an empty page costs the replicas a message.
         let bytes = page.bytes.max(1_024);

@@ -54,7 +54,7 @@ impl SelfCheck<'_> {
             node.directory
                 .read()
                 .shard(shard)
-                .is_some_and(|row| row.has_copy(node.me.copy()))
+                .is_some_and(|row| row.has_replica(node.me.copy()))
         };
         for (index, shard) in (0..).zip(namespace.shard_ids()) {
             let mut request = v1::VerifyRequest {
@@ -100,7 +100,7 @@ impl SelfCheck<'_> {
         while checked < first.durable.version {
             let log = view().await?.log;
             let from = checked.max(log.base.version).next();
-            let read = self.node.read_copy(shard, move |database| {
+            let read = self.node.read_replica(shard, move |database| {
                 database.records(shard, log.generation, from, PAGE_BYTES)
             });
             let records = read.await.ok()?.ok()?;

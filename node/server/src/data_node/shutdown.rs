@@ -20,10 +20,10 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) async fn leave(node: &Node, limit: Duration) {
     node.control().set_condition(Condition::Stopping);
     node.wake_heartbeat.notify_one();
-    let has_copies = timeout(REPORT_TIMEOUT, node.host.reports()).await;
-    let has_copies = has_copies.map_or(true, |reports| !reports.is_empty());
+    let has_replicas = timeout(REPORT_TIMEOUT, node.host.reports()).await;
+    let has_replicas = has_replicas.map_or(true, |reports| !reports.is_empty());
     let limit = CoreDuration(limit.as_micros() as u64);
-    let mut leaving = Leaving::new(clock::now(), limit, has_copies);
+    let mut leaving = Leaving::new(clock::now(), limit, has_replicas);
     // The number of local primaries with records that another replica still lacks.
     let mut lacking = 0;
     loop {
@@ -35,7 +35,7 @@ pub(super) async fn leave(node: &Node, limit: Duration) {
             Step::Wait => tokio::time::sleep(POLL_INTERVAL).await,
         }
         if node.control().is_retired() {
-            let ahead = timeout(REPORT_TIMEOUT, node.host.ahead_of_copies()).await;
+            let ahead = timeout(REPORT_TIMEOUT, node.host.ahead_of_replicas()).await;
             lacking = ahead.unwrap_or(1);
         }
     }

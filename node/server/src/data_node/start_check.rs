@@ -136,7 +136,7 @@ fn open_and_check(dir: &DataDir, options: &Options) -> Result<CheckedStore, Unus
     if let Some(store) = dir.identity().store {
         database.ensure_id(store).map_err(unusable_to_open)?;
     }
-    let start = check_copies(&database)?;
+    let start = check_replicas(&database)?;
     let unopened: Vec<_> = start
         .damaged
         .iter()
@@ -166,14 +166,14 @@ fn unusable_to_open(error: OpenError) -> Unusable {
 }
 
 /// Compares every replica with the end of its log, and repairs each in one write.
-fn check_copies(database: &Database) -> Result<StartCheck, Unusable> {
+fn check_replicas(database: &Database) -> Result<StartCheck, Unusable> {
     let began = Instant::now();
     let shards = database.shards().map_err(unusable_to_read)?;
-    let window = Window::per_copy(shards.len());
+    let window = Window::per_replica(shards.len());
     let mut start = StartCheck::default();
     for shard in shards {
         start.copies += 1;
-        match check_copy(database, shard, window, &mut start) {
+        match check_replica(database, shard, window, &mut start) {
             Err(Unusable::Damaged(why)) => {
                 tracing::error!(%shard, why, "startup check: a copy is damaged");
                 start.damaged.insert(shard, StoreError::Corrupt(why));
@@ -181,12 +181,12 @@ fn check_copies(database: &Database) -> Result<StartCheck, Unusable> {
             checked => checked?,
         }
     }
-    let (copies, records) = (start.copies, start.records);
-    tracing::info!(copies, records, took = ?began.elapsed(), "startup check finished: compared copies with the ends of their logs");
+    let (replicas, records) = (start.copies, start.records);
+    tracing::info!(copies = replicas, records, took = ?began.elapsed(), "startup check finished: compared copies with the ends of their logs");
     Ok(start)
 }
 
-fn check_copy(
+fn check_replica(
     database: &Database,
     shard: ShardId,
     window: Window,

@@ -30,7 +30,7 @@ fn status(node: &Node) -> serde_json::Value {
     let directory = node.directory.read();
     let copies = directory
         .shards()
-        .filter(|(_, entry)| entry.has_copy(node.me.copy()))
+        .filter(|(_, entry)| entry.has_replica(node.me.copy()))
         .count();
     let primaries = directory
         .shards()

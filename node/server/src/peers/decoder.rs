@@ -4,7 +4,7 @@ use super::parts::{Joined, Joiner};
 use bytes::Bytes;
 use prost::Message as _;
 use understudy_proto::v1::peer_message::Kind;
-use understudy_proto::{CopyId, ShardId, v1};
+use understudy_proto::{ReplicaId, ShardId, v1};
 use understudy_protocol::codec::Malformed;
 use understudy_protocol::shard::message::Message;
 use understudy_wire::peer;
@@ -21,7 +21,7 @@ impl BatchDecoder {
     /// Passes the batch's complete messages to `deliver` in order, up to the first malformed one.
     pub fn decode(
         &mut self,
-        from: CopyId,
+        from: ReplicaId,
         batch: v1::PeerBatch,
         mut deliver: impl FnMut(ShardId, Message),
     ) -> Result<(), Malformed> {
@@ -61,7 +61,7 @@ impl BatchDecoder {
     /// Returns `None` for a part that does not complete its message.
     fn decode_protobuf(
         &mut self,
-        from: CopyId,
+        from: ReplicaId,
         message: v1::PeerMessage,
     ) -> Result<Option<(ShardId, Message)>, Malformed> {
         let shard = ShardId(message.shard);
@@ -82,7 +82,7 @@ impl BatchDecoder {
 }
 
 /// Decodes exactly one packed message.
-fn decode_packed(from: CopyId, encoded: &Bytes) -> Result<(ShardId, Message), Malformed> {
+fn decode_packed(from: ReplicaId, encoded: &Bytes) -> Result<(ShardId, Message), Malformed> {
     let mut run = RunReader::new(from, encoded);
     match run.read()? {
         Unpacked::Message(shard, message) if run.is_empty() => Ok((shard, message)),
@@ -107,7 +107,7 @@ mod tests {
     use understudy_protocol::time::Instant;
     use understudy_protocol::transaction::{self, AttemptId, Prepare, TransactionMessage};
 
-    const SENDER: CopyId = CopyId {
+    const SENDER: ReplicaId = ReplicaId {
         node: NodeId(2),
         store: StoreId(9),
     };

@@ -12,7 +12,7 @@ use understudy_protocol::consent::Consent;
 use understudy_protocol::control::message as control;
 use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::request::Request;
-use understudy_protocol::shard::effect::{Report, SealedCopy};
+use understudy_protocol::shard::effect::{Report, SealedReplica};
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::subscriber_call::{
     DistributionReport, SubscriberReply, SubscriberRequest,
@@ -123,13 +123,13 @@ pub(super) enum Command {
         /// The time that a restarted replica waits before it can be sealed, because it has forgotten which leases it
         /// granted as a witness. `None` if no wait is needed.
         grace: Option<CoreDuration>,
-        reply: oneshot::Sender<SealedCopy>,
+        reply: oneshot::Sender<SealedReplica>,
     },
     /// Hands over the primary role. The reply is dropped if the hand-over is not meant for this process.
     HandOver {
         hand_over: control::HandOver,
         deadline: Instant,
-        reply: oneshot::Sender<SealedCopy>,
+        reply: oneshot::Sender<SealedReplica>,
     },
     Delete {
         shard: ShardId,
@@ -184,7 +184,7 @@ pub(super) enum Command {
         reply: oneshot::Sender<Vec<PrimaryState>>,
     },
     /// Counts the local primaries with records that a following replica still lacks.
-    AheadOfCopies {
+    AheadOfReplicas {
         reply: oneshot::Sender<usize>,
     },
     /// Compares one page of objects between the replicas. The reply is dropped if there is no such replica.

@@ -104,8 +104,8 @@ impl From<&ReadMode> for ReadKind {
 }
 
 impl ReadCounts {
-    pub fn record(&self, kind: ReadKind, answer: &Result<ShardReadResponse, Failure>) {
-        let counter = match (answer.as_ref().map_err(|failure| failure.reason), kind) {
+    pub fn record(&self, kind: ReadKind, response: &Result<ShardReadResponse, Failure>) {
+        let counter = match (response.as_ref().map_err(|failure| failure.reason), kind) {
             (Ok(_), ReadKind::Primary) => &self.primary,
             (Ok(_), ReadKind::Session) => &self.session,
             (Ok(_), ReadKind::Bounded) => &self.bounded,

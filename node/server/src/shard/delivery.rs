@@ -64,7 +64,7 @@ impl Delivery {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use understudy_proto::{CopyId, Epoch, LogPosition, StoreId};
+    use understudy_proto::{Epoch, LogPosition, ReplicaId, StoreId};
     use understudy_protocol::shard::message::{Ack, Reject};
     use understudy_protocol::time::Instant;
 
@@ -77,7 +77,7 @@ mod tests {
                 low_space: false,
                 epoch: Epoch(1),
                 stream: 1,
-                copy: CopyId { node, store },
+                copy: ReplicaId { node, store },
                 position: LogPosition::new(1, version),
                 sent: Instant::ZERO,
                 beacon: None,

@@ -1,6 +1,6 @@
 //! The event loop of one data thread, which owns the replicas of some of the node's shards. Each iteration takes the
 //! queued commands, *steps* the replicas (feeds them one input), and carries out the effects that they return: store
-//! batches, messages and responses. All decisions are made in `protocol::copies`, which the simulator drives too.
+//! batches, messages and responses. All decisions are made in `protocol::replicas`, which the simulator drives too.
 //!
 //! All store batches of one iteration are written together, by this thread while the disk is fast. All messages to one
 //! peer are sent together. The thread also serves network connections, which are read between iterations. A long
@@ -35,8 +35,8 @@ use tokio::task::yield_now;
 use tokio::time::{Sleep, sleep};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{NodeId, ShardId};
-use understudy_protocol::copies::{Copies, StepOutput};
-use understudy_protocol::shard::effect::{Caller, Context, Input, SealedCopy};
+use understudy_protocol::replicas::{Replicas, StepOutput};
+use understudy_protocol::shard::effect::{Caller, Context, Input, SealedReplica};
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::subscriber_call::SubscriberReply;
 use understudy_protocol::shard::{Replica, ScrubbedPage};
@@ -58,7 +58,7 @@ const SLICE: CoreDuration = CoreDuration::from_millis(10);
 enum PendingReply {
     /// A write, with its site if writes are counted by site, and its arrival time.
     Write(Responder, Option<Box<str>>, Instant),
-    Seal(oneshot::Sender<SealedCopy>),
+    Seal(oneshot::Sender<SealedReplica>),
     Read(ReadResponder, ReadKind),
     Scrub(oneshot::Sender<Result<ScrubbedPage, Failure>>),
     Subscriber(oneshot::Sender<Result<SubscriberReply, Failure>>),
@@ -72,7 +72,7 @@ pub(super) struct Driver {
     /// The start time of the latest slice, which shows the heartbeat task that this thread is making progress.
     progress: Arc<AtomicU64>,
     /// The state machines of this thread's replicas.
-    replicas: Copies,
+    replicas: Replicas,
     router: Router,
     log_watchers: LogWatchers,
     tails: Tails,
@@ -133,7 +133,7 @@ impl Driver {
     ) -> Driver {
         Driver {
             submitter: writer.submitter(ToMailbox(mailbox.clone())),
-            replicas: Copies::new(environment.me, environment.settings.clone()),
+            replicas: Replicas::new(environment.me, environment.settings.clone()),
             router: Router::new(&environment, delivery),
             environment,
             mailbox,

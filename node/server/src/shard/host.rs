@@ -26,7 +26,7 @@ use understudy_proto::limits::SHARD_MAILBOX_MAX;
 use understudy_proto::{Epoch, RequestId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::control::message::{Claim, HandOver};
-use understudy_protocol::shard::effect::{Report, SealedCopy};
+use understudy_protocol::shard::effect::{Report, SealedReplica};
 use understudy_protocol::shard::subscriber_call::{
     DistributionReport, SubscriberReply, SubscriberRequest,
 };
@@ -297,7 +297,7 @@ impl ShardHost {
         primary_wins: bool,
         timeout: std::time::Duration,
     ) -> Result<ScrubbedPage, Failure> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let deadline = clock::now() + Duration(timeout.as_micros() as u64);
         self.mailbox(shard).push(Command::Scrub {
             shard,
@@ -313,23 +313,23 @@ impl ShardHost {
         };
         // The timeout slightly exceeds the replicas' deadline. A page that never completes must not block the scrubs of
         // other shards.
-        let answer = tokio::time::timeout(timeout + SCRUB_GRACE, answer).await;
+        let response = tokio::time::timeout(timeout + SCRUB_GRACE, response).await;
         let timed_out = |_| {
             Failure::no(
                 Reason::DeadlinePassed,
                 "the shard's thread did not finish the comparison in time",
             )
         };
-        answer.map_err(timed_out)?.map_err(no_replica)?
+        response.map_err(timed_out)?.map_err(no_replica)?
     }
 
     /// Returns the status report of every local replica.
     pub async fn reports(&self) -> Vec<(ShardId, Report)> {
         let mut all = Vec::new();
         for thread in &self.threads {
-            let (reply, answer) = oneshot::channel();
+            let (reply, response) = oneshot::channel();
             thread.mailbox.push(Command::Reports { reply });
-            all.extend(answer.await.unwrap_or_default());
+            all.extend(response.await.unwrap_or_default());
         }
         all.sort_by_key(|(shard, _)| *shard);
         all
@@ -339,20 +339,20 @@ impl ShardHost {
     pub async fn primaries(&self) -> Vec<PrimaryState> {
         let mut all = Vec::new();
         for thread in &self.threads {
-            let (reply, answer) = oneshot::channel();
+            let (reply, response) = oneshot::channel();
             thread.mailbox.push(Command::Primaries { reply });
-            all.extend(answer.await.unwrap_or_default());
+            all.extend(response.await.unwrap_or_default());
         }
         all
     }
 
     /// Counts the local primaries with records that a following replica still lacks.
-    pub async fn ahead_of_copies(&self) -> usize {
+    pub async fn ahead_of_replicas(&self) -> usize {
         let mut ahead = 0;
         for thread in &self.threads {
-            let (reply, answer) = oneshot::channel();
-            thread.mailbox.push(Command::AheadOfCopies { reply });
-            ahead += answer.await.unwrap_or(0);
+            let (reply, response) = oneshot::channel();
+            thread.mailbox.push(Command::AheadOfReplicas { reply });
+            ahead += response.await.unwrap_or(0);
         }
         ahead
     }
@@ -377,7 +377,7 @@ impl ShardHost {
     }
 
     /// Seals a replica against earlier epochs. Returns `None` if the node has no such replica.
-    pub async fn seal(&self, claim: Claim, grace: Option<Duration>) -> Option<SealedCopy> {
+    pub async fn seal(&self, claim: Claim, grace: Option<Duration>) -> Option<SealedReplica> {
         self.call(claim.shard, |reply| Command::Seal {
             claim,
             grace,
@@ -388,7 +388,7 @@ impl ShardHost {
     }
 
     /// Hands over the primary role. Returns `None` if the hand-over is not, or no longer, meant for this process.
-    pub async fn hand_over(&self, hand_over: HandOver, deadline: Instant) -> Option<SealedCopy> {
+    pub async fn hand_over(&self, hand_over: HandOver, deadline: Instant) -> Option<SealedReplica> {
         self.call(hand_over.shard, |reply| Command::HandOver {
             hand_over,
             deadline,
@@ -414,9 +414,9 @@ impl ShardHost {
         shard: ShardId,
         command: impl FnOnce(oneshot::Sender<T>) -> Command,
     ) -> Result<T, Failure> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.mailbox(shard).push(command(reply));
-        answer
+        response
             .await
             .map_err(|_| Failure::unknown(Reason::Stopping, "this node is stopping; ask another"))
     }

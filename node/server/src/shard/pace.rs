@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use understudy_proto::limits::SHARDS_PER_NAMESPACE_DEFAULT;
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::expiry_pace::ExpiryPace;
-use understudy_protocol::pace::CopyPace;
+use understudy_protocol::pace::SnapshotPace;
 use understudy_protocol::shard::effect::{Bulk, InTransit, Pace};
 use understudy_protocol::time::Instant;
 use understudy_runtime::clock;
@@ -26,7 +26,7 @@ thread_local! {
 
 /// The node's budgets, across all its shards.
 pub struct NodePace {
-    copy_rate: Mutex<CopyPace>,
+    snapshot_rate: Mutex<SnapshotPace>,
     /// The approximate time of the last read or write, on any data thread.
     last_request: AtomicU64,
     peers: Arc<Peers>,
@@ -47,9 +47,9 @@ impl NodePace {
         peers: Arc<Peers>,
         database: Arc<Database>,
     ) -> NodePace {
-        let copies = Mutex::new(CopyPace::new(bytes_per_second, clock::now()));
+        let copies = Mutex::new(SnapshotPace::new(bytes_per_second, clock::now()));
         NodePace {
-            copy_rate: copies,
+            snapshot_rate: copies,
             last_request: AtomicU64::new(0),
             peers,
             database,
@@ -85,11 +85,11 @@ impl NodePace {
 
 impl Pace for NodePace {
     fn may_send_chunk(&self, now: Instant) -> bool {
-        self.copy_rate.lock().try_copy(now)
+        self.snapshot_rate.lock().try_send_chunk(now)
     }
 
     fn on_chunk_sent(&self, bytes: u64, now: Instant) {
-        self.copy_rate.lock().spend(bytes, now);
+        self.snapshot_rate.lock().spend(bytes, now);
     }
 
     fn book_expiries(&self, objects: usize, now: Instant) -> Instant {

@@ -209,25 +209,24 @@ impl Responder {
     }
 
     /// Sends the result. A caller that is gone is not an error, because the write has completed anyway.
-    pub fn send(self, answer: Result<WriteResponse, Failure>) {
+    pub fn send(self, response: Result<WriteResponse, Failure>) {
         match self {
-            Responder::Unary(call) => drop(call.send(answer)),
+            Responder::Unary(call) => drop(call.send(response)),
             Responder::Traced(traced) => {
                 let Traced {
                     responder, span, ..
                 } = *traced;
-                match &answer {
-                    Ok(answer) => {
-                        span.set_attribute("understudy.pair", Value::Text(answer.pair.to_string()))
-                    }
+                match &response {
+                    Ok(response) => span
+                        .set_attribute("understudy.pair", Value::Text(response.pair.to_string())),
                     // This does not fail the span, because the caller forwards the write to the primary.
                     Err(failure) if failure.reason == Reason::NotPrimary => {}
                     Err(failure) => span.fail(failure.reason.as_str()),
                 }
-                responder.send(answer);
+                responder.send(response);
             }
-            Responder::Stream(slot) => slot.reply(match answer {
-                Ok(answer) => StreamReplyKind::Executed(answer),
+            Responder::Stream(slot) => slot.reply(match response {
+                Ok(response) => StreamReplyKind::Executed(response),
                 Err(failure) => StreamReplyKind::Failed(failure),
             }),
         }
@@ -235,17 +234,17 @@ impl Responder {
 }
 
 impl ReadResponder {
-    pub fn send(self, answer: Result<ShardReadResponse, Failure>) {
+    pub fn send(self, response: Result<ShardReadResponse, Failure>) {
         match self {
-            ReadResponder::Unary(call) => drop(call.send(answer)),
+            ReadResponder::Unary(call) => drop(call.send(response)),
             ReadResponder::Stream(slot) => {
-                let reserved = answer.and_then(|answer| {
-                    let unsent = slot.sink.reserve(size_of(&answer))?;
-                    Ok((answer, unsent))
+                let reserved = response.and_then(|response| {
+                    let unsent = slot.sink.reserve(size_of(&response))?;
+                    Ok((response, unsent))
                 });
                 match reserved {
-                    Ok((answer, unsent)) => {
-                        slot.reply_counted(StreamReplyKind::Read(answer), unsent)
+                    Ok((response, unsent)) => {
+                        slot.reply_counted(StreamReplyKind::Read(response), unsent)
                     }
                     Err(failure) => slot.reply(StreamReplyKind::Failed(failure)),
                 }
@@ -254,8 +253,8 @@ impl ReadResponder {
     }
 }
 
-fn size_of(answer: &ShardReadResponse) -> usize {
-    let objects = answer.objects.iter().flatten();
+fn size_of(response: &ShardReadResponse) -> usize {
+    let objects = response.objects.iter().flatten();
     let components = objects.flat_map(|object| &object.components);
     components.map(|component| component.value.size()).sum()
 }

@@ -44,8 +44,8 @@ struct TrackedWrite {
 
 impl TrackedWrite {
     fn fail_spans(&self, why: &str) {
-        let copies = self.copies.iter().map(|(_, copy)| copy);
-        for span in copies.chain(&self.sync) {
+        let replicas = self.copies.iter().map(|(_, replica)| replica);
+        for span in replicas.chain(&self.sync) {
             span.fail(why);
         }
     }
@@ -100,7 +100,7 @@ impl TracedWrites {
         };
         for write in self.tracked.iter_mut().filter(|w| w.shard == shard) {
             let is_sent = sent.records.iter().any(|r| r.position() == write.position);
-            if is_sent && write.copies.iter().all(|(copy, _)| *copy != to) {
+            if is_sent && write.copies.iter().all(|(replica, _)| *replica != to) {
                 let span = write.parent.begin("copy", Kind::Client);
                 span.set_attribute("understudy.node", Value::Number(to.0));
                 write.copies.push((to, span));
@@ -115,7 +115,7 @@ impl TracedWrites {
         let Message::Ack(ack) = message else { return };
         for write in &mut self.tracked {
             if write.shard == shard && write.position <= ack.position {
-                write.copies.retain(|(copy, _)| *copy != from);
+                write.copies.retain(|(replica, _)| *replica != from);
             }
         }
     }

@@ -34,12 +34,12 @@ fn renew(control: &SharedControl, now: Instant) {
         stamp: Instant::ZERO,
         broken_links: Vec::new(),
     };
-    let answer = HeartbeatResponse {
+    let response = HeartbeatResponse {
         process: request.process,
         sequence: request.sequence,
         outcome: HeartbeatOutcome::Taken(accepted),
     };
-    control.on_answer(now, manager, answer);
+    control.on_response(now, manager, response);
 }
 
 fn with_lease() -> SharedControl {

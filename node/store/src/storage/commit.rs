@@ -166,7 +166,7 @@ pub(super) fn put_change(
             let key = keys::object(shard, *generation, &item.key());
             out.put(Family::Objects, &key, item.value());
         }
-        StoreChange::DropCopy => {
+        StoreChange::DropReplica => {
             out.drop_logs(shard);
             for family in CONTENTS {
                 out.delete_range(family, keys::of_shard(shard));

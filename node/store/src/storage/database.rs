@@ -95,7 +95,9 @@ impl Database {
                 put_change(batch.shard, change, with_dedup, &mut out);
                 deletions.count(change);
                 match change {
-                    StoreChange::DropGeneration { .. } | StoreChange::DropCopy => has_drop = true,
+                    StoreChange::DropGeneration { .. } | StoreChange::DropReplica => {
+                        has_drop = true
+                    }
                     StoreChange::PutObject { object: None, .. }
                     | StoreChange::TrimLog { .. }
                     | StoreChange::DropOrphan { .. } => has_deletion = true,

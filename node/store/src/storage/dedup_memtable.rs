@@ -199,7 +199,7 @@ impl DedupMemtable {
                     StoreChange::PutMeta(meta) => {
                         tails.live.insert(batch.shard, meta.live.generation);
                     }
-                    StoreChange::DropCopy | StoreChange::DropPromise => {
+                    StoreChange::DropReplica | StoreChange::DropPromise => {
                         tails.live.remove(&batch.shard);
                     }
                     _ => {}

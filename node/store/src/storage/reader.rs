@@ -177,7 +177,7 @@ impl Database {
 
     /// Streams the replica's current state in parts of about `bytes_max`, validating every entry. `since` is the end of
     /// the log that the consumer already has. If this log contains that record, only the later records are streamed.
-    pub fn save_copy(
+    pub fn save_replica(
         &self,
         shard: ShardId,
         since: Option<LogEnd>,

@@ -9,7 +9,7 @@ use understudy_proto::{ClientId, Epoch, LogPosition, RequestId, Sequence, ShardI
 use understudy_protocol::record::Record;
 use understudy_protocol::record::expiry::ClientExpiry;
 use understudy_protocol::request::Op;
-use understudy_protocol::store::{Contents, CopyProgress, Meta, Staged, Staging, StoreChange};
+use understudy_protocol::store::{Contents, Meta, SnapshotProgress, Staged, Staging, StoreChange};
 use understudy_protocol::testing::{History, MemoryStore};
 
 macro_rules! on_all {
@@ -32,7 +32,7 @@ on_all! {
     an_undone_record_is_an_orphan
     staged_generation_is_separate_from_the_live_one
     staged_delta_records_deletions
-    a_dropped_copy_leaves_promise_and_orphans
+    a_dropped_replica_leaves_promise_and_orphans
     shards_do_not_see_each_other
     data_without_meta_do_not_open
 }
@@ -315,7 +315,7 @@ fn staged_generation_is_separate_from_the_live_one<S: Store>() {
     meta.staging = Some(Staging {
         contents: staged.meta().live,
         consistent_at: LogPosition::new(1, 1),
-        progress: CopyProgress::Records,
+        progress: SnapshotProgress::Records,
         delta_since: None,
         bytes: 0,
     });
@@ -379,7 +379,7 @@ fn staged_delta_records_deletions<S: Store>() {
             ..Contents::default()
         },
         consistent_at: LogPosition::new(1, 9),
-        progress: CopyProgress::Dedup { after: Some(id) },
+        progress: SnapshotProgress::Dedup { after: Some(id) },
         delta_since: Some(LogPosition::new(1, 3)),
         bytes: 70,
     });
@@ -422,7 +422,7 @@ fn staged_delta_records_deletions<S: Store>() {
     assert_eq!(left.items, []);
 }
 
-fn a_dropped_copy_leaves_promise_and_orphans<S: Store>() {
+fn a_dropped_replica_leaves_promise_and_orphans<S: Store>() {
     let mut store = S::new();
     let history = write_all(&mut store, 2);
     let cut_off = history.records[2].clone();
@@ -432,7 +432,7 @@ fn a_dropped_copy_leaves_promise_and_orphans<S: Store>() {
     };
     let changes = vec![
         undo(&cut_off),
-        StoreChange::DropCopy,
+        StoreChange::DropReplica,
         StoreChange::PutMeta(promise.clone().into()),
     ];
     store.write(batch(SHARD, 4, changes));
@@ -464,7 +464,7 @@ fn shards_do_not_see_each_other<S: Store>() {
         }
     }
     assert_eq!(store.shards(), shards);
-    store.write(batch(SHARD, 4, vec![StoreChange::DropCopy]));
+    store.write(batch(SHARD, 4, vec![StoreChange::DropReplica]));
     for shard in shards {
         let expected = if shard == SHARD { 0 } else { 2 };
         assert_eq!(contents(store.stored(), shard, 0).0.len(), expected);

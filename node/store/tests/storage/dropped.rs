@@ -31,7 +31,7 @@ fn fill_and_drop(database: &Database) {
         database.repair(&batch(shard, 1, changes)).unwrap();
     }
     for shard in DROPPED.map(ShardId) {
-        let drop = batch(shard, 2, vec![StoreChange::DropCopy]);
+        let drop = batch(shard, 2, vec![StoreChange::DropReplica]);
         database.repair(&drop).unwrap();
     }
 }
@@ -76,7 +76,7 @@ fn first_write(database: &Database) {
 }
 
 #[test]
-fn a_start_does_not_walk_over_dropped_copies() {
+fn a_start_does_not_walk_over_dropped_replicas() {
     let dir = tempfile::tempdir().unwrap();
     let database = open(dir.path());
     fill_and_drop(&database);
@@ -88,7 +88,7 @@ fn a_start_does_not_walk_over_dropped_copies() {
 }
 
 #[test]
-fn first_writes_do_not_walk_over_dropped_copies() {
+fn first_writes_do_not_walk_over_dropped_replicas() {
     let dir = tempfile::tempdir().unwrap();
     let database = open(dir.path());
     fill_and_drop(&database);

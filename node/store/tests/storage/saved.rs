@@ -30,7 +30,7 @@ fn saved_since(disk: &Disk, since: Option<LogEnd>) -> Vec<SavedShardPart> {
         true
     };
     let database = &disk.database;
-    let read = database.save_copy(SHARD, since, PART_BYTES, &mut take);
+    let read = database.save_replica(SHARD, since, PART_BYTES, &mut take);
     read.unwrap();
     parts
 }
@@ -116,7 +116,7 @@ fn filled(level: FeatureLevel) -> Disk {
 }
 
 #[test]
-fn a_restored_copy_has_all_that_was_saved() {
+fn a_restored_replica_has_all_that_was_saved() {
     for level in [FeatureLevel::RELEASED, FeatureLevel::KNOWN] {
         let from = filled(level);
         let parts = saved(&from);
@@ -347,7 +347,7 @@ fn no_more_log_is_restored_than_a_primary_keeps() {
         for _ in 0..2 {
             assert_eq!(all(&to), all(&disk));
             let opened = to.database.open_shard(SHARD).unwrap();
-            let found = startup::check(SHARD, &opened, &*to.database, Window::per_copy(1));
+            let found = startup::check(SHARD, &opened, &*to.database, Window::per_replica(1));
             let found = found.unwrap();
             assert!(found.examined > 0 && found.mismatches.is_empty());
             assert_eq!(found.repairs, []);

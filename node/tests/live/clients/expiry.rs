@@ -304,7 +304,7 @@ fn reads_across_shards(node: &Http) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn expiry_times_survive_a_full_copy_and_a_killed_primary() {
+async fn expiry_times_survive_a_snapshot_and_a_killed_primary() {
     let (mut cluster, _dir) = crate::cluster::cluster(1, 2, &[]).await;
     let client = serving::client(&cluster, TIMEOUT).await;
     let paused = NamespacePolicy {

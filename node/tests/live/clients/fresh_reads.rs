@@ -59,13 +59,13 @@ fn bounded(staleness_ms: u32) -> ReadRequest {
 async fn read(endpoint: &str, request: ReadRequest) -> Result<ReadResponse, Failure> {
     let mut objects = ObjectsClient::connect(endpoint.to_string()).await.unwrap();
     match objects.read(request).await {
-        Ok(answer) => Ok(answer.into_inner()),
+        Ok(response) => Ok(response.into_inner()),
         Err(status) => Err(Failure::from_status(&status).unwrap_or_else(|| panic!("{status}"))),
     }
 }
 
-fn has_value(answer: &ReadResponse, value: &str) -> bool {
-    let object = answer.objects[0].object.as_ref();
+fn has_value(response: &ReadResponse, value: &str) -> bool {
+    let object = response.objects[0].object.as_ref();
     let component = object.and_then(|object| object.components.first());
     let held = component.and_then(|c| c.value.as_ref()?.kind.clone());
     held == Some(understudy_proto::v1::value::Kind::Data(
@@ -78,7 +78,7 @@ async fn becomes_fresh(endpoint: &str, staleness_ms: u32) -> ReadResponse {
     let began = Instant::now();
     loop {
         match read(endpoint, bounded(staleness_ms)).await {
-            Ok(answer) => return answer,
+            Ok(response) => return response,
             Err(failure) => assert!(began.elapsed() < TIMEOUT, "{failure}"),
         }
     }
@@ -111,14 +111,14 @@ async fn scans_of_an_in_sync_shard_are_answered_while_others_write() {
     while !writing.is_finished() {
         for endpoint in &endpoints {
             let mut objects = ObjectsClient::connect(endpoint.clone()).await.unwrap();
-            let answer = objects.scan(ScanRequest {
+            let response = objects.scan(ScanRequest {
                 namespace: "strict".to_string(),
                 level: Level::Bounded.into(),
                 staleness_ms: 60_000,
                 shard: Some(0),
                 ..ScanRequest::default()
             });
-            answer.await.unwrap();
+            response.await.unwrap();
             scans += 1;
         }
         let mut own = strict.scan().level(ReadLevel::Session);
@@ -166,9 +166,9 @@ async fn replicas_serve_reads_that_they_can_guarantee_and_refuse_the_rest() {
             let page = page.into_inner();
             assert_eq!(page.objects[0].pair, Some(token), "{page:?}");
             assert!(page.tokens[&0].version >= token.version, "{page:?}");
-            let answer = read(&endpoint, session(token)).await.unwrap();
-            assert_eq!(answer.node, node.node);
-            assert!(has_value(&answer, &value), "{answer:?}");
+            let response = read(&endpoint, session(token)).await.unwrap();
+            assert_eq!(response.node, node.node);
+            assert!(has_value(&response, &value), "{response:?}");
         }
         let own = shop.scan().level(ReadLevel::Session).next_page().await;
         let own = own.unwrap().unwrap();
@@ -181,8 +181,11 @@ async fn replicas_serve_reads_that_they_can_guarantee_and_refuse_the_rest() {
     let shard = serving::shards(&client, NAMESPACE).await[0].clone();
     let (primary_name, primary) = endpoint(shard.primary);
     for id in &shard.secondaries {
-        let answer = becomes_fresh(&endpoint(*id).1, 2_000).await;
-        assert!(answer.age_ms.is_some_and(|age| age <= 2_000), "{answer:?}");
+        let response = becomes_fresh(&endpoint(*id).1, 2_000).await;
+        assert!(
+            response.age_ms.is_some_and(|age| age <= 2_000),
+            "{response:?}"
+        );
     }
     assert_eq!(becomes_fresh(&primary, 1).await.age_ms, Some(0));
     let refused = read(&primary, bounded(0)).await.unwrap_err();
@@ -245,8 +248,8 @@ async fn replicas_serve_reads_that_they_can_guarantee_and_refuse_the_rest() {
     cluster.signal("manager-1", Signal::CONT).unwrap();
     serving::until_healthy(&client, NODES, TIMEOUT).await;
     for node in &nodes {
-        let answer = becomes_fresh(&endpoint(node.node).1, 1_000).await;
-        assert!(has_value(&answer, "v19"), "{answer:?}");
+        let response = becomes_fresh(&endpoint(node.node).1, 1_000).await;
+        assert!(has_value(&response, "v19"), "{response:?}");
     }
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }

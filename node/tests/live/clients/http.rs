@@ -38,11 +38,11 @@ impl Http<'_> {
         let head = format!("{method} {path} HTTP/1.1{about_body}");
         let began = Instant::now();
         loop {
-            let answer = read_response(self.send(&head, &body));
-            println!("{method} {path}: {answer:?}");
+            let response = read_response(self.send(&head, &body));
+            println!("{method} {path}: {response:?}");
             // On a slow machine the managers may not have registered a new client yet.
-            if answer.0 != 503 || began.elapsed() > TIMEOUT {
-                return answer;
+            if response.0 != 503 || began.elapsed() > TIMEOUT {
+                return response;
             }
         }
     }

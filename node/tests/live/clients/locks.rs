@@ -78,7 +78,7 @@ async fn holders_exclude_each_other_and_tokens_rise_through_a_failover() {
 
 #[tokio::test]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn a_lazy_namespace_is_refused_and_a_single_copy_in_sync_is_not() {
+async fn a_lazy_namespace_is_refused_and_a_single_replica_in_sync_is_not() {
     let cluster = cluster().await;
     let create = async |name, mode: v1::namespace_policy::Mode| {
         let policy = v1::NamespacePolicy {

@@ -47,8 +47,8 @@ async fn write(channel: &Channel) -> v1::StreamFailure {
         ..v1::StreamRequest::default()
     };
     let response = client.execute_stream(tokio_stream::iter([message]));
-    let mut answers = response.await.unwrap().into_inner();
-    let answer = timeout(LIMIT, answers.message()).await.unwrap().unwrap();
+    let mut responses = response.await.unwrap().into_inner();
+    let answer = timeout(LIMIT, responses.message()).await.unwrap().unwrap();
     let answer = answer.unwrap().answers.remove(0);
     let Some(stream_answer::Kind::Failure(failure)) = answer.kind else {
         panic!("{answer:?}");
@@ -129,8 +129,8 @@ async fn nothing_is_answered_without_its_grant() {
         (world.admin_port(), "/readyz", 200),
     ];
     for (port, path, expected) in statuses {
-        let answer = http_get_over(Some(&tls), port, path).await.unwrap();
-        assert_eq!(answer.0, expected, "{path}: {}", answer.1);
+        let response = http_get_over(Some(&tls), port, path).await.unwrap();
+        assert_eq!(response.0, expected, "{path}: {}", response.1);
     }
     let wait_for_audit = async |file: &str, words: [&str; 3]| {
         let (file, began) = (world.dir().join(file), Instant::now());

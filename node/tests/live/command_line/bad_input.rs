@@ -153,7 +153,7 @@ async fn invalid_input_gets_a_clear_error_and_changes_nothing() {
 /// A write may read 4 MiB of values. With long keys, the response exceeds the message limit, and is still sent.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn an_answer_that_is_too_large_fails_alone() {
+async fn a_response_that_is_too_large_fails_alone() {
     let world = World::start(1).await;
     let client = control_client(world.cluster.endpoints()).await.unwrap();
     let objects = client.namespace("default");
@@ -378,10 +378,10 @@ async fn garbage_on_every_port_changes_nothing_and_stops_no_process() {
 
     // A valid call gets a response, which proves that the bytes arrive.
     let health = Http2::call("/grpc.health.v1.Health/Check", &[0, 0, 0, 0, 0]);
-    let answer = exchange(grpc[2], &health);
+    let response = exchange(grpc[2], &health);
     assert!(
-        answer.windows(2).any(|two| two == [0x08, 0x01]),
-        "SERVING: {answer:?}"
+        response.windows(2).any(|two| two == [0x08, 0x01]),
+        "SERVING: {response:?}"
     );
 
     // Idle connections, held open during the rest of the test.

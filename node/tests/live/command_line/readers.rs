@@ -54,10 +54,10 @@ fn is_live(admin: &str) -> bool {
     };
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let request = b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-    let mut answer = String::new();
+    let mut response = String::new();
     stream.write_all(request).is_ok()
-        && stream.read_to_string(&mut answer).is_ok()
-        && answer.contains("200 OK")
+        && stream.read_to_string(&mut response).is_ok()
+        && response.contains("200 OK")
 }
 
 #[test]

@@ -461,9 +461,9 @@ fn a_forecast_needs_no_server_and_does_not_depend_on_threads() {
     assert!(alone.status.success(), "{}", stderr(&alone));
     assert_eq!(stdout(&alone), stdout(&together));
     let report: Value = serde_json::from_slice(&alone.stdout).unwrap();
-    let copies = report["forecasts"].as_array().unwrap().iter();
-    let copies: Vec<&Value> = copies.map(|each| &each["choices"][0]["value"]).collect();
-    assert_eq!(copies, ["1", "2", "3"]);
+    let replicas = report["forecasts"].as_array().unwrap().iter();
+    let replicas: Vec<&Value> = replicas.map(|each| &each["choices"][0]["value"]).collect();
+    assert_eq!(replicas, ["1", "2", "3"]);
 
     let table = run(&["forecast", &file, "--html", &page]);
     assert_eq!(stdout(&table).lines().count(), 4, "{}", stdout(&table));

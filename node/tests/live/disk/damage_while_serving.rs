@@ -58,7 +58,7 @@ async fn make_primary(client: &Client, node: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn an_only_copy_with_an_unreadable_record_runs_no_retry_twice() {
+async fn an_only_replica_with_an_unreadable_record_runs_no_retry_twice() {
     let (mut cluster, dir, client) = serving::cluster(1, 1, NAMESPACE, 1).await;
     let objects = client.namespace(NAMESPACE);
     let pay = |key: &'static str| objects.add(key, "", 1);

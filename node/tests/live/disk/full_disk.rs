@@ -129,9 +129,9 @@ async fn assert_serves_reads(cluster: &LocalCluster, node: u64) {
         refuse_forwarding: true,
         ..ReadRequest::default()
     });
-    let answer = read.await.unwrap().into_inner();
-    assert_eq!(answer.node, node, "its copies still answer");
-    assert!(answer.objects[0].object.is_some());
+    let response = read.await.unwrap().into_inner();
+    assert_eq!(response.node, node, "its copies still answer");
+    assert!(response.objects[0].object.is_some());
 }
 
 /// Asserts that the victim forwards writes, as needed by a client that knows no other node.

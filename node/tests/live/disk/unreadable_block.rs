@@ -55,7 +55,7 @@ async fn write(client: &Client, round: u32) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_node_with_an_unreadable_block_gets_its_copies_again_by_itself() {
+async fn a_node_with_an_unreadable_block_gets_its_replicas_again_by_itself() {
     let (mut cluster, dir, client) = serving::cluster(1, 3, NAMESPACE, 4).await;
     write(&client, 1).await;
     let store = status(&cluster).await["store"].clone();
@@ -97,7 +97,7 @@ async fn a_node_with_an_unreadable_block_gets_its_copies_again_by_itself() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn the_only_copies_are_kept_in_a_store_with_an_unreadable_block() {
+async fn the_only_replicas_are_kept_in_a_store_with_an_unreadable_block() {
     let (mut cluster, dir, client) = serving::cluster(1, 2, NAMESPACE, 4).await;
     let args = [
         "namespace",

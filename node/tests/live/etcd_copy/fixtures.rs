@@ -63,8 +63,8 @@ impl Store {
             success: all.map(put).collect(),
             ..TxnRequest::default()
         };
-        let answer = self.kv.txn(request).await.unwrap().into_inner();
-        answer.header.unwrap().revision
+        let response = self.kv.txn(request).await.unwrap().into_inner();
+        response.header.unwrap().revision
     }
 
     pub async fn put(&mut self, key: &str, value: &str, lease: i64) -> i64 {
@@ -78,8 +78,8 @@ impl Store {
             range_end: end.into(),
             prev_kv: false,
         };
-        let answer = self.kv.delete_range(request).await.unwrap().into_inner();
-        answer.header.unwrap().revision
+        let response = self.kv.delete_range(request).await.unwrap().into_inner();
+        response.header.unwrap().revision
     }
 
     pub async fn grant(&mut self, id: i64, ttl: i64) {
@@ -90,8 +90,8 @@ impl Store {
     /// Returns the granted TTL, or 0 if the lease does not exist.
     pub async fn granted(&mut self, id: i64) -> i64 {
         let request = LeaseTimeToLiveRequest { id, keys: false };
-        let answer = self.leases.lease_time_to_live(request).await.unwrap();
-        answer.into_inner().granted_ttl
+        let response = self.leases.lease_time_to_live(request).await.unwrap();
+        response.into_inner().granted_ttl
     }
 
     pub async fn revoke(&mut self, id: i64) {

@@ -116,8 +116,8 @@ async fn copied_lease_lives_as_long_as_at_the_source() {
             sleep(Duration::from_millis(200)).await;
             Some((LeaseKeepAliveRequest { id: 1 }, ()))
         });
-        let mut answers = holder.lease_keep_alive(renewals).await.unwrap();
-        while let Ok(Some(_)) = answers.get_mut().message().await {}
+        let mut responses = holder.lease_keep_alive(renewals).await.unwrap();
+        while let Ok(Some(_)) = responses.get_mut().message().await {}
     });
     source.put("short", "", 1).await;
     let mut copying = Copying::start(&source.address, &target);

@@ -320,12 +320,12 @@ impl Entry {
             0 => write.if_absent(self.key.clone()),
             _ => write,
         };
-        let answer = write.send().await;
-        self.note(answer);
+        let response = write.send().await;
+        self.note(response);
     }
 
-    fn note(&mut self, answer: Result<Written, Error>) {
-        match answer {
+    fn note(&mut self, response: Result<Written, Error>) {
+        match response {
             Ok(written) => {
                 let status = match written.outcome {
                     Outcome::Applied(_) => Status::Applied,
@@ -488,7 +488,10 @@ impl FinalState {
     /// Returns whether a failover undid a write that was acknowledged to the client.
     fn was_cut_off(&self, entry: &Entry) -> bool {
         let logged = self.log.get(&entry.id).map_or(&[][..], Vec::as_slice);
-        entry.answers.iter().any(|answer| !logged.contains(answer))
+        entry
+            .answers
+            .iter()
+            .any(|response| !logged.contains(response))
     }
 
     fn faults(&self, entries: &[Entry], lost: &BTreeSet<(u32, u64)>) -> Vec<String> {
@@ -504,22 +507,22 @@ impl FinalState {
                     entry.id
                 ));
             }
-            for answer in &entry.answers {
+            for response in &entry.answers {
                 // If a retry after a failover had the same outcome, the orphan added nothing.
                 let failed_over = lost.iter().any(|(shard, _)| *shard == entry.shard());
                 let same = logged.iter().any(|(position, status)| {
-                    *status == answer.1 && (failed_over || *position == answer.0)
+                    *status == response.1 && (failed_over || *position == response.0)
                 });
-                if same || self.resubmitted_from(entry).contains(answer) {
+                if same || self.resubmitted_from(entry).contains(response) {
                     continue;
                 }
                 let orphans = self.orphans.get(&entry.id).into_iter().flatten();
                 let kept = orphans
-                    .filter(|(position, status, _)| (*position, *status) == *answer)
+                    .filter(|(position, status, _)| (*position, *status) == *response)
                     .any(|(_, _, node)| lost.contains(&(entry.shard(), *node)));
                 if !kept {
                     faults.push(format!(
-                        "I7: {} in shard {} was acknowledged as {answer:?}; the log has {logged:?}, orphan logs {:?}",
+                        "I7: {} in shard {} was acknowledged as {response:?}; the log has {logged:?}, orphan logs {:?}",
                         entry.id,
                         entry.shard(),
                         self.orphans.get(&entry.id)

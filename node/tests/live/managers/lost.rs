@@ -125,7 +125,7 @@ async fn old_managers_end_even_if_they_return_before_the_new_one() {
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn nodes_that_run_follow_managers_that_were_recovered_twice_from_one_dir() {
     let mut lost = Lost::start().await;
-    lost.make_with_copies("alone", Mode::Lazy, 1).await;
+    lost.make_with_replicas("alone", Mode::Lazy, 1).await;
     let old = lost.dir("manager-3");
     for manager in ["manager-1", "manager-2", "manager-3"] {
         lost.cluster.kill(manager).await.unwrap();
@@ -220,11 +220,11 @@ impl Lost {
     }
 
     async fn make(&mut self, namespace: &str, mode: Mode) {
-        self.make_with_copies(namespace, mode, u32::from(NODES))
+        self.make_with_replicas(namespace, mode, u32::from(NODES))
             .await;
     }
 
-    async fn make_with_copies(&mut self, namespace: &str, mode: Mode, copies: u32) {
+    async fn make_with_replicas(&mut self, namespace: &str, mode: Mode, copies: u32) {
         let policy = serving::with_mode(mode, 2, serving::policy(4, copies));
         serving::create(&self.client, NODES, namespace, policy).await;
         self.write(namespace, "first").await;
@@ -311,7 +311,7 @@ impl Lost {
             "-o",
             "json",
         ];
-        let shown = self.until_all_answer(&recover).await;
+        let shown = self.until_all_respond(&recover).await;
         assert_eq!(shown["manager"]["id"], 4, "{shown:#}");
         assert_eq!(shown["unknown_shards"], serde_json::json!([]), "{shown:#}");
         let done = run_json(&[&recover[..], &["--yes"]].concat()).unwrap();
@@ -384,7 +384,7 @@ impl Lost {
         assert_eq!(with(&[]).unwrap()["command"], Value::Null);
     }
 
-    async fn until_all_answer(&self, recover: &[&str]) -> Value {
+    async fn until_all_respond(&self, recover: &[&str]) -> Value {
         let polling = Polling::every_ms(100, START_TIMEOUT);
         loop {
             let shown = run_json(recover).unwrap();

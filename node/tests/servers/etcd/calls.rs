@@ -75,7 +75,7 @@ impl Caller {
 
     pub async fn call(&mut self, line: &str) -> String {
         match self.answer(line).await {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(status) => {
                 let (code, text) = (status.code() as i32, status.message());
                 format!("refused with code {code}: {text}")
@@ -91,42 +91,42 @@ impl Caller {
         let revisions = &mut self.revisions;
         Ok(match verb {
             "get" => {
-                let answer = kv.range(range(rest, revisions)).await?.into_inner();
+                let response = kv.range(range(rest, revisions)).await?.into_inner();
                 format!(
                     "{}, {}",
-                    revisions.header(&answer.header),
-                    revisions.range(&answer)
+                    revisions.header(&response.header),
+                    revisions.range(&response)
                 )
             }
             "put" => {
-                let answer = kv.put(put(rest)).await?.into_inner();
-                revisions.on_write(&answer.header);
+                let response = kv.put(put(rest)).await?.into_inner();
+                revisions.on_write(&response.header);
                 format!(
                     "{}, {}",
-                    revisions.header(&answer.header),
-                    revisions.put(&answer)
+                    revisions.header(&response.header),
+                    revisions.put(&response)
                 )
             }
             "delete" => {
-                let answer = kv.delete_range(delete(rest)).await?.into_inner();
-                if answer.deleted > 0 {
-                    revisions.on_write(&answer.header);
+                let response = kv.delete_range(delete(rest)).await?.into_inner();
+                if response.deleted > 0 {
+                    revisions.on_write(&response.header);
                 }
                 format!(
                     "{}, {}",
-                    revisions.header(&answer.header),
-                    revisions.delete(&answer)
+                    revisions.header(&response.header),
+                    revisions.delete(&response)
                 )
             }
             "txn" => {
-                let answer = kv.txn(txn(rest, revisions)).await?.into_inner();
-                if wrote(&answer) {
-                    revisions.on_write(&answer.header);
+                let response = kv.txn(txn(rest, revisions)).await?.into_inner();
+                if wrote(&response) {
+                    revisions.on_write(&response.header);
                 }
                 format!(
                     "{}, {}",
-                    revisions.header(&answer.header),
-                    revisions.txn(&answer)
+                    revisions.header(&response.header),
+                    revisions.txn(&response)
                 )
             }
             "compact" => {
@@ -139,41 +139,44 @@ impl Caller {
             "grant" => {
                 let (id, ttl) = rest.split_once(' ').unwrap();
                 let (id, ttl) = (number(id), number(ttl));
-                let answer = lease.lease_grant(pb::LeaseGrantRequest { ttl, id }).await?;
-                let answer = answer.into_inner();
-                format!("lease {} for {} s", answer.id, answer.ttl)
+                let response = lease.lease_grant(pb::LeaseGrantRequest { ttl, id }).await?;
+                let response = response.into_inner();
+                format!("lease {} for {} s", response.id, response.ttl)
             }
             "revoke" => {
                 let id = number(rest);
                 let request = pb::LeaseTimeToLiveRequest { id, keys: true };
                 let keys = lease.lease_time_to_live(request).await?.into_inner().keys;
-                let answer = lease.lease_revoke(pb::LeaseRevokeRequest { id }).await?;
+                let response = lease.lease_revoke(pb::LeaseRevokeRequest { id }).await?;
                 // etcd creates no revision when it revokes a lease without keys.
                 if !keys.is_empty() {
-                    revisions.on_write(&answer.into_inner().header);
+                    revisions.on_write(&response.into_inner().header);
                 }
                 "revoked".to_string()
             }
             "renew" => {
                 let request = pb::LeaseKeepAliveRequest { id: number(rest) };
                 let request = Request::new(tokio_stream::iter([request]));
-                let mut answers = lease.lease_keep_alive(request).await?.into_inner();
-                let answer = answers.next().await.expect("an answer to each")?;
-                format!("lease {} for {} s", answer.id, answer.ttl)
+                let mut responses = lease.lease_keep_alive(request).await?.into_inner();
+                let response = responses.next().await.expect("an answer to each")?;
+                format!("lease {} for {} s", response.id, response.ttl)
             }
             "lease" => {
                 let request = pb::LeaseTimeToLiveRequest {
                     id: number(rest),
                     keys: true,
                 };
-                let answer = lease.lease_time_to_live(request).await?.into_inner();
+                let response = lease.lease_time_to_live(request).await?.into_inner();
                 // The remaining TTL depends on the machine's speed, so it is not printed.
-                let is_there = if answer.ttl >= 0 {
+                let is_there = if response.ttl >= 0 {
                     "there"
                 } else {
                     "not there"
                 };
-                let keys = answer.keys.iter().map(|key| key.escape_ascii().to_string());
+                let keys = response
+                    .keys
+                    .iter()
+                    .map(|key| key.escape_ascii().to_string());
                 let mut keys: Vec<String> = keys.collect();
                 keys.sort_unstable();
                 let keys = match keys.is_empty() {
@@ -182,15 +185,15 @@ impl Caller {
                 };
                 format!(
                     "{is_there}, granted for {} s, keys: {keys}",
-                    answer.granted_ttl
+                    response.granted_ttl
                 )
             }
             "leases" => {
-                let answer = lease
+                let response = lease
                     .lease_leases(pb::LeaseLeasesRequest {})
                     .await?
                     .into_inner();
-                let mut ids: Vec<i64> = answer.leases.iter().map(|lease| lease.id).collect();
+                let mut ids: Vec<i64> = response.leases.iter().map(|lease| lease.id).collect();
                 ids.sort_unstable();
                 format!("{ids:?}")
             }

@@ -46,21 +46,21 @@ impl Poster {
         self.calls += 1;
         let server = &self.servers[self.calls % self.servers.len()];
         let token = self.tokens.get(user).map_or(user, String::as_str);
-        let (status, mut answer) = post(server, path, token, &body).await;
-        if let Some(token) = answer["token"].as_str() {
+        let (status, mut response) = post(server, path, token, &body).await;
+        if let Some(token) = response["token"].as_str() {
             let credentials: Value = serde_json::from_str(&body).unwrap();
             let name = credentials["name"].as_str().unwrap();
             self.tokens.insert(name.to_string(), token.to_string());
         }
-        if answer["leader"].is_object() {
-            self.leader = answer["leader"].to_string();
+        if response["leader"].is_object() {
+            self.leader = response["leader"].to_string();
         }
-        if let Some(text) = answer["message"].as_str() {
-            return format!("{status}, code {}: {text}", answer["code"]);
+        if let Some(text) = response["message"].as_str() {
+            return format!("{status}, code {}: {text}", response["code"]);
         }
-        make_plain(&mut answer, false);
-        answer.sort_all_objects();
-        answer.to_string()
+        make_plain(&mut response, false);
+        response.sort_all_objects();
+        response.to_string()
     }
 }
 

@@ -48,9 +48,9 @@ async fn replay(file: &str, mut call: impl AsyncFnMut(&str) -> String) -> String
         actual += line;
         actual += "\n";
         if !line.is_empty() && !line.starts_with('#') {
-            let answer = timeout(TIMEOUT, call(line)).await;
-            let answer = answer.unwrap_or_else(|_| panic!("no answer to: {line}"));
-            for line in answer.lines() {
+            let response = timeout(TIMEOUT, call(line)).await;
+            let response = response.unwrap_or_else(|_| panic!("no answer to: {line}"));
+            for line in response.lines() {
                 actual += &format!("    {line}\n");
             }
         }

@@ -72,25 +72,25 @@ impl Revisions {
         out
     }
 
-    pub fn range(&self, answer: &pb::RangeResponse) -> String {
-        let more = if answer.more { ", and more" } else { "" };
-        let mut out = format!("{} of {}{more}", answer.kvs.len(), answer.count);
-        for kv in &answer.kvs {
+    pub fn range(&self, response: &pb::RangeResponse) -> String {
+        let more = if response.more { ", and more" } else { "" };
+        let mut out = format!("{} of {}{more}", response.kvs.len(), response.count);
+        for kv in &response.kvs {
             out += &format!("\n{}", self.key(kv));
         }
         out
     }
 
-    pub fn put(&self, answer: &pb::PutResponse) -> String {
-        match &answer.prev_kv {
+    pub fn put(&self, response: &pb::PutResponse) -> String {
+        match &response.prev_kv {
             Some(before) => format!("put; before: {}", self.key(before)),
             None => "put".to_string(),
         }
     }
 
-    pub fn delete(&self, answer: &pb::DeleteRangeResponse) -> String {
-        let mut out = format!("deleted {}", answer.deleted);
-        for kv in &answer.prev_kvs {
+    pub fn delete(&self, response: &pb::DeleteRangeResponse) -> String {
+        let mut out = format!("deleted {}", response.deleted);
+        for kv in &response.prev_kvs {
             out += &format!("\nbefore: {}", self.key(kv));
         }
         out

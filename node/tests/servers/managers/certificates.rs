@@ -57,8 +57,8 @@ async fn run(manager: &Manager, command: Command) {
         id: RequestId { client, ..id },
         command,
     };
-    let answer = manager.group.propose(envelope, LIMIT).await.unwrap();
-    answer.unwrap();
+    let response = manager.group.propose(envelope, LIMIT).await.unwrap();
+    response.unwrap();
 }
 
 async fn register(channel: &Channel, name: &str, store: u128) -> Result<(), Failure> {

@@ -17,8 +17,8 @@ use understudy_proto::{
 };
 use understudy_protocol::control::NodeControl;
 use understudy_protocol::control::message::{
-    self, CopyReport, HandOverOutcome, HandOverRequest, HandOverResponse, SealOutcome, SealRequest,
-    SealResponse,
+    self, HandOverOutcome, HandOverRequest, HandOverResponse, ReplicaReport, SealOutcome,
+    SealRequest, SealResponse,
 };
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::{Address, Changed, Registration, ShardRow, Tables};
@@ -35,13 +35,13 @@ pub struct Node {
 }
 
 #[derive(Clone)]
-struct Copies {
+struct Replicas {
     process: Arc<Mutex<Option<ProcessId>>>,
     control: Arc<Mutex<Option<Arc<Mutex<NodeControl>>>>>,
 }
 
 #[tonic::async_trait]
-impl Replica for Copies {
+impl Replica for Replicas {
     async fn seal(
         &self,
         request: Request<ControlRequest>,
@@ -54,7 +54,7 @@ impl Replica for Copies {
         let sealed = SealOutcome::Sealed {
             last: LogPosition::new(1, 1),
         };
-        let answer = SealResponse {
+        let response = SealResponse {
             from: self.process.lock().unwrap().unwrap(),
             seals: body
                 .seals
@@ -62,7 +62,7 @@ impl Replica for Copies {
                 .map(|seal| (seal.claim(), sealed))
                 .collect(),
         };
-        let payload = message::encode(&answer).into();
+        let payload = message::encode(&response).into();
         Ok(Response::new(ControlResponse {
             payload,
             ..ControlResponse::default()
@@ -77,7 +77,7 @@ impl Replica for Copies {
         let promised = HandOverOutcome::Promised {
             last: LogPosition::new(1, 1),
         };
-        let answer = HandOverResponse {
+        let response = HandOverResponse {
             from: self.process.lock().unwrap().unwrap(),
             hand_overs: body
                 .hand_overs
@@ -85,7 +85,7 @@ impl Replica for Copies {
                 .map(|hand_over| (hand_over, promised))
                 .collect(),
         };
-        let payload = message::encode(&answer).into();
+        let payload = message::encode(&response).into();
         Ok(Response::new(ControlResponse {
             payload,
             ..ControlResponse::default()
@@ -111,12 +111,12 @@ impl Node {
     pub async fn start(name: &str, number: u64, manager: &str) -> Node {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let copies = Copies {
+        let replicas = Replicas {
             process: Arc::default(),
             control: Arc::default(),
         };
         let serving = Server::builder()
-            .add_service(ReplicaServer::new(copies.clone()))
+            .add_service(ReplicaServer::new(replicas.clone()))
             .serve_with_incoming(TcpIncoming::from(listener));
         let served = tokio::spawn(async move { serving.await.unwrap() });
         let registered = register(name, number, &address, manager).await;
@@ -131,8 +131,8 @@ impl Node {
             ids,
             interval,
         )));
-        *copies.process.lock().unwrap() = Some(registered.process);
-        *copies.control.lock().unwrap() = Some(control.clone());
+        *replicas.process.lock().unwrap() = Some(registered.process);
+        *replicas.control.lock().unwrap() = Some(control.clone());
         let process = registered.process;
         let beating = tokio::spawn(beat(control.clone(), registered.clone()));
         let following = tokio::spawn(follow(control.clone(), registered));
@@ -186,8 +186,8 @@ pub async fn register(name: &str, number: u64, address: &str, manager: &str) -> 
                 payload,
                 ..Default::default()
             };
-            let answer = client.register(request).await.ok()?;
-            message::decode(&answer.into_inner().payload).ok()
+            let response = client.register(request).await.ok()?;
+            message::decode(&response.into_inner().payload).ok()
         }
     })
     .await
@@ -216,9 +216,12 @@ pub async fn beat(control: Arc<Mutex<NodeControl>>, registered: RegisterResponse
             let (control, mut client) = (control.clone(), clients[&to].clone());
             let request = request(&registered, message::encode(&heartbeat));
             tokio::spawn(async move {
-                if let Ok(answer) = client.beat(request).await {
-                    let answer = message::decode(&answer.into_inner().payload).unwrap();
-                    control.lock().unwrap().on_answer(clock::now(), to, answer);
+                if let Ok(response) = client.beat(request).await {
+                    let response = message::decode(&response.into_inner().payload).unwrap();
+                    control
+                        .lock()
+                        .unwrap()
+                        .on_response(clock::now(), to, response);
                 }
             });
         }
@@ -270,9 +273,9 @@ fn apply_row(control: &Mutex<NodeControl>, shard: ShardId, entry: &ShardRow) {
     } else {
         control.release(shard);
     }
-    control.report(CopyReport {
+    control.report(ReplicaReport {
         shard,
-        present: entry.has_copy(process.copy()),
+        present: entry.has_replica(process.copy()),
         last: LogPosition::new(1, 1),
         promised: entry.epoch,
         followed: entry.epoch,

@@ -101,10 +101,10 @@ async fn a_session_waits_for_the_clusters_clock() {
     let interval = time::Duration::from_millis(100);
     let control = NodeControl::new(registered.process, vec![NodeId(1)], interval);
     let beating = tokio::spawn(beat(Arc::new(Mutex::new(control)), registered.clone()));
-    let answer = WAIT
+    let response = WAIT
         .until("the clock is set", || async { open_session().await.ok() })
         .await;
-    let answer: NodeResponse = message::decode(&answer.into_inner().payload).unwrap();
-    assert!(matches!(answer, NodeResponse::Session(_)), "{answer:?}");
+    let response: NodeResponse = message::decode(&response.into_inner().payload).unwrap();
+    assert!(matches!(response, NodeResponse::Session(_)), "{response:?}");
     beating.abort();
 }

@@ -47,19 +47,19 @@ pub fn object_or_absent(key: &Bytes, found: Option<Object>) -> v1::ObjectOrAbsen
 
 /// Converts the result of a write that `node` ran. `keys` are as for [`outcome`].
 pub fn execute_response(
-    answer: WriteResponse,
+    response: WriteResponse,
     keys: &[Bytes],
     shard: ShardId,
     node: NodeId,
 ) -> v1::ExecuteResponse {
     v1::ExecuteResponse {
-        outcome: Some(current_outcome(answer.outcome, answer.fate, keys)),
-        pair: Some(log_position(answer.pair)),
+        outcome: Some(current_outcome(response.outcome, response.fate, keys)),
+        pair: Some(log_position(response.pair)),
         shard: shard.0,
-        duplicate: answer.duplicate,
-        conflict: answer.fate == Fate::InConflict,
-        copies_durable: answer.copies_durable,
-        level: level(answer.level) as i32,
+        duplicate: response.duplicate,
+        conflict: response.fate == Fate::InConflict,
+        copies_durable: response.copies_durable,
+        level: level(response.level) as i32,
         primary_node: node.0,
         primary_address: String::new(),
     }
@@ -75,18 +75,18 @@ pub(crate) fn level(level: DurabilityLevel) -> v1::Level {
 
 /// Converts the result of a read of `keys` that `node` served. `ttl_ms` stays unset, as in [`object`].
 pub fn read_response(
-    answer: ShardReadResponse,
+    response: ShardReadResponse,
     keys: &[Bytes],
     shard: ShardId,
     node: NodeId,
 ) -> v1::ReadResponse {
-    let age_ms = age_ms(&answer);
-    let objects = keys.iter().zip(answer.objects);
+    let age_ms = age_ms(&response);
+    let objects = keys.iter().zip(response.objects);
     v1::ReadResponse {
         objects: objects
             .map(|(key, found)| object_or_absent(key, found))
             .collect(),
-        token: Some(log_position(answer.token)),
+        token: Some(log_position(response.token)),
         shard: shard.0,
         node: node.0,
         age_ms,
@@ -94,8 +94,8 @@ pub fn read_response(
 }
 
 /// The age is rounded up, so that the data never appears fresher than it is.
-pub(crate) fn age_ms(answer: &ShardReadResponse) -> Option<u64> {
-    answer.age.map(|age| age.0.div_ceil(1_000))
+pub(crate) fn age_ms(response: &ShardReadResponse) -> Option<u64> {
+    response.age.map(|age| age.0.div_ceil(1_000))
 }
 
 /// Converts an outcome. `keys` has the key of each operation, for the objects that the request read.

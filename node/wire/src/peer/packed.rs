@@ -21,7 +21,7 @@
 
 use super::decode_lease;
 use bytes::{BufMut, Bytes};
-use understudy_proto::{CopyId, Epoch, LogPosition, Revision, ShardId};
+use understudy_proto::{Epoch, LogPosition, ReplicaId, Revision, ShardId};
 use understudy_protocol::codec::{Malformed, SliceReader};
 use understudy_protocol::record::EncodedRecord;
 use understudy_protocol::record::replication_format::SentRecord;
@@ -233,7 +233,7 @@ pub enum Unpacked {
 /// Reads the messages of a run.
 #[derive(Debug)]
 pub struct RunReader<'a> {
-    from: CopyId,
+    from: ReplicaId,
     run: &'a Bytes,
     unread: SliceReader<'a>,
 }
@@ -256,7 +256,7 @@ impl Common {
 impl<'a> RunReader<'a> {
     /// `from` is the replica that sent the run.
     #[inline]
-    pub fn new(from: CopyId, run: &'a Bytes) -> RunReader<'a> {
+    pub fn new(from: ReplicaId, run: &'a Bytes) -> RunReader<'a> {
         let unread = SliceReader::new(run);
         RunReader { from, run, unread }
     }

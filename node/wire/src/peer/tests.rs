@@ -9,8 +9,8 @@ use understudy_protocol::record::expiry::{client_state_id, shard_state_id};
 
 const SHARD: ShardId = ShardId(6);
 
-fn sender() -> CopyId {
-    CopyId {
+fn sender() -> ReplicaId {
+    ReplicaId {
         node: NodeId(2),
         store: StoreId(9),
     }
@@ -36,8 +36,8 @@ fn chunk() -> DeltaChunk {
     DeltaChunk {
         epoch: Epoch(2),
         stream: 3,
-        starts_at: CopyProgress::Objects { after: None },
-        ends_at: CopyProgress::Dedup {
+        starts_at: SnapshotProgress::Objects { after: None },
+        ends_at: SnapshotProgress::Dedup {
             after: Some(id(5, 6)),
         },
         since: LogPosition::new(1, 4),
@@ -93,7 +93,7 @@ fn a_malformed_delta_chunk_is_refused() {
 
 /// This includes the entries that record expiry, whose sequence number is 0.
 #[test]
-fn every_dedup_entry_of_a_full_copy_arrives() {
+fn every_dedup_entry_of_a_snapshot_arrives() {
     let shard = ShardId(6);
     let client = ClientId(5);
     let request = RequestId {
@@ -114,8 +114,8 @@ fn every_dedup_entry_of_a_full_copy_arrives() {
     let chunk = CopyChunk {
         epoch: Epoch(2),
         stream: 3,
-        starts_at: CopyProgress::Dedup { after: None },
-        ends_at: CopyProgress::Dedup {
+        starts_at: SnapshotProgress::Dedup { after: None },
+        ends_at: SnapshotProgress::Dedup {
             after: Some(client_state_id(client)),
         },
         from: LogPosition::new(2, 9),
@@ -125,7 +125,7 @@ fn every_dedup_entry_of_a_full_copy_arrives() {
         objects: Vec::new(),
         dedup: ids.map(entry).to_vec(),
     };
-    let from = CopyId {
+    let from = ReplicaId {
         node: NodeId(2),
         store: StoreId(9),
     };
@@ -139,7 +139,7 @@ fn every_dedup_entry_of_a_full_copy_arrives() {
 /// Without these fields, replicas would still catch up, but records would be sent many times.
 #[test]
 fn flow_control_fields_round_trip() {
-    let copy = sender();
+    let replica = sender();
     let pulse = |held_back_after| {
         Message::Pulse(Pulse {
             epoch: Epoch(1),
@@ -156,7 +156,7 @@ fn flow_control_fields_round_trip() {
         Message::Subscribe(Box::new(Subscribe {
             epoch: Epoch(1),
             stream: 1,
-            copy,
+            copy: replica,
             position: LogPosition::ZERO,
             checksum: 0,
             epoch_starts: Vec::new(),
@@ -172,6 +172,6 @@ fn flow_control_fields_round_trip() {
     let pulses = [None, Some(LogPosition::ZERO), Some(LogPosition::new(1, 4))].map(pulse);
     for message in pulses.into_iter().chain([false, true].map(subscribe)) {
         let sent = encode(ShardId(7), message.clone());
-        assert_eq!(decode(copy, sent).ok(), Some((ShardId(7), message)));
+        assert_eq!(decode(replica, sent).ok(), Some((ShardId(7), message)));
     }
 }

@@ -27,14 +27,14 @@ pub struct Origin {
 }
 
 /// Appends the response to a write. Returns false, and appends nothing, unless the write was applied and read nothing.
-pub fn encode_executed(out: &mut Vec<u8>, origin: Origin, answer: &WriteResponse) -> bool {
-    let Outcome::Applied(results) = &answer.outcome else {
+pub fn encode_executed(out: &mut Vec<u8>, origin: Origin, response: &WriteResponse) -> bool {
+    let Outcome::Applied(results) = &response.outcome else {
         return false;
     };
     let is_object = |result: &OpResult| matches!(result, OpResult::Object(_));
     if (results.len() + 1) * OVERHEAD_MAX > DIRECT_BYTES_MAX
         || results.iter().any(is_object)
-        || answer.fate != Fate::InEffect
+        || response.fate != Fate::InEffect
     {
         return false;
     }
@@ -52,12 +52,12 @@ pub fn encode_executed(out: &mut Vec<u8>, origin: Origin, answer: &WriteResponse
                     });
                 }
             });
-            pair(out, 2, answer.pair);
+            pair(out, 2, response.pair);
             number(out, 3, origin.shard.0);
-            number(out, 4, u64::from(answer.duplicate));
+            number(out, 4, u64::from(response.duplicate));
 
-            number(out, 6, u64::from(answer.copies_durable));
-            number(out, 7, level(answer.level) as u64);
+            number(out, 6, u64::from(response.copies_durable));
+            number(out, 7, level(response.level) as u64);
             number(out, 8, origin.node.0);
         });
     });
@@ -70,10 +70,10 @@ pub fn encode_read(
     out: &mut Vec<u8>,
     origin: Origin,
     keys: &[Bytes],
-    answer: &ShardReadResponse,
+    response: &ShardReadResponse,
     ttl_ms: impl Fn(u64) -> Option<u64>,
 ) -> bool {
-    let objects = || keys.iter().zip(&answer.objects);
+    let objects = || keys.iter().zip(&response.objects);
     let (mut payload, mut parts) = (0, 1 + keys.len());
     for (key, object) in objects() {
         if let Some(object) = object {
@@ -94,10 +94,10 @@ pub fn encode_read(
                     None => nested(out, 1, 0, |_| {}),
                 }
             }
-            pair(out, 2, answer.token);
+            pair(out, 2, response.token);
             number(out, 3, origin.shard.0);
             number(out, 4, origin.node.0);
-            if let Some(age_ms) = age_ms(answer) {
+            if let Some(age_ms) = age_ms(response) {
                 present(out, 5, age_ms);
             }
         });

@@ -252,8 +252,8 @@ fn encodes_like_prost(
     let is_encoded = encode(&mut actual);
     if is_encoded {
         let kind = Some(kind);
-        let answers = vec![v1::StreamAnswer { tag, kind }];
-        v1::StreamResponse { answers }
+        let responses = vec![v1::StreamAnswer { tag, kind }];
+        v1::StreamResponse { answers: responses }
             .encode(&mut expected)
             .unwrap();
     }
@@ -278,7 +278,7 @@ fn responses_to_writes_encode_like_prost() {
             DurabilityLevel::Copies,
             DurabilityLevel::InSync,
         ];
-        let answer = WriteResponse {
+        let response = WriteResponse {
             outcome: match random.below(10) {
                 0 => Outcome::ConditionFailed(1),
                 _ => Outcome::Applied(results.into_iter().collect()),
@@ -294,9 +294,9 @@ fn responses_to_writes_encode_like_prost() {
             recorded: true,
         };
         let origin = random.origin();
-        let expected = crate::execute_response(answer.clone(), &[], origin.shard, origin.node);
+        let expected = crate::execute_response(response.clone(), &[], origin.shard, origin.node);
         let kind = stream_answer::Kind::Executed(expected);
-        let encode = |out: &mut Vec<u8>| encode_executed(out, origin, &answer);
+        let encode = |out: &mut Vec<u8>| encode_executed(out, origin, &response);
         encoded += usize::from(encodes_like_prost(origin.tag, kind, encode));
     }
     assert!((1_000..2_000).contains(&encoded), "{encoded}");
@@ -309,18 +309,18 @@ fn responses_to_reads_encode_like_prost() {
     for _ in 0..2_000 {
         let keys = random.list(4, |random| random.bytes(200));
         let objects = keys.iter();
-        let answer = ShardReadResponse {
+        let response = ShardReadResponse {
             objects: (objects.map(|_| (random.below(4) > 0).then(|| random.object()))).collect(),
             token: random.position(),
             age: random.flag().then(|| Duration(random.number())),
         };
         let origin = random.origin();
-        let mut expected = crate::read_response(answer.clone(), &keys, origin.shard, origin.node);
+        let mut expected = crate::read_response(response.clone(), &keys, origin.shard, origin.node);
         for object in expected.objects.iter_mut().flat_map(|it| &mut it.object) {
             object.ttl_ms = object.expires_at_ms.and_then(ttl_ms);
         }
         let kind = stream_answer::Kind::Read(expected);
-        let encode = |out: &mut Vec<u8>| encode_read(out, origin, &keys, &answer, ttl_ms);
+        let encode = |out: &mut Vec<u8>| encode_read(out, origin, &keys, &response, ttl_ms);
         encoded += usize::from(encodes_like_prost(origin.tag, kind, encode));
     }
     assert!((1_000..2_000).contains(&encoded), "{encoded}");

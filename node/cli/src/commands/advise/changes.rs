@@ -53,7 +53,7 @@ pub fn alternatives(observed: &Observed) -> Vec<Change> {
     }
     let configured = observed.policy.copies as usize;
     for sites in site_sets(observed.sites.len()) {
-        let Some(copies) = with_copies(observed, &current, configured, &sites) else {
+        let Some(copies) = with_replicas(observed, &current, configured, &sites) else {
             continue;
         };
         let names: Vec<&str> = sites
@@ -81,7 +81,7 @@ pub fn alternatives(observed: &Observed) -> Vec<Change> {
         false => 2,
     };
     for count in count_min..=COPIES_MAX {
-        let Some(copies) = with_copies(observed, &current, count, &allowed) else {
+        let Some(copies) = with_replicas(observed, &current, count, &allowed) else {
             continue;
         };
         let note = match count < configured {
@@ -169,14 +169,14 @@ fn site_sets(sites: usize) -> Vec<Vec<usize>> {
 fn with_primaries_at(observed: &Observed, current: &Layout, site: usize) -> Layout {
     let mut primaries = vec![0; observed.nodes.len()];
     let mut shards = current.shards.clone();
-    for copies in &mut shards {
-        let local = copies.iter().enumerate();
+    for replicas in &mut shards {
+        let local = replicas.iter().enumerate();
         let local = local.filter(|(_, node)| observed.nodes[**node].site == site);
         let best = local.min_by_key(|(_, node)| primaries[**node]);
         if let Some(index) = best.map(|(index, _)| index) {
-            copies[..=index].rotate_right(1);
+            replicas[..=index].rotate_right(1);
         }
-        primaries[copies[0]] += 1;
+        primaries[replicas[0]] += 1;
     }
     Layout {
         shards,
@@ -186,7 +186,7 @@ fn with_primaries_at(observed: &Observed, current: &Layout, site: usize) -> Layo
 
 /// Places `count` replicas of each shard in `sites`. Existing replicas stay if possible, and new ones go to the least
 /// loaded nodes. Returns `None` if there are too few nodes.
-fn with_copies(
+fn with_replicas(
     observed: &Observed,
     current: &Layout,
     count: usize,
@@ -205,28 +205,31 @@ fn with_copies(
         .flatten()
         .for_each(|node| load[*node] += 1);
     let mut shards = current.shards.clone();
-    for copies in &mut shards {
-        copies.retain(|node| nodes.contains(node));
-        let in_site = |copies: &[usize], node: usize| {
+    for replicas in &mut shards {
+        replicas.retain(|node| nodes.contains(node));
+        let in_site = |replicas: &[usize], node: usize| {
             let site = observed.nodes[node].site;
-            copies
+            replicas
                 .iter()
-                .filter(|copy| observed.nodes[**copy].site == site)
+                .filter(|replica| observed.nodes[**replica].site == site)
                 .count()
         };
-        while copies.len() > count {
+        while replicas.len() > count {
             // Never remove the primary, which comes first.
-            let others = (1..copies.len()).max_by_key(|index| {
-                let node = copies[*index];
-                (in_site(copies, node), load[node])
+            let others = (1..replicas.len()).max_by_key(|index| {
+                let node = replicas[*index];
+                (in_site(replicas, node), load[node])
             });
-            let removed = copies.remove(others?);
+            let removed = replicas.remove(others?);
             load[removed] -= 1;
         }
-        while copies.len() < count {
-            let free = nodes.iter().copied().filter(|node| !copies.contains(node));
-            let best = free.min_by_key(|node| (in_site(copies, *node), load[*node]))?;
-            copies.push(best);
+        while replicas.len() < count {
+            let free = nodes
+                .iter()
+                .copied()
+                .filter(|node| !replicas.contains(node));
+            let best = free.min_by_key(|node| (in_site(replicas, *node), load[*node]))?;
+            replicas.push(best);
             load[best] += 1;
         }
     }
@@ -242,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_change_has_its_command_and_leaves_the_number_of_copies() {
+    fn each_change_has_its_command_and_leaves_the_number_of_replicas() {
         let observed = observed();
         let changes = alternatives(&observed);
         let commands: Vec<&str> = changes
@@ -263,14 +266,14 @@ mod tests {
                 .copies
                 .shards
                 .iter()
-                .all(|copies| copies[..] == [1, 0, 2])
+                .all(|replicas| replicas[..] == [1, 0, 2])
         );
         assert!(
             changes[1]
                 .copies
                 .shards
                 .iter()
-                .all(|copies| copies.len() == 2 && copies[0] == 0)
+                .all(|replicas| replicas.len() == 2 && replicas[0] == 0)
         );
     }
 

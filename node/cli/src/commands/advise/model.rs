@@ -23,10 +23,10 @@ const SECONDS: f64 = 120.0;
 /// The minimum simulated request rate. At lower rates no request queues, so simulating a longer time would add nothing.
 const PER_SECOND_MIN: f64 = 5.0;
 
-pub fn scenario(observed: &Observed, costs: &Costs, copies: &Layout) -> String {
+pub fn scenario(observed: &Observed, costs: &Costs, replicas: &Layout) -> String {
     let mut text = String::new();
     // Writing into a string does not fail.
-    let _ = write_scenario(&mut text, observed, costs, copies);
+    let _ = write_scenario(&mut text, observed, costs, replicas);
     text
 }
 
@@ -34,7 +34,7 @@ fn write_scenario(
     text: &mut String,
     observed: &Observed,
     costs: &Costs,
-    copies: &Layout,
+    replicas: &Layout,
 ) -> std::fmt::Result {
     let all = observed.usage_from(None);
     let requests = (all.reads + all.updates).max(1) as f64;
@@ -82,7 +82,7 @@ fn write_scenario(
     let reads = (all.reads as f64 / requests).powf(1.0 / operations);
     let value = (all.written_bytes / all.writes.max(1)).clamp(1, 1 << 20);
     let value = value.min((4 << 20) / operations as u64);
-    let shards = sample(&copies.shards);
+    let shards = sample(&replicas.shards);
     writeln!(
         text,
         "[load]\narrivals = \"open\"\nevery_ms = {:.3}\noperations = {operations}\nreads = {reads:.4}\nvalue_bytes = {value}\nshards = {}",
@@ -90,22 +90,29 @@ fn write_scenario(
         shards.len(),
     )?;
     let anywhere = all.reads_anywhere * 2 > all.reads;
-    let placement = shards.iter().map(|copies| {
-        let names: Vec<String> = copies.iter().map(|node| server(observed, *node)).collect();
+    let placement = shards.iter().map(|replicas| {
+        let names: Vec<String> = replicas
+            .iter()
+            .map(|node| server(observed, *node))
+            .collect();
         format!("\"{}\"", names.join(" "))
     });
     let placement: Vec<String> = placement.collect();
     writeln!(
         text,
         "[replication]\nalgorithm = \"{}\"\ncopies = {}\nreads_at = \"{}\"\nforward = \"{}\"\nplacement = [{}]",
-        if copies.in_sync { "in_sync" } else { "lazy" },
-        shards.first().map_or(1, |copies| copies.len()),
+        if replicas.in_sync { "in_sync" } else { "lazy" },
+        shards.first().map_or(1, |replicas| replicas.len()),
         if anywhere { "any" } else { "primary" },
-        copies.forward,
+        replicas.forward,
         placement.join(", "),
     )?;
     // A `lazy` namespace's value may exceed its number of replicas. The advice to change the mode lowers it too.
-    let fewest = shards.iter().map(|copies| copies.len()).min().unwrap_or(1);
+    let fewest = shards
+        .iter()
+        .map(|replicas| replicas.len())
+        .min()
+        .unwrap_or(1);
     let min_in_sync = fewest.min(observed.policy.min_in_sync as usize);
     if min_in_sync > 0 {
         writeln!(text, "min_in_sync = {min_in_sync}")?;

@@ -104,8 +104,8 @@ async fn setup(context: &Context) -> Result<Setup, CommandError> {
     }
     let shards = cluster.shards(Some(name)).await.map_err(failed)?.shards;
     let healthy = |shard: &ShardInfo| {
-        let copies = 1 + shard.secondaries.len();
-        shard.primary != 0 && shard.joining.is_empty() && copies == policy.copies as usize
+        let replicas = 1 + shard.secondaries.len();
+        shard.primary != 0 && shard.joining.is_empty() && replicas == policy.copies as usize
     };
     if let Some(shard) = shards.iter().find(|shard| !healthy(shard)) {
         let why = format!(
@@ -130,8 +130,8 @@ async fn fetch_usage(
     let requests = nodes.iter().map(|node| async move {
         let address = public_address(node, &context.client.settings().site);
         let cluster = context.client.cluster();
-        let answer = cluster.usage(address, name, round_trips).await;
-        answer.map_err(|error| {
+        let response = cluster.usage(address, name, round_trips).await;
+        response.map_err(|error| {
             let is_too_old = error
                 .failure()
                 .is_some_and(|f| f.reason == Reason::Unimplemented);
@@ -218,7 +218,7 @@ impl Observed {
                 return Err(unstable_error(&why));
             }
         }
-        let copies = |shard: &ShardInfo| -> Vec<usize> {
+        let replicas = |shard: &ShardInfo| -> Vec<usize> {
             let ids = std::iter::once(shard.primary).chain(shard.secondaries.iter().copied());
             ids.filter_map(index_of).collect()
         };
@@ -229,7 +229,7 @@ impl Observed {
         Ok(Observed {
             namespace: name.to_string(),
             seconds: took.max().unwrap_or_default().max(1) as f64 / 1e6,
-            shards: shards.iter().map(copies).collect(),
+            shards: shards.iter().map(replicas).collect(),
             policy,
             nodes,
             round_trips,

@@ -6,7 +6,7 @@
 
 use super::CopyJob;
 use super::pages::is_marker;
-use super::servers::{ANSWER_BYTES_MAX, status_text};
+use super::servers::{RESPONSE_BYTES_MAX, status_text};
 use super::target::{Changes, Target};
 use crate::commands::exit::CommandError;
 use futures::{FutureExt, StreamExt, stream};
@@ -91,7 +91,7 @@ pub async fn follow(
     let mut poll_at = Instant::now();
     loop {
         let next = tokio::select! {
-            answer = watch.answers.message() => follower.on_answers(answer, &mut watch, target).await?,
+            answer = watch.answers.message() => follower.on_responses(answer, &mut watch, target).await?,
             () = sleep_until(poll_at) => {
                 let next = follower.poll_source(&watch).await?;
                 poll_at = Instant::now() + POLL_INTERVAL;
@@ -131,11 +131,11 @@ impl Follower<'_> {
                 request_union: Some(request),
             });
             let client = WatchClient::new(connection);
-            let mut client = client.max_decoding_message_size(ANSWER_BYTES_MAX);
-            let mut answers = client.watch(requests).await?.into_inner();
-            check_created(answers.message().await?)?;
+            let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let mut responses = client.watch(requests).await?.into_inner();
+            check_created(responses.message().await?)?;
             Ok(Response::new(Watch {
-                answers,
+                answers: responses,
                 sender,
                 generation,
                 progress: None,
@@ -146,7 +146,7 @@ impl Follower<'_> {
     }
 
     /// Writes the changes of this response, and of any further responses that have already arrived.
-    async fn on_answers(
+    async fn on_responses(
         &mut self,
         first: Result<Option<WatchResponse>, Status>,
         watch: &mut Watch,
@@ -155,33 +155,36 @@ impl Follower<'_> {
         let (mut changes, mut bytes, mut received) = (Changes::new(), 0, Some(first));
         let (mut written, mut reached) = (self.written, self.reached);
         let next = loop {
-            let answer = match received {
+            let response = match received {
                 None => break Next::Continue,
                 Some(Err(status)) => break Next::Reopen(status_text(&status)),
                 Some(Ok(None)) => break Next::Reopen("it ended the watch".to_string()),
-                Some(Ok(Some(answer))) if answer.compact_revision > 0 => {
+                Some(Ok(Some(response))) if response.compact_revision > 0 => {
                     let why = "the source compacted changes that were not copied yet";
                     break Next::End(FollowEnd::Lost(why));
                 }
-                Some(Ok(Some(answer))) if answer.canceled => {
-                    break Next::Reopen(format!("it ended the watch: {:?}", answer.cancel_reason));
+                Some(Ok(Some(response))) if response.canceled => {
+                    break Next::Reopen(format!(
+                        "it ended the watch: {:?}",
+                        response.cancel_reason
+                    ));
                 }
-                Some(Ok(Some(answer))) => answer,
+                Some(Ok(Some(response))) => response,
             };
-            bytes += answer.encoded_len();
-            match answer.events.last().and_then(|event| event.kv.as_ref()) {
+            bytes += response.encoded_len();
+            match response.events.last().and_then(|event| event.kv.as_ref()) {
                 Some(last) => {
                     watch.progress = None;
                     // The rest of a revision may be in the next fragment.
-                    written = written.max(last.mod_revision - i64::from(answer.fragment));
+                    written = written.max(last.mod_revision - i64::from(response.fragment));
                 }
                 // A progress notification is trusted only once a second one follows with no change in between.
                 None => {
-                    let notified = answer.header.map_or(0, |header| header.revision);
+                    let notified = response.header.map_or(0, |header| header.revision);
                     reached = reached.max(watch.progress.replace(notified).unwrap_or(0));
                 }
             }
-            collect_changes(answer, &mut changes);
+            collect_changes(response, &mut changes);
             let has_capacity = bytes < BATCH_BYTES_MAX;
             received = has_capacity
                 .then(|| watch.answers.message().now_or_never())
@@ -268,8 +271,8 @@ fn check_created(first: Option<WatchResponse>) -> Result<(), Status> {
 }
 
 /// Adds the response's events to `changes`. The last change of a key wins.
-fn collect_changes(answer: WatchResponse, changes: &mut Changes) {
-    for event in answer.events {
+fn collect_changes(response: WatchResponse, changes: &mut Changes) {
+    for event in response.events {
         let is_put = event.r#type() == EventType::Put;
         if let Some(changed) = event.kv.filter(|changed| !is_marker(&changed.key)) {
             changes.insert(changed.key.clone(), is_put.then_some(changed));

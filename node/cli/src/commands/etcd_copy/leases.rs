@@ -5,7 +5,7 @@
 //! unreachable, because the watch would not bring back keys that expired by mistake. If a lease expires anyway, all
 //! keys are compared again.
 
-use super::servers::{ANSWER_BYTES_MAX, Servers};
+use super::servers::{RESPONSE_BYTES_MAX, Servers};
 use crate::commands::exit::CommandError;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
@@ -92,16 +92,17 @@ impl<'a> Leases<'a> {
             let renewed = self.target.call_with_retry(|connection| async move {
                 let requests: Vec<_> = ids.iter().map(|&id| LeaseKeepAliveRequest { id }).collect();
                 let mut client = LeaseClient::new(connection);
-                let answers = client.lease_keep_alive(stream::iter(requests)).await?;
-                let answers: Vec<_> = answers.into_inner().take(ids.len()).try_collect().await?;
-                match answers.len() == ids.len() {
-                    true => Ok(Response::new(answers)),
+                let responses = client.lease_keep_alive(stream::iter(requests)).await?;
+                let responses: Vec<_> =
+                    responses.into_inner().take(ids.len()).try_collect().await?;
+                match responses.len() == ids.len() {
+                    true => Ok(Response::new(responses)),
                     false => Err(Status::unavailable("it ended the renewals")),
                 }
             });
             let renewed = renewed.await;
-            for answer in renewed.map_err(|status| self.target.to_error("a renewal", &status))? {
-                self.on_renewed(answer.id, answer.ttl, sent_at);
+            for response in renewed.map_err(|status| self.target.to_error("a renewal", &status))? {
+                self.on_renewed(response.id, response.ttl, sent_at);
             }
         }
         Ok(())
@@ -142,14 +143,14 @@ impl<'a> Leases<'a> {
 
     /// Returns the lease's full TTL in seconds, or `None` if the lease has ended on the source.
     async fn granted_at_source(&self, id: i64) -> Result<Option<i64>, CommandError> {
-        let answer = self.source.call_with_retry(|connection| async move {
+        let response = self.source.call_with_retry(|connection| async move {
             let request = LeaseTimeToLiveRequest { id, keys: false };
             LeaseClient::new(connection)
                 .lease_time_to_live(request)
                 .await
         });
         let refused = |status| self.source.to_error("the time of a lease", &status);
-        let granted = answer.await.map_err(refused)?.granted_ttl;
+        let granted = response.await.map_err(refused)?.granted_ttl;
         Ok((granted > 0).then_some(granted))
     }
 
@@ -181,7 +182,7 @@ impl<'a> Leases<'a> {
         }
         let listed = self.source.call_with_retry(|connection| async move {
             let client = LeaseClient::new(connection);
-            let mut client = client.max_decoding_message_size(ANSWER_BYTES_MAX);
+            let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
             client.lease_leases(LeaseLeasesRequest {}).await
         });
         // The list only saves calls. If listing is not permitted, each lease is checked separately.

@@ -88,15 +88,15 @@ impl Pages<'_> {
         let Some(mut request) = self.request.take() else {
             return Ok(None);
         };
-        let mut answer = loop {
+        let mut response = loop {
             match self.servers.range(request.clone()).await {
                 Err(status) if is_too_large(&status) && request.limit > 1 => {
                     request.limit = (request.limit / 4).max(1)
                 }
-                answer => break answer?,
+                response => break response?,
             }
         };
-        if answer.more && answer.kvs.is_empty() {
+        if response.more && response.kvs.is_empty() {
             // Taking this page for the last one would delete the rest of the range from the target.
             return Err(Status::internal(
                 "a page has no keys, although more keys follow",
@@ -106,18 +106,18 @@ impl Pages<'_> {
             from: request.key.clone(),
             end: request.range_end.clone(),
         };
-        if let (true, Some(last)) = (answer.more, answer.kvs.last()) {
+        if let (true, Some(last)) = (response.more, response.kvs.last()) {
             span.end = [&last.key[..], &[0]].concat().into();
             self.request = Some(RangeRequest {
                 key: span.end.clone(),
-                limit: next_limit(&answer.kvs),
+                limit: next_limit(&response.kvs),
                 ..request
             });
         }
-        let left = (answer.count.max(0) as u64).saturating_sub(answer.kvs.len() as u64);
-        answer.kvs.retain(|kv| !is_marker(&kv.key));
+        let left = (response.count.max(0) as u64).saturating_sub(response.kvs.len() as u64);
+        response.kvs.retain(|kv| !is_marker(&kv.key));
         Ok(Some(Page {
-            kvs: answer.kvs,
+            kvs: response.kvs,
             span,
             remaining: left,
         }))

@@ -25,7 +25,7 @@ use understudy_etcd::messages::etcdserverpb::{RangeRequest, RangeResponse, Respo
 use understudy_etcd::refusal;
 
 /// The maximum size of a response. A larger page is requested again with half as many keys.
-pub const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// How long an attempt may make no progress. This is longer than the servers' own timeouts.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit for an attempt that keeps making progress. The command has no deadline, so the value only has to be longer
@@ -159,15 +159,15 @@ impl Servers {
             count_only: true,
             ..RangeRequest::default()
         };
-        let answer = self.range(request).await;
-        let answer = answer.map_err(|status| self.to_error("a read", &status))?;
-        Ok(answer.header.unwrap_or_default())
+        let response = self.range(request).await;
+        let response = response.map_err(|status| self.to_error("a read", &status))?;
+        Ok(response.header.unwrap_or_default())
     }
 
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let request = &request;
         self.call_with_retry(|connection| async move {
-            let mut kv = KvClient::new(connection).max_decoding_message_size(ANSWER_BYTES_MAX);
+            let mut kv = KvClient::new(connection).max_decoding_message_size(RESPONSE_BYTES_MAX);
             kv.range(request.clone()).await
         })
         .await
@@ -190,9 +190,9 @@ impl Servers {
                 Err(status) if self.is_retryable(&status) => {
                     self.switch_server(generation, &status_text(&status)).await
                 }
-                answer => {
-                    self.on_answer();
-                    return answer.map(Response::into_inner);
+                response => {
+                    self.on_response();
+                    return response.map(Response::into_inner);
                 }
             }
         }
@@ -241,7 +241,7 @@ impl Servers {
         CommandError::new(Exit::Failed, what, status_text(status), todo)
     }
 
-    fn on_answer(&self) {
+    fn on_response(&self) {
         let mut state = self.state.lock();
         if state.last_error.take().is_some() && state.was_reached {
             note!("{} answers again", self.name);
@@ -309,7 +309,7 @@ async fn authenticate(
         .unary(Request::new(credentials.clone()), path, codec)
         .await
     {
-        Ok(answer) => Ok(Some(answer.into_inner().token)),
+        Ok(response) => Ok(Some(response.into_inner().token)),
         Err(status) if status.message() == refusal::AUTH_NOT_ENABLED.text => Ok(None),
         Err(status) => Err(status),
     }

@@ -185,14 +185,14 @@ impl<'a> Target<'a> {
             success: ops,
             failure: vec![op(Request::RequestRange(self.read_mark()))],
         };
-        let answer = self.servers.call_with_retry(|connection| async move {
+        let response = self.servers.call_with_retry(|connection| async move {
             let mut request = tonic::Request::new(request.clone());
             request
                 .metadata_mut()
                 .insert(COPY_HEADER, MetadataValue::from_static("true"));
             KvClient::new(connection).txn(request).await
         });
-        let marked = marked_at(answer.await?, &value);
+        let marked = marked_at(response.await?, &value);
         self.mark_revision = marked.or(self.mark_revision);
         Ok(marked.is_some())
     }
@@ -215,11 +215,11 @@ impl<'a> Target<'a> {
 }
 
 /// Returns the revision at which the mark got this value, in this attempt or in an earlier one whose response was lost.
-fn marked_at(answer: TxnResponse, value: &Bytes) -> Option<i64> {
-    if answer.succeeded {
-        return answer.header.map(|header| header.revision);
+fn marked_at(response: TxnResponse, value: &Bytes) -> Option<i64> {
+    if response.succeeded {
+        return response.header.map(|header| header.revision);
     }
-    let Response::ResponseRange(read) = answer.responses.into_iter().next()?.response? else {
+    let Response::ResponseRange(read) = response.responses.into_iter().next()?.response? else {
         return None;
     };
     let mark = read.kvs.first().filter(|mark| mark.value == value)?;

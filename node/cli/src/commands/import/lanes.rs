@@ -214,15 +214,15 @@ mod tests {
                 read.send((entry(number), permit)).await.unwrap();
             }
         });
-        let answers = Arc::new(Semaphore::new(0));
+        let responses = Arc::new(Semaphore::new(0));
         let begun = Arc::new(AtomicU64::new(0));
         let send = {
-            let (answers, begun) = (answers.clone(), begun.clone());
+            let (responses, begun) = (responses.clone(), begun.clone());
             move |_| {
-                let (answers, begun) = (answers.clone(), begun.clone());
+                let (responses, begun) = (responses.clone(), begun.clone());
                 async move {
                     begun.fetch_add(1, Relaxed);
-                    answers.acquire().await.unwrap().forget();
+                    responses.acquire().await.unwrap().forget();
                     Ok(false)
                 }
             }
@@ -237,7 +237,7 @@ mod tests {
                 }
                 let now = begun.load(Relaxed);
                 assert!(now > before, "stalled after {now} of {LINES} lines");
-                answers.add_permits((now - before) as usize);
+                responses.add_permits((now - before) as usize);
                 before = now;
             }
         };

@@ -252,7 +252,7 @@ async fn wait_until_writable(
     nodes: usize,
 ) -> usize {
     let policy = namespace.policy.clone().unwrap_or_default();
-    let copies = match policy.mode() {
+    let replicas = match policy.mode() {
         Mode::InSync => nodes.min(policy.min_in_sync as usize),
         _ => 1,
     };
@@ -263,7 +263,7 @@ async fn wait_until_writable(
         shards.retain(|it| !it.without_primary);
         let short = shards
             .iter()
-            .filter(|it| 1 + it.secondaries.len() < copies)
+            .filter(|it| 1 + it.secondaries.len() < replicas)
             .count();
         let missing = all.saturating_sub(shards.len());
         if missing + short == 0 || Instant::now() >= until {

@@ -56,11 +56,11 @@ impl Objects for Echo {
         &self,
         request: Request<Streaming<StreamRequest>>,
     ) -> Result<Response<Self::ExecuteStreamStream>, Status> {
-        let answers = request.into_inner().map(|message| {
-            let answers = message?.items.into_iter().map(answer).collect();
-            Ok(StreamResponse { answers })
+        let responses = request.into_inner().map(|message| {
+            let responses = message?.items.into_iter().map(answer).collect();
+            Ok(StreamResponse { answers: responses })
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn read(&self, _: Request<ReadRequest>) -> Result<Response<ReadResponse>, Status> {

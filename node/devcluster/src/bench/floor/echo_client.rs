@@ -107,14 +107,18 @@ async fn stream_worker(
     };
     let first = batch((0..in_flight as u64).collect(), &mut requests, &mut started);
     sender.send(first).await?;
-    let answers = stub.execute_stream(ReceiverStream::new(receiver)).await?;
-    let mut answers = answers.into_inner();
+    let responses = stub.execute_stream(ReceiverStream::new(receiver)).await?;
+    let mut responses = responses.into_inner();
     while Instant::now() < window.to {
-        let message = answers
+        let message = responses
             .message()
             .await?
             .context("the echo server closed the stream")?;
-        let tags: Vec<u64> = message.answers.iter().map(|answer| answer.tag).collect();
+        let tags: Vec<u64> = message
+            .answers
+            .iter()
+            .map(|response| response.tag)
+            .collect();
         for tag in &tags {
             latency.on_response(started[*tag as usize], window);
         }

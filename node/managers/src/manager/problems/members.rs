@@ -73,11 +73,11 @@ fn down_node_advice(tables: &Tables, node: &NodeRow, is_in_use: bool) -> String 
 
 /// Returns the nodes that cannot be removed, because a shard or an open cut lists them.
 fn nodes_in_use(tables: &Tables) -> BTreeSet<NodeId> {
-    let copies = tables.shards().values().flat_map(|row| {
+    let replicas = tables.shards().values().flat_map(|row| {
         let awaited = row.open_cuts.iter().flat_map(|cut| &cut.stores);
         row.copies().chain(awaited.copied())
     });
-    copies.map(|copy| copy.node).collect()
+    replicas.map(|replica| replica.node).collect()
 }
 
 pub(super) fn unusable_disks(observed: &Observed<'_>) -> Vec<String> {

@@ -5,21 +5,21 @@
 //! run the commands as printed.
 
 mod clocks;
-mod copies;
 mod members;
 mod primaries;
+mod replicas;
 mod transactions;
 mod unreplicated;
 
-pub use copies::{is_below_min_in_sync, is_under_replicated};
 pub use members::{MAJORITY, no_majority};
 pub use primaries::has_live_primary;
+pub use replicas::{is_below_min_in_sync, is_under_replicated};
 pub use transactions::transactions_in_doubt;
 
 use std::collections::BTreeSet;
 use understudy_proto::shell::commands_in;
 use understudy_proto::v1::Problem;
-use understudy_proto::{CopyId, NodeId};
+use understudy_proto::{NodeId, ReplicaId};
 use understudy_protocol::control::NodeProblems;
 use understudy_protocol::tables::{NodeRow, NodeState, Tables};
 
@@ -45,8 +45,8 @@ const CHECKS: [(&str, Check); 11] = [
     ("clocks", clocks::wrong_clocks),
     ("primaries", primaries::missing_primaries),
     ("choices", primaries::needed_promotions),
-    ("in_sync", copies::too_few_in_sync),
-    ("copies", copies::missing_copies),
+    ("in_sync", replicas::too_few_in_sync),
+    ("copies", replicas::missing_replicas),
     ("transactions", transactions::stuck_transactions),
     ("cuts", unreplicated::open_cuts),
     ("conflicts", unreplicated::open_conflicts),
@@ -79,15 +79,16 @@ pub fn problem(condition: &str, text: String) -> Problem {
 }
 
 /// Returns the replica's node, unless that node has another store now.
-fn node_of(tables: &Tables, copy: CopyId) -> Option<&NodeRow> {
-    let node = tables.node(copy.node);
-    node.filter(|node| node.copy() == copy && node.state != NodeState::Removed)
+fn node_of(tables: &Tables, replica: ReplicaId) -> Option<&NodeRow> {
+    let node = tables.node(replica.node);
+    node.filter(|node| node.copy() == replica && node.state != NodeState::Removed)
 }
 
 /// Returns whether the replica's node is down, or its store was replaced or declared lost. Drastic remedies depend on
 /// this and not on [`is_away`], because a suspect node may be back in a moment.
-fn is_down(tables: &Tables, copy: CopyId) -> bool {
-    tables.is_lost(copy) || node_of(tables, copy).is_none_or(|node| node.state == NodeState::Down)
+fn is_down(tables: &Tables, replica: ReplicaId) -> bool {
+    tables.is_lost(replica)
+        || node_of(tables, replica).is_none_or(|node| node.state == NodeState::Down)
 }
 
 fn is_away(node: &NodeRow) -> bool {
@@ -95,10 +96,14 @@ fn is_away(node: &NodeRow) -> bool {
 }
 
 /// Returns the nodes that are away, and would bring one of these replicas back.
-fn nodes_to_start(tables: &Tables, copies: impl Iterator<Item = CopyId>) -> BTreeSet<NodeId> {
-    let may_return =
-        |copy: &CopyId| !tables.is_lost(*copy) && node_of(tables, *copy).is_some_and(is_away);
-    copies.filter(may_return).map(|copy| copy.node).collect()
+fn nodes_to_start(tables: &Tables, replicas: impl Iterator<Item = ReplicaId>) -> BTreeSet<NodeId> {
+    let may_return = |replica: &ReplicaId| {
+        !tables.is_lost(*replica) && node_of(tables, *replica).is_some_and(is_away)
+    };
+    replicas
+        .filter(may_return)
+        .map(|replica| replica.node)
+        .collect()
 }
 
 fn node_names(tables: &Tables, nodes: &BTreeSet<NodeId>) -> String {
@@ -112,6 +117,6 @@ fn node_names(tables: &Tables, nodes: &BTreeSet<NodeId>) -> String {
 
 /// Returns the remedy for a store that may never return. The command names the store and not only its node, so it stays
 /// correct if the node comes back with a new disk before the operator runs it.
-fn declare_lost_advice(CopyId { node, store }: CopyId) -> String {
+fn declare_lost_advice(ReplicaId { node, store }: ReplicaId) -> String {
     format!("if the disk is gone for good, run `understudy cluster declare-lost {node} {store}`")
 }

@@ -41,7 +41,7 @@ pub(super) fn missing_primaries(observed: &Observed<'_>) -> Vec<String> {
             }
             Cause::FailingOver => "their failover has not finished",
         };
-        let away = nodes_to_start(tables, rows.iter().flat_map(|row| row.complete_copies()));
+        let away = nodes_to_start(tables, rows.iter().flat_map(|row| row.complete_replicas()));
         let advice = match (away.is_empty(), cause) {
             (false, _) => format!(": start {}", node_names(tables, &away)),
             (true, Cause::NoCopy) => {
@@ -94,7 +94,7 @@ fn cause(tables: &Tables, row: &ShardRow) -> Cause {
     let Some(primary) = row.primary else {
         return Cause::Unplaced;
     };
-    let down = |copy| is_down(tables, copy);
+    let down = |replica| is_down(tables, replica);
     let may_run_unseen =
         down(primary.copy()) && !tables.has_ended(primary) && !row.primary_is_stopped();
     let lacks_witness = !row.witnesses.is_empty() && row.witnesses.iter().copied().all(down);
@@ -104,7 +104,7 @@ fn cause(tables: &Tables, row: &ShardRow) -> Cause {
         Cause::FailingOver
     } else if may_run_unseen && lacks_witness {
         Cause::NoWitness
-    } else if row.awaits_operator() && nodes_to_start(tables, row.complete_copies()).is_empty() {
+    } else if row.awaits_operator() && nodes_to_start(tables, row.complete_replicas()).is_empty() {
         Cause::Unchosen
     } else if row.awaits_operator() || row.promotable().all(down) {
         Cause::NoCandidate

@@ -62,7 +62,7 @@ mod tests {
             sequence: Sequence(1),
         };
         let mut tables = Tables::default();
-        tables.apply(1, &Envelope { id, command }).answer.unwrap();
+        tables.apply(1, &Envelope { id, command }).response.unwrap();
         let in_doubt = |oldest_ms| {
             [(
                 NamespaceId(1),

@@ -88,10 +88,10 @@ impl HeartbeatServer {
     fn encode<T: Serialize>(
         &self,
         known_version: Option<ManagersVersion>,
-        answer: &T,
+        response: &T,
     ) -> Result<Response<ControlResponse>, Status> {
         Ok(Response::new(ControlResponse {
-            payload: message::encode(answer).into(),
+            payload: message::encode(response).into(),
             managers: known_version.and_then(|known| self.group.list_newer_than(known)),
             asks_for_roles: false,
             ..ControlResponse::default()
@@ -167,11 +167,11 @@ impl HeartbeatServer {
             client: view.with(|tables| tables.id_of_server(id.client)),
             ..id
         };
-        let answer = self
+        let response = self
             .group
             .propose(Envelope { id, command }, COMMAND_TIMEOUT)
             .await?;
-        answer.map_err(Failure::from)
+        response.map_err(Failure::from)
     }
 
     async fn handle(&self, req: NodeRequest) -> Result<NodeResponse, Failure> {
@@ -307,8 +307,8 @@ impl Heartbeat for HeartbeatServer {
         if !matches!(req, NodeRequest::Exit(_)) {
             self.check_is_node(caller.as_ref())?;
         }
-        let answer = self.handle(req).await?;
-        self.encode(request.managers, &answer)
+        let response = self.handle(req).await?;
+        self.encode(request.managers, &response)
     }
 
     async fn managers(

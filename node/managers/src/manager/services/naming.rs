@@ -248,7 +248,7 @@ fn bindings_page(
         true => BINDINGS_PAGE_BYTES_MAX,
         false => usize::MAX,
     };
-    let mut answer = ListBindingsResponse {
+    let mut response = ListBindingsResponse {
         revision: tables.revision().0,
         ..ListBindingsResponse::default()
     };
@@ -257,13 +257,13 @@ fn bindings_page(
     let rows = rows.filter(|(name, _)| include_prefix || *name != req.prefix);
     for (name, row) in rows.skip_while(|(name, _)| *name <= req.after.as_str()) {
         if bytes >= bytes_max {
-            answer.more = true;
+            response.more = true;
             break;
         }
         bytes += name.len() + row.endpoints.iter().map(String::len).sum::<usize>();
-        answer.bindings.push(binding(name, row));
+        response.bindings.push(binding(name, row));
     }
-    answer
+    response
 }
 
 fn shard_route(index: u32, shard: ShardId, entry: &ShardRow) -> ShardRoute {
@@ -303,7 +303,7 @@ fn route_of(
         if let Some(entry) = tables.shard(shard) {
             let index = (shard.0 - namespace.first_shard.0) as u32;
             routes.push(shard_route(index, shard, entry));
-            node_ids.extend(entry.copies().map(|copy| copy.node));
+            node_ids.extend(entry.copies().map(|replica| replica.node));
         }
     }
     RouteResponse {
@@ -347,7 +347,7 @@ fn changed_route(
         entry.is_some_and(|entry| {
             entry
                 .copies()
-                .any(|copy| changed_nodes.contains(&copy.node))
+                .any(|replica| changed_nodes.contains(&replica.node))
         })
     };
     if !changed_nodes.is_empty() {

@@ -120,9 +120,9 @@ pub(super) fn unknown_namespace(name: &str) -> Failure {
     .with("namespace", name)
 }
 
-pub(super) fn unexpected(answer: &CommandResponse) -> Failure {
+pub(super) fn unexpected(response: &CommandResponse) -> Failure {
     Failure::unknown(
         Reason::Internal,
-        format!("unexpected response from the managers' tables: {answer:?}"),
+        format!("unexpected response from the managers' tables: {response:?}"),
     )
 }

@@ -227,14 +227,14 @@ impl Cluster {
     /// Writes the binding `n{sequence}` through the manager `at`.
     pub(super) async fn put(&self, at: u64, sequence: u64) {
         let name = format!("n{sequence}");
-        let answer = self
+        let response = self
             .group(at)
             .propose(bind(sequence, &name, "e"), TIMEOUT)
             .await
             .unwrap();
         assert!(
-            matches!(answer, Ok(CommandResponse::Done { .. })),
-            "{answer:?}"
+            matches!(response, Ok(CommandResponse::Done { .. })),
+            "{response:?}"
         );
     }
 

@@ -5,11 +5,11 @@ use crate::policy::ConflictPolicy;
 use crate::record::conflict::ConflictBody;
 use crate::record::conflict::is_reserved;
 use crate::record::{Body, Record};
-use understudy_proto::{CopyId, ShardId};
+use understudy_proto::{ReplicaId, ShardId};
 
 /// Checks the first record that discards an orphan. Later ones only log that record again.
 pub fn check_discard(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
     record: &Record,
     branches: &Branches,
@@ -31,7 +31,7 @@ pub fn check_discard(
     }
     let position = record.position;
     let what = format!(
-        "shard {shard} at {copy}: {position} discards {orphan} under the policy {policy:?}"
+        "shard {shard} at {replica}: {position} discards {orphan} under the policy {policy:?}"
     );
     Err(Violation::new("I7", what))
 }

@@ -18,17 +18,17 @@ use crate::request::Op;
 use crate::ttl::is_index_key;
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use understudy_proto::{CopyId, LogPosition, ShardId};
+use understudy_proto::{LogPosition, ReplicaId, ShardId};
 
 /// Checks that a reapplied or merged request has the same outcome and effect as the original, and overwrites nothing.
 pub fn check_reapplied(
-    copy: CopyId,
+    replica: ReplicaId,
     shard: ShardId,
     record: &Record,
     branches: &Branches,
 ) -> Checked {
     let Body::Request(reapplied) = &record.body else {
-        return check_discard(copy, shard, record, branches);
+        return check_discard(replica, shard, record, branches);
     };
     let Some(first_position) = reapplied.earlier.last() else {
         return Ok(());
@@ -36,7 +36,7 @@ pub fn check_reapplied(
     let fail = |what: &str| {
         let (position, id) = (record.position, reapplied.id);
         let what = format!("{position} records {id} again, which was {first_position}: {what}");
-        Err(violation(copy, shard, what))
+        Err(violation(replica, shard, what))
     };
     let first = branches
         .get(shard, *first_position)

@@ -5,15 +5,15 @@
 //!
 //! A batch has the changes of dedup entries in log order, because a record may expire an id that a later one uses again.
 
-use super::copy::LocalCopy;
 use super::generation::{GenerationState, object_mismatch};
 use super::in_flight::Slot;
 use super::received::ReceivedRecord;
+use super::replica::LocalReplica;
 use crate::object::Object;
 use crate::record::PlainPut;
 use crate::record::replication_format::SentRecord;
 use crate::shard::effect::{Context, Difference, Effect};
-use crate::store::{CopyProgress, Generation, StoreChange, StoreError, Stored};
+use crate::store::{Generation, SnapshotProgress, StoreChange, StoreError, Stored};
 use bytes::Bytes;
 use understudy_proto::{LogPosition, ShardId};
 
@@ -43,10 +43,10 @@ pub struct ResumePoint {
     pub base: LogPosition,
     pub epoch_starts: Vec<LogPosition>,
     /// The progress of the snapshot or delta that is being staged, if any.
-    pub copying: Option<CopyProgress>,
+    pub copying: Option<SnapshotProgress>,
 }
 
-impl LocalCopy {
+impl LocalReplica {
     pub fn resume_point(&self) -> ResumePoint {
         let (state, contents, copying) = match (&self.staged, &self.meta.staging) {
             (Some(state), Some(staging)) => {
@@ -72,7 +72,7 @@ impl LocalCopy {
     /// Whether a staged transfer needs more chunks before records can follow.
     pub fn awaits_chunks(&self) -> bool {
         let staging = self.meta.staging.as_ref();
-        staging.is_some_and(|staging| staging.progress != CopyProgress::Records)
+        staging.is_some_and(|staging| staging.progress != SnapshotProgress::Records)
     }
 
     /// Appends the records that continue the log, and advances the commit point up to the end of the log. Emits at most

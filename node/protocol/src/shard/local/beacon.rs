@@ -1,17 +1,17 @@
 //! Responds to a primary's lease requests (beacons), which arrive in its replication heartbeats (pulses). A response
 //! grants the primary a lease; see `witness.rs`.
 
-use super::copy::LocalCopy;
+use super::replica::LocalReplica;
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::disk_space::reports_low_space;
 use crate::shard::message::{Ack, BeaconResponse, Message, NO_STREAM, Pulse};
 use crate::time::{Duration, Instant};
 use understudy_proto::{Epoch, LogPosition, NodeId};
 
-impl LocalCopy {
+impl LocalReplica {
     /// Grants the lease that the pulse's beacon requests, and returns the response. Returns `None` if the pulse has no
     /// beacon, or the replica declines to respond.
-    pub fn answer_beacon(
+    pub fn respond_to_beacon(
         &mut self,
         context: &Context<'_>,
         pulse: &Pulse,
@@ -23,19 +23,19 @@ impl LocalCopy {
     }
 
     /// Responds to the beacon of a primary that this replica does not follow.
-    pub fn answer_beacon_only(
+    pub fn respond_to_beacon_only(
         &mut self,
         context: &Context<'_>,
         from: NodeId,
         pulse: &Pulse,
         out: &mut Vec<Effect>,
     ) {
-        let answer = self.answer_beacon(context, pulse);
-        self.send_beacon_answer(context, from, pulse.epoch, answer, out);
+        let response = self.respond_to_beacon(context, pulse);
+        self.send_beacon_response(context, from, pulse.epoch, response, out);
     }
 
     /// Sends the response to a beacon, if there is one, in an `Ack` that acknowledges no records.
-    pub fn send_beacon_answer(
+    pub fn send_beacon_response(
         &self,
         context: &Context<'_>,
         to: NodeId,

@@ -17,7 +17,7 @@
 //! rebuild of the next damaged replica. It does not take over from another replica while its last record is unreadable,
 //! because a healthy replica that returns may lack that record.
 
-use super::copy::{AssignedRole, LocalCopy, storage_failure};
+use super::replica::{AssignedRole, LocalReplica, storage_failure};
 use crate::record::EncodedRecord;
 use crate::shard::effect::{Context, Effect};
 use crate::store::{Meta, Saved, StoreError};
@@ -30,7 +30,7 @@ use understudy_proto::failure::Failure;
 /// would have taken over by then.
 const DAMAGED_WAIT_INTERVALS: u64 = 50;
 
-impl LocalCopy {
+impl LocalReplica {
     /// Marks the replica as failed, and reverts the in-memory changes of the current step that were not written. The
     /// caller must end the replica's role.
     pub fn mark_broken(&mut self, error: StoreError, now: Instant) {
@@ -161,7 +161,7 @@ impl LocalCopy {
                 return false;
             }
         };
-        let reopened = LocalCopy::open(self.shard, self.me, saved, self.settings.clone(), now);
+        let reopened = LocalReplica::open(self.shard, self.me, saved, self.settings.clone(), now);
         let old = std::mem::replace(self, reopened);
         // The process is the same, so its stream numbers, granted leases and known damage stay valid.
         self.last_stream = old.last_stream;

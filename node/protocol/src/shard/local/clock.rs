@@ -8,7 +8,7 @@
 //! The time is stored only in the records. A new primary whose log is empty starts from its wall clock, which may be
 //! behind. A backup therefore checks that no earlier time follows its cut.
 
-use super::copy::LocalCopy;
+use super::replica::LocalReplica;
 use crate::record::Record;
 use crate::shard::effect::Context;
 
@@ -22,7 +22,7 @@ pub struct CausalClock {
     ceiling_ms: u64,
 }
 
-impl LocalCopy {
+impl LocalReplica {
     /// Returns the time for a new record.
     pub fn record_time(&self, context: &Context<'_>) -> u64 {
         match self.clock {

@@ -3,12 +3,12 @@
 //! In an `in_sync` shard, the dedup entries on disk include uncommitted records, but the objects do not. The receiver
 //! gets the uncommitted entries later, with their records.
 
-use super::copy::LocalCopy;
+use super::replica::LocalReplica;
 use crate::dedup::DedupEntry;
 use std::collections::BTreeMap;
 use understudy_proto::RequestId;
 
-impl LocalCopy {
+impl LocalReplica {
     /// Rolls a page of entries back to the commit point. `entries` must be all entries with ids after `after`, up to
     /// and including `last`.
     pub fn entries_at_commit(

@@ -20,11 +20,13 @@
 //! all its reads before it changes the state of the live contents. Otherwise a failed read could leave the new log with
 //! the old objects, and the changes in between would be missing from both.
 
-use super::copy::LocalCopy;
 use super::generation::GenerationState;
+use super::replica::LocalReplica;
 use crate::shard::effect::{Context, Effect};
 use crate::shard::message::DeltaChunk;
-use crate::store::{Contents, CopyProgress, DiskSpace, Staged, Staging, StoreChange, StoreError};
+use crate::store::{
+    Contents, DiskSpace, SnapshotProgress, Staged, Staging, StoreChange, StoreError,
+};
 use bytes::Bytes;
 use understudy_proto::LogPosition;
 use understudy_proto::limits::{COPY_CHUNK_BYTES_MAX, DELTA_STAGED_BYTES_MAX};
@@ -39,7 +41,7 @@ pub enum StagedDelta {
     Complete,
 }
 
-impl LocalCopy {
+impl LocalReplica {
     /// Returns the position from which this replica accepts a delta, for its subscription. `refuses_delta` means that
     /// it wants no delta in this epoch.
     pub fn delta_since(&self, refuses_delta: bool) -> Option<LogPosition> {
@@ -82,7 +84,7 @@ impl LocalCopy {
         let mut changes = Vec::with_capacity(chunk.objects.len() + chunk.dedup.len() + 2);
         match &self.meta.staging {
             None => {
-                let is_first = chunk.starts_at == CopyProgress::Objects { after: None };
+                let is_first = chunk.starts_at == SnapshotProgress::Objects { after: None };
                 let is_expected = self.delta_since(refuses_delta) == Some(chunk.since);
                 if !is_first || !is_expected || chunk.upto <= self.live.position {
                     return None;
@@ -151,7 +153,7 @@ impl LocalCopy {
         }
         let reached = state.applied.unwrap_or(state.position);
         let consistent = reached >= staging.consistent_at;
-        match staging.progress == CopyProgress::Records && consistent {
+        match staging.progress == SnapshotProgress::Records && consistent {
             true => StagedDelta::Complete,
             false => StagedDelta::Incomplete,
         }

@@ -1,6 +1,6 @@
 //! Determines the outcome of a write, for its retries and lookups.
 
-use super::copy::LocalCopy;
+use super::replica::LocalReplica;
 use crate::dedup::{DedupEntry, Fate};
 use crate::lost_outcomes::{LOST_OUTCOMES, LostOutcomes};
 use crate::record::conflict::conflict_key;
@@ -8,7 +8,7 @@ use crate::shard::effect::Context;
 use crate::store::StoreError;
 use understudy_proto::RequestId;
 
-impl LocalCopy {
+impl LocalReplica {
     pub fn lost_outcomes(&self, context: &Context<'_>) -> Result<Option<LostOutcomes>, StoreError> {
         Ok(self
             .dedup(context, LOST_OUTCOMES)?

@@ -1,8 +1,8 @@
 //! Operations on the live log: appending a primary's new records, looking up records and checksums, and trimming the
 //! oldest records.
 
-use super::copy::LocalCopy;
 use super::overlay::States;
+use super::replica::LocalReplica;
 use crate::evaluate::Written;
 use crate::features::Feature;
 use crate::record::{EncodedRecord, Format, LogEntry, PlainPut, Record};
@@ -22,7 +22,7 @@ pub struct LogView {
     pub epoch_starts: Vec<LogPosition>,
 }
 
-impl LocalCopy {
+impl LocalReplica {
     /// Returns the bounds of the live log.
     pub fn log_view(&self) -> LogView {
         LogView {

@@ -1,6 +1,6 @@
-//! The replica state that both roles share: `LocalCopy`. Nothing here depends on a role.
+//! The replica state that both roles share: `LocalReplica`. Nothing here depends on a role.
 //!
-//! - `copy` defines the state. `generation` tracks one *generation*: a set of objects, dedup entries and log. A replica
+//! - `replica` defines the state. `generation` tracks one *generation*: a set of objects, dedup entries and log. A replica
 //!   has a *live* generation, and a *staged* one while it receives a snapshot or a delta.
 //! - `overlay` (built on `in_flight`) holds writes that are not durable yet, and `uncommitted` the records after the
 //!   commit point. `batches` tracks which batches are durable. `mode` converts between `lazy` and `in_sync`.
@@ -8,7 +8,7 @@
 //!   gives new records their time.
 //! - `undo` removes records from the end of the log, and `orphans` keeps them until they are reconciled. `salvage`
 //!   saves the records that cannot be undone.
-//! - `full_copy` and `delta` stage new contents and make them live. `committed_dedup` and `scrub` provide data for
+//! - `snapshot` and `delta` stage new contents and make them live. `committed_dedup` and `scrub` provide data for
 //!   sending and comparing contents.
 //! - `reading` serves reads, and `age` bounds their staleness. `newest_range` reads key ranges for writes.
 //! - `beacon` responds to a primary's lease requests, and `witness` tracks the leases granted.
@@ -23,12 +23,10 @@ mod beacon;
 mod broken;
 mod clock;
 mod committed_dedup;
-mod copy;
 mod damage;
 mod delta;
 pub mod disk_space;
 mod fate;
-mod full_copy;
 mod generation;
 mod in_flight;
 mod log;
@@ -40,15 +38,17 @@ mod orphans;
 mod overlay;
 mod reading;
 mod received;
+mod replica;
 mod salvage;
 pub mod scrub;
+mod snapshot;
 mod uncommitted;
 mod undo;
 mod witness;
 
-pub use copy::{AssignedRole, LocalCopy, Settings, Steps, storage_failure};
 pub use delta::StagedDelta;
 pub use log::LogView;
 pub use newest_range::ReadBudget;
 pub use orphans::OrphanProgress;
+pub use replica::{AssignedRole, LocalReplica, Settings, Steps, storage_failure};
 pub use salvage::Salvage;

@@ -6,12 +6,12 @@
 //! change whether a diverged record is applied: contents become `in_sync` at any time, with the whole log committed,
 //! but they become `lazy` only when they have no diverged records.
 
-use super::copy::LocalCopy;
+use super::replica::LocalReplica;
 use crate::shard::effect::{Context, Effect};
 use crate::store::{StoreChange, StoreError};
 use understudy_proto::LogPosition;
 
-impl LocalCopy {
+impl LocalReplica {
     /// Converts `lazy` contents if the shard is `in_sync`, and loads the uncommitted records into memory. Must be
     /// called before the replica takes a role.
     pub fn prepare_in_sync(

@@ -1,6 +1,6 @@
 //! Reads a key range as the next write sees it: the objects on disk, overlaid with in-flight and uncommitted changes.
 
-use super::copy::LocalCopy;
+use super::replica::LocalReplica;
 use crate::object::Object;
 use crate::record::conflict::is_reserved;
 use crate::shard::effect::Context;
@@ -67,7 +67,7 @@ impl Merged<'_> {
     }
 }
 
-impl LocalCopy {
+impl LocalReplica {
     /// Returns the objects from `from` (inclusive) to `to` (exclusive).
     pub fn newest_range(
         &self,

@@ -33,7 +33,7 @@
 //! everything that it has after the divergence point, even if no open cut lists it: its store may have been declared
 //! lost by mistake.
 
-use super::copy::LocalCopy;
+use super::replica::LocalReplica;
 use crate::shard::effect::{Context, Effect};
 use crate::shard::message::Reconciliation;
 use crate::store::{Orphan, StoreChange, StoreError};
@@ -41,7 +41,7 @@ use std::collections::VecDeque;
 use understudy_proto::limits::{ORPHANS_JUDGED_MAX, SUBMIT_BYTES_MAX};
 use understudy_proto::{LogPosition, ShardId};
 
-impl LocalCopy {
+impl LocalReplica {
     /// Returns the number of records in the orphan log after all emitted batches.
     pub fn orphans(&self) -> u64 {
         self.orphans

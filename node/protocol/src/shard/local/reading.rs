@@ -1,6 +1,6 @@
 //! Serves reads of durable or committed objects, together with their log position and their staleness (see `age.rs`).
 
-use super::copy::{LocalCopy, storage_failure};
+use super::replica::{LocalReplica, storage_failure};
 use crate::object::Object;
 use crate::shard::branch;
 use crate::shard::effect::{Context, ShardReadResponse};
@@ -17,7 +17,7 @@ use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 const PAGE_BYTES_FIRST: usize = 4 * 1024;
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
 
-impl LocalCopy {
+impl LocalReplica {
     /// Reads the durable state of the objects. An `in_sync` primary (`as_primary`) reads the committed state instead:
     /// committed records are durable on the whole in-sync set, even if the local objects on disk do not reflect them
     /// yet. `age` is the staleness of the durable state. A primary's staleness is zero.

@@ -13,7 +13,7 @@
 //!   have expired. One conflict without a request covers them all. It has the position of the last one, and its
 //!   `previous` is the position before the first one.
 
-use super::copy::LocalCopy;
+use super::replica::LocalReplica;
 use crate::dedup::DedupEntry;
 use crate::lost_outcomes::LOST_OUTCOMES;
 use crate::object::{Component, LastWrite, Object, Value};
@@ -95,7 +95,7 @@ impl Salvage {
     }
 }
 
-impl LocalCopy {
+impl LocalReplica {
     /// Runs one step of a salvage. Returns true when the salvage is complete.
     pub fn salvage(
         &mut self,

@@ -2,7 +2,7 @@
 //!
 //! The dedup entries are compared after the objects, under keys that sort after those of all objects.
 
-use super::copy::LocalCopy;
+use super::replica::LocalReplica;
 use crate::dedup::DedupEntry;
 use crate::object::Object;
 use crate::shard::effect::Context;
@@ -29,7 +29,7 @@ pub fn request_of(key: &[u8]) -> Option<RequestId> {
 
 /// Reads the summaries after a key, each with its size. A page has either objects or dedup entries.
 pub fn read_page(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     after: Option<&[u8]>,
     bytes_max: usize,

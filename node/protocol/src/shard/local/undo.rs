@@ -12,7 +12,7 @@
 //! starts. A crash leaves a shorter log and a longer orphan log, and the undo resumes. Snapshots and deltas become
 //! live in one batch, and acknowledgements cover only durable records.
 
-use super::copy::LocalCopy;
+use super::replica::LocalReplica;
 use crate::object::Object;
 use crate::record::Record;
 use crate::shard::effect::{Context, Effect};
@@ -21,7 +21,7 @@ use crate::transaction::writing_intent;
 use understudy_proto::limits::COPY_CHUNK_BYTES_MAX;
 use understudy_proto::{Epoch, LogPosition, Version};
 
-impl LocalCopy {
+impl LocalReplica {
     /// Returns whether all records from version `first` on are readable, and marks the tail as not undoable otherwise.
     /// The check must precede the undo, because the next process could not open a replica whose last record is corrupt.
     pub fn check_undo_from(
@@ -53,7 +53,7 @@ impl LocalCopy {
     }
 
     /// Undoes the last record, whose version is `version`, in one atomic batch. If that fails, the replica is reopened,
-    /// and [`LocalCopy::salvage`] saves the remaining records. Returns the size of the record and of the objects that
+    /// and [`LocalReplica::salvage`] saves the remaining records. Returns the size of the record and of the objects that
     /// it changed.
     pub fn undo(
         &mut self,

@@ -7,10 +7,10 @@
 //! replica even if it fails. That is why no request starts while the managers are unreachable.
 
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::time::Instant;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, Epoch, Revision};
+use understudy_proto::{Epoch, ReplicaId, Revision};
 
 /// A request that is still pending after this many heartbeat intervals no longer blocks others. The managers may be
 /// rejecting that replica.
@@ -18,7 +18,7 @@ const TIMEOUT_INTERVALS: u64 = 10;
 
 #[derive(Debug, Default)]
 pub struct PendingAdditions {
-    pending: BTreeMap<CopyId, Asked>,
+    pending: BTreeMap<ReplicaId, Asked>,
 }
 
 /// One pending addition.
@@ -32,39 +32,39 @@ struct Asked {
 }
 
 impl PendingAdditions {
-    pub fn copies(&self) -> impl Iterator<Item = &CopyId> {
+    pub fn copies(&self) -> impl Iterator<Item = &ReplicaId> {
         self.pending.keys()
     }
 
     /// Drops the additions that a newer assignment settles. `set` is the set in that assignment.
-    pub fn on_assignment(&mut self, set: &BTreeSet<CopyId>, revision: Revision) {
+    pub fn on_assignment(&mut self, set: &BTreeSet<ReplicaId>, revision: Revision) {
         self.pending
-            .retain(|copy, addition| addition.revision >= revision && !set.contains(copy));
+            .retain(|replica, addition| addition.revision >= revision && !set.contains(replica));
     }
 
     /// Returns the replicas to request from the managers: those that have caught up at any time since they became
     /// required. A replica that stops progressing before its request was sent is no longer required.
     pub fn poll_requests(
         &mut self,
-        caught_up: impl Fn(CopyId) -> bool,
-        progresses: impl Fn(CopyId) -> bool,
-    ) -> Vec<CopyId> {
-        self.pending.retain(|copy, addition| {
-            addition.told |= caught_up(*copy);
-            addition.told || progresses(*copy)
+        caught_up: impl Fn(ReplicaId) -> bool,
+        progresses: impl Fn(ReplicaId) -> bool,
+    ) -> Vec<ReplicaId> {
+        self.pending.retain(|replica, addition| {
+            addition.told |= caught_up(*replica);
+            addition.told || progresses(*replica)
         });
         let sent = self.pending.iter().filter(|(_, addition)| addition.told);
-        sent.map(|(copy, _)| *copy).collect()
+        sent.map(|(replica, _)| *replica).collect()
     }
 
     /// Starts requiring one more secondary, if one is ready, the managers are reachable, and no recent addition is
     /// pending.
     pub fn begin(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         epoch: Epoch,
-        ready: impl Fn(&CopyId) -> bool,
+        ready: impl Fn(&ReplicaId) -> bool,
     ) {
         let (now, assignment) = (context.now, local.assignment());
         let timeout = local.interval().scale(TIMEOUT_INTERVALS, 1);
@@ -74,15 +74,16 @@ impl PendingAdditions {
             return;
         }
         let mut secondaries = assignment.secondaries.iter().copied();
-        let next = secondaries.find(|copy| !self.pending.contains_key(copy) && ready(copy));
-        if let Some(copy) = next {
+        let next =
+            secondaries.find(|replica| !self.pending.contains_key(replica) && ready(replica));
+        if let Some(replica) = next {
             let revision = assignment.revision;
             let addition = Asked {
                 revision,
                 at: now,
                 told: false,
             };
-            self.pending.insert(copy, addition);
+            self.pending.insert(replica, addition);
         }
     }
 }

@@ -8,7 +8,7 @@ use super::{Primary, StepDown};
 use crate::evaluate::Written;
 use crate::record::Body;
 use crate::shard::effect::{Caller, Context, Effect, HandOver};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::store::StoreError;
 use crate::time::Instant;
 use understudy_proto::Epoch;
@@ -18,7 +18,7 @@ impl Primary {
     /// Handles newly durable batches.
     pub fn on_persisted(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
@@ -26,7 +26,7 @@ impl Primary {
         if !self.serving && self.start_batch <= local.persisted() && !local.is_in_sync() {
             self.start_serving(local, context)?;
         }
-        self.send_answers(local, context, out);
+        self.send_responses(local, context, out);
         self.advance_transactions(local, context, out)?;
         self.replicate(local, context, out)?;
         self.reconcile_own(local, context, out)?;
@@ -38,13 +38,13 @@ impl Primary {
     /// responses, or complete a hand-over.
     pub(super) fn on_follower_progress(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
         self.advance_commit(local, context, out)?;
-        if local.is_in_sync() || self.answers.is_waiting_for_copies() {
-            self.send_answers(local, context, out);
+        if local.is_in_sync() || self.responses.is_waiting_for_copies() {
+            self.send_responses(local, context, out);
         }
         self.advance_transactions(local, context, out)?;
         self.advance_hand_over(local, context, out)
@@ -53,7 +53,7 @@ impl Primary {
     /// Advances the commit point of an `in_sync` shard as far as the acknowledgements allow.
     fn advance_commit(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -77,7 +77,7 @@ impl Primary {
 
     fn start_serving(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
     ) -> Result<(), StoreError> {
         let loaded = self.distribution.load(local, context);
@@ -90,7 +90,7 @@ impl Primary {
 
     /// See [`Replica::next_tick`](crate::shard::Replica::next_tick). An idle primary needs a tick only for its next
     /// heartbeat (pulse), its next scan for expired data, or a write's deadline.
-    pub fn next_tick(&self, local: &LocalCopy) -> Instant {
+    pub fn next_tick(&self, local: &LocalReplica) -> Instant {
         let is_idle = self.serving
             && !self.hand_over.is_active()
             && local.orphans() == 0
@@ -109,22 +109,22 @@ impl Primary {
         let periodic = pulse.min(scans).min(self.distribution.next_tick());
         let sweep = self.next_transaction_sweep();
         let periodic = sweep.map_or(periodic, |at| at.min(periodic));
-        let answers = self.answers.next_tick(local);
-        answers.map_or(periodic, |at| at.min(periodic))
+        let responses = self.responses.next_tick(local);
+        responses.map_or(periodic, |at| at.min(periodic))
     }
 
     pub fn on_tick(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
-        self.send_answers(local, context, out);
+        self.send_responses(local, context, out);
         let reason = match local.too_few_in_sync() {
             true => Reason::InSyncTooFew,
             false => Reason::DeadlinePassed,
         };
-        self.answers.expire(reason, context.now, out);
+        self.responses.expire(reason, context.now, out);
         self.advance_hand_over(local, context, out)?;
         self.reconcile_own(local, context, out)?;
         self.expire_entries(local, context, out)?;
@@ -145,13 +145,13 @@ impl Primary {
 
     fn expire_entries(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         if self.hand_over.is_active()
             || !self.expiry.is_due(local, context.now)
-            || !self.may_answer(local, context)
+            || !self.may_respond(local, context)
         {
             return Ok(());
         }
@@ -174,7 +174,7 @@ impl Primary {
     /// Starts a hand-over that the managers requested. New writes are held until the target has the whole log.
     pub fn on_hand_over(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         caller: Caller,
         epoch: Epoch,
@@ -182,8 +182,8 @@ impl Primary {
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
         self.hand_over.begin(caller, epoch, plan, context.now, out);
-        for copy in &local.assignment().secondaries {
-            self.streams.request_flush(*copy, self.log.epoch(), out);
+        for replica in &local.assignment().secondaries {
+            self.streams.request_flush(*replica, self.log.epoch(), out);
         }
         self.advance_hand_over(local, context, out)
     }
@@ -192,14 +192,14 @@ impl Primary {
     /// serving.
     fn advance_hand_over(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
         match self.hand_over.advance(local, &self.tracker, context, out) {
             HandOverStatus::NotYet => {}
             HandOverStatus::Done(callers, epoch) => {
-                self.send_answers(local, context, out);
+                self.send_responses(local, context, out);
                 return Err(StepDown::HandedOver(callers, epoch));
             }
             HandOverStatus::TimedOut(held) => {

@@ -3,7 +3,7 @@
 
 use super::{Primary, StepDown, delta};
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::message::{Beacon, Message, Pulse};
 use crate::store::DiskSpace;
 use understudy_proto::LogPosition;
@@ -12,7 +12,7 @@ impl Primary {
     /// Handles a new assignment in which this process is still primary of the same epoch.
     pub fn on_assignment(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
@@ -26,7 +26,7 @@ impl Primary {
             if local.orphans() == 0 {
                 self.log.forget_later_writes();
             }
-            let is_far_behind = |position, copy| delta::is_far_behind(local, position, copy);
+            let is_far_behind = |position, replica| delta::is_far_behind(local, position, replica);
             self.streams.close_deferred(is_far_behind);
         }
         // New followers learn of their primary from its pulse, so send one now.
@@ -44,7 +44,7 @@ impl Primary {
     /// Whether the primary could accept writes if it had a lease. If not, its beacons tell the witnesses not to delay a
     /// failover for long: another replica may do better, and without the managers this primary can neither hand over
     /// nor change its in-sync set.
-    fn accepts_writes(&self, local: &LocalCopy, context: &Context<'_>) -> bool {
+    fn accepts_writes(&self, local: &LocalReplica, context: &Context<'_>) -> bool {
         let has_space = !matches!(context.stored.disk_space(), DiskSpace::Short { .. });
         has_space
             && !self
@@ -55,7 +55,7 @@ impl Primary {
     /// If a pulse is due, sends it to every follower, and sends the pending assignment requests to the managers.
     pub(super) fn pulse_if_due(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {
@@ -84,20 +84,20 @@ impl Primary {
             local.mark_fresh(context.now);
         }
         let assignment = local.assignment();
-        let copies = assignment.secondaries.iter().chain(&assignment.joining);
-        for copy in copies.filter(|copy| **copy != local.id()) {
+        let replicas = assignment.secondaries.iter().chain(&assignment.joining);
+        for replica in replicas.filter(|replica| **replica != local.id()) {
             let pulse = Pulse {
                 epoch,
                 position: local.durable(),
                 base: local.base(),
-                echo: self.streams.echo(*copy).filter(|_| leased),
+                echo: self.streams.echo(*replica).filter(|_| leased),
                 commit: local.committed().unwrap_or(LogPosition::ZERO),
-                stream: self.streams.stream_of(*copy),
+                stream: self.streams.stream_of(*replica),
                 beacon,
-                held_back_after: self.streams.held_back_after(*copy),
+                held_back_after: self.streams.held_back_after(*replica),
             };
             out.push(Effect::Send {
-                to: copy.node,
+                to: replica.node,
                 message: Message::Pulse(pulse),
             });
         }

@@ -13,17 +13,17 @@
 
 use super::delta::Offer;
 use super::replication::Feed;
-use super::{Primary, StepDown, full_copy};
+use super::{Primary, StepDown, snapshot};
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::message::{Branch, BranchMode, Message, Reject, Subscribe};
-use crate::store::{CopyProgress, StoreError};
-use understudy_proto::{CopyId, NodeId};
+use crate::store::{SnapshotProgress, StoreError};
+use understudy_proto::{NodeId, ReplicaId};
 
 impl Primary {
     pub(super) fn on_subscribe(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         from: NodeId,
         subscribe: Subscribe,
@@ -31,7 +31,7 @@ impl Primary {
     ) -> Result<(), StepDown> {
         self.log
             .set_format(context.clients.replication_format(local.shard()));
-        let (epoch, copy) = (self.epoch(), subscribe.copy);
+        let (epoch, replica) = (self.epoch(), subscribe.copy);
         if subscribe.epoch < epoch {
             out.push(Effect::Send {
                 to: from,
@@ -41,32 +41,32 @@ impl Primary {
         }
         let is_ready = self.serving || local.is_in_sync();
         // A reordered, older subscription must not replace the one that the follower is listening to.
-        let is_stale = self.streams.is_stale(copy, subscribe.stream);
+        let is_stale = self.streams.is_stale(replica, subscribe.stream);
         if subscribe.epoch > epoch
-            || !local.assignment().has_follower(copy)
+            || !local.assignment().has_follower(replica)
             || !is_ready
             || is_stale
         {
             return Ok(());
         }
         let progress = match &subscribe.copying {
-            None | Some(CopyProgress::Records) => {
-                return self.answer_subscription(local, context, subscribe, true, out);
+            None | Some(SnapshotProgress::Records) => {
+                return self.respond_to_subscription(local, context, subscribe, true, out);
             }
-            Some(_) if is_copy_outdated(local, &subscribe) => {
-                return self.answer_subscription(local, context, subscribe, true, out);
+            Some(_) if is_replica_outdated(local, &subscribe) => {
+                return self.respond_to_subscription(local, context, subscribe, true, out);
             }
             Some(progress) => progress.clone(),
         };
         let since = subscribe.delta_since;
-        self.scrubs.update_rebuild(copy, since.is_none());
+        self.scrubs.update_rebuild(replica, since.is_none());
         self.register(local, &subscribe, Feed::Chunks);
         let Some(since) = since else {
-            self.joining.on_rebuild(local, copy, out);
-            let sent = self.streams.sent_chunk(copy);
-            let answered = self.tracker.answered_beacon(copy);
+            self.joining.on_rebuild(local, replica, out);
+            let sent = self.streams.sent_chunk(replica);
+            let answered = self.tracker.answered_beacon(replica);
             if !sent.is_some_and(|it| it.is_in_flight(local, context, answered, &progress)) {
-                self.streams.request_chunk(copy, progress);
+                self.streams.request_chunk(replica, progress);
             }
             return Ok(self.send_chunks(local, context, out)?);
         };
@@ -74,34 +74,35 @@ impl Primary {
             .deltas
             .resume(local, context, &self.log, &subscribe, since, out)?
         {
-            true => self.advance_delta(local, context, copy, out),
+            true => self.advance_delta(local, context, replica, out),
             false => Ok(()),
         }
     }
 
-    fn register(&mut self, local: &LocalCopy, subscribe: &Subscribe, feed: Feed) {
+    fn register(&mut self, local: &LocalReplica, subscribe: &Subscribe, feed: Feed) {
         self.streams.register(local, subscribe, feed);
         self.tracker.on_subscribe(subscribe, feed);
     }
 
     /// Sends a follower the divergence point and the catch-up mode, and starts sending data. `allow_delta` permits a
     /// delta instead of records.
-    fn answer_subscription(
+    fn respond_to_subscription(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         subscribe: Subscribe,
         allow_delta: bool,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
-        let copy = subscribe.copy;
+        let replica = subscribe.copy;
         let (cut, mut mode) = self.log.compare_logs(local, context, &subscribe)?;
         // A follower that failed a scrub must be rebuilt: its objects are no base for records or a delta.
         let is_rebuilding = subscribe.copying.is_some() && subscribe.delta_since.is_none();
         // A member of the in-sync set keeps its contents until the managers can do without it.
-        let may_rebuild = local.assignment().joining.contains(&copy) || local.may_demote(copy);
+        let may_rebuild =
+            local.assignment().joining.contains(&replica) || local.may_demote(replica);
         let sends_records = mode == BranchMode::Records;
-        if sends_records && self.scrubs.update_rebuild(copy, is_rebuilding) && may_rebuild {
+        if sends_records && self.scrubs.update_rebuild(replica, is_rebuilding) && may_rebuild {
             mode = BranchMode::Rebuild;
         }
         let offer = match allow_delta && mode == BranchMode::Records && self.serving {
@@ -115,18 +116,18 @@ impl Primary {
         let feed = match offer {
             Offer::Delta | Offer::Later => {
                 self.register(local, &subscribe, Feed::Chunks);
-                return self.advance_delta(local, context, copy, out);
+                return self.advance_delta(local, context, replica, out);
             }
             Offer::RecordsForNow => Feed::RecordsForNow,
             Offer::Records => Feed::Records,
         };
-        self.deltas.forget(copy);
+        self.deltas.forget(replica);
         if mode == BranchMode::Records {
             self.register(local, &subscribe, feed);
         }
         if mode == BranchMode::Rebuild {
-            self.tracker.on_rebuild(copy);
-            self.joining.on_rebuild(local, copy, out);
+            self.tracker.on_rebuild(replica);
+            self.joining.on_rebuild(local, replica, out);
         }
         let branch = Branch {
             epoch: self.epoch(),
@@ -135,7 +136,7 @@ impl Primary {
             mode,
         };
         out.push(Effect::Send {
-            to: copy.node,
+            to: replica.node,
             message: Message::Branch(branch),
         });
         self.replicate(local, context, out)?;
@@ -146,23 +147,23 @@ impl Primary {
 
     pub(super) fn send_chunks(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let (log, tracker) = (&self.log, &self.tracker);
-        full_copy::send_chunks(local, context, log, tracker, &mut self.streams, out)
+        snapshot::send_chunks(local, context, log, tracker, &mut self.streams, out)
     }
 
     /// Runs one step of each delta in progress.
     pub(super) fn advance_deltas(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
-        for copy in self.deltas.copies() {
-            self.advance_delta(local, context, copy, out)?;
+        for replica in self.deltas.copies() {
+            self.advance_delta(local, context, replica, out)?;
         }
         self.deltas.withdraw_demotions(local, out);
         Ok(())
@@ -170,17 +171,17 @@ impl Primary {
 
     fn advance_delta(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
-        copy: CopyId,
+        replica: ReplicaId,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
         let (log, tracker) = (&self.log, &self.tracker);
         match self
             .deltas
-            .advance(local, context, log, tracker, copy, out)?
+            .advance(local, context, log, tracker, replica, out)?
         {
-            Some(subscribe) => self.answer_subscription(local, context, subscribe, false, out),
+            Some(subscribe) => self.respond_to_subscription(local, context, subscribe, false, out),
             None => Ok(()),
         }
     }
@@ -188,7 +189,7 @@ impl Primary {
 
 /// Whether the records that a snapshot needs after its chunks have already been trimmed. The follower would have to
 /// restart after the last chunk, so it is restarted now. The first chunk determines where these records begin.
-fn is_copy_outdated(local: &LocalCopy, subscribe: &Subscribe) -> bool {
-    let has_begun = subscribe.copying != Some(CopyProgress::Objects { after: None });
+fn is_replica_outdated(local: &LocalReplica, subscribe: &Subscribe) -> bool {
+    let has_begun = subscribe.copying != Some(SnapshotProgress::Objects { after: None });
     has_begun && subscribe.delta_since.is_none() && subscribe.position < local.base()
 }

@@ -6,7 +6,7 @@
 
 use crate::record::expiry::{ClientState, client_state_id};
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::store::StoreError;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -31,7 +31,7 @@ impl ClientSequences {
     /// Returns whether the request may already have a dedup entry, and assumes from now on that it has one.
     pub fn observe(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         id: RequestId,
     ) -> Result<bool, StoreError> {
@@ -43,7 +43,7 @@ impl ClientSequences {
 
     pub fn may_have_entry(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         id: RequestId,
     ) -> Result<bool, StoreError> {
@@ -52,7 +52,7 @@ impl ClientSequences {
 
     pub fn floor(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         client: ClientId,
     ) -> Result<Sequence, StoreError> {
@@ -85,7 +85,7 @@ impl ClientSequences {
 
     fn load(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         client: ClientId,
     ) -> Result<&mut SequenceRange, StoreError> {

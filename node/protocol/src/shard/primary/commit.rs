@@ -10,10 +10,10 @@ use super::additions::PendingAdditions;
 use super::tracker::Tracker;
 use crate::assignment::InSyncSet;
 use crate::shard::effect::{AssignmentRequest, Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::time::Instant;
 use std::collections::BTreeSet;
-use understudy_proto::{CopyId, LogPosition, Revision};
+use understudy_proto::{LogPosition, ReplicaId, Revision};
 
 /// The primary's pending changes to the in-sync set.
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ pub struct InSyncChanges {
     /// The replicas that are being added.
     adding: PendingAdditions,
     /// The members whose removal was requested under the current assignment.
-    dropping: BTreeSet<CopyId>,
+    dropping: BTreeSet<ReplicaId>,
     /// The position that a new member had to reach at the last heartbeat (pulse).
     last_target: LogPosition,
 }
@@ -31,7 +31,7 @@ impl InSyncChanges {
     /// epoch's first record.
     pub fn commit_target(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         tracker: &Tracker,
         start: LogPosition,
     ) -> Option<LogPosition> {
@@ -39,7 +39,9 @@ impl InSyncChanges {
         if !set.can_commit() {
             return None;
         }
-        let acked = self.required(local, set).map(|copy| tracker.durable(copy));
+        let acked = self
+            .required(local, set)
+            .map(|replica| tracker.durable(replica));
         let upto = acked.fold(local.durable(), LogPosition::min);
         (upto >= start).then_some(upto)
     }
@@ -47,22 +49,22 @@ impl InSyncChanges {
     /// Returns the other replicas whose acknowledgements a commit requires.
     fn required<'a>(
         &'a self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         set: &'a InSyncSet,
-    ) -> impl Iterator<Item = CopyId> + use<'a> {
+    ) -> impl Iterator<Item = ReplicaId> + use<'a> {
         let me = local.id();
         let all = set.members.iter().chain(self.adding.copies());
-        all.copied().filter(move |copy| *copy != me)
+        all.copied().filter(move |replica| *replica != me)
     }
 
     /// Whether commits are blocked until the managers add or remove a member. If such a primary cannot reach the
     /// managers, it is useless, and its lease only prevents another replica from taking over.
-    pub fn needs_managers(&self, local: &LocalCopy, tracker: &Tracker, now: Instant) -> bool {
+    pub fn needs_managers(&self, local: &LocalReplica, tracker: &Tracker, now: Instant) -> bool {
         let Some(set) = local.in_sync_set() else {
             return false;
         };
         let mut required = self.required(local, set);
-        !set.can_commit() || required.any(|copy| tracker.is_stuck(local, copy, now))
+        !set.can_commit() || required.any(|replica| tracker.is_stuck(local, replica, now))
     }
 
     /// Settles the requests that were based on an older assignment. Each was either applied, or never will be.
@@ -75,7 +77,7 @@ impl InSyncChanges {
     /// heartbeat interval. `start` is the epoch's first record.
     pub fn maintain(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         start: LogPosition,
         tracker: &Tracker,
@@ -91,7 +93,7 @@ impl InSyncChanges {
         let progresses = |copy| tracker.is_progressing(local, copy, context.now);
         // Under load, a slightly slower replica never catches up completely. So it becomes required when it is close,
         // and from then on no commit can pass it.
-        let is_near = |copy: &CopyId| {
+        let is_near = |copy: &ReplicaId| {
             !set.members.contains(copy) && progresses(*copy) && tracker.durable(*copy) >= previous
         };
         self.adding.begin(local, context, start.epoch, is_near);
@@ -108,7 +110,7 @@ impl InSyncChanges {
 
     fn drop_stuck(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         start: LogPosition,
         tracker: &Tracker,

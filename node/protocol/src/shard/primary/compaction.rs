@@ -16,7 +16,7 @@
 use super::dedup_expiry::DedupExpiry;
 use crate::policy::CompactionRule;
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::time::{Duration, Instant};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -52,7 +52,7 @@ impl Compactions {
     /// Advances the compactions. Returns whether more of the log was released.
     pub fn poll(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         expiry: &mut DedupExpiry,
     ) -> bool {
@@ -89,7 +89,7 @@ impl Compactions {
 
 /// Returns `None` if the object is unreadable or names a future version. Keeping the log is always safe.
 fn read_first_kept(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     rule: &CompactionRule,
 ) -> Option<Version> {
@@ -99,7 +99,7 @@ fn read_first_kept(
     (rule.first_kept)(read.objects.first()?.as_ref(), end).filter(|first| *first <= end)
 }
 
-fn position_before(local: &LocalCopy, version: Version) -> Option<LogPosition> {
+fn position_before(local: &LocalReplica, version: Version) -> Option<LogPosition> {
     let start = local
         .epoch_starts()
         .iter()

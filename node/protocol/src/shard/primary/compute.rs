@@ -12,7 +12,7 @@ use crate::object::Object;
 use crate::record::conflict::is_reserved;
 use crate::request::{Op, Precondition, Request};
 use crate::shard::effect::Context;
-use crate::shard::local::{LocalCopy, ReadBudget, storage_failure};
+use crate::shard::local::{LocalReplica, ReadBudget, storage_failure};
 use crate::store::StoreError;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -26,14 +26,14 @@ use understudy_proto::limits::{
 
 /// The result of a function call: its return value, and the objects that it read, so that they need not be read again.
 pub struct CallResult {
-    pub answer: Bytes,
+    pub response: Bytes,
     pub is_cleanup: bool,
     pub read_objects: BTreeMap<Bytes, Option<Object>>,
 }
 
 /// The newest state of the shard, as presented to a function.
 struct NewestState<'a> {
-    local: &'a LocalCopy,
+    local: &'a LocalReplica,
     context: &'a Context<'a>,
     next: LogPosition,
     budget: ReadBudget,
@@ -47,7 +47,7 @@ struct NewestState<'a> {
 /// Calls the function, and fills in the request's operations and preconditions. The request can then run like any
 /// other.
 pub fn compute(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     log: &Log,
     call: &Call,
@@ -77,7 +77,7 @@ pub fn compute(
     let checked = computed.and_then(|computed| check_result(&computed).map(|()| computed));
     let Computed {
         ops,
-        answer,
+        response,
         is_cleanup,
     } = match checked {
         Ok(computed) => computed,
@@ -98,7 +98,7 @@ pub fn compute(
     request.ops = ops;
     let read_objects = state.read_objects;
     Ok(Ok(CallResult {
-        answer,
+        response,
         is_cleanup,
         read_objects,
     }))
@@ -116,12 +116,12 @@ fn panicked(function: &str) -> Failure {
 /// Applies the size limits of client requests to the function's result, with a separate limit on the number of
 /// operations. One value may fill the whole result: records, messages and pages are bounded by the sizes of requests and
 /// objects, and no reader of stored data limits a single value.
-fn check_result(Computed { ops, answer, .. }: &Computed) -> Result<(), Failure> {
+fn check_result(Computed { ops, response, .. }: &Computed) -> Result<(), Failure> {
     let bytes = ops.iter().map(Op::size).sum();
     for (what, size, limit) in [
         ("the result's operations", ops.len(), COMPUTED_OBJECTS_MAX),
         ("the result's content", bytes, REQUEST_BYTES_MAX),
-        ("the answer", answer.len(), COMPUTED_ANSWER_BYTES_MAX),
+        ("the answer", response.len(), COMPUTED_ANSWER_BYTES_MAX),
     ] {
         if size > limit {
             return Err(Failure::too_large(what, size, limit));

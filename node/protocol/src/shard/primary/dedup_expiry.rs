@@ -29,7 +29,7 @@ use crate::record::expiry::{
     shard_state_id,
 };
 use crate::shard::effect::{ClientSession, Context};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::store::StoreError;
 use crate::time::{Duration, Instant};
 use std::collections::{BTreeMap, VecDeque};
@@ -169,7 +169,7 @@ impl DedupExpiry {
 
     fn shard_state(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
     ) -> Result<ShardState, StoreError> {
         if let Some(state) = self.shard {
@@ -207,14 +207,14 @@ impl DedupExpiry {
     }
 
     /// Whether a scan is due, and the last expiry record is visible.
-    pub fn is_due(&self, local: &LocalCopy, now: Instant) -> bool {
+    pub fn is_due(&self, local: &LocalReplica, now: Instant) -> bool {
         self.last_expiry <= local.visible() && now >= self.next_scan_at()
     }
 
     /// Scans some entries, and returns the body of a record that expires them, or `None` if none expire.
     pub fn scan(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
     ) -> Result<Option<ExpiryBody>, StoreError> {
         // The work that has waited longer goes first, so that neither starves on a slow disk.
@@ -234,7 +234,7 @@ impl DedupExpiry {
 
     fn scan_sessions(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
     ) -> Result<Option<ExpiryBody>, StoreError> {
         self.next = context.now.next_beat(local.interval());
@@ -286,7 +286,7 @@ impl DedupExpiry {
     /// Returns the scan in progress, or starts the scan of the next client.
     fn next_scan(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         budget: &mut usize,
     ) -> Result<Option<ClientScan>, StoreError> {
@@ -319,7 +319,7 @@ impl DedupExpiry {
     /// Returns the next client of the sweep over all clients.
     fn advance_sweep(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
     ) -> Result<Option<ClientId>, StoreError> {
         let Some(after) = self.sweep else {
@@ -347,7 +347,7 @@ impl DedupExpiry {
     /// time.
     fn continue_scan(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         mut scan: ClientScan,
         budget: &mut usize,
@@ -534,12 +534,12 @@ impl ClientScan {
 }
 
 /// Returns the position up to which entries may expire: they are visible, and not after the oldest open cut.
-pub(super) fn expirable_upto(local: &LocalCopy) -> LogPosition {
+pub(super) fn expirable_upto(local: &LocalReplica) -> LogPosition {
     let cut = local.assignment().oldest_open_cut;
     cut.map_or(local.visible(), |cut| cut.min(local.visible()))
 }
 
-fn shard_state(local: &LocalCopy, context: &Context<'_>) -> Result<ShardState, StoreError> {
+fn shard_state(local: &LocalReplica, context: &Context<'_>) -> Result<ShardState, StoreError> {
     let entry = shard_entry(local, context)?;
     Ok(entry
         .as_ref()
@@ -548,7 +548,7 @@ fn shard_state(local: &LocalCopy, context: &Context<'_>) -> Result<ShardState, S
 }
 
 pub(super) fn shard_entry(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
 ) -> Result<Option<DedupEntry>, StoreError> {
     let entry = local.dedup(context, shard_state_id())?;

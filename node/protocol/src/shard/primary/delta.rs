@@ -24,13 +24,13 @@ use super::log::Log;
 use super::tracker::Tracker;
 use crate::assignment::Assignment;
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::message::{Branch, BranchMode, Message, Subscribe};
 use crate::store::StoreError;
 use crate::time::Instant;
 use scan::{ChangeSet, DeltaScan, ScanState};
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, LogPosition};
+use understudy_proto::{LogPosition, ReplicaId};
 
 /// A scan is dropped if its follower has not resubscribed for this many heartbeat intervals.
 const TIMEOUT_INTERVALS: u64 = 50;
@@ -41,11 +41,11 @@ const READY_WAIT_INTERVALS: u64 = 10;
 /// A primary's delta scans, by follower.
 #[derive(Debug, Default)]
 pub struct Deltas {
-    scans: BTreeMap<CopyId, DeltaScan>,
+    scans: BTreeMap<ReplicaId, DeltaScan>,
     /// The number of scans of the driver's other shards.
     other_scans: usize,
     /// The followers whose demotion was requested for a delta, under the current assignment.
-    demoting: BTreeSet<CopyId>,
+    demoting: BTreeSet<ReplicaId>,
 }
 
 /// The catch-up method for a follower whose log is a prefix of the primary's.
@@ -63,13 +63,13 @@ pub enum Offer {
 impl Deltas {
     /// Drops the scan of a follower that catches up by other means. An abandoned scan is kept, so that it is not
     /// repeated.
-    pub fn forget(&mut self, copy: CopyId) {
+    pub fn forget(&mut self, replica: ReplicaId) {
         if self
             .scans
-            .get(&copy)
+            .get(&replica)
             .is_some_and(|w| w.state != ScanState::Records)
         {
-            self.scans.remove(&copy);
+            self.scans.remove(&replica);
         }
     }
 
@@ -92,7 +92,8 @@ impl Deltas {
 
     /// Handles a newer assignment, which settles all demotion requests.
     pub fn on_assignment(&mut self, assignment: &Assignment) {
-        self.scans.retain(|copy, _| assignment.has_follower(*copy));
+        self.scans
+            .retain(|replica, _| assignment.has_follower(*replica));
         self.demoting.clear();
     }
 
@@ -101,7 +102,7 @@ impl Deltas {
     /// Chooses the catch-up method for a follower whose log is a prefix of this one.
     pub fn offer(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         log: &Log,
         tracker: &Tracker,
@@ -132,7 +133,7 @@ impl Deltas {
     /// the delta cannot be resumed, after instructing the follower to discard it.
     pub fn resume(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         log: &Log,
         subscribe: &Subscribe,
@@ -153,7 +154,7 @@ impl Deltas {
     /// because they use memory and run on the thread that handles all writes of the driver's shards.
     fn register(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         subscribe: &Subscribe,
         since: LogPosition,
         now: Instant,
@@ -199,25 +200,25 @@ impl Deltas {
     // ---- producing a delta
 
     /// Returns the followers that have a running scan.
-    pub fn copies(&self) -> Vec<CopyId> {
+    pub fn copies(&self) -> Vec<ReplicaId> {
         let running = self
             .scans
             .iter()
             .filter(|(_, w)| w.state != ScanState::Records);
-        running.map(|(copy, _)| *copy).collect()
+        running.map(|(replica, _)| *replica).collect()
     }
 
     /// Runs one step of a follower's delta. Returns a subscription if the caller must serve it with records instead.
     pub fn advance(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         log: &Log,
         tracker: &Tracker,
-        copy: CopyId,
+        replica: ReplicaId,
         out: &mut Vec<Effect>,
     ) -> Result<Option<Subscribe>, StoreError> {
-        let Some(mut scan) = self.scans.remove(&copy) else {
+        let Some(mut scan) = self.scans.remove(&replica) else {
             return Ok(None);
         };
         let timeout = local.interval().scale(TIMEOUT_INTERVALS, 1);
@@ -230,17 +231,19 @@ impl Deltas {
             ScanState::Ready { .. } | ScanState::Records => {}
         }
         if let ScanState::Ready { since } = scan.state {
-            let is_joining = local.assignment().joining.contains(&copy);
+            let is_joining = local.assignment().joining.contains(&replica);
             let may_wait =
                 context.now.since(since) <= local.interval().scale(READY_WAIT_INTERVALS, 1);
-            if is_joining && scan.is_on_all_candidates(local, tracker, copy) {
-                scan.send_chunk(local, context, log, tracker, copy, out)?;
-            } else if !is_joining && may_wait && may_demote_for_delta(local, context, tracker, copy)
+            if is_joining && scan.is_on_all_candidates(local, tracker, replica) {
+                scan.send_chunk(local, context, log, tracker, replica, out)?;
+            } else if !is_joining
+                && may_wait
+                && may_demote_for_delta(local, context, tracker, replica)
             {
                 // Changes received in a delta cannot be undone, so the follower must not be a failover candidate.
                 // Demote it to joining first.
-                self.demoting.insert(copy);
-                out.push(Effect::Request(too_far_behind(local, copy)));
+                self.demoting.insert(replica);
+                out.push(Effect::Request(too_far_behind(local, replica)));
             } else if !(is_joining && may_wait) {
                 // The managers did not respond, or another candidate has fallen behind or left since the follower
                 // subscribed.
@@ -252,7 +255,7 @@ impl Deltas {
             fallback = scan.pending.take();
             (scan.changes.keys, scan.changes.ids) = (BTreeSet::new(), BTreeMap::new());
         }
-        self.scans.insert(copy, scan);
+        self.scans.insert(replica, scan);
         match fallback {
             Some(subscribe) if subscribe.copying.is_some() => {
                 refuse(&subscribe, out);
@@ -263,46 +266,46 @@ impl Deltas {
     }
 
     /// Withdraws the demotion requests for followers that will not get a delta after all.
-    pub fn withdraw_demotions(&mut self, local: &LocalCopy, out: &mut Vec<Effect>) {
+    pub fn withdraw_demotions(&mut self, local: &LocalReplica, out: &mut Vec<Effect>) {
         let withdraw = |copy| Effect::Withdraw(too_far_behind(local, copy));
         out.extend(self.take_obsolete().into_iter().map(withdraw));
     }
 
     /// Removes and returns the followers whose demotion is no longer needed.
-    fn take_obsolete(&mut self) -> Vec<CopyId> {
+    fn take_obsolete(&mut self) -> Vec<ReplicaId> {
         let scans = &self.scans;
-        let is_ready = |copy: &CopyId| {
+        let is_ready = |replica: &ReplicaId| {
             matches!(
-                scans.get(copy).map(|w| &w.state),
+                scans.get(replica).map(|w| &w.state),
                 Some(ScanState::Ready { .. })
             )
         };
-        let obsolete = self.demoting.iter().filter(|copy| !is_ready(copy));
-        let obsolete: Vec<CopyId> = obsolete.copied().collect();
+        let obsolete = self.demoting.iter().filter(|replica| !is_ready(replica));
+        let obsolete: Vec<ReplicaId> = obsolete.copied().collect();
         self.demoting.retain(is_ready);
         obsolete
     }
 }
 
 /// Whether a follower on this branch lags enough for a delta to be considered.
-pub fn is_far_behind(local: &LocalCopy, position: LogPosition, copy: CopyId) -> bool {
+pub fn is_far_behind(local: &LocalReplica, position: LogPosition, replica: ReplicaId) -> bool {
     let visible = local.visible().version.0;
     let behind = visible.saturating_sub(position.version.0);
     let set = local.in_sync_set();
-    let member = set.is_some_and(|set| set.members.contains(&copy));
+    let member = set.is_some_and(|set| set.members.contains(&replica));
     behind >= local.settings().delta_records_min && !member
 }
 
 /// Whether the follower is a joining replica, or may be demoted to one for a delta. A demotion must leave another
 /// candidate that is responsive and nearly up to date.
 fn may_demote_for_delta(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     tracker: &Tracker,
-    copy: CopyId,
+    replica: ReplicaId,
 ) -> bool {
     let assignment = local.assignment();
-    if assignment.joining.contains(&copy) {
+    if assignment.joining.contains(&replica) {
         return true;
     }
     // Without the managers, the follower would wait for its demotion while falling further behind. A stopping node
@@ -314,18 +317,18 @@ fn may_demote_for_delta(
     {
         return false;
     }
-    let near = |other: &CopyId| {
+    let near = |other: &ReplicaId| {
         tracker.is_progressing(local, *other, context.now)
             && !is_far_behind(local, tracker.durable(*other), *other)
     };
     let others = assignment.secondaries.iter();
-    let mut others = others.filter(|other| **other != copy && **other != local.id());
+    let mut others = others.filter(|other| **other != replica && **other != local.id());
     others.any(near)
 }
 
 /// Whether a position that a follower reported is in the retained, visible part of this log.
 fn is_on_log(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     log: &Log,
     position: LogPosition,

@@ -6,7 +6,7 @@
 
 use crate::record::Record;
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::store::StoreError;
 use crate::ttl::{INDEX_PREFIX, is_index_key, parse_index_key};
 use bytes::Bytes;
@@ -61,7 +61,7 @@ impl Upcoming {
     /// Caches the next page of the index.
     pub fn read_page(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
     ) -> Result<(), StoreError> {
         if let Some(after) = &self.read_upto {

@@ -7,8 +7,8 @@
 use super::pending_bytes::with_overhead;
 use super::tracker::Tracker;
 use super::write::refuse;
-use crate::shard::effect::{Caller, Context, Effect, HandOver, SealedCopy, Write};
-use crate::shard::local::LocalCopy;
+use crate::shard::effect::{Caller, Context, Effect, HandOver, SealedReplica, Write};
+use crate::shard::local::LocalReplica;
 use crate::time::Instant;
 use understudy_proto::Epoch;
 use understudy_proto::limits::SHARD_MAILBOX_MAX;
@@ -74,7 +74,7 @@ impl HandingOver {
                 let replaced = std::mem::replace(&mut earlier.callers, vec![caller]);
                 earlier.epoch = epoch;
                 earlier.plan = plan;
-                answer_not_handed_over(replaced, out);
+                respond_not_handed_over(replaced, out);
             }
             None => {
                 let (numerator, denominator) = OTHERS_FRACTION;
@@ -107,7 +107,7 @@ impl HandingOver {
     /// deadline.
     pub fn advance(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         tracker: &Tracker,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
@@ -133,14 +133,14 @@ impl HandingOver {
             return HandOverStatus::NotYet;
         }
         let active = self.active.take().expect("checked above");
-        answer_not_handed_over(active.callers, out);
+        respond_not_handed_over(active.callers, out);
         HandOverStatus::TimedOut(active.held)
     }
 
     /// Fails the hand-over and the held writes, because the primary is stepping down.
-    pub fn abort(self, local: &LocalCopy, out: &mut Vec<Effect>) {
+    pub fn abort(self, local: &LocalReplica, out: &mut Vec<Effect>) {
         if let Some(active) = self.active {
-            answer_not_handed_over(active.callers, out);
+            respond_not_handed_over(active.callers, out);
             for write in active.held {
                 refuse(write.caller, local.not_primary(), out);
             }
@@ -148,9 +148,9 @@ impl HandingOver {
     }
 }
 
-fn answer_not_handed_over(callers: Vec<Caller>, out: &mut Vec<Effect>) {
+fn respond_not_handed_over(callers: Vec<Caller>, out: &mut Vec<Effect>) {
     out.extend(callers.into_iter().map(|caller| Effect::Sealed {
         caller,
-        answer: SealedCopy::NotHandedOver,
+        response: SealedReplica::NotHandedOver,
     }));
 }

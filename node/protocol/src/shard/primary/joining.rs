@@ -18,10 +18,10 @@
 
 use super::tracker::{RECENT_INTERVALS, Tracker};
 use crate::shard::effect::{AssignmentRequest, Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::time::Instant;
 use std::collections::{BTreeSet, VecDeque};
-use understudy_proto::{CopyId, LogPosition};
+use understudy_proto::{LogPosition, ReplicaId};
 
 #[derive(Debug, Default)]
 pub struct Joining {
@@ -33,7 +33,7 @@ pub struct Joining {
 
 /// The secondaries whose demotion to joining was requested for one reason, under the current assignment.
 #[derive(Debug, Default)]
-pub struct Demotions(BTreeSet<CopyId>);
+pub struct Demotions(BTreeSet<ReplicaId>);
 
 impl Joining {
     /// Handles a newer assignment, which settles all earlier requests.
@@ -42,10 +42,10 @@ impl Joining {
     }
 
     /// Requests the demotion of a secondary that needs a snapshot. It cannot be a secondary during the transfer.
-    pub fn on_rebuild(&mut self, local: &LocalCopy, copy: CopyId, out: &mut Vec<Effect>) {
-        if local.assignment().secondaries.contains(&copy) {
-            self.demotions.0.insert(copy);
-            out.push(Effect::Request(too_far_behind(local, copy)));
+    pub fn on_rebuild(&mut self, local: &LocalReplica, replica: ReplicaId, out: &mut Vec<Effect>) {
+        if local.assignment().secondaries.contains(&replica) {
+            self.demotions.0.insert(replica);
+            out.push(Effect::Request(too_far_behind(local, replica)));
         }
     }
 
@@ -61,7 +61,7 @@ impl Joining {
     /// demoted.
     pub fn maintain(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         tracker: &mut Tracker,
         out: &mut Vec<Effect>,
@@ -70,35 +70,35 @@ impl Joining {
         let (epoch, revision) = (assignment.epoch, assignment.revision);
         let has_managers = context.lease.holds(local.shard(), epoch, context.now);
         let now = context.now;
-        for copy in assignment.joining.iter().copied() {
+        for replica in assignment.joining.iter().copied() {
             if has_managers
-                && !assignment.leaving.contains(&copy)
-                && !tracker.has_older_assignment(local, copy)
-                && self.is_near(local, tracker, copy)
-                && all_can_undo(local, now, copy, tracker)
+                && !assignment.leaving.contains(&replica)
+                && !tracker.has_older_assignment(local, replica)
+                && self.is_near(local, tracker, replica)
+                && all_can_undo(local, now, replica, tracker)
             {
-                tracker.start_completing(local, copy);
+                tracker.start_completing(local, replica);
             } else {
-                tracker.cancel_completing(copy);
+                tracker.cancel_completing(replica);
             }
-            if tracker.request_completion(copy) {
+            if tracker.request_completion(replica) {
                 out.push(Effect::Request(AssignmentRequest::Complete {
                     epoch,
                     revision,
-                    copy,
+                    copy: replica,
                 }));
             }
         }
         let mut to_demote = stuck_secondaries(local, now, tracker);
-        to_demote.extend(secondaries(local).filter(|copy| tracker.is_rebuilding(*copy)));
+        to_demote.extend(secondaries(local).filter(|replica| tracker.is_rebuilding(*replica)));
         self.demotions.update(local, to_demote, out);
     }
 
     /// Whether the replica has everything that was durable here a few pulses ago, and the log still has the rest. Under
     /// load, a replica would match the current end of the log only by luck.
-    fn is_near(&self, local: &LocalCopy, tracker: &Tracker, copy: CopyId) -> bool {
+    fn is_near(&self, local: &LocalReplica, tracker: &Tracker, replica: ReplicaId) -> bool {
         let recent_end = *self.pulse_ends.front().expect("a pulse has been sent");
-        let durable = tracker.durable(copy);
+        let durable = tracker.durable(replica);
         durable > LogPosition::ZERO && durable >= recent_end.max(local.base())
     }
 }
@@ -112,8 +112,13 @@ impl Demotions {
     /// Requests the demotion of `copies`, and withdraws the requests for all others. A request may reach the managers
     /// late, when the replica has caught up and is the only failover candidate. If a withdrawn request still has
     /// another reason, it is soon sent again.
-    pub fn update(&mut self, local: &LocalCopy, copies: BTreeSet<CopyId>, out: &mut Vec<Effect>) {
-        let request = |copy: &CopyId| too_far_behind(local, *copy);
+    pub fn update(
+        &mut self,
+        local: &LocalReplica,
+        copies: BTreeSet<ReplicaId>,
+        out: &mut Vec<Effect>,
+    ) {
+        let request = |copy: &ReplicaId| too_far_behind(local, *copy);
         let obsolete = self.0.difference(&copies).copied();
         out.extend(obsolete.map(|copy| Effect::Withdraw(request(&copy))));
         out.extend(copies.iter().map(request).map(Effect::Request));
@@ -122,46 +127,47 @@ impl Demotions {
 }
 
 /// Builds the request to demote a secondary to joining, based on the current assignment.
-pub fn too_far_behind(local: &LocalCopy, copy: CopyId) -> AssignmentRequest {
+pub fn too_far_behind(local: &LocalReplica, replica: ReplicaId) -> AssignmentRequest {
     let assignment = local.assignment();
     AssignmentRequest::TooFarBehind {
         epoch: assignment.epoch,
         revision: assignment.revision,
-        copy,
+        copy: replica,
     }
 }
 
-/// Whether every secondary has the log up to where `copy`'s log begins, because `copy` cannot undo earlier records. A
-/// secondary that lacks them is waited for, unless it is stuck. A stuck secondary is demoted only after `copy` has
+/// Whether every secondary has the log up to where `replica`'s log begins, because `replica` cannot undo earlier records. A
+/// secondary that lacks them is waited for, unless it is stuck. A stuck secondary is demoted only after `replica` has
 /// become a secondary (`stuck_secondaries`), because otherwise the shard might have no secondary in between.
-fn all_can_undo(local: &LocalCopy, now: Instant, copy: CopyId, tracker: &Tracker) -> bool {
-    let base = tracker.base(copy);
+fn all_can_undo(local: &LocalReplica, now: Instant, replica: ReplicaId, tracker: &Tracker) -> bool {
+    let base = tracker.base(replica);
     let has_base = |other| tracker.durable(other) >= base;
     secondaries(local).all(|other| has_base(other) || tracker.is_left_behind(local, other, now))
 }
 
 /// Returns the stuck secondaries that must be demoted, because they lack records that another, progressing secondary
 /// could not undo. That other secondary received a snapshot, so its log begins later than the primary's.
-fn stuck_secondaries(local: &LocalCopy, now: Instant, tracker: &Tracker) -> BTreeSet<CopyId> {
-    let following = secondaries(local).filter(|copy| tracker.is_following(local, *copy, now));
-    let base = following.map(|copy| tracker.base(copy)).max();
+fn stuck_secondaries(local: &LocalReplica, now: Instant, tracker: &Tracker) -> BTreeSet<ReplicaId> {
+    let following = secondaries(local).filter(|replica| tracker.is_following(local, *replica, now));
+    let base = following.map(|replica| tracker.base(replica)).max();
     let Some(base) = base.filter(|base| *base > local.base()) else {
         return BTreeSet::new();
     };
     // A secondary that has not acknowledged in this epoch is assumed to have the records of earlier epochs. A snapshot
     // begins at the slowest secondary's position, unless that secondary lags so far that its log is no longer retained
     // (`trim`).
-    let lacks = |copy: &CopyId| match tracker.furthest(*copy) {
+    let lacks = |replica: &ReplicaId| match tracker.furthest(*replica) {
         Some(furthest) => furthest < base,
         None => base.epoch == local.assignment().epoch,
     };
-    let lacks = |copy: &CopyId| lacks(copy) && tracker.is_left_behind(local, *copy, now);
-    let demotable = secondaries(local).filter(|copy| local.may_demote(*copy));
+    let lacks =
+        |replica: &ReplicaId| lacks(replica) && tracker.is_left_behind(local, *replica, now);
+    let demotable = secondaries(local).filter(|replica| local.may_demote(*replica));
     demotable.filter(lacks).collect()
 }
 
 /// Returns the secondaries other than this replica.
-fn secondaries(local: &LocalCopy) -> impl Iterator<Item = CopyId> {
+fn secondaries(local: &LocalReplica) -> impl Iterator<Item = ReplicaId> {
     let secondaries = local.assignment().secondaries.iter().copied();
-    secondaries.filter(|copy| *copy != local.id())
+    secondaries.filter(|replica| *replica != local.id())
 }

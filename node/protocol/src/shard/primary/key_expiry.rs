@@ -23,7 +23,7 @@ use crate::record::expiry::{
     ClientExpiry, ClientState, ExpiryBody, client_state_id, time_mark_client, time_mark_version,
 };
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::store::StoreError;
 use crate::time::{Duration, Instant};
 use std::collections::VecDeque;
@@ -81,7 +81,11 @@ struct Sweep {
 
 impl KeyExpiry {
     /// Fails if the shard cannot remember another key.
-    pub fn check_capacity(&self, local: &LocalCopy, context: &Context<'_>) -> Result<(), Failure> {
+    pub fn check_capacity(
+        &self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+    ) -> Result<(), Failure> {
         let limit = context.clients.dedup_retention(local.shard()).keys;
         if self.count < limit {
             return Ok(());
@@ -123,7 +127,7 @@ impl KeyExpiry {
     /// must log the record. All reads precede the changes that assume so.
     pub fn step(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
     ) -> Result<Option<ExpiryBody>, StoreError> {
         if self.next_step_at().is_none_or(|at| context.now < at) {
@@ -178,7 +182,7 @@ impl KeyExpiry {
     }
 
     /// Returns the version up to which entries are old enough, and are not needed to reconcile orphans.
-    fn expired_upto(&self, local: &LocalCopy, now: Instant, age: Duration) -> Version {
+    fn expired_upto(&self, local: &LocalReplica, now: Instant, age: Duration) -> Version {
         let old = self.clock.as_ref().map(|clock| clock.old_upto(now, age));
         old.unwrap_or_default().min(expirable_upto(local).version)
     }
@@ -186,7 +190,7 @@ impl KeyExpiry {
     /// Reads the sweep's next page, and returns the keys in it that expire.
     fn continue_sweep(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         age: Duration,
     ) -> Result<Vec<ClientExpiry>, StoreError> {
@@ -237,7 +241,7 @@ impl KeyExpiry {
 }
 
 /// Whether the replica has lost entries that would not have expired yet.
-pub fn has_lost_keys(local: &LocalCopy, context: &Context<'_>) -> Result<bool, StoreError> {
+pub fn has_lost_keys(local: &LocalReplica, context: &Context<'_>) -> Result<bool, StoreError> {
     let Some(lost) = local.lost_outcomes(context)? else {
         return Ok(false);
     };
@@ -246,7 +250,7 @@ pub fn has_lost_keys(local: &LocalCopy, context: &Context<'_>) -> Result<bool, S
 }
 
 /// Whether any key has yet to expire.
-fn has_keys(local: &LocalCopy, context: &Context<'_>) -> Result<bool, StoreError> {
+fn has_keys(local: &LocalReplica, context: &Context<'_>) -> Result<bool, StoreError> {
     let after = Some(client_state_id(ClientId::FIRST_KEYED));
     let (shard, generation) = (local.shard(), local.generation());
     let page = context.stored.dedup_after(shard, generation, after, 1)?;
@@ -255,7 +259,7 @@ fn has_keys(local: &LocalCopy, context: &Context<'_>) -> Result<bool, StoreError
 
 impl ShardClock {
     /// Reads the marks. The primary is serving, so the store has all records of earlier primaries.
-    fn load(local: &LocalCopy, context: &Context<'_>) -> Result<ShardClock, StoreError> {
+    fn load(local: &LocalReplica, context: &Context<'_>) -> Result<ShardClock, StoreError> {
         let (shard, generation) = (local.shard(), local.generation());
         let mut marks = VecDeque::new();
         let mut after = client_state_id(time_mark_client(Version::ZERO));

@@ -3,7 +3,7 @@
 //! No protocol decision reads the state or the results of this file, so it cannot affect an invariant.
 
 use super::Primary;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use std::collections::VecDeque;
 use understudy_proto::Version;
 
@@ -25,13 +25,13 @@ pub struct Lag {
 impl Primary {
     /// Returns `None` if no secondary lags. Joining replicas are ignored: a new replica lacks the whole log, which would
     /// make every rebalancing look like a lag of days.
-    pub fn lag(&self, local: &LocalCopy) -> Option<Lag> {
+    pub fn lag(&self, local: &LocalReplica) -> Option<Lag> {
         // A secondary that has not reported in this epoch lacks at least the epoch's records.
         let before_epoch = Version(self.log.start().version.0.saturating_sub(1));
         let secondaries = local.assignment().secondaries.iter();
         let slowest = secondaries
-            .filter(|copy| **copy != local.id())
-            .map(|copy| self.tracker.furthest(*copy))
+            .filter(|replica| **replica != local.id())
+            .map(|replica| self.tracker.furthest(*replica))
             .map(|furthest| furthest.map_or(before_epoch, |position| position.version))
             .min()?
             .max(local.base().version);

@@ -10,7 +10,7 @@ pub use marks::{Mark, Marks, Unknown, prefix_marker};
 
 use crate::record::Record;
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::store::StoreError;
 use understudy_proto::{LogPosition, Version};
 
@@ -55,7 +55,7 @@ impl LaterWrites {
     /// Reads one more step of the log after `to`. Returns true when the index has those records, or never will.
     pub fn extend_to(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         to: LogPosition,
     ) -> Result<bool, StoreError> {

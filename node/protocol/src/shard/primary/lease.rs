@@ -13,12 +13,12 @@ use super::additions::PendingAdditions;
 use super::tracker::Tracker;
 use crate::assignment::Assignment;
 use crate::shard::effect::{AssignmentRequest, Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::message::BeaconResponse;
 use crate::tables::ClusterSettings;
 use crate::time::{Duration, Instant};
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{CopyId, Revision};
+use understudy_proto::{ReplicaId, Revision};
 
 /// The primary requests the removal of a witness that misses more than this many beacons, counting one per heartbeat
 /// interval.
@@ -30,15 +30,15 @@ const UNANSWERED_FEW: u32 = 3;
 #[derive(Debug)]
 pub struct Witnesses {
     /// The expiry of the lease that each replica has granted.
-    grants: BTreeMap<CopyId, Instant>,
+    grants: BTreeMap<ReplicaId, Instant>,
     /// The number of beacons sent to each witness since its last response.
-    unanswered: BTreeMap<CopyId, u32>,
+    unanswered: BTreeMap<ReplicaId, u32>,
     /// The earliest time at which another beacon is counted in `unanswered`.
     next_count: Instant,
     /// The replicas that are being added.
     adding: PendingAdditions,
     /// The witnesses whose removal was requested under the current assignment.
-    dropping: BTreeSet<CopyId>,
+    dropping: BTreeSet<ReplicaId>,
     /// The revision at which the removal of the last witness was requested. There is no witness lease until a newer
     /// assignment arrives.
     relinquished: Option<Revision>,
@@ -62,11 +62,11 @@ impl Witnesses {
             return false;
         }
         let mut required = self.required(assignment).into_iter();
-        !self.is_relinquished() && required.all(|copy| has_grant(&self.grants, copy, now))
+        !self.is_relinquished() && required.all(|replica| has_grant(&self.grants, replica, now))
     }
 
     /// Returns the replicas whose responses the lease requires: the current witnesses, and those being added.
-    pub fn required(&self, assignment: &Assignment) -> BTreeSet<CopyId> {
+    pub fn required(&self, assignment: &Assignment) -> BTreeSet<ReplicaId> {
         let mut required = assignment.witnesses.clone();
         required.extend(self.adding.copies());
         required
@@ -77,13 +77,13 @@ impl Witnesses {
         self.relinquished.is_some()
     }
 
-    pub fn on_answer(&mut self, copy: CopyId, answer: BeaconResponse) {
-        let duration = answer.lease;
+    pub fn on_response(&mut self, replica: ReplicaId, response: BeaconResponse) {
+        let duration = response.lease;
         let until =
-            answer.sent + duration.saturating_sub(ClusterSettings::drift_allowance(duration));
-        let expiry = self.grants.entry(copy).or_insert(until);
+            response.sent + duration.saturating_sub(ClusterSettings::drift_allowance(duration));
+        let expiry = self.grants.entry(replica).or_insert(until);
         *expiry = until.max(*expiry);
-        self.unanswered.remove(&copy);
+        self.unanswered.remove(&replica);
     }
 
     /// Handles a newer assignment, which settles the requests based on older revisions.
@@ -95,8 +95,10 @@ impl Witnesses {
         let (set, revision) = (&assignment.witnesses, assignment.revision);
         self.adding.on_assignment(set, revision);
         self.dropping.clear();
-        let only_joining =
-            set.len() == 1 && !set.iter().any(|copy| assignment.secondaries.contains(copy));
+        let only_joining = set.len() == 1
+            && !set
+                .iter()
+                .any(|replica| assignment.secondaries.contains(replica));
         let pending = self.relinquished.filter(|pending| *pending >= revision);
         self.relinquished = pending.or(only_joining.then_some(revision));
     }
@@ -105,7 +107,7 @@ impl Witnesses {
     /// respond. Called once per heartbeat interval. `sent_beacon` means that a beacon was just sent.
     pub fn maintain(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         tracker: &Tracker,
         sent_beacon: bool,
@@ -117,63 +119,70 @@ impl Witnesses {
         if sent_beacon {
             self.count_beacon(set, interval, now);
         }
-        let any_responds = set.iter().any(|copy| self.missed(*copy) <= UNANSWERED_FEW);
-        for copy in set.iter().copied() {
+        let any_responds = set
+            .iter()
+            .any(|replica| self.missed(*replica) <= UNANSWERED_FEW);
+        for replica in set.iter().copied() {
             let is_last = set.len() == 1;
-            let is_joining = !assignment.secondaries.contains(&copy);
+            let is_joining = !assignment.secondaries.contains(&replica);
             if is_last && is_joining {
                 self.relinquished = Some(revision);
             }
-            let silent = any_responds && self.missed(copy) > UNANSWERED_MAX;
+            let silent = any_responds && self.missed(replica) > UNANSWERED_MAX;
             let request = AssignmentRequest::DropWitness {
                 epoch,
                 revision,
-                copy,
+                copy: replica,
             };
             if is_joining || silent {
-                self.dropping.insert(copy);
+                self.dropping.insert(replica);
                 out.push(Effect::Request(request));
             } else {
-                out.extend(self.dropping.take(&copy).map(|_| Effect::Withdraw(request)));
+                out.extend(
+                    self.dropping
+                        .take(&replica)
+                        .map(|_| Effect::Withdraw(request)),
+                );
             }
         }
         let grants = &self.grants;
-        let ready = |copy: &CopyId| {
+        let ready = |replica: &ReplicaId| {
             // Requiring a replica whose grant has expired would end the lease in the middle of a step.
-            let granted = has_grant(grants, *copy, now) && tracker.is_responsive(local, *copy, now);
-            !set.contains(copy) && granted
+            let granted =
+                has_grant(grants, *replica, now) && tracker.is_responsive(local, *replica, now);
+            !set.contains(replica) && granted
         };
         self.adding.begin(local, context, epoch, ready);
-        for copy in self.adding.poll_requests(|_| true, |_| true) {
+        for replica in self.adding.poll_requests(|_| true, |_| true) {
             out.push(Effect::Request(AssignmentRequest::AddWitness {
                 epoch,
                 revision,
-                copy,
+                copy: replica,
             }));
         }
     }
 
     /// Counts a beacon sent to each witness. Counting beacons, not time, keeps a pause of this process from looking
     /// like a witness's silence.
-    fn count_beacon(&mut self, set: &BTreeSet<CopyId>, interval: Duration, now: Instant) {
+    fn count_beacon(&mut self, set: &BTreeSet<ReplicaId>, interval: Duration, now: Instant) {
         if now < self.next_count {
             return;
         }
         self.next_count = now.next_beat(interval);
-        self.unanswered.retain(|copy, _| set.contains(copy));
-        for copy in set {
-            *self.unanswered.entry(*copy).or_default() += 1;
+        self.unanswered.retain(|replica, _| set.contains(replica));
+        for replica in set {
+            *self.unanswered.entry(*replica).or_default() += 1;
         }
     }
 
     /// Returns the number of beacons since the replica's last response. Elapsed time would mislead, because an idle
     /// shard sends few beacons.
-    fn missed(&self, copy: CopyId) -> u32 {
-        self.unanswered.get(&copy).copied().unwrap_or(0)
+    fn missed(&self, replica: ReplicaId) -> u32 {
+        self.unanswered.get(&replica).copied().unwrap_or(0)
     }
 }
 
 /// Whether the replica's last grant is still valid.
-fn has_grant(grants: &BTreeMap<CopyId, Instant>, copy: CopyId, now: Instant) -> bool {
-    grants.get(&copy).is_some_and(|until| now < *until)
+fn has_grant(grants: &BTreeMap<ReplicaId, Instant>, replica: ReplicaId, now: Instant) -> bool {
+    grants.get(&replica).is_some_and(|until| now < *until)
 }

@@ -19,12 +19,12 @@ use crate::policy::ReplicationFormat;
 use crate::record::{Body, PlainPut, Record};
 use crate::shard::branch;
 use crate::shard::effect::{Context, Effect, Pace};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::message::{BranchMode, Subscribe};
 use crate::store::StoreError;
 use std::collections::{VecDeque, vec_deque};
 use understudy_proto::limits::RECORDS_MESSAGE_MAX;
-use understudy_proto::{CopyId, Epoch, LogPosition};
+use understudy_proto::{Epoch, LogPosition, ReplicaId};
 
 /// The maximum size of the durable records that are cached for slightly lagging followers.
 const TAIL_BYTES_MAX: u64 = 2 * 1024 * 1024;
@@ -59,7 +59,7 @@ pub struct Log {
 impl Log {
     /// Creates the state for a new epoch. `old_end` is the end of the log before the epoch-start record.
     pub fn new(
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         epoch: Epoch,
         old_end: LogPosition,
@@ -93,7 +93,7 @@ impl Log {
 
     /// Appends the epoch-start record. Returns the new state, and the number of the batch that writes the record.
     pub fn begin(
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         epoch: Epoch,
         out: &mut Vec<Effect>,
@@ -145,7 +145,7 @@ impl Log {
     /// Samples one more record to estimate the age and size of the log inherited from earlier primaries.
     pub fn measure_inherited(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
     ) -> Result<(), StoreError> {
         self.trim_points.measure_inherited(local, context)
@@ -154,7 +154,7 @@ impl Log {
     // ---- new records
 
     /// Returns the position of the next record.
-    pub fn next_position(&self, local: &LocalCopy) -> LogPosition {
+    pub fn next_position(&self, local: &LocalReplica) -> LogPosition {
         local.next_position(self.epoch)
     }
 
@@ -162,7 +162,7 @@ impl Log {
     /// changed objects, and returns the batch's number.
     pub fn append(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         record: Record,
         written: Written,
@@ -195,7 +195,7 @@ impl Log {
     /// Like `append`, for a plain put. Such a record changes no expiry time.
     pub fn append_put(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         put: PlainPut,
         out: &mut Vec<Effect>,
@@ -218,7 +218,7 @@ impl Log {
     /// position.
     pub fn append_own(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         body: Body,
         written: Written,
@@ -296,10 +296,10 @@ impl Log {
         }
     }
 
-    /// Trims the log up to `upto`, if allowed. See [`LocalCopy::trim_to`].
+    /// Trims the log up to `upto`, if allowed. See [`LocalReplica::trim_to`].
     pub fn trim_to(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         upto: LogPosition,
         out: &mut Vec<Effect>,
@@ -315,7 +315,7 @@ impl Log {
     /// Extends the index of later writes by one step, to cover the log after `after`. Returns true when no step is left.
     pub fn index_later_writes(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         after: LogPosition,
     ) -> Result<bool, StoreError> {
@@ -352,7 +352,7 @@ impl Log {
     /// Returns the running checksum at a position of this log.
     pub fn checksum_at(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         position: LogPosition,
     ) -> Result<Option<u64>, StoreError> {
@@ -385,7 +385,7 @@ impl Log {
     /// Returns a record of this log, durable or not, or `None` if it was trimmed.
     pub fn record_at(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         position: LogPosition,
     ) -> Result<Option<Record>, StoreError> {
@@ -411,17 +411,17 @@ impl Log {
         }
     }
 
-    /// Handles a read error on the records that the follower `copy` needs after `after`. If this primary is already
+    /// Handles a read error on the records that the follower `replica` needs after `after`. If this primary is already
     /// damaged, the error is corruption and the follower cannot take over, the primary keeps serving, and the follower
     /// will get a snapshot. In all other cases the error is returned, and this primary fails.
     pub fn on_unreadable(
         &mut self,
-        local: &LocalCopy,
-        copy: CopyId,
+        local: &LocalReplica,
+        replica: ReplicaId,
         after: LogPosition,
         error: StoreError,
     ) -> Result<(), StoreError> {
-        if may_take_over(local, copy) {
+        if may_take_over(local, replica) {
             return Err(error);
         }
         local.ignore_if_damaged(error)?;
@@ -432,7 +432,7 @@ impl Log {
     /// Returns the point at which a follower's log diverges from this one, and how the follower must catch up.
     pub fn compare_logs(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         subscribe: &Subscribe,
     ) -> Result<(LogPosition, BranchMode), StoreError> {
@@ -468,9 +468,9 @@ impl Log {
 /// Whether a failover may promote this replica, according to the local assignment. In an `in_sync` shard, being a
 /// secondary is not enough: the replica must be a member of the in-sync set, or `eligible`: a former member that still
 /// has every committed record.
-fn may_take_over(local: &LocalCopy, copy: CopyId) -> bool {
+fn may_take_over(local: &LocalReplica, replica: ReplicaId) -> bool {
     match local.in_sync_set() {
-        Some(set) => set.members.contains(&copy) || set.eligible.contains(&copy),
-        None => local.assignment().secondaries.contains(&copy),
+        Some(set) => set.members.contains(&replica) || set.eligible.contains(&replica),
+        None => local.assignment().secondaries.contains(&replica),
     }
 }

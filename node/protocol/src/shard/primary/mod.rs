@@ -12,7 +12,7 @@
 //! - `lease` maintains the lease from the witnesses, and `commit` the commit point and the in-sync set. Both track
 //!   their requests to the managers in `additions`. `pulses` schedules the heartbeats.
 //! - `replication` streams records, using `cached_record` for the wire forms and `window` for flow control. `catch_up`
-//!   handles subscriptions. `full_copy` and `delta` serve followers that are far behind, and `sent_chunk` avoids
+//!   handles subscriptions. `snapshot` and `delta` serve followers that are far behind, and `sent_chunk` avoids
 //!   resending their chunks. `joining` decides when a joining replica becomes a secondary.
 //! - `reconcile` decides the outcome of each orphan, using `deletions` for recent deletes, `same_effect` for
 //!   duplicates, and `reconciled` for a follower's progress.
@@ -37,7 +37,6 @@ mod dedup_expiry;
 mod delta;
 mod distribution;
 mod expiry_cache;
-mod full_copy;
 mod hand_over;
 mod joining;
 mod key_expiry;
@@ -60,6 +59,7 @@ mod requests;
 mod responses;
 mod scrub;
 mod sent_chunk;
+mod snapshot;
 mod tracker;
 mod transactions;
 mod trim;
@@ -67,7 +67,7 @@ mod trim_points;
 mod window;
 mod write;
 
-use super::local::LocalCopy;
+use super::local::LocalReplica;
 use super::message::{Ack, Message};
 use crate::shard::effect::{Caller, Context, Effect};
 use crate::store::StoreError;
@@ -96,7 +96,7 @@ use transactions::Transactions;
 use trim::Trimming;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::PENDING_RECORDS_MAX;
-use understudy_proto::{CopyId, Epoch, NodeId};
+use understudy_proto::{Epoch, NodeId, ReplicaId};
 
 /// The state of a primary.
 #[derive(Debug)]
@@ -108,7 +108,7 @@ pub struct Primary {
     start_batch: u64,
     pulses: Pulses,
     log: Log,
-    answers: ResponseQueue,
+    responses: ResponseQueue,
     hand_over: HandingOver,
     streams: Streams,
     tracker: Tracker,
@@ -154,7 +154,7 @@ impl From<StoreError> for StepDown {
 impl Primary {
     /// Starts a new epoch in which this process is primary, by appending the epoch-start record.
     pub fn begin(
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         epoch: Epoch,
         out: &mut Vec<Effect>,
@@ -164,13 +164,13 @@ impl Primary {
         Ok(Primary::new(local, context, log, start_batch))
     }
 
-    fn new(local: &LocalCopy, context: &Context<'_>, log: Log, start_batch: u64) -> Primary {
+    fn new(local: &LocalReplica, context: &Context<'_>, log: Log, start_batch: u64) -> Primary {
         let retention = context.clients.dedup_retention(local.shard());
         Primary {
             serving: false,
             start_batch,
             pulses: Pulses::new(context.now),
-            answers: ResponseQueue::default(),
+            responses: ResponseQueue::default(),
             hand_over: HandingOver::default(),
             streams: Streams::default(),
             tracker: Tracker::default(),
@@ -196,9 +196,9 @@ impl Primary {
     }
 
     /// Ends the role, and fails all pending requests with an error that says whether they may have been applied.
-    pub fn step_down(mut self, local: &LocalCopy, out: &mut Vec<Effect>) {
+    pub fn step_down(mut self, local: &LocalReplica, out: &mut Vec<Effect>) {
         self.abort_transactions(local, out);
-        self.answers.abort(out);
+        self.responses.abort(out);
         self.distribution.abort(out);
         self.scrubs.abort(&local.not_primary(), out);
         self.hand_over.abort(local, out);
@@ -215,7 +215,11 @@ impl Primary {
     }
 
     /// Checks that the primary is serving and holds a lease.
-    pub fn check_serving(&self, local: &LocalCopy, context: &Context<'_>) -> Result<(), Failure> {
+    pub fn check_serving(
+        &self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+    ) -> Result<(), Failure> {
         let (reason, why) = match self.serving {
             true if self.is_leased(local, context) => return Ok(()),
             true => (
@@ -232,19 +236,19 @@ impl Primary {
         Err(Failure::no(reason, why))
     }
 
-    fn may_answer(&self, local: &LocalCopy, context: &Context<'_>) -> bool {
+    fn may_respond(&self, local: &LocalReplica, context: &Context<'_>) -> bool {
         self.serving && self.is_leased(local, context)
     }
 
     /// Whether the primary holds a lease from the managers or from its witnesses.
-    fn is_leased(&self, local: &LocalCopy, context: &Context<'_>) -> bool {
+    fn is_leased(&self, local: &LocalReplica, context: &Context<'_>) -> bool {
         let (lease, now) = (context.lease, context.now);
         let by_managers = || lease.holds(local.shard(), self.epoch(), now);
         let either = || by_managers() || self.has_witness_lease(local, now);
         !lease.is_retired() && either()
     }
 
-    pub fn has_witness_lease(&self, local: &LocalCopy, now: Instant) -> bool {
+    pub fn has_witness_lease(&self, local: &LocalReplica, now: Instant) -> bool {
         self.witnesses.has_lease(local.assignment(), now)
     }
 
@@ -252,12 +256,12 @@ impl Primary {
         self.witnesses.is_relinquished()
     }
 
-    pub fn required_witnesses(&self, local: &LocalCopy) -> BTreeSet<CopyId> {
+    pub fn required_witnesses(&self, local: &LocalReplica) -> BTreeSet<ReplicaId> {
         self.witnesses.required(local.assignment())
     }
 
     /// Whether a secondary that is still making progress lacks records of this log.
-    pub fn is_ahead_of_copies(&self, local: &LocalCopy, now: Instant) -> bool {
+    pub fn is_ahead_of_replicas(&self, local: &LocalReplica, now: Instant) -> bool {
         self.tracker.has_lagging_candidate(local, now)
     }
 
@@ -269,11 +273,11 @@ impl Primary {
     }
 
     fn pending_bytes(&self) -> usize {
-        self.log.sizes().uncommitted() + self.hand_over.held_bytes() + self.answers.bytes()
+        self.log.sizes().uncommitted() + self.hand_over.held_bytes() + self.responses.bytes()
     }
 
     /// Whether the limits on the number and the size of pending writes allow another one.
-    fn has_room(&self, local: &LocalCopy) -> bool {
+    fn has_room(&self, local: &LocalReplica) -> bool {
         let limit = local.settings().steps.pending_bytes;
         local.uncommitted() < PENDING_RECORDS_MAX
             && pending_bytes::has_room(self.pending_bytes(), self.other_pending_bytes, limit)
@@ -295,7 +299,7 @@ impl Primary {
 
     pub fn on_message(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         from: NodeId,
         message: Message,
@@ -325,15 +329,16 @@ impl Primary {
 
     fn on_ack(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         ack: &Ack,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
         match ack.beacon {
-            Some(answer) => {
-                self.witnesses.on_answer(ack.copy, answer);
-                self.tracker.on_beacon_answer(ack.copy, answer, context.now);
+            Some(response) => {
+                self.witnesses.on_response(ack.copy, response);
+                self.tracker
+                    .on_beacon_response(ack.copy, response, context.now);
                 self.tracker.on_space_report(ack);
             }
             // An acknowledgement that no pulse prompted requests a pulse, so that the follower can bound its staleness.

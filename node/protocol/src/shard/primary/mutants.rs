@@ -12,10 +12,10 @@ use crate::fence::is_fenced;
 use crate::mutant::Mutant;
 use crate::object::Object;
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::time::ClusterTime;
 use bytes::Bytes;
-use understudy_proto::{CopyId, Epoch, LogPosition};
+use understudy_proto::{Epoch, LogPosition, ReplicaId};
 
 // in mod.rs: `!lease.is_retired() && either()`
 pub fn is_leased(is_leased: bool) -> bool {
@@ -23,7 +23,7 @@ pub fn is_leased(is_leased: bool) -> bool {
 }
 
 /// Builds a primary that continues an epoch which an earlier process of this node began.
-pub fn resumed(local: &LocalCopy, context: &Context<'_>, epoch: Epoch) -> Primary {
+pub fn resumed(local: &LocalReplica, context: &Context<'_>, epoch: Epoch) -> Primary {
     let log = Log::new(local, context, epoch, local.position());
     let mut primary = Primary::new(local, context, log, local.emitted());
     primary.serving = true;
@@ -72,7 +72,7 @@ pub fn position_to_be_required(start: LogPosition) -> LogPosition {
 
 /// Returns the joining replicas that the managers may already have made secondaries.
 // in tracker.rs: .chain(`self.completing.keys().copied()`)
-pub fn candidates(completing: impl Iterator<Item = CopyId>) -> impl Iterator<Item = CopyId> {
+pub fn candidates(completing: impl Iterator<Item = ReplicaId>) -> impl Iterator<Item = ReplicaId> {
     completing.filter(|_| !Mutant::TrimWhatJoiningCopyLacks.on())
 }
 
@@ -90,10 +90,10 @@ pub fn log_needed_after(durable: LogPosition, staged: Option<LogPosition>) -> Lo
 
 /// Returns the replicas that count towards a write's durability level.
 // in tracker.rs: let secondaries = `others(local, local.assignment().secondaries.iter()); self.copies.keys()`; secondaries.filter(|copy| self.durable
-pub fn counted_copies<'a>(
-    secondaries: impl Iterator<Item = CopyId> + 'a,
-    all: impl Iterator<Item = &'a CopyId> + 'a,
-) -> Box<dyn Iterator<Item = CopyId> + 'a> {
+pub fn counted_replicas<'a>(
+    secondaries: impl Iterator<Item = ReplicaId> + 'a,
+    all: impl Iterator<Item = &'a ReplicaId> + 'a,
+) -> Box<dyn Iterator<Item = ReplicaId> + 'a> {
     match Mutant::CountJoiningCopies.on() {
         true => Box::new(all.copied()),
         false => Box::new(secondaries),
@@ -110,10 +110,10 @@ pub fn is_progress(is_progress: bool) -> bool {
 // in delta.rs: out.extend(`self.take_obsolete().into_iter()`.map(withdraw));
 // in joining.rs: out.extend(`obsolete`.map(|copy|
 pub fn requests_to_withdraw(
-    copies: impl IntoIterator<Item = CopyId>,
-) -> impl Iterator<Item = CopyId> {
-    let copies = copies.into_iter();
-    copies.filter(|_| !Mutant::KeepAsking.on())
+    replicas: impl IntoIterator<Item = ReplicaId>,
+) -> impl Iterator<Item = ReplicaId> {
+    let replicas = replicas.into_iter();
+    replicas.filter(|_| !Mutant::KeepAsking.on())
 }
 
 /// Runs after a changed or deleted object was added to a delta.

@@ -24,7 +24,7 @@ use crate::outcome::Outcome;
 use crate::record::Body;
 use crate::request::{Op, Request, internal_request};
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::local::disk_space::reject_if_no_space;
 use crate::store::StoreError;
 use crate::time::{ClusterTime, Duration, Instant};
@@ -97,7 +97,7 @@ impl Sweeps {
 
     /// Whether the next sweep must wait for earlier ones to settle. Without a backlog it waits for all of them, so that a
     /// steady load needs few records.
-    fn must_settle(&mut self, local: &LocalCopy) -> bool {
+    fn must_settle(&mut self, local: &LocalReplica) -> bool {
         self.unsettled
             .retain(|it| !local.is_settled(it.batch, it.position));
         let costs = self.unsettled.iter().map(|it| it.objects + it.size_cost);
@@ -149,7 +149,7 @@ pub fn set_expiry_times(context: &Context<'_>, request: &mut Request) -> Result<
 }
 
 /// Returns the time by which objects are due, or `None` if no object may be deleted for its time.
-pub fn deletion_time(local: &LocalCopy, context: &Context<'_>) -> Option<ClusterTime> {
+pub fn deletion_time(local: &LocalReplica, context: &Context<'_>) -> Option<ClusterTime> {
     let time = context.lease.cluster_time(context.now)?;
     (!context.clients.is_expiry_paused(local.shard())).then_some(time)
 }
@@ -164,7 +164,7 @@ pub fn is_due(object: &Object, time: ClusterTime) -> bool {
 ///
 /// Returns false if due objects are left, because they do not fit into one step. The request must then be retried.
 pub fn delete_due<'a>(
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     log: &mut Log,
     keys: impl Iterator<Item = &'a Bytes>,
@@ -184,7 +184,7 @@ pub fn delete_due<'a>(
 }
 
 fn has_due<'a>(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     keys: impl Iterator<Item = &'a Bytes>,
 ) -> Result<bool, StoreError> {
@@ -211,7 +211,7 @@ pub fn deletions_pending() -> Failure {
 /// Logs the deletion of the next due objects among `keys`, as many as fit into one record of `bytes_max`, but at least
 /// one. Returns the record, if there is one.
 fn delete_next_due<'a>(
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     log: &mut Log,
     keys: &mut Peekable<impl Iterator<Item = &'a Bytes>>,
@@ -281,7 +281,7 @@ impl Primary {
     /// if the memory does not allow all deletions now.
     pub fn prepare_read(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         keys: &[Bytes],
         out: &mut Vec<Effect>,
@@ -302,7 +302,7 @@ impl Primary {
     /// Deletes the next due objects, if a sweep is due.
     pub(super) fn sweep_objects(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -325,7 +325,7 @@ impl Primary {
     /// Returns the time until the next sweep.
     fn sweep_once(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<Duration, StoreError> {
@@ -389,7 +389,7 @@ impl Primary {
     /// Returns up to `limit` due index entries that no open update or lock blocks, each with its object's key.
     fn due_entries(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         now_ms: u64,
         limit: usize,

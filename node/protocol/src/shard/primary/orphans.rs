@@ -7,7 +7,7 @@
 
 use super::Primary;
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::message::{Message, Submit, Submitted};
 use crate::store::StoreError;
 use understudy_proto::NodeId;
@@ -16,7 +16,7 @@ impl Primary {
     /// Reconciles the orphans that a follower submitted, and responds with their outcomes.
     pub(super) fn on_submit(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         from: NodeId,
         submit: &Submit,
@@ -42,7 +42,7 @@ impl Primary {
         }
         progress.on_reconciled(&new);
         reconciled.extend(new);
-        let answer = Submitted {
+        let response = Submitted {
             epoch: submit.epoch,
             stream: submit.stream,
             reconciled,
@@ -50,7 +50,7 @@ impl Primary {
         };
         out.push(Effect::Send {
             to: from,
-            message: Message::Submitted(answer),
+            message: Message::Submitted(response),
         });
         Ok(())
     }
@@ -58,7 +58,7 @@ impl Primary {
     /// Reconciles the orphans that this replica acquired before it became primary.
     pub(super) fn reconcile_own(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -78,14 +78,14 @@ impl Primary {
     }
 
     /// Whether the primary may log records on its own initiative.
-    pub(super) fn may_log(&self, local: &LocalCopy, context: &Context<'_>) -> bool {
+    pub(super) fn may_log(&self, local: &LocalReplica, context: &Context<'_>) -> bool {
         self.is_writable(local, context) && self.has_room(local)
     }
 
     /// Whether the primary has a lease, no hand-over is in progress, and an `in_sync` shard is able to commit.
-    pub(super) fn is_writable(&self, local: &LocalCopy, context: &Context<'_>) -> bool {
+    pub(super) fn is_writable(&self, local: &LocalReplica, context: &Context<'_>) -> bool {
         !self.hand_over.is_active()
-            && self.may_answer(local, context)
+            && self.may_respond(local, context)
             && !local.too_few_in_sync()
             && self.transactions.check_readable().is_ok()
     }

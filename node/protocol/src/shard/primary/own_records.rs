@@ -6,7 +6,7 @@ use crate::outcome::Outcome;
 use crate::record::{Body, RequestBody};
 use crate::request::{Op, internal_request};
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::local::disk_space::reject_if_no_space;
 use crate::store::StoreError;
 use understudy_proto::LogPosition;
@@ -14,7 +14,7 @@ use understudy_proto::failure::Failure;
 
 /// Logs operations on the primary's own behalf. Returns the record's batch and position.
 pub fn log_internal(
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     log: &mut Log,
     ops: Vec<Op>,
@@ -39,7 +39,7 @@ pub fn log_internal(
 
 /// Appends the record of a request, and returns the number of its batch.
 pub fn append(
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     log: &mut Log,
     body: RequestBody,

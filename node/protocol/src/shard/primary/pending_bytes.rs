@@ -12,7 +12,7 @@
 //! room, so other shards cannot stall it (I13).
 
 use crate::evaluate::Written;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use std::collections::VecDeque;
 use understudy_proto::{LogPosition, Version};
 
@@ -42,7 +42,7 @@ impl LoggedBytes {
         self.uncommitted
     }
 
-    pub fn on_logged(&mut self, local: &LocalCopy, position: LogPosition, bytes: usize) {
+    pub fn on_logged(&mut self, local: &LocalReplica, position: LogPosition, bytes: usize) {
         let bytes = with_overhead(bytes);
         self.total += bytes as u64;
         if local.is_in_sync() {

@@ -10,7 +10,7 @@
 
 use super::tracker::Tracker;
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::time::Instant;
 use understudy_proto::{LogPosition, ShardId};
 
@@ -42,7 +42,7 @@ impl Pulses {
         }
     }
 
-    pub fn next_due(&self, local: &LocalCopy) -> Instant {
+    pub fn next_due(&self, local: &LocalReplica) -> Instant {
         match self.idle {
             Some((position, until)) if position == local.position() => until,
             _ => self.next,
@@ -61,7 +61,7 @@ impl Pulses {
     }
 
     /// Schedules the next pulse when one is sent.
-    pub fn on_pulse(&mut self, local: &LocalCopy, context: &Context<'_>, tracker: &Tracker) {
+    pub fn on_pulse(&mut self, local: &LocalReplica, context: &Context<'_>, tracker: &Tracker) {
         let (now, interval) = (context.now, local.interval());
         if local.position() != self.position {
             (self.position, self.quiet_since) = (local.position(), now);
@@ -91,21 +91,21 @@ fn slot_of(shard: ShardId, slots: u64) -> u64 {
 
 /// Whether every follower has the whole log, responded to the last pulse, is a witness, and is in the in-sync set if
 /// there is one.
-fn is_steady(local: &LocalCopy, tracker: &Tracker) -> bool {
+fn is_steady(local: &LocalReplica, tracker: &Tracker) -> bool {
     let (assignment, end) = (local.assignment(), local.position());
     let set = local.in_sync_set();
     let others = assignment
         .secondaries
         .iter()
-        .filter(|copy| **copy != local.id());
+        .filter(|replica| **replica != local.id());
     let mut others = others.copied();
     assignment.joining.is_empty()
         && assignment.oldest_open_cut.is_none()
         && local.visible() == end
-        && others.all(|copy| {
-            tracker.is_up_to_date(local, copy)
-                && assignment.witnesses.contains(&copy)
-                && set.is_none_or(|set| set.members.contains(&copy))
+        && others.all(|replica| {
+            tracker.is_up_to_date(local, replica)
+                && assignment.witnesses.contains(&replica)
+                && set.is_none_or(|set| set.members.contains(&replica))
         })
 }
 

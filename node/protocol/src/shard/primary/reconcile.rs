@@ -81,7 +81,7 @@ use crate::policy::ConflictPolicy;
 use crate::record::{Body, Record};
 use crate::shard::branch;
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::{LocalCopy, OrphanProgress};
+use crate::shard::local::{LocalReplica, OrphanProgress};
 use crate::shard::message::{Reconciliation, ReconciliationKind};
 use crate::store::{Orphan, StoreError};
 use crate::ttl;
@@ -108,7 +108,7 @@ impl Reconciler {
     /// Reconciles a follower's orphans, up to the first one that must wait. The follower then retries.
     pub fn reconcile(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         log: &mut Log,
         orphans: &[Orphan],
@@ -128,7 +128,7 @@ impl Reconciler {
     /// the position up to which all failover candidates have the log. Returns whether any orphan was reconciled.
     pub fn reconcile_own(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         log: &mut Log,
         on_all: LogPosition,
@@ -163,7 +163,7 @@ impl Reconciler {
     /// waits for a healthy primary.
     fn reconcile_one(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         log: &mut Log,
         orphan: &Orphan,
@@ -186,7 +186,7 @@ impl Reconciler {
     /// Deletes the orphan's due objects, decides the orphan, and logs the outcome.
     fn decide_and_log(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         log: &mut Log,
         orphan: &Orphan,
@@ -259,7 +259,7 @@ fn decode_without_index(orphan: &Orphan) -> Record {
 }
 
 /// Returns the namespace's policy. `Merge` takes effect only when every replica can read merged records.
-fn policy_in_force(local: &LocalCopy, context: &Context<'_>) -> ConflictPolicy {
+fn policy_in_force(local: &LocalReplica, context: &Context<'_>) -> ConflictPolicy {
     match context.clients.conflict_policy(local.shard()) {
         ConflictPolicy::Merge if !context.stored.may_use(features::MERGE) => {
             ConflictPolicy::ReapplyIfUnchanged

@@ -19,18 +19,18 @@ use super::window::Window;
 use crate::assignment::Assignment;
 use crate::policy::ReplicationFormat;
 use crate::shard::effect::{Bulk, Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::message::{Ack, Echo, Message, NO_STREAM, Records, Subscribe};
-use crate::store::{CopyProgress, StoreError};
+use crate::store::{SnapshotProgress, StoreError};
 use crate::time::Instant;
 use std::collections::{BTreeMap, VecDeque};
-use understudy_proto::{CopyId, Epoch, LogPosition, NodeId};
+use understudy_proto::{Epoch, LogPosition, NodeId, ReplicaId};
 
 #[derive(Debug, Default)]
 pub struct Streams {
-    followers: BTreeMap<CopyId, Subscriber>,
+    followers: BTreeMap<ReplicaId, Subscriber>,
     /// The follower that received the last chunk of a snapshot, for round-robin scheduling.
-    last_chunk_to: Option<CopyId>,
+    last_chunk_to: Option<ReplicaId>,
     /// For each node, the number of streams that are sending it records from the store, across all shards of this data
     /// thread.
     catch_ups: Vec<(NodeId, usize)>,
@@ -53,7 +53,7 @@ struct Subscriber {
     copying: bool,
     /// The chunk request that waits for the node's rate limit, if any. The value is the point from which the follower
     /// needs the transfer to continue.
-    waits: Option<CopyProgress>,
+    waits: Option<SnapshotProgress>,
     /// The last chunk of the follower's snapshot, which may have been sent on an earlier stream.
     sent_chunk: Option<SentChunk>,
     /// The send time of the follower's newest acknowledgement, on the follower's clock.
@@ -119,21 +119,21 @@ impl Subscriber {
 
     /// Whether this stream's records yield to those of other shards. A member of the in-sync set never yields, however
     /// far it lags, because writers wait for it.
-    fn is_catching_up(&self, local: &LocalCopy, copy: CopyId) -> bool {
+    fn is_catching_up(&self, local: &LocalReplica, replica: ReplicaId) -> bool {
         let set = local.in_sync_set();
-        self.catch_up_end.is_some() && !set.is_some_and(|set| set.members.contains(&copy))
+        self.catch_up_end.is_some() && !set.is_some_and(|set| set.members.contains(&replica))
     }
 }
 
 impl Streams {
     /// Whether the follower has already subscribed with this stream number or a later one.
-    pub fn is_stale(&self, copy: CopyId, stream: u64) -> bool {
-        let follower = self.followers.get(&copy);
+    pub fn is_stale(&self, replica: ReplicaId, stream: u64) -> bool {
+        let follower = self.followers.get(&replica);
         follower.is_some_and(|follower| follower.stream >= stream)
     }
 
     /// Starts the stream of a subscription at the follower's position, replacing any earlier stream.
-    pub fn register(&mut self, local: &LocalCopy, subscribe: &Subscribe, feed: Feed) {
+    pub fn register(&mut self, local: &LocalReplica, subscribe: &Subscribe, feed: Feed) {
         let previous = self.followers.get(&subscribe.copy);
         let sent_chunk = previous.and_then(|s| s.sent_chunk.clone());
         // `steps` holds the byte sizes of messages and of reads from the store.
@@ -154,21 +154,21 @@ impl Streams {
     }
 
     /// Stops sending to the follower until it resubscribes.
-    pub fn forget(&mut self, copy: CopyId) {
-        self.followers.remove(&copy);
+    pub fn forget(&mut self, replica: ReplicaId) {
+        self.followers.remove(&replica);
     }
 
     /// Stops sending to the replicas that a new assignment no longer lists.
     pub fn on_assignment(&mut self, assignment: &Assignment) {
         self.followers
-            .retain(|copy, _| assignment.has_follower(*copy));
+            .retain(|replica, _| assignment.has_follower(*replica));
     }
 
     /// Closes the streams of followers whose delta was deferred, and that are still far behind. Called when no cut is
     /// open any more. Each follower notices at the next heartbeat (pulse), and resubscribes.
-    pub fn close_deferred(&mut self, is_far_behind: impl Fn(LogPosition, CopyId) -> bool) {
-        for (copy, follower) in &mut self.followers {
-            if follower.delta_deferred && is_far_behind(follower.sent, *copy) {
+    pub fn close_deferred(&mut self, is_far_behind: impl Fn(LogPosition, ReplicaId) -> bool) {
+        for (replica, follower) in &mut self.followers {
+            if follower.delta_deferred && is_far_behind(follower.sent, *replica) {
                 // Without a stream number, neither side accepts the other's messages. The log is still retained from
                 // the follower's position.
                 follower.stream = NO_STREAM;
@@ -177,14 +177,14 @@ impl Streams {
         }
     }
 
-    pub fn stream_of(&self, copy: CopyId) -> u64 {
-        self.followers.get(&copy).map_or(0, |s| s.stream)
+    pub fn stream_of(&self, replica: ReplicaId) -> u64 {
+        self.followers.get(&replica).map_or(0, |s| s.stream)
     }
 
     /// Returns the nodes that have catch-up records, read from the store, in flight.
     pub fn catch_up_nodes(&self) -> impl Iterator<Item = NodeId> {
         let catching_up = self.followers.iter().filter(|(_, s)| s.window.has_share());
-        catching_up.map(|(copy, _)| copy.node)
+        catching_up.map(|(replica, _)| replica.node)
     }
 
     /// Stores the number of streams per node that share the limit for records from the store.
@@ -197,42 +197,46 @@ impl Streams {
     }
 
     /// Returns the last record sent to the follower, if further records wait for its acknowledgement.
-    pub fn held_back_after(&self, copy: CopyId) -> Option<LogPosition> {
-        let follower = self.followers.get(&copy)?;
+    pub fn held_back_after(&self, replica: ReplicaId) -> Option<LogPosition> {
+        let follower = self.followers.get(&replica)?;
         let is_blocked = follower.held_back && follower.window.can_open() && !follower.staging;
         is_blocked.then_some(follower.sent)
     }
 
     /// Returns an *echo*: the send time of the follower's newest acknowledgement, to be sent back to it. The follower
     /// can then bound its staleness on its own clock.
-    pub fn echo(&self, copy: CopyId) -> Option<Echo> {
-        let follower = self.followers.get(&copy)?;
+    pub fn echo(&self, replica: ReplicaId) -> Option<Echo> {
+        let follower = self.followers.get(&replica)?;
         let (stream, sent) = (follower.stream, follower.last_ack_sent?);
         Some(Echo { stream, sent })
     }
 
     /// Returns the follower's reconciliation progress on `stream`, or `None` if that is not its current stream.
-    pub fn reconciled(&mut self, copy: CopyId, stream: u64) -> Option<&mut ReconciledOrphans> {
-        let follower = self.followers.get_mut(&copy)?;
+    pub fn reconciled(
+        &mut self,
+        replica: ReplicaId,
+        stream: u64,
+    ) -> Option<&mut ReconciledOrphans> {
+        let follower = self.followers.get_mut(&replica)?;
         (follower.stream == stream).then_some(&mut follower.reconciled)
     }
 
     // ---- snapshots
 
     /// Queues the follower's request for the chunk after `after`.
-    pub fn request_chunk(&mut self, copy: CopyId, after: CopyProgress) {
-        if let Some(follower) = self.followers.get_mut(&copy) {
+    pub fn request_chunk(&mut self, replica: ReplicaId, after: SnapshotProgress) {
+        if let Some(follower) = self.followers.get_mut(&replica) {
             follower.waits = Some(after);
         }
     }
 
-    pub fn sent_chunk(&self, copy: CopyId) -> Option<&SentChunk> {
-        self.followers.get(&copy)?.sent_chunk.as_ref()
+    pub fn sent_chunk(&self, replica: ReplicaId) -> Option<&SentChunk> {
+        self.followers.get(&replica)?.sent_chunk.as_ref()
     }
 
     /// Remembers the chunk that was just sent, so that a retried request does not resend it needlessly.
-    pub fn on_chunk_sent(&mut self, copy: CopyId, starts_at: CopyProgress, at: Instant) {
-        if let Some(follower) = self.followers.get_mut(&copy) {
+    pub fn on_chunk_sent(&mut self, replica: ReplicaId, starts_at: SnapshotProgress, at: Instant) {
+        if let Some(follower) = self.followers.get_mut(&replica) {
             follower.sent_chunk = Some(SentChunk {
                 starts_at,
                 sent_at: at,
@@ -245,14 +249,15 @@ impl Streams {
     pub fn take_chunk_request(
         &mut self,
         has_capacity: impl Fn(NodeId) -> bool,
-    ) -> Option<(CopyId, u64, CopyProgress)> {
+    ) -> Option<(ReplicaId, u64, SnapshotProgress)> {
         let waiting = self.followers.iter().filter(|(_, s)| s.waits.is_some());
-        let waiting = waiting.filter(|(copy, _)| has_capacity(copy.node));
-        let next = waiting.min_by_key(|(copy, _)| (Some(**copy) <= self.last_chunk_to, **copy));
-        let copy = *next?.0;
-        let follower = self.followers.get_mut(&copy)?;
-        self.last_chunk_to = Some(copy);
-        Some((copy, follower.stream, follower.waits.take()?))
+        let waiting = waiting.filter(|(replica, _)| has_capacity(replica.node));
+        let next =
+            waiting.min_by_key(|(replica, _)| (Some(**replica) <= self.last_chunk_to, **replica));
+        let replica = *next?.0;
+        let follower = self.followers.get_mut(&replica)?;
+        self.last_chunk_to = Some(replica);
+        Some((replica, follower.stream, follower.waits.take()?))
     }
 
     pub fn has_chunk_requests(&self) -> bool {
@@ -275,8 +280,8 @@ impl Streams {
     }
 
     /// Makes the follower write its buffered records now, by sending an empty message that forbids buffering.
-    pub fn request_flush(&self, copy: CopyId, epoch: Epoch, out: &mut Vec<Effect>) {
-        let follower = self.followers.get(&copy);
+    pub fn request_flush(&self, replica: ReplicaId, epoch: Epoch, out: &mut Vec<Effect>) {
+        let follower = self.followers.get(&replica);
         if let Some(follower) = follower.filter(|s| !s.copying && !s.window.is_empty()) {
             let empty = Records {
                 epoch,
@@ -287,7 +292,7 @@ impl Streams {
                 catches_up: follower.catch_up_end.is_some(),
             };
             out.push(Effect::Send {
-                to: copy.node,
+                to: replica.node,
                 message: Message::Records(empty),
             });
         }
@@ -295,22 +300,22 @@ impl Streams {
 
     /// Sends the commit point of an `in_sync` shard to the followers, unless uncommitted records mean that another
     /// commit will follow soon.
-    pub fn send_commit(&self, local: &LocalCopy, epoch: Epoch, out: &mut Vec<Effect>) {
+    pub fn send_commit(&self, local: &LocalReplica, epoch: Epoch, out: &mut Vec<Effect>) {
         let Some(commit) = local.committed().filter(|_| local.uncommitted() == 0) else {
             return;
         };
-        let has_all = |(_, s): &(&CopyId, &Subscriber)| !s.copying && s.sent >= commit;
-        for (copy, follower) in self.followers.iter().filter(has_all) {
+        let has_all = |(_, s): &(&ReplicaId, &Subscriber)| !s.copying && s.sent >= commit;
+        for (replica, follower) in self.followers.iter().filter(has_all) {
             let update = Records {
                 epoch,
                 stream: follower.stream,
                 records: Vec::new(),
                 commit,
                 may_wait: false,
-                catches_up: follower.is_catching_up(local, *copy),
+                catches_up: follower.is_catching_up(local, *replica),
             };
             out.push(Effect::Send {
-                to: copy.node,
+                to: replica.node,
                 message: Message::Records(update),
             });
         }
@@ -321,7 +326,7 @@ impl Streams {
     /// briefly.
     pub fn send_records(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         log: &mut Log,
         may_wait: bool,
@@ -334,13 +339,16 @@ impl Streams {
         // `steps` holds the byte sizes of messages and of reads from the store.
         let steps = local.settings().steps;
         let mut encoder = WireEncoder::default();
-        for (copy, follower) in &mut self.followers {
+        for (replica, follower) in &mut self.followers {
             follower.held_back = false;
             if follower.sent >= upto {
                 continue;
             }
             let format = follower.format(log.format());
-            let entry = self.catch_ups.iter().find(|(node, _)| *node == copy.node);
+            let entry = self
+                .catch_ups
+                .iter()
+                .find(|(node, _)| *node == replica.node);
             let streams = entry.map_or(0, |(_, streams)| *streams);
             while !follower.copying && follower.sent < upto {
                 let Some(bytes_max) = follower.window.next_message() else {
@@ -349,9 +357,9 @@ impl Streams {
                 };
                 // While the link has a backlog, a follower that is catching up gets one small message per
                 // acknowledgement. So does every follower while the send queue is full.
-                let is_backlogged = context.pace.is_queue_full(copy.node)
-                    || follower.is_catching_up(local, *copy)
-                        && !context.pace.has_capacity(copy.node, Bulk::Records);
+                let is_backlogged = context.pace.is_queue_full(replica.node)
+                    || follower.is_catching_up(local, *replica)
+                        && !context.pace.has_capacity(replica.node, Bulk::Records);
                 if is_backlogged && !follower.window.is_empty() {
                     follower.held_back = true;
                     break;
@@ -378,7 +386,7 @@ impl Streams {
                         }
                         Err(error) => {
                             // The follower resubscribes when a pulse shows that it lacks records.
-                            log.on_unreadable(local, *copy, follower.sent, error)?;
+                            log.on_unreadable(local, *replica, follower.sent, error)?;
                             follower.window.close();
                             break;
                         }
@@ -399,10 +407,10 @@ impl Streams {
                     records,
                     commit,
                     may_wait,
-                    catches_up: follower.is_catching_up(local, *copy),
+                    catches_up: follower.is_catching_up(local, *replica),
                 });
                 out.push(Effect::Send {
-                    to: copy.node,
+                    to: replica.node,
                     message,
                 });
             }
@@ -414,11 +422,11 @@ impl Streams {
     }
 
     /// Returns the position up to which every follower has been sent the log, or `None` if there are no followers.
-    fn sent_to_all(&self, local: &LocalCopy) -> Option<LogPosition> {
+    fn sent_to_all(&self, local: &LocalReplica) -> Option<LogPosition> {
         let assignment = local.assignment();
-        let copies = assignment.secondaries.iter().chain(&assignment.joining);
-        let others = copies.filter(|copy| **copy != local.id());
-        let sent = |copy: &CopyId| match self.followers.get(copy) {
+        let replicas = assignment.secondaries.iter().chain(&assignment.joining);
+        let others = replicas.filter(|replica| **replica != local.id());
+        let sent = |replica: &ReplicaId| match self.followers.get(replica) {
             Some(subscriber) if !subscriber.copying => subscriber.sent,
             _ => LogPosition::ZERO,
         };
@@ -428,7 +436,7 @@ impl Streams {
 
 /// Reads from the store the records that are no longer cached.
 fn read_after(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     after: LogPosition,
 ) -> Result<VecDeque<CachedRecord>, StoreError> {

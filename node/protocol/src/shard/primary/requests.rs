@@ -5,7 +5,7 @@ use super::responses::{LoggedResponse, ReplyTo};
 use super::write::Admission;
 use super::{Primary, write};
 use crate::shard::effect::{Context, Effect, ScrubPage, SubscriberCall, Write};
-use crate::shard::local::{LocalCopy, storage_failure};
+use crate::shard::local::{LocalReplica, storage_failure};
 use crate::shard::subscriber_call::DistributionReport;
 use crate::store::StoreError;
 use crate::time::Instant;
@@ -13,7 +13,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::PENDING_RECORDS_MAX;
 
 /// Returns the refusal of a request for which a primary has no capacity.
-pub(super) fn overloaded(local: &LocalCopy) -> Failure {
+pub(super) fn overloaded(local: &LocalReplica) -> Failure {
     if local.too_few_in_sync() {
         return write::too_few_in_sync();
     }
@@ -24,7 +24,7 @@ pub(super) fn overloaded(local: &LocalCopy) -> Failure {
 impl Primary {
     pub fn on_write(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         write: Write,
         out: &mut Vec<Effect>,
@@ -37,7 +37,7 @@ impl Primary {
     #[inline]
     pub(super) fn submit_write(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         write: Write,
         out: &mut Vec<Effect>,
@@ -76,16 +76,16 @@ impl Primary {
     /// Returns true if the write is new and may run now. Otherwise refuses it, or queues its stored outcome.
     pub(super) fn admit(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         write: &Write,
         out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
         let admission = write::admit(local, context, self.write_parts(), write, out)?;
-        if let Admission::Duplicate(LoggedResponse { batch, answer }) = admission {
+        if let Admission::Duplicate(LoggedResponse { batch, response }) = admission {
             let reply_to = ReplyTo::for_write(write);
-            self.answers.push(local, reply_to, batch, answer);
-            self.send_answers(local, context, out);
+            self.responses.push(local, reply_to, batch, response);
+            self.send_responses(local, context, out);
             return Ok(false);
         }
         Ok(matches!(admission, Admission::New))
@@ -95,7 +95,7 @@ impl Primary {
     #[inline]
     pub(super) fn run_write(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         write: Write,
         out: &mut Vec<Effect>,
@@ -110,12 +110,12 @@ impl Primary {
                 false => Ok(()),
             };
         };
-        let is_new = !logged.answer.duplicate;
+        let is_new = !logged.response.duplicate;
         if self
-            .answers
-            .push(local, reply_to, logged.batch, logged.answer)
+            .responses
+            .push(local, reply_to, logged.batch, logged.response)
         {
-            self.send_answers(local, context, out);
+            self.send_responses(local, context, out);
         }
         if is_new && local.is_in_sync() {
             self.replicate(local, context, out)?;
@@ -124,8 +124,8 @@ impl Primary {
     }
 
     /// Rejects a request if too many are already pending.
-    fn check_capacity(&self, local: &LocalCopy) -> Result<(), Failure> {
-        let waiting = self.answers.len() + self.distribution.waiting_callers();
+    fn check_capacity(&self, local: &LocalReplica) -> Result<(), Failure> {
+        let waiting = self.responses.len() + self.distribution.waiting_callers();
         let full = waiting >= PENDING_RECORDS_MAX
             || local.uncommitted() >= PENDING_RECORDS_MAX
             || self.hand_over.is_full();
@@ -136,7 +136,7 @@ impl Primary {
     }
 
     /// Rejects a write if the pending ones take too much memory.
-    fn check_room(&self, local: &LocalCopy) -> Result<(), Failure> {
+    fn check_room(&self, local: &LocalReplica) -> Result<(), Failure> {
         match self.has_room(local) {
             true => Ok(()),
             false => Err(overloaded(local)),
@@ -144,15 +144,15 @@ impl Primary {
     }
 
     /// Sends the responses that are ready, if the primary holds its lease.
-    pub(super) fn send_answers(
+    pub(super) fn send_responses(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {
-        let has_work = self.answers.has_settled(local) || self.distribution.waiting_callers() > 0;
-        if has_work && self.may_answer(local, context) {
-            self.answers
+        let has_work = self.responses.has_settled(local) || self.distribution.waiting_callers() > 0;
+        if has_work && self.may_respond(local, context) {
+            self.responses
                 .send_ready(local, &self.tracker, context.now, out);
             self.distribution.send_ready(local, out);
         }
@@ -161,12 +161,12 @@ impl Primary {
     /// Sends new records to the followers. They may buffer the records unless a response or a hand-over waits for them.
     pub(super) fn replicate(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let may_wait = !local.is_in_sync()
-            && !self.answers.is_waiting_for_copies()
+            && !self.responses.is_waiting_for_copies()
             && !self.hand_over.is_active();
         self.streams
             .send_records(local, context, &mut self.log, may_wait, out)
@@ -174,7 +174,7 @@ impl Primary {
 
     pub fn on_subscriber(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         call: SubscriberCall,
         out: &mut Vec<Effect>,
@@ -191,7 +191,7 @@ impl Primary {
         }
         self.distribution.on_call(context, call, out);
         self.decide_updates(local, context, out)?;
-        self.send_answers(local, context, out);
+        self.send_responses(local, context, out);
         Ok(())
     }
 
@@ -202,7 +202,7 @@ impl Primary {
     /// Logs the outcomes of the open updates that have been decided.
     fn decide_updates(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -210,10 +210,10 @@ impl Primary {
             return Ok(());
         }
         let log = &mut self.log;
-        while let Some((update, answers)) = self.distribution.decide(local, context, log, out)? {
+        while let Some((update, responses)) = self.distribution.decide(local, context, log, out)? {
             self.expiry.on_decided(update);
-            for (reply_to, LoggedResponse { batch, answer }) in answers {
-                self.answers.push(local, reply_to, batch, answer);
+            for (reply_to, LoggedResponse { batch, response }) in responses {
+                self.responses.push(local, reply_to, batch, response);
             }
         }
         self.replicate(local, context, out)
@@ -222,7 +222,7 @@ impl Primary {
     /// Does the periodic work for subscribers: expires waiting callers, decides updates, and logs subscriber changes.
     pub(super) fn serve_subscribers(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -243,7 +243,7 @@ impl Primary {
     /// Starts comparing one page of objects across all replicas.
     pub fn on_scrub(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         request: ScrubPage,
         out: &mut Vec<Effect>,
@@ -258,7 +258,7 @@ impl Primary {
         if let Err(failure) = checked {
             out.push(Effect::Scrubbed {
                 caller: request.caller,
-                answer: Err(failure),
+                response: Err(failure),
             });
             return Ok(());
         }

@@ -17,7 +17,7 @@
 use super::tracker::Tracker;
 use crate::fence::is_fence;
 use crate::shard::effect::{Caller, DurabilityLevel, Effect, Write, WriteResponse};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::time::{Duration, Instant};
 use std::collections::VecDeque;
 use understudy_proto::failure::{Failure, Reason};
@@ -42,7 +42,7 @@ pub struct ResponseQueue {
 /// A response, with the number of the batch that writes its record.
 pub struct LoggedResponse {
     pub batch: u64,
-    pub answer: WriteResponse,
+    pub response: WriteResponse,
 }
 
 /// The replicas besides the primary that must have a record on disk before the response.
@@ -92,7 +92,7 @@ impl ReplyTo {
     pub fn refuse(&self, failure: Failure, out: &mut Vec<Effect>) {
         out.push(Effect::Reply {
             caller: self.caller,
-            answer: Err(failure),
+            response: Err(failure),
         });
     }
 }
@@ -101,7 +101,7 @@ impl ReplyTo {
 struct PendingResponse {
     batch: u64,
     caller: Caller,
-    answer: WriteResponse,
+    response: WriteResponse,
     /// The size of the outcome.
     bytes: usize,
     acks: AckPolicy,
@@ -121,7 +121,7 @@ impl ResponseQueue {
 
     /// Returns the earliest time at which a tick may send a response. A response that only waits for the disk or the
     /// commit needs no tick before its deadline.
-    pub fn next_tick(&self, local: &LocalCopy) -> Option<Instant> {
+    pub fn next_tick(&self, local: &LocalReplica) -> Option<Instant> {
         match self.has_settled(local) {
             true => Some(Instant::ZERO),
             false => self
@@ -132,10 +132,10 @@ impl ResponseQueue {
     }
 
     /// Whether any response waits only for the lease or for the secondaries.
-    pub fn has_settled(&self, local: &LocalCopy) -> bool {
+    pub fn has_settled(&self, local: &LocalReplica) -> bool {
         let oldest = self.unsettled.front();
         self.is_waiting_for_copies()
-            || oldest.is_some_and(|it| local.is_settled(it.batch, it.answer.pair))
+            || oldest.is_some_and(|it| local.is_settled(it.batch, it.response.pair))
     }
 
     pub fn is_waiting_for_copies(&self) -> bool {
@@ -146,7 +146,7 @@ impl ResponseQueue {
     /// (`in_sync`: committed).
     pub fn push(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         reply_to: ReplyTo,
         batch: u64,
         answer: WriteResponse,
@@ -158,7 +158,7 @@ impl ResponseQueue {
         let pending = PendingResponse {
             batch,
             caller: reply_to.caller,
-            answer,
+            response: answer,
             bytes,
             acks: reply_to.acks,
             in_sync,
@@ -170,7 +170,7 @@ impl ResponseQueue {
             // A retry of an in-flight write may arrive after later writes. Keep the queue in the order in which the
             // records settle.
             let settles_first = |other: &PendingResponse| match in_sync {
-                true => other.answer.pair <= pending.answer.pair,
+                true => other.response.pair <= pending.response.pair,
                 false => other.batch <= batch,
             };
             self.earliest_deadline = match self.unsettled.is_empty() {
@@ -191,12 +191,13 @@ impl ResponseQueue {
     /// Sends the responses whose conditions are met. The caller must hold the lease.
     pub fn send_ready(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         tracker: &Tracker,
         now: Instant,
         out: &mut Vec<Effect>,
     ) {
-        let is_settled = |front: &PendingResponse| local.is_settled(front.batch, front.answer.pair);
+        let is_settled =
+            |front: &PendingResponse| local.is_settled(front.batch, front.response.pair);
         while self.unsettled.front().is_some_and(is_settled) {
             let pending = self.unsettled.pop_front().expect("the queue is not empty");
             match pending.acks {
@@ -244,15 +245,15 @@ impl ResponseQueue {
             );
             out.push(Effect::Reply {
                 caller: pending.caller,
-                answer: Err(failure),
+                response: Err(failure),
             });
         }
     }
 }
 
 impl PendingResponse {
-    fn has_required_acks(&self, local: &LocalCopy, tracker: &Tracker) -> bool {
-        let position = self.answer.pair;
+    fn has_required_acks(&self, local: &LocalReplica, tracker: &Tracker) -> bool {
+        let position = self.response.pair;
         match self.acks {
             AckPolicy::PrimaryOnly => true,
             AckPolicy::Secondaries(copies) => {
@@ -269,16 +270,16 @@ impl PendingResponse {
         }
     }
 
-    fn into_reply(mut self, local: &LocalCopy, tracker: &Tracker, has_acks: bool) -> Effect {
-        self.answer.copies_durable = tracker.secondaries_at(local, self.answer.pair);
-        self.answer.level = match self.in_sync {
+    fn into_reply(mut self, local: &LocalReplica, tracker: &Tracker, has_acks: bool) -> Effect {
+        self.response.copies_durable = tracker.secondaries_at(local, self.response.pair);
+        self.response.level = match self.in_sync {
             true => DurabilityLevel::InSync,
             false if has_acks && self.acks != AckPolicy::PrimaryOnly => DurabilityLevel::Copies,
             false => DurabilityLevel::Primary,
         };
         Effect::Reply {
             caller: self.caller,
-            answer: Ok(self.answer),
+            response: Ok(self.response),
         }
     }
 
@@ -292,7 +293,7 @@ impl PendingResponse {
             );
             out.push(Effect::Reply {
                 caller: self.caller,
-                answer: Err(failure),
+                response: Err(failure),
             });
         }
         keep

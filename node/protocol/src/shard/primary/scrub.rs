@@ -20,13 +20,13 @@ use super::replication::Streams;
 use super::tracker::Tracker;
 use crate::features::SCRUBBED_OUTCOMES;
 use crate::shard::effect::{
-    AssignmentRequest, Caller, ClientSession, Context, Effect, ScrubPage, ScrubbedCopy,
-    ScrubbedPage,
+    AssignmentRequest, Caller, ClientSession, Context, Effect, ScrubPage, ScrubbedPage,
+    ScrubbedReplica,
 };
 use crate::shard::local::scrub::{
     OUTCOMES, digest, is_in_outcomes, outcome_entry, read_page, request_of,
 };
-use crate::shard::local::{LocalCopy, storage_failure};
+use crate::shard::local::{LocalReplica, storage_failure};
 use crate::shard::message::{Message, Scrub, ScrubEntry, Scrubbed};
 use crate::store::StoreError;
 use crate::time::Instant;
@@ -34,7 +34,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::{SCRUB_KEYS_TOLD_MAX, SCRUB_PAGE_BYTES, SCRUB_PAGES_MAX};
-use understudy_proto::{ClientId, CopyId, LogPosition, Sequence};
+use understudy_proto::{ClientId, LogPosition, ReplicaId, Sequence};
 
 /// The primary's scrubs in progress, and the repairs that result from them.
 #[derive(Debug, Default)]
@@ -43,11 +43,11 @@ pub struct Scrubs {
     last_page: u64,
     pages: BTreeMap<u64, PageScrub>,
     /// The followers that were outvoted, and must be rebuilt.
-    differing: BTreeSet<CopyId>,
+    differing: BTreeSet<ReplicaId>,
     /// The follower that is being rebuilt, until it is a secondary again.
-    repairing: Option<CopyId>,
+    repairing: Option<ReplicaId>,
     /// The followers that outvoted this primary.
-    majority: BTreeSet<CopyId>,
+    majority: BTreeSet<ReplicaId>,
     /// The number of hand-over requests so far, which rotates their target.
     hand_overs: usize,
 }
@@ -65,11 +65,11 @@ struct PageScrub {
     next: Option<Bytes>,
     entries: Vec<ScrubEntry>,
     bytes: u64,
-    replies: BTreeMap<CopyId, CopyReply>,
+    replies: BTreeMap<ReplicaId, ReplicaReply>,
 }
 
 #[derive(Debug)]
-enum CopyReply {
+enum ReplicaReply {
     /// The follower cannot be compared.
     Skipped,
     /// The request was sent on this stream.
@@ -87,8 +87,8 @@ struct VoteResult {
     /// The keys on which the primary was outvoted.
     outvoted: BTreeSet<Bytes>,
     /// The followers that outvoted the primary.
-    majority: BTreeSet<CopyId>,
-    minority: BTreeSet<CopyId>,
+    majority: BTreeSet<ReplicaId>,
+    minority: BTreeSet<ReplicaId>,
 }
 
 impl Scrubs {
@@ -103,7 +103,7 @@ impl Scrubs {
     /// Reads one page of objects, and requests the comparison from the secondaries.
     pub fn begin(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         streams: &Streams,
         tracker: &Tracker,
@@ -126,8 +126,8 @@ impl Scrubs {
         ) {
             Ok(read) => read,
             Err(error) => {
-                let answer = Err(storage_failure(&error));
-                out.push(Effect::Scrubbed { caller, answer });
+                let response = Err(storage_failure(&error));
+                out.push(Effect::Scrubbed { caller, response });
                 return local.ignore_if_damaged(error);
             }
         };
@@ -154,17 +154,17 @@ impl Scrubs {
             assignment
                 .joining
                 .iter()
-                .map(|copy| (*copy, CopyReply::Skipped)),
+                .map(|replica| (*replica, ReplicaReply::Skipped)),
         );
         let digest = digest(&page.entries);
-        for copy in assignment.secondaries.iter().copied() {
-            let follows = tracker.is_following(local, copy, context.now);
-            if !follows || self.differing.contains(&copy) {
-                page.replies.insert(copy, CopyReply::Skipped);
+        for replica in assignment.secondaries.iter().copied() {
+            let follows = tracker.is_following(local, replica, context.now);
+            if !follows || self.differing.contains(&replica) {
+                page.replies.insert(replica, ReplicaReply::Skipped);
                 continue;
             }
-            let stream = streams.stream_of(copy);
-            page.replies.insert(copy, CopyReply::Waiting(stream));
+            let stream = streams.stream_of(replica);
+            page.replies.insert(replica, ReplicaReply::Waiting(stream));
             let scrub = Scrub {
                 epoch: assignment.epoch,
                 stream,
@@ -180,7 +180,7 @@ impl Scrubs {
                 digest,
             };
             out.push(Effect::Send {
-                to: copy.node,
+                to: replica.node,
                 message: Message::Scrub(scrub),
             });
         }
@@ -192,7 +192,7 @@ impl Scrubs {
     /// Handles a follower's response.
     pub fn on_scrubbed(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         streams: &Streams,
         scrubbed: Scrubbed,
@@ -202,7 +202,7 @@ impl Scrubs {
             return Ok(());
         };
         let reply = page.replies.get(&scrubbed.copy);
-        if !matches!(reply, Some(CopyReply::Waiting(stream)) if *stream == scrubbed.stream) {
+        if !matches!(reply, Some(ReplicaReply::Waiting(stream)) if *stream == scrubbed.stream) {
             return Ok(());
         }
         let differs = match scrubbed.same {
@@ -210,8 +210,10 @@ impl Scrubs {
             false if page.has_outcomes => page.differing_outcomes(local, context, &scrubbed)?,
             false => page.differences(local, context, &scrubbed)?,
         };
-        page.replies
-            .insert(scrubbed.copy, CopyReply::Received(scrubbed.stream, differs));
+        page.replies.insert(
+            scrubbed.copy,
+            ReplicaReply::Received(scrubbed.stream, differs),
+        );
         self.finish(context.now, streams, out);
         Ok(())
     }
@@ -228,18 +230,18 @@ impl Scrubs {
         self.pages = open;
         for page in over.into_values() {
             let vote = page.vote();
-            for copy in &vote.minority {
+            for replica in &vote.minority {
                 // A follower that has resubscribed since may have different contents by now.
-                let stream = streams.stream_of(*copy);
-                if matches!(page.replies.get(copy), Some(CopyReply::Received(replied_on, _)) if *replied_on == stream)
+                let stream = streams.stream_of(*replica);
+                if matches!(page.replies.get(replica), Some(ReplicaReply::Received(replied_on, _)) if *replied_on == stream)
                 {
-                    self.differing.insert(*copy);
+                    self.differing.insert(*replica);
                 }
             }
             self.majority.extend(vote.majority);
             out.push(Effect::Scrubbed {
                 caller: page.caller,
-                answer: Ok(page.result(vote.outvoted)),
+                response: Ok(page.result(vote.outvoted)),
             });
         }
     }
@@ -248,7 +250,7 @@ impl Scrubs {
     /// gets no records until it starts a snapshot. An outvoted primary requests a hand-over.
     pub fn repair(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         streams: &mut Streams,
         tracker: &mut Tracker,
@@ -260,31 +262,33 @@ impl Scrubs {
             // This replica was promoted only because no other was available. Any secondary that follows can take over.
             self.majority.extend(secondaries);
         }
-        self.differing.retain(|copy| assignment.has_follower(*copy));
+        self.differing
+            .retain(|replica| assignment.has_follower(*replica));
         let is_repaired =
-            |copy: CopyId| !self.differing.contains(&copy) && !joining.contains(&copy);
+            |replica: ReplicaId| !self.differing.contains(&replica) && !joining.contains(&replica);
         if self.repairing.is_none_or(is_repaired) {
             self.repairing = self.differing.first().copied();
         }
-        self.majority.retain(|copy| secondaries.contains(copy));
+        self.majority
+            .retain(|replica| secondaries.contains(replica));
         // A primary that is known to be wrong must not be the source of a rebuild.
         let needs_repair =
-            |copy: &CopyId| self.differing.contains(copy) && self.majority.is_empty();
-        if let Some(copy) = self.repairing.filter(needs_repair) {
-            match secondaries.contains(&copy) {
-                true => out.push(Effect::Request(too_far_behind(local, copy))),
+            |replica: &ReplicaId| self.differing.contains(replica) && self.majority.is_empty();
+        if let Some(replica) = self.repairing.filter(needs_repair) {
+            match secondaries.contains(&replica) {
+                true => out.push(Effect::Request(too_far_behind(local, replica))),
                 false => {
-                    streams.forget(copy);
-                    tracker.forget(copy);
+                    streams.forget(replica);
+                    tracker.forget(replica);
                 }
             }
         }
-        let targets = self.majority.iter().copied().filter(|copy| {
+        let targets = self.majority.iter().copied().filter(|replica| {
             let set = assignment.in_sync.as_ref();
-            let member = set.is_none_or(|set| set.members.contains(copy));
-            member && tracker.is_following(local, *copy, context.now)
+            let member = set.is_none_or(|set| set.members.contains(replica));
+            member && tracker.is_following(local, *replica, context.now)
         });
-        let targets: Vec<CopyId> = targets.collect();
+        let targets: Vec<ReplicaId> = targets.collect();
         if !targets.is_empty() {
             let to = targets[self.hand_overs % targets.len()];
             self.hand_overs += 1;
@@ -295,25 +299,25 @@ impl Scrubs {
 
     /// Returns whether a subscribing follower still must be rebuilt. `is_rebuilding` means that its snapshot has
     /// started, which clears the requirement.
-    pub fn update_rebuild(&mut self, copy: CopyId, is_rebuilding: bool) -> bool {
+    pub fn update_rebuild(&mut self, replica: ReplicaId, is_rebuilding: bool) -> bool {
         if is_rebuilding {
-            self.differing.remove(&copy);
+            self.differing.remove(&replica);
         }
-        self.differing.contains(&copy)
+        self.differing.contains(&replica)
     }
 
     /// Fails all scrubs in progress, because the primary is stepping down.
     pub fn abort(self, failure: &Failure, out: &mut Vec<Effect>) {
         out.extend(self.pages.into_values().map(|page| Effect::Scrubbed {
             caller: page.caller,
-            answer: Err(failure.clone()),
+            response: Err(failure.clone()),
         }));
     }
 }
 
 impl PageScrub {
     fn is_answered(&self) -> bool {
-        let waits = |reply: &CopyReply| matches!(reply, CopyReply::Waiting(_));
+        let waits = |reply: &ReplicaReply| matches!(reply, ReplicaReply::Waiting(_));
         !self.replies.values().any(waits)
     }
 
@@ -325,7 +329,7 @@ impl PageScrub {
     /// Returns the keys on which the follower differs in a way that concurrent writes cannot explain.
     fn differences(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         scrubbed: &Scrubbed,
     ) -> Result<Differences, StoreError> {
@@ -363,7 +367,7 @@ impl PageScrub {
     /// that is still as in the page must be the same there, unless it has come and gone in between.
     fn differing_outcomes(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         scrubbed: &Scrubbed,
     ) -> Result<Differences, StoreError> {
@@ -400,18 +404,18 @@ impl PageScrub {
 
     /// Counts, for each key on which a follower differs, the replicas that agree with each other.
     fn vote(&self) -> VoteResult {
-        let mut votes: BTreeMap<&Bytes, BTreeMap<&Option<ScrubEntry>, BTreeSet<CopyId>>> =
+        let mut votes: BTreeMap<&Bytes, BTreeMap<&Option<ScrubEntry>, BTreeSet<ReplicaId>>> =
             BTreeMap::new();
         let (mut responded, mut missing) = (0, 0);
-        for (copy, reply) in &self.replies {
-            let CopyReply::Received(_, differs) = reply else {
+        for (replica, reply) in &self.replies {
+            let ReplicaReply::Received(_, differs) = reply else {
                 missing += 1;
                 continue;
             };
             responded += 1;
             for (key, theirs) in differs {
                 let voters = votes.entry(key).or_default().entry(theirs).or_default();
-                voters.insert(*copy);
+                voters.insert(*replica);
             }
         }
         let mut result = VoteResult::default();
@@ -426,7 +430,7 @@ impl PageScrub {
                 continue;
             }
             // This group loses if it stays smaller than the primary's group even with all missing votes.
-            let lost = |voters: &BTreeSet<CopyId>| {
+            let lost = |voters: &BTreeSet<ReplicaId>| {
                 voters.len() + missing < with_the_primary + usize::from(self.primary_wins)
             };
             result
@@ -437,10 +441,10 @@ impl PageScrub {
     }
 
     fn result(self, outvoted: BTreeSet<Bytes>) -> ScrubbedPage {
-        let to_result = |reply: CopyReply| match reply {
-            CopyReply::Skipped | CopyReply::Waiting(_) => ScrubbedCopy::NotCompared,
-            CopyReply::Received(_, differs) if differs.is_empty() => ScrubbedCopy::Same,
-            CopyReply::Received(_, differs) => ScrubbedCopy::Differs {
+        let to_result = |reply: ReplicaReply| match reply {
+            ReplicaReply::Skipped | ReplicaReply::Waiting(_) => ScrubbedReplica::NotCompared,
+            ReplicaReply::Received(_, differs) if differs.is_empty() => ScrubbedReplica::Same,
+            ReplicaReply::Received(_, differs) => ScrubbedReplica::Differs {
                 objects: differs.len() as u64,
                 keys: differs.into_keys().take(SCRUB_KEYS_TOLD_MAX).collect(),
             },
@@ -468,8 +472,8 @@ mod tests {
     use super::*;
     use understudy_proto::{NodeId, StoreId};
 
-    fn copy(n: u64) -> CopyId {
-        CopyId {
+    fn copy(n: u64) -> ReplicaId {
+        ReplicaId {
             node: NodeId(n),
             store: StoreId(n.into()),
         }
@@ -490,9 +494,9 @@ mod tests {
                 digest: u64::from(what),
             };
             let reply = match what {
-                's' => CopyReply::Received(1, BTreeMap::new()),
-                '-' => CopyReply::Waiting(1),
-                _ => CopyReply::Received(1, BTreeMap::from([(key.clone(), Some(other))])),
+                's' => ReplicaReply::Received(1, BTreeMap::new()),
+                '-' => ReplicaReply::Waiting(1),
+                _ => ReplicaReply::Received(1, BTreeMap::from([(key.clone(), Some(other))])),
             };
             (copy(n), reply)
         });
@@ -512,7 +516,8 @@ mod tests {
             majority,
             minority: wrong,
         } = page.vote();
-        let nodes = |copies: BTreeSet<CopyId>| copies.iter().map(|copy| copy.node.0).collect();
+        let nodes =
+            |replicas: BTreeSet<ReplicaId>| replicas.iter().map(|copy| copy.node.0).collect();
         (!outvoted.is_empty(), nodes(majority), nodes(wrong))
     }
 

@@ -10,8 +10,8 @@
 //! which is also safe.
 
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
-use crate::store::CopyProgress;
+use crate::shard::local::LocalReplica;
+use crate::store::SnapshotProgress;
 use crate::time::Instant;
 
 /// A follower that responds to no lease requests (beacons) gets its chunk again after this many heartbeat intervals.
@@ -20,7 +20,7 @@ const IN_FLIGHT_INTERVALS_MAX: u64 = 300;
 #[derive(Clone, Debug)]
 pub struct SentChunk {
     /// The point of the transfer from which the chunk continues.
-    pub starts_at: CopyProgress,
+    pub starts_at: SnapshotProgress,
     pub sent_at: Instant,
 }
 
@@ -29,10 +29,10 @@ impl SentChunk {
     /// request arrives. `answered_beacon` is the send time of the newest beacon to which the follower has responded.
     pub fn is_in_flight(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         answered_beacon: Option<Instant>,
-        requested: &CopyProgress,
+        requested: &SnapshotProgress,
     ) -> bool {
         // Without beacons nothing would show a loss.
         let sends_beacons = context.lease.beacon_lease(context.now).is_some();

@@ -11,11 +11,11 @@
 use super::replication::Feed;
 use crate::assignment::Assignment;
 use crate::shard::effect::Pace;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::message::{Ack, BeaconResponse, Subscribe};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
-use understudy_proto::{CopyId, LogPosition, Revision};
+use understudy_proto::{LogPosition, ReplicaId, Revision};
 
 /// A follower is stuck after this many heartbeat intervals without progress.
 const STUCK_INTERVALS: u64 = 10;
@@ -24,9 +24,9 @@ pub(super) const RECENT_INTERVALS: u64 = 3;
 
 #[derive(Debug, Default)]
 pub struct Tracker {
-    copies: BTreeMap<CopyId, Progress>,
+    copies: BTreeMap<ReplicaId, Progress>,
     /// The joining replicas that are already treated as secondaries.
-    completing: BTreeMap<CopyId, Completing>,
+    completing: BTreeMap<ReplicaId, Completing>,
     /// The end of the log at the last heartbeat (pulse).
     pulsed: LogPosition,
 }
@@ -56,7 +56,7 @@ struct Progress {
     /// The time of its last progress.
     progress_at: Option<Instant>,
     /// The arrival time of its last response to a lease request (beacon), regardless of its position.
-    answered_at: Option<Instant>,
+    responded_at: Option<Instant>,
     /// The send time of the newest beacon to which it responded.
     beacon_sent: Option<Instant>,
     /// The time of the first pulse since which it has made no progress.
@@ -64,7 +64,7 @@ struct Progress {
     /// Whether the follower has resubscribed since its last progress. Records in transit may then be retransmissions,
     /// such as those of a record that its full disk rejected, and do not count as progress.
     resubscribed: bool,
-    /// Whether its disk was nearly full at `answered_at`.
+    /// Whether its disk was nearly full at `responded_at`.
     low_space: bool,
 }
 
@@ -80,9 +80,9 @@ struct Completing {
 }
 
 impl Progress {
-    fn responds(&self, local: &LocalCopy, now: Instant) -> bool {
+    fn responds(&self, local: &LocalReplica, now: Instant) -> bool {
         const SILENT_INTERVALS_MAX: u64 = 100;
-        self.answered_at
+        self.responded_at
             .is_some_and(|at| now.since(at) <= local.interval().scale(SILENT_INTERVALS_MAX, 1))
     }
 }
@@ -103,12 +103,13 @@ impl Tracker {
 
     /// Handles a newer assignment, which settles all earlier requests.
     pub fn on_assignment(&mut self, assignment: &Assignment) {
-        self.copies.retain(|copy, _| assignment.has_follower(*copy));
+        self.copies
+            .retain(|replica, _| assignment.has_follower(*replica));
         self.completing.clear();
-        for copy in &assignment.joining {
+        for replica in &assignment.joining {
             // The replica may have been deleted and placed again since the last assignment seen here. It will
             // acknowledge its actual position at the next pulse.
-            if let Some(progress) = self.copies.get_mut(copy) {
+            if let Some(progress) = self.copies.get_mut(replica) {
                 (progress.durable, progress.furthest) = Default::default();
             }
         }
@@ -130,18 +131,18 @@ impl Tracker {
     }
 
     /// Records that the follower was instructed to start a snapshot.
-    pub fn on_rebuild(&mut self, copy: CopyId) {
-        self.copies.entry(copy).or_default().rebuilding = true;
+    pub fn on_rebuild(&mut self, replica: ReplicaId) {
+        self.copies.entry(replica).or_default().rebuilding = true;
     }
 
     /// Drops the progress of a follower that gets no records until it resubscribes.
-    pub fn forget(&mut self, copy: CopyId) {
-        self.copies.remove(&copy);
+    pub fn forget(&mut self, replica: ReplicaId) {
+        self.copies.remove(&replica);
     }
 
     /// Records an acknowledgement on the follower's newest stream. Returns false if it is older than one already
     /// received.
-    pub fn on_ack(&mut self, local: &LocalCopy, ack: &Ack, now: Instant) -> bool {
+    pub fn on_ack(&mut self, local: &LocalReplica, ack: &Ack, now: Instant) -> bool {
         let progress = self.copies.entry(ack.copy).or_default();
         if ack.position < progress.durable {
             return false;
@@ -170,22 +171,27 @@ impl Tracker {
     }
 
     /// Records a response to a beacon, which does not count as progress.
-    pub fn on_beacon_answer(&mut self, copy: CopyId, answer: BeaconResponse, now: Instant) {
-        let progress = self.copies.entry(copy).or_default();
-        progress.answered_at = Some(now);
-        progress.beacon_sent = progress.beacon_sent.max(Some(answer.sent));
+    pub fn on_beacon_response(
+        &mut self,
+        replica: ReplicaId,
+        response: BeaconResponse,
+        now: Instant,
+    ) {
+        let progress = self.copies.entry(replica).or_default();
+        progress.responded_at = Some(now);
+        progress.beacon_sent = progress.beacon_sent.max(Some(response.sent));
     }
 
     /// Records that a pulse is sent to all followers. A follower without progress since the previous pulse counts as
     /// stalled from now on. So neither a pause of this process nor a long idle gap between pulses counts against a
     /// follower.
-    pub fn on_pulse(&mut self, local: &LocalCopy, now: Instant) {
+    pub fn on_pulse(&mut self, local: &LocalReplica, now: Instant) {
         let assignment = local.assignment();
-        for copy in others(
+        for replica in others(
             local,
             assignment.secondaries.iter().chain(&assignment.joining),
         ) {
-            let progress = self.copies.entry(copy).or_default();
+            let progress = self.copies.entry(replica).or_default();
             if !std::mem::take(&mut progress.progressed) {
                 progress.stalled_since.get_or_insert(now);
             }
@@ -196,11 +202,11 @@ impl Tracker {
     /// Counts a slow transfer as progress: a follower is not stalled if it has acknowledged everything that arrived,
     /// and its next record is arriving piece by piece. A follower with a hung disk or a dead link still stalls. This
     /// only delays the request to remove a follower, so it cannot cause any additional commit.
-    pub fn count_transfers(&mut self, local: &LocalCopy, pace: &dyn Pace) {
-        for (copy, progress) in &mut self.copies {
+    pub fn count_transfers(&mut self, local: &LocalReplica, pace: &dyn Pace) {
+        for (replica, progress) in &mut self.copies {
             if let Some(since) = &mut progress.stalled_since
                 && !progress.resubscribed
-                && let Some(transit) = pace.in_transit(copy.node, local.shard())
+                && let Some(transit) = pace.in_transit(replica.node, local.shard())
                 && transit.first.version <= progress.durable.version.next()
             {
                 *since = transit.progress_at.max(*since);
@@ -209,26 +215,26 @@ impl Tracker {
     }
 
     /// Starts treating a joining replica that has nearly caught up as a secondary.
-    pub fn start_completing(&mut self, local: &LocalCopy, copy: CopyId) {
+    pub fn start_completing(&mut self, local: &LocalReplica, replica: ReplicaId) {
         let since = local.durable();
         let completing = || Completing {
             since,
             requested: false,
         };
-        self.completing.entry(copy).or_insert_with(completing);
+        self.completing.entry(replica).or_insert_with(completing);
     }
 
     /// Stops treating a replica that fell behind as a secondary, unless the request to the managers was already sent.
-    pub fn cancel_completing(&mut self, copy: CopyId) {
+    pub fn cancel_completing(&mut self, copy: ReplicaId) {
         self.completing
             .retain(|other, it| *other != copy || it.requested);
     }
 
     /// Returns whether to request that the joining replica become a secondary. Once requested, it counts as a secondary
     /// until a newer assignment arrives, because the managers may have applied the request.
-    pub fn request_completion(&mut self, copy: CopyId) -> bool {
-        let durable = self.durable(copy);
-        let completing = self.completing.get_mut(&copy);
+    pub fn request_completion(&mut self, replica: ReplicaId) -> bool {
+        let durable = self.durable(replica);
+        let completing = self.completing.get_mut(&replica);
         completing.is_some_and(|it| {
             it.requested |= durable >= it.since;
             it.requested
@@ -238,37 +244,37 @@ impl Tracker {
     // ---- durability and candidates
 
     /// Returns the position up to which the follower has the log on disk.
-    pub fn durable(&self, copy: CopyId) -> LogPosition {
+    pub fn durable(&self, replica: ReplicaId) -> LogPosition {
         self.copies
-            .get(&copy)
+            .get(&replica)
             .map_or(LogPosition::ZERO, |progress| progress.durable)
     }
 
     /// Whether the follower acknowledged under an older assignment than the current one. It may then be deleted, or
     /// already have been, with everything that it acknowledged.
-    pub fn has_older_assignment(&self, local: &LocalCopy, copy: CopyId) -> bool {
+    pub fn has_older_assignment(&self, local: &LocalReplica, replica: ReplicaId) -> bool {
         let acked_at = self
             .copies
-            .get(&copy)
+            .get(&replica)
             .and_then(|progress| progress.revision);
         acked_at.is_some_and(|revision| revision < local.assignment().revision)
     }
 
     /// Returns the replicas that a failover may promote in place of this primary.
-    fn candidates<'a>(&'a self, local: &'a LocalCopy) -> impl Iterator<Item = CopyId> + 'a {
+    fn candidates<'a>(&'a self, local: &'a LocalReplica) -> impl Iterator<Item = ReplicaId> + 'a {
         others(local, local.assignment().secondaries.iter()).chain(self.completing.keys().copied())
     }
 
     /// Returns the position up to which the log is durable on the primary and all candidates and, in an `in_sync`
     /// shard, committed.
-    pub fn durable_on_all(&self, local: &LocalCopy) -> LogPosition {
+    pub fn durable_on_all(&self, local: &LocalReplica) -> LogPosition {
         let local_end = local.visible().min(local.durable());
-        let acked = self.candidates(local).map(|copy| self.durable(copy));
+        let acked = self.candidates(local).map(|replica| self.durable(replica));
         acked.fold(local_end, LogPosition::min)
     }
 
     /// Returns the number of secondaries that have the record on disk.
-    pub fn secondaries_at(&self, local: &LocalCopy, position: LogPosition) -> u32 {
+    pub fn secondaries_at(&self, local: &LocalReplica, position: LogPosition) -> u32 {
         let secondaries = others(local, local.assignment().secondaries.iter());
         secondaries
             .filter(|copy| self.durable(*copy) >= position)
@@ -276,9 +282,9 @@ impl Tracker {
     }
 
     /// Whether every candidate has the record on disk.
-    pub fn is_at_all_candidates(&self, local: &LocalCopy, position: LogPosition) -> bool {
+    pub fn is_at_all_candidates(&self, local: &LocalReplica, position: LogPosition) -> bool {
         self.candidates(local)
-            .all(|copy| self.durable(copy) >= position)
+            .all(|replica| self.durable(replica) >= position)
     }
 
     pub fn on_space_report(&mut self, ack: &Ack) {
@@ -288,22 +294,22 @@ impl Tracker {
     }
 
     /// Whether a follower that still responds has a nearly full disk.
-    pub fn has_low_space(&self, local: &LocalCopy, now: Instant) -> bool {
+    pub fn has_low_space(&self, local: &LocalReplica, now: Instant) -> bool {
         self.copies
             .values()
             .any(|it| it.low_space && it.responds(local, now))
     }
 
     /// Whether the follower is staging a transfer, and still responds.
-    pub fn is_receiving(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
+    pub fn is_receiving(&self, local: &LocalReplica, replica: ReplicaId, now: Instant) -> bool {
         self.copies
-            .get(&copy)
+            .get(&replica)
             .is_some_and(|it| it.staged.is_some() && it.responds(local, now))
     }
 
     /// Returns the part of the log that the follower still needs. A candidate needs everything that its live contents
     /// lack, whatever it has staged.
-    pub fn needs_log(&self, local: &LocalCopy, copy: CopyId) -> LogNeeded {
+    pub fn needs_log(&self, local: &LocalReplica, copy: ReplicaId) -> LogNeeded {
         if self.candidates(local).any(|candidate| candidate == copy) {
             let after = self.durable(copy);
             return LogNeeded::Required { after };
@@ -318,112 +324,113 @@ impl Tracker {
 
     /// Returns the highest position that the follower has acknowledged in this epoch, or `None` if it has not reported
     /// one.
-    pub fn furthest(&self, copy: CopyId) -> Option<LogPosition> {
-        let progress = self.copies.get(&copy);
+    pub fn furthest(&self, replica: ReplicaId) -> Option<LogPosition> {
+        let progress = self.copies.get(&replica);
         let furthest = progress.map(|progress| progress.furthest);
         furthest.filter(|at| *at > LogPosition::ZERO)
     }
 
     /// Returns the position of the slowest candidate, or `None` if there are no candidates. A candidate that has not
     /// reported in this epoch is assumed to have nothing.
-    pub fn slowest(&self, local: &LocalCopy) -> Option<LogPosition> {
+    pub fn slowest(&self, local: &LocalReplica) -> Option<LogPosition> {
         self.slowest_of(self.candidates(local))
     }
 
-    /// Like `slowest`, but ignores `copy`.
-    pub fn slowest_except(&self, local: &LocalCopy, copy: CopyId) -> Option<LogPosition> {
-        self.slowest_of(self.candidates(local).filter(|other| *other != copy))
+    /// Like `slowest`, but ignores `replica`.
+    pub fn slowest_except(&self, local: &LocalReplica, replica: ReplicaId) -> Option<LogPosition> {
+        self.slowest_of(self.candidates(local).filter(|other| *other != replica))
     }
 
-    fn slowest_of(&self, copies: impl Iterator<Item = CopyId>) -> Option<LogPosition> {
-        let furthest = copies.map(|copy| self.furthest(copy).unwrap_or(LogPosition::ZERO));
+    fn slowest_of(&self, replicas: impl Iterator<Item = ReplicaId>) -> Option<LogPosition> {
+        let furthest = replicas.map(|replica| self.furthest(replica).unwrap_or(LogPosition::ZERO));
         furthest.min()
     }
 
     /// Returns the position after which the follower's log begins. It cannot undo records at or before it.
-    pub fn base(&self, copy: CopyId) -> LogPosition {
+    pub fn base(&self, replica: ReplicaId) -> LogPosition {
         self.copies
-            .get(&copy)
+            .get(&replica)
             .map_or(LogPosition::ZERO, |progress| progress.base)
     }
 
     // ---- liveness
 
     /// Whether the follower has the whole log, and has confirmed that since the last pulse.
-    pub fn is_up_to_date(&self, local: &LocalCopy, copy: CopyId) -> bool {
-        let progress = self.copies.get(&copy);
+    pub fn is_up_to_date(&self, local: &LocalReplica, replica: ReplicaId) -> bool {
+        let progress = self.copies.get(&replica);
         progress.is_some_and(|it| it.progressed && it.durable == local.position())
     }
 
     /// Whether the follower made progress recently.
-    pub fn is_progressing(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
+    pub fn is_progressing(&self, local: &LocalReplica, replica: ReplicaId, now: Instant) -> bool {
         let progress_at = self
             .copies
-            .get(&copy)
+            .get(&replica)
             .and_then(|progress| progress.progress_at);
         progress_at.is_some_and(|at| now.since(at) <= intervals(local, RECENT_INTERVALS))
     }
 
     /// Whether the follower has been silent, or lagging without progress, for too long to be waited for.
-    pub fn is_stuck(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
-        let since = self.copies.get(&copy).and_then(|it| it.stalled_since);
+    pub fn is_stuck(&self, local: &LocalReplica, replica: ReplicaId, now: Instant) -> bool {
+        let since = self.copies.get(&replica).and_then(|it| it.stalled_since);
         since.is_some_and(|since| now.since(since) >= intervals(local, STUCK_INTERVALS))
     }
 
     /// Whether the follower is stuck and should not be waited for. A follower that is undoing records is exempt: it
     /// acknowledges nothing, but responds to beacons. A follower that has acknowledged is on this branch, so if it is
     /// stuck, its disk may stay full for a long time.
-    pub fn is_left_behind(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
-        let acknowledged = self.copies.get(&copy).is_some_and(|it| it.acknowledged);
-        let undoes = !acknowledged && self.is_responsive(local, copy, now);
-        !undoes && self.is_stuck(local, copy, now)
+    pub fn is_left_behind(&self, local: &LocalReplica, replica: ReplicaId, now: Instant) -> bool {
+        let acknowledged = self.copies.get(&replica).is_some_and(|it| it.acknowledged);
+        let undoes = !acknowledged && self.is_responsive(local, replica, now);
+        !undoes && self.is_stuck(local, replica, now)
     }
 
     /// Whether the follower responded to a beacon recently.
-    pub fn is_responsive(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
-        let answered = self.copies.get(&copy).and_then(|it| it.answered_at);
+    pub fn is_responsive(&self, local: &LocalReplica, replica: ReplicaId, now: Instant) -> bool {
+        let answered = self.copies.get(&replica).and_then(|it| it.responded_at);
         answered.is_some_and(|at| now.since(at) <= intervals(local, RECENT_INTERVALS))
     }
 
     /// Returns the send time of the newest beacon to which the follower has responded.
-    pub fn answered_beacon(&self, copy: CopyId) -> Option<Instant> {
-        self.copies.get(&copy)?.beacon_sent
+    pub fn answered_beacon(&self, replica: ReplicaId) -> Option<Instant> {
+        self.copies.get(&replica)?.beacon_sent
     }
 
     /// Whether a candidate that is not stuck lacks records of this log. A candidate that has not subscribed yet, or is
     /// being rebuilt, has acknowledged nothing and so counts as lagging.
-    pub fn has_lagging_candidate(&self, local: &LocalCopy, now: Instant) -> bool {
-        self.candidates(local)
-            .any(|copy| self.durable(copy) < local.position() && !self.is_stuck(local, copy, now))
+    pub fn has_lagging_candidate(&self, local: &LocalReplica, now: Instant) -> bool {
+        self.candidates(local).any(|replica| {
+            self.durable(replica) < local.position() && !self.is_stuck(local, replica, now)
+        })
     }
 
     /// Whether the follower's contents are being replaced by a snapshot.
-    pub fn is_rebuilding(&self, copy: CopyId) -> bool {
-        self.copies.get(&copy).is_some_and(|it| it.rebuilding)
+    pub fn is_rebuilding(&self, replica: ReplicaId) -> bool {
+        self.copies.get(&replica).is_some_and(|it| it.rebuilding)
     }
 
     /// Whether the follower has acknowledged records on its stream, and is not stuck.
-    pub fn is_following(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
-        self.durable(copy) > LogPosition::ZERO && !self.is_stuck(local, copy, now)
+    pub fn is_following(&self, local: &LocalReplica, replica: ReplicaId, now: Instant) -> bool {
+        self.durable(replica) > LogPosition::ZERO && !self.is_stuck(local, replica, now)
     }
 }
 
-fn intervals(local: &LocalCopy, intervals: u64) -> Duration {
+fn intervals(local: &LocalReplica, intervals: u64) -> Duration {
     local.interval().scale(intervals, 1)
 }
 
 /// Filters out the primary's own replica.
 fn others<'a>(
-    local: &LocalCopy,
-    copies: impl Iterator<Item = &'a CopyId>,
-) -> impl Iterator<Item = CopyId> {
+    local: &LocalReplica,
+    replicas: impl Iterator<Item = &'a ReplicaId>,
+) -> impl Iterator<Item = ReplicaId> {
     let me = local.id();
-    copies.copied().filter(move |copy| *copy != me)
+    replicas.copied().filter(move |replica| *replica != me)
 }
 
 /// Returns the end of the log that may be sent to followers. In an `in_sync` shard, a follower may have records on disk
 /// before the primary does.
-fn replicated_end(local: &LocalCopy) -> LogPosition {
+fn replicated_end(local: &LocalReplica) -> LogPosition {
     match local.is_in_sync() {
         true => local.position(),
         false => local.durable(),

@@ -24,11 +24,11 @@ use super::joining::Demotions;
 use super::log::Log;
 use super::tracker::{LogNeeded, Tracker};
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::store::{DiskSpace, StoreError};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeSet;
-use understudy_proto::{CopyId, LogPosition};
+use understudy_proto::{LogPosition, ReplicaId};
 
 const TRIM_EVERY: Duration = Duration::from_millis(1_000);
 
@@ -64,7 +64,7 @@ impl Trimming {
     /// Trims the log if a trim is due, which is about once a second. Only a serving primary calls this.
     pub fn trim(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         log: &mut Log,
         tracker: &Tracker,
@@ -94,18 +94,18 @@ impl Trimming {
 
 /// Returns the shard's log size without regard to the namespace's budget. The allowances for lagging followers are
 /// multiples of this size.
-pub fn full_log_bytes(local: &LocalCopy, context: &Context<'_>) -> u64 {
+pub fn full_log_bytes(local: &LocalReplica, context: &Context<'_>) -> u64 {
     let retention = context.clients.log_retention(local.shard()).bytes;
     retention.unwrap_or(local.settings().log_bytes)
 }
 
-fn budget_share(local: &LocalCopy, context: &Context<'_>) -> Option<u64> {
+fn budget_share(local: &LocalReplica, context: &Context<'_>) -> Option<u64> {
     let retention = context.clients.log_retention(local.shard());
     retention.budget_share(local.settings().log_bytes)
 }
 
 /// Returns the number of bytes between two trim points.
-fn trim_step(local: &LocalCopy, context: &Context<'_>) -> u64 {
+fn trim_step(local: &LocalReplica, context: &Context<'_>) -> u64 {
     let step = local.settings().steps.trim_bytes;
     budget_share(local, context).map_or(step, |share| step.min(share / POINTS_PER_SHARE))
 }
@@ -113,18 +113,19 @@ fn trim_step(local: &LocalCopy, context: &Context<'_>) -> u64 {
 /// Returns the last record that can be trimmed. Adds to `lagging` the secondaries for which the log can no longer be
 /// retained.
 fn trim_target(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     log: &Log,
     tracker: &Tracker,
     compacted: Option<LogPosition>,
-    lagging: &mut BTreeSet<CopyId>,
+    lagging: &mut BTreeSet<ReplicaId>,
 ) -> Option<LogPosition> {
     let retention = context.clients.log_retention(local.shard());
     let log_bytes = full_log_bytes(local, context);
     let assignment = local.assignment();
     // The position of a joining replica is unknown until it subscribes, for example to a new primary.
-    let is_unknown = |copy: &CopyId| matches!(tracker.needs_log(local, *copy), LogNeeded::No);
+    let is_unknown =
+        |replica: &ReplicaId| matches!(tracker.needs_log(local, *replica), LogNeeded::No);
     let share = budget_share(local, context).filter(|_| !assignment.joining.iter().any(is_unknown));
     let log_age_ms = retention
         .age
@@ -148,7 +149,7 @@ fn trim_target(
         log_bytes
     };
     // A slow transfer would otherwise restart for ever.
-    let may_finish = |copy| !is_low && tracker.is_receiving(local, copy, context.now);
+    let may_finish = |replica| !is_low && tracker.is_receiving(local, replica, context.now);
     let target = target.max(compacted)?.min(local.visible());
     let mut upto = assignment
         .oldest_open_cut
@@ -156,30 +157,31 @@ fn trim_target(
     let is_over = |after, factor| trim_points.bytes_after(after) > log_bytes.saturating_mul(factor);
     // A secondary that has not reported its position yet is given time to do so. Like every secondary, it has the
     // trimmed records.
-    let lags_too_far = |copy| match tracker.furthest(copy) {
+    let lags_too_far = |replica| match tracker.furthest(replica) {
         Some(furthest) => is_over(furthest, 2),
-        None => tracker.is_stuck(local, copy, context.now) && is_over(local.base(), 2),
+        None => tracker.is_stuck(local, replica, context.now) && is_over(local.base(), 2),
     };
-    for copy in assignment
+    for replica in assignment
         .secondaries
         .iter()
         .chain(&assignment.joining)
         .copied()
     {
-        match tracker.needs_log(local, copy) {
+        match tracker.needs_log(local, replica) {
             LogNeeded::Required { after } => {
                 // This applies while a cut is open, too. The cut may stay open only because this secondary lacks the
                 // orphans' outcomes.
                 let lacks = after.max(local.base()) < target;
-                let may_demote = assignment.secondaries.contains(&copy) && local.may_demote(copy);
-                if lacks && may_demote && lags_too_far(copy) {
-                    lagging.insert(copy);
+                let may_demote =
+                    assignment.secondaries.contains(&replica) && local.may_demote(replica);
+                if lacks && may_demote && lags_too_far(replica) {
+                    lagging.insert(replica);
                 }
                 upto = upto.min(after);
             }
             // Retain the log for a joining replica that keeps up. One that is absent or too far behind is rebuilt
             // anyway.
-            LogNeeded::Preferred { after } if !is_over(after, 4) || may_finish(copy) => {
+            LogNeeded::Preferred { after } if !is_over(after, 4) || may_finish(replica) => {
                 upto = upto.min(after)
             }
             LogNeeded::Preferred { .. } | LogNeeded::No => {}

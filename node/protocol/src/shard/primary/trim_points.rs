@@ -7,7 +7,7 @@
 mod inherited;
 
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::store::StoreError;
 use inherited::InheritedLog;
 use std::collections::VecDeque;
@@ -66,7 +66,7 @@ impl TrimPoints {
     /// Measures a further part of the inherited log.
     pub fn measure_inherited(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
     ) -> Result<(), StoreError> {
         let logged = self.bytes - std::mem::replace(&mut self.measured_at_bytes, self.bytes);

@@ -30,7 +30,7 @@ use crate::record::{Body, PlainPut};
 use crate::request::{Precondition, Request};
 use crate::shard::effect::{Caller, Context, DurabilityLevel, Effect, Write, WriteResponse};
 use crate::shard::local::disk_space::{reject_cleanup, reject_growth, reject_if_no_space};
-use crate::shard::local::{LocalCopy, storage_failure};
+use crate::shard::local::{LocalReplica, storage_failure};
 use crate::store::StoreError;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{LogPosition, RequestId};
@@ -70,7 +70,7 @@ impl From<StoreError> for WriteError {
 ///
 /// Returns `None` if the write waits for consent, or was refused. The refusal is then already in `out`.
 pub fn run(
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     parts: WriteParts<'_>,
     write: Write,
@@ -91,15 +91,15 @@ pub enum Admission {
 
 /// Like `run`, but neither executes nor logs the write. A write that has to wait for locks is checked before and after.
 pub fn admit(
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     mut parts: WriteParts<'_>,
     write: &Write,
     out: &mut Vec<Effect>,
 ) -> Result<Admission, StoreError> {
     let checked =
-        stored_answer(local, context, &mut parts, write).and_then(|stored| match stored {
-            Some(answer) => Ok(Admission::Duplicate(answer)),
+        stored_response(local, context, &mut parts, write).and_then(|stored| match stored {
+            Some(response) => Ok(Admission::Duplicate(response)),
             None => check_new(local, context, &mut parts, write).map(|()| Admission::New),
         });
     checked.or_else(|error| on_error(local, write.caller, error, out).map(|()| Admission::Refused))
@@ -107,7 +107,7 @@ pub fn admit(
 
 #[cold]
 fn on_error(
-    local: &LocalCopy,
+    local: &LocalReplica,
     caller: Caller,
     error: WriteError,
     out: &mut Vec<Effect>,
@@ -125,13 +125,13 @@ fn on_error(
 
 /// Sends a failure to the caller of a write.
 pub fn refuse(caller: Caller, failure: Failure, out: &mut Vec<Effect>) {
-    let answer = Err(failure);
-    out.push(Effect::Reply { caller, answer });
+    let response = Err(failure);
+    out.push(Effect::Reply { caller, response });
 }
 
 /// Takes a write through all checks, and logs it if it passes them. Returns `None` if the write waits for consent.
 fn check_and_log(
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     mut parts: WriteParts<'_>,
     mut write: Write,
@@ -140,7 +140,7 @@ fn check_and_log(
     let (id, is_first) = (write.request.id, is_first_attempt(&write.request));
 
     // A retry gets the stored outcome, even if a new request would be refused now.
-    if let Some(answer) = stored_answer(local, context, &mut parts, &write)? {
+    if let Some(answer) = stored_response(local, context, &mut parts, &write)? {
         return Ok(Some(answer));
     }
 
@@ -171,7 +171,7 @@ fn check_and_log(
     let is_marked = || write.request.keys().any(|key| is_reserved(key));
     let needs_no_record = write.request.ops.is_empty() && is_first && !is_marked();
     if needs_no_record && let Some(result) = call_result {
-        return Ok(Some(unlogged_answer(local, id, result)));
+        return Ok(Some(unlogged_response(local, id, result)));
     }
 
     // The write must not collide with an open update, and may itself need consent.
@@ -192,8 +192,8 @@ fn check_and_log(
 
 /// Returns the first outcome of a request that has run before.
 #[inline(always)]
-fn stored_answer(
-    local: &LocalCopy,
+fn stored_response(
+    local: &LocalReplica,
     context: &Context<'_>,
     parts: &mut WriteParts<'_>,
     write: &Write,
@@ -203,14 +203,14 @@ fn stored_answer(
     if let Some((batch, entry)) = stored {
         check_fence(local, &write.request, &entry)?;
         check_same_content(local, parts.tracker, &write.request, batch, &entry)?;
-        return Ok(Some(duplicate_answer(local, context, id, batch, entry)?));
+        return Ok(Some(duplicate_response(local, context, id, batch, entry)?));
     }
     Ok(None)
 }
 
 /// Fails if the entry is a fence, but the request may have executed anyway: a record with its id became a conflict, or
 /// a store that an earlier failover left behind may hold one.
-fn check_fence(local: &LocalCopy, request: &Request, entry: &DedupEntry) -> Result<(), Failure> {
+fn check_fence(local: &LocalReplica, request: &Request, entry: &DedupEntry) -> Result<(), Failure> {
     if !is_fenced(entry) {
         return Ok(());
     }
@@ -232,7 +232,7 @@ fn check_fence(local: &LocalCopy, request: &Request, entry: &DedupEntry) -> Resu
 /// Fails if the request id was already used by a different request or by a fence. The fingerprint is the hash of a
 /// request's content. `batch` is the store batch that writes the entry.
 fn check_same_content(
-    local: &LocalCopy,
+    local: &LocalReplica,
     tracker: &Tracker,
     request: &Request,
     batch: u64,
@@ -271,14 +271,14 @@ fn check_same_content(
 }
 
 /// Whether a failover that may still have orphans diverged before `position`.
-fn has_open_cut_before(local: &LocalCopy, position: LogPosition) -> bool {
+fn has_open_cut_before(local: &LocalReplica, position: LogPosition) -> bool {
     let oldest = local.assignment().oldest_open_cut;
     oldest.is_some_and(|cut| cut < position)
 }
 
 /// Returns the original outcome of a request that has already executed.
-fn duplicate_answer(
-    local: &LocalCopy,
+fn duplicate_response(
+    local: &LocalReplica,
     context: &Context<'_>,
     id: RequestId,
     batch: u64,
@@ -289,9 +289,12 @@ fn duplicate_answer(
         let why = "a failover cut off this write, and it is not known whether it was applied afterwards; it will not run again";
         return Err(Failure::unknown(Reason::RequestExpired, why).into());
     }
-    let mut answer = new_answer(entry.outcome, entry.position);
+    let mut answer = new_response(entry.outcome, entry.position);
     (answer.duplicate, answer.fate) = (true, fate);
-    Ok(LoggedResponse { batch, answer })
+    Ok(LoggedResponse {
+        batch,
+        response: answer,
+    })
 }
 
 // ---- new requests
@@ -299,7 +302,7 @@ fn duplicate_answer(
 /// Fails if a request without a dedup entry must not run.
 #[inline(always)]
 fn check_new(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     parts: &mut WriteParts<'_>,
     write: &Write,
@@ -312,7 +315,11 @@ fn check_new(
 }
 
 /// Fails if a new request must not start now.
-fn check_admission(local: &LocalCopy, context: &Context<'_>, write: &Write) -> Result<(), Failure> {
+fn check_admission(
+    local: &LocalReplica,
+    context: &Context<'_>,
+    write: &Write,
+) -> Result<(), Failure> {
     if context.now >= write.deadline {
         // The client has timed out with an unknown outcome, and may have looked the outcome up since.
         let why = "the request's deadline passed before it could begin; it did not run";
@@ -356,7 +363,7 @@ fn is_supported(context: &Context<'_>, request: &Request) -> bool {
 
 /// Calls the server-side function that the request names, which fills in the request's operations. Returns `None` if it names none.
 fn call_function(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     log: &Log,
     write: &mut Write,
@@ -383,7 +390,7 @@ fn is_first_attempt(request: &Request) -> bool {
 /// A refusal by a function, or of an update that needs consent, depends on the shard's current state. So an earlier
 /// attempt may have succeeded in a different state. This log has no such attempt, because there is no dedup entry and
 /// the id is above the floor. But while a cut is open, a store that was left behind may have one.
-fn qualify_refusal(local: &LocalCopy, is_first_attempt: bool, failure: Failure) -> Failure {
+fn qualify_refusal(local: &LocalReplica, is_first_attempt: bool, failure: Failure) -> Failure {
     if is_first_attempt || !failure.ends_retries() {
         return failure;
     }
@@ -392,21 +399,21 @@ fn qualify_refusal(local: &LocalCopy, is_first_attempt: bool, failure: Failure) 
 }
 
 /// Returns the result of a call that changed nothing. The result reflects the entire log, so it waits for the log's last batch.
-fn unlogged_answer(local: &LocalCopy, id: RequestId, result: CallResult) -> LoggedResponse {
+fn unlogged_response(local: &LocalReplica, id: RequestId, result: CallResult) -> LoggedResponse {
     let position = local.position();
     let last = LastWrite {
         pair: position,
         request: id,
     };
-    let mut answer = new_answer(outcome_of(Object::plain(result.answer, last)), position);
-    answer.recorded = false;
+    let mut response = new_response(outcome_of(Object::plain(result.response, last)), position);
+    response.recorded = false;
     let batch = local.last_log_batch();
-    LoggedResponse { batch, answer }
+    LoggedResponse { batch, response }
 }
 
 /// Evaluates the request against the newest state, and writes its record, objects and dedup entry in one batch.
 fn execute_and_log(
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     log: &mut Log,
     request: Request,
@@ -435,7 +442,7 @@ fn execute_and_log(
         // The objects that the function has read are not read again.
         (
             Some(CallResult {
-                answer,
+                response: answer,
                 read_objects: seen,
                 ..
             }),
@@ -448,18 +455,21 @@ fn execute_and_log(
     if let Some(failure) = reject(context.stored.disk_space(), &body) {
         return Err(failure.into());
     }
-    let answer = new_answer(body.outcome.clone(), position);
+    let answer = new_response(body.outcome.clone(), position);
     let fate = fate_record(local, context, &body)?;
     let record = local.build_record(context, position.epoch, Body::Request(Box::new(body)));
     let batch = log.append(local, context, record, written, out);
     if let Some(fate) = fate {
         log.append_own(local, context, fate, Written::default(), out);
     }
-    Ok(LoggedResponse { batch, answer })
+    Ok(LoggedResponse {
+        batch,
+        response: answer,
+    })
 }
 
 fn log_put(
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     log: &mut Log,
     put: PlainPut,
@@ -468,13 +478,13 @@ fn log_put(
     if let Some(failure) = reject_growth(context.stored.disk_space()) {
         return Err(failure);
     }
-    let answer = new_answer(put.outcome(), put.position());
+    let response = new_response(put.outcome(), put.position());
     let batch = log.append_put(local, context, put, out);
-    Ok(LoggedResponse { batch, answer })
+    Ok(LoggedResponse { batch, response })
 }
 
 /// Returns the response to a newly logged request, before any replica has acknowledged the record.
-pub fn new_answer(outcome: Outcome, position: LogPosition) -> WriteResponse {
+pub fn new_response(outcome: Outcome, position: LogPosition) -> WriteResponse {
     WriteResponse {
         outcome,
         pair: position,

@@ -3,14 +3,14 @@
 
 use super::subscription::Subscription;
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::{LocalCopy, StagedDelta};
+use crate::shard::local::{LocalReplica, StagedDelta};
 use crate::store::StoreError;
 
 /// Abandons a staged delta that has grown too large, or merges a complete one once all its batches are durable. Returns
 /// false if there was nothing to do.
 pub fn advance(
     subscription: &mut Subscription,
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     out: &mut Vec<Effect>,
 ) -> Result<bool, StoreError> {
@@ -34,9 +34,9 @@ pub fn advance(
 /// Falls back to a snapshot if `result` is a corruption error and a delta was staged before the step (`has_delta`).
 /// The corruption may be in the delta or in the live contents. No data are lost, because the replica is joining and has
 /// no diverged records.
-pub fn or_begin_full_copy(
+pub fn or_begin_snapshot(
     subscription: &mut Subscription,
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     has_delta: bool,
     result: Result<(), StoreError>,
@@ -45,7 +45,7 @@ pub fn or_begin_full_copy(
     match result {
         Err(StoreError::Corrupt(_)) if has_delta => {
             local.drop_staging(out);
-            let batch = local.begin_full_copy(out);
+            let batch = local.begin_snapshot(out);
             subscription.on_staged(batch, context.now);
             Ok(())
         }

@@ -19,7 +19,7 @@ mod submit;
 mod subscription;
 mod undo;
 
-use super::local::{LocalCopy, StagedDelta, disk_space};
+use super::local::{LocalReplica, StagedDelta, disk_space};
 use super::message::{Branch, BranchMode, Message, Pulse, Records};
 use crate::shard::effect::{Context, Effect};
 use crate::store::StoreError;
@@ -46,7 +46,7 @@ pub struct Secondary {
 impl Secondary {
     /// Starts following `primary`.
     pub fn new(
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         primary: NodeId,
         epoch: Epoch,
@@ -74,7 +74,7 @@ impl Secondary {
     /// Handles a new assignment with the same primary and epoch.
     pub fn on_assignment(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {
@@ -106,7 +106,7 @@ impl Secondary {
 
     /// See [`Replica::next_tick`](crate::shard::Replica::next_tick). A streaming follower without pending work needs no
     /// ticks, because it only reacts to its primary.
-    pub fn next_tick(&self, local: &LocalCopy) -> Option<Instant> {
+    pub fn next_tick(&self, local: &LocalReplica) -> Option<Instant> {
         let is_idle = self.subscription.phase() == Phase::Streaming
             && local.staged_delta() == StagedDelta::Incomplete
             && local.orphans() == 0
@@ -117,7 +117,7 @@ impl Secondary {
     /// Appends the buffered records. Called on each tick, and before any other input changes the replica.
     pub fn append_buffered(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -126,7 +126,7 @@ impl Secondary {
         }
         let has_delta = local.has_delta_staged();
         let result = self.append(local, context, out);
-        delta::or_begin_full_copy(
+        delta::or_begin_snapshot(
             &mut self.subscription,
             local,
             context,
@@ -140,7 +140,7 @@ impl Secondary {
     /// but an unprompted acknowledgement makes the primary send one at once.
     pub fn request_freshness(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {
@@ -158,14 +158,14 @@ impl Secondary {
     /// Handles a message that passed `accepts`.
     pub fn on_message(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         message: Message,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let has_delta = local.has_delta_staged();
         let result = self.handle(local, context, message, out);
-        delta::or_begin_full_copy(
+        delta::or_begin_snapshot(
             &mut self.subscription,
             local,
             context,
@@ -178,13 +178,13 @@ impl Secondary {
     /// Handles newly durable batches.
     pub fn on_persisted(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let has_delta = local.has_delta_staged();
         let result = self.advance(local, context, out);
-        delta::or_begin_full_copy(
+        delta::or_begin_snapshot(
             &mut self.subscription,
             local,
             context,
@@ -196,13 +196,13 @@ impl Secondary {
 
     pub fn on_tick(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let has_delta = local.has_delta_staged();
         let result = self.retry_if_due(local, context, out);
-        delta::or_begin_full_copy(
+        delta::or_begin_snapshot(
             &mut self.subscription,
             local,
             context,
@@ -216,7 +216,7 @@ impl Secondary {
 
     fn handle(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         message: Message,
         out: &mut Vec<Effect>,
@@ -226,7 +226,7 @@ impl Secondary {
             Message::Records(records) => self.on_records(local, context, records, out),
             Message::Pulse(pulse) => self.on_pulse(local, context, pulse, out),
             Message::CopyChunk(chunk) if self.subscription.phase() == Phase::Subscribing => {
-                if let Some(batch) = local.stage_copy_chunk(context, *chunk, out) {
+                if let Some(batch) = local.stage_snapshot_chunk(context, *chunk, out) {
                     self.subscription.on_staged(batch, context.now);
                 }
                 Ok(())
@@ -253,7 +253,7 @@ impl Secondary {
 
     fn advance(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -279,7 +279,7 @@ impl Secondary {
 
     fn retry_if_due(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -301,7 +301,7 @@ impl Secondary {
     /// Handles the primary's response to a subscription: starts streaming, undoing or rebuilding.
     fn on_branch(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         branch: Branch,
         out: &mut Vec<Effect>,
@@ -309,7 +309,7 @@ impl Secondary {
         if self.subscription.phase() != Phase::Subscribing {
             return Ok(());
         }
-        self.subscription.on_answer();
+        self.subscription.on_response();
         let needs_rebuild = local.needs_rebuild();
         if branch.mode == BranchMode::Records && !needs_rebuild {
             self.subscription.start_streaming(local, context.now);
@@ -332,7 +332,7 @@ impl Secondary {
 
     fn undo(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -341,7 +341,7 @@ impl Secondary {
 
     fn on_records(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         message: Records,
         out: &mut Vec<Effect>,
@@ -358,7 +358,7 @@ impl Secondary {
     /// Appends as many of the buffered records as the memory allows.
     fn append(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -402,13 +402,13 @@ impl Secondary {
 
     fn on_pulse(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         pulse: Pulse,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         local.on_echo(&pulse);
-        let answer = local.answer_beacon(context, &pulse);
+        let response = local.respond_to_beacon(context, &pulse);
         let subscription = &mut self.subscription;
         let primary = subscription.primary();
         let is_streaming = subscription.phase() == Phase::Streaming;
@@ -422,7 +422,7 @@ impl Secondary {
         let resubscribe = (resubscribe && subscription.is_stalled(local.interval(), context.now))
             || (held_back_after.is_some() && subscription.has_more_credit(context));
         if !is_streaming || resubscribe || local.is_staging() {
-            local.send_beacon_answer(context, primary, pulse.epoch, answer, out);
+            local.send_beacon_response(context, primary, pulse.epoch, response, out);
         }
         // A full disk stalls the stream, and the trim may end that. Every candidate has the record at the primary's base.
         if (!is_streaming || resubscribe)
@@ -444,11 +444,11 @@ impl Secondary {
             delta::advance(subscription, local, context, out)?;
         }
         if subscription.phase() != Phase::Streaming {
-            local.send_beacon_answer(context, primary, pulse.epoch, answer, out);
+            local.send_beacon_response(context, primary, pulse.epoch, response, out);
             return Ok(());
         }
         // Repeat the acknowledgement, because the primary depends on it and it may have been lost.
-        subscription.acknowledge(local, context, answer, out);
+        subscription.acknowledge(local, context, response, out);
         local.trim_to(context, pulse.base, out)?;
         Ok(())
     }

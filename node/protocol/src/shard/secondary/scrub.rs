@@ -3,7 +3,7 @@
 
 use super::subscription::{Phase, Subscription};
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::local::scrub::{digest, read_page};
 use crate::shard::message::{Message, Scrub, ScrubEntry, Scrubbed};
 use crate::store::StoreError;
@@ -26,7 +26,7 @@ impl ScrubQueue {
     /// Responds to the requests whose log position the follower has reached.
     pub fn answer(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         subscription: &Subscription,
         out: &mut Vec<Effect>,
@@ -49,7 +49,11 @@ impl ScrubQueue {
     }
 }
 
-fn compare(local: &LocalCopy, context: &Context<'_>, scrub: Scrub) -> Result<Scrubbed, StoreError> {
+fn compare(
+    local: &LocalReplica,
+    context: &Context<'_>,
+    scrub: Scrub,
+) -> Result<Scrubbed, StoreError> {
     let inside = |key: &Bytes| scrub.last.as_ref().is_none_or(|last| key <= last);
     let (mut entries, mut bytes): (Vec<ScrubEntry>, usize) = (Vec::new(), 0);
     let mut after = scrub.after.clone();

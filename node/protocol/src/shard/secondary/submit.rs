@@ -6,7 +6,7 @@
 
 use super::subscription::{Phase, Subscription};
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::{LocalCopy, OrphanProgress};
+use crate::shard::local::{LocalReplica, OrphanProgress};
 use crate::shard::message::{Message, Submit, Submitted};
 use crate::store::StoreError;
 use crate::time::Instant;
@@ -33,7 +33,7 @@ impl OrphanSubmission {
     /// Submits the next orphans. If there are none, the message polls how far the earlier outcomes are durable.
     fn submit(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         subscription: &Subscription,
         out: &mut Vec<Effect>,
@@ -64,7 +64,7 @@ impl OrphanSubmission {
     /// Submits once per heartbeat interval while there are orphans, or after the timeout if a response is outstanding.
     pub fn submit_when_due(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         subscription: &Subscription,
         out: &mut Vec<Effect>,
@@ -83,7 +83,7 @@ impl OrphanSubmission {
 
     pub fn on_submitted(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         subscription: &Subscription,
         submitted: &Submitted,

@@ -5,7 +5,7 @@
 
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::disk_space::reports_low_space;
-use crate::shard::local::{LocalCopy, disk_space};
+use crate::shard::local::{LocalReplica, disk_space};
 use crate::shard::message::{Ack, BeaconResponse, Message, Subscribe};
 use crate::time::{Duration, Instant};
 use understudy_proto::{Epoch, LogPosition, NodeId};
@@ -54,7 +54,7 @@ impl Subscription {
     /// Starts following `primary`. Chunks that an earlier role staged must be durable first, as always: a record reads
     /// its objects from the disk, and is skipped if they are not in the state that it expects.
     pub fn new(
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         primary: NodeId,
         epoch: Epoch,
@@ -101,7 +101,7 @@ impl Subscription {
     // ---- phases
 
     /// Enters the streaming phase, after the primary has accepted the follower's position.
-    pub fn start_streaming(&mut self, local: &mut LocalCopy, now: Instant) {
+    pub fn start_streaming(&mut self, local: &mut LocalReplica, now: Instant) {
         self.phase = Phase::Streaming;
         self.progress_at = now;
         local.set_followed(self.epoch);
@@ -120,7 +120,7 @@ impl Subscription {
     }
 
     /// Resets the retry count after a response from the primary.
-    pub fn on_answer(&mut self) {
+    pub fn on_response(&mut self) {
         self.retries = 0;
     }
 
@@ -148,7 +148,7 @@ impl Subscription {
     /// Subscribes to everything after the follower's position, with a new stream number.
     pub fn subscribe(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {
@@ -185,7 +185,7 @@ impl Subscription {
     /// Resubscribes if the response has timed out.
     pub fn subscribe_when_due(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {
@@ -208,7 +208,7 @@ impl Subscription {
     /// Staged data are acknowledged only once they are live.
     pub fn acknowledge(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         beacon: Option<BeaconResponse>,
         out: &mut Vec<Effect>,

@@ -3,7 +3,7 @@
 
 use super::subscription::{Phase, Subscription};
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::{LocalCopy, Salvage};
+use crate::shard::local::{LocalReplica, Salvage};
 use crate::store::StoreError;
 use understudy_proto::{LogPosition, Version};
 
@@ -22,7 +22,7 @@ pub struct Undo {
 /// Starts an undo back to the divergence point.
 pub fn begin(
     subscription: &mut Subscription,
-    local: &LocalCopy,
+    local: &LocalReplica,
     diverged_at: LogPosition,
     rebuild: bool,
 ) -> Undo {
@@ -45,7 +45,7 @@ pub fn begin(
 pub fn advance(
     subscription: &mut Subscription,
     undo: &mut Undo,
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     out: &mut Vec<Effect>,
 ) -> Result<(), StoreError> {
@@ -77,7 +77,7 @@ pub fn advance(
         local.shard()
     );
     if then_rebuild || local.cannot_undo() {
-        let batch = local.begin_full_copy(out);
+        let batch = local.begin_snapshot(out);
         subscription.on_staged(batch, context.now);
     } else {
         subscription.subscribe(local, context, out);
@@ -87,7 +87,7 @@ pub fn advance(
 
 /// Undoes one round of records, which ends early if they or their objects are large. Returns false if a record is unreadable.
 fn undo_round(
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     to: LogPosition,
     checked_from: &mut Option<Version>,

@@ -21,7 +21,7 @@ impl Tables {
         let clock_ms = self.clock_ms();
         let updates = self.access.plan(by, change, has_namespace, clock_ms)?;
         self.apply_access(updates, changes);
-        self.done_answer(changes)
+        self.done_response(changes)
     }
 
     pub(super) fn restore_grants(

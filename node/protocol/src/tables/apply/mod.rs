@@ -28,7 +28,7 @@ use understudy_proto::ids::{ClusterId, Revision};
 /// The result of applying one envelope.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    pub answer: Result<CommandResponse, Refusal>,
+    pub response: Result<CommandResponse, Refusal>,
     /// True if the command already ran or its id was rejected. `answer` then comes from the response cache, and nothing
     /// changed.
     pub duplicate: bool,
@@ -42,9 +42,9 @@ impl Tables {
         assert!(index > self.applied, "index {index} after {}", self.applied);
         self.applied = index;
         let fingerprint = fingerprint(&envelope.command);
-        if let Some(answer) = self.answers.find(envelope.id, fingerprint, self.clock_ms()) {
+        if let Some(response) = self.answers.find(envelope.id, fingerprint, self.clock_ms()) {
             return Applied {
-                answer,
+                response,
                 duplicate: true,
                 changes: Vec::new(),
             };
@@ -54,18 +54,18 @@ impl Tables {
             list: Vec::new(),
         };
         let strict = self.is_strict();
-        let answer = self.run(&envelope.command, &mut changes);
+        let response = self.run(&envelope.command, &mut changes);
         // Refusals quote the request and are cached, so their size needs a bound.
-        let answer = match strict {
-            true => answer.map_err(Refusal::truncated),
-            false => answer,
+        let response = match strict {
+            true => response.map_err(Refusal::truncated),
+            false => response,
         };
         let changes = self.publish(changes);
         let clock = Some(self.clock_ms()).filter(|clock| *clock > 0 && self.is_strict());
         self.answers
-            .keep(index, envelope.id, fingerprint, answer.clone(), clock);
+            .keep(index, envelope.id, fingerprint, response.clone(), clock);
         Applied {
-            answer,
+            response,
             duplicate: false,
             changes,
         }
@@ -140,8 +140,8 @@ impl Tables {
             }
             Command::DeleteNamespace { name } => self.delete_namespace(name, changes),
             Command::ChangeRows(list) => self.change_rows(list, changes),
-            Command::DeclareStoreLost { copy } => self.declare_lost(*copy, changes),
-            Command::TakeStoreBack { copy } => self.take_store_back(*copy, changes),
+            Command::DeclareStoreLost { copy: replica } => self.declare_lost(*replica, changes),
+            Command::TakeStoreBack { copy: replica } => self.take_store_back(*replica, changes),
             Command::RegisterSession { client } => self.register_session(*client, None, changes),
             Command::OpenSession { client, owner } => {
                 self.register_session(*client, Some(owner), changes)
@@ -175,7 +175,7 @@ impl Tables {
         }
     }
 
-    fn done_answer(&self, changes: &Changes) -> CommandResult {
+    fn done_response(&self, changes: &Changes) -> CommandResult {
         let changed = !changes.list.is_empty();
         let revision = if changed {
             changes.revision
@@ -263,7 +263,7 @@ impl Tables {
         settings.revision = changes.revision;
         self.settings = settings.clone();
         changes.push(Changed::Settings(settings));
-        self.done_answer(changes)
+        self.done_response(changes)
     }
 
     fn lower_lease_longest(

@@ -12,7 +12,7 @@ use crate::tables::saved::RestoredRow;
 use crate::tables::state::Tables;
 use crate::tables::watch::Changed;
 use std::collections::BTreeMap;
-use understudy_proto::ids::{CopyId, Epoch, NamespaceId, ProcessId, Revision};
+use understudy_proto::ids::{Epoch, NamespaceId, ProcessId, ReplicaId, Revision};
 use understudy_proto::limits::{GRANTS_MAX, RESTORE_SPLIT_MAX, RESTORES_MAX, SESSIONS_MAX};
 
 impl Tables {
@@ -43,7 +43,7 @@ impl Tables {
                 }
             }
         }
-        self.done_answer(changes)
+        self.done_response(changes)
     }
 
     fn begin_attempt(&mut self, plan: &RestorePlan, changes: &mut Changes) -> Result<(), Refusal> {
@@ -153,8 +153,8 @@ impl Tables {
     }
 
     /// Returns the process of each store. Fails unless all of them run.
-    fn restoring_processes(&self, stores: &[CopyId]) -> Result<Vec<ProcessId>, Refusal> {
-        let process = |store: &CopyId| {
+    fn restoring_processes(&self, stores: &[ReplicaId]) -> Result<Vec<ProcessId>, Refusal> {
+        let process = |store: &ReplicaId| {
             let is_down = self
                 .node(store.node)
                 .is_some_and(|it| it.state == NodeState::Down);

@@ -8,14 +8,14 @@ use crate::tables::responses::CommandResult;
 use crate::tables::row::ShardRow;
 use crate::tables::state::Tables;
 use crate::tables::watch::Changed;
-use understudy_proto::ids::{CopyId, Incarnation, NodeId, Revision};
+use understudy_proto::ids::{Incarnation, NodeId, ReplicaId, Revision};
 
-fn declared_lost_refusal(copy: CopyId, strict: bool) -> Refusal {
+fn declared_lost_refusal(replica: ReplicaId, strict: bool) -> Refusal {
     // Refusals are cached in the tables, so the text must match that of managers of earlier versions.
     if !strict {
         return not_allowed("a person declared this data folder lost: start with an empty one");
     }
-    let CopyId { node, store } = copy;
+    let ReplicaId { node, store } = replica;
     not_allowed(&format!(
         "a person declared this data folder lost: start with an empty one, or take it back with \
          'understudy cluster declare-lost {node} {store} --undo'"
@@ -37,19 +37,19 @@ impl Tables {
             return Err(declared_lost_refusal(*lost, self.is_strict()));
         }
         self.check_feature_level(registration)?;
-        let old_copy = self
+        let old_replica = self
             .membership
             .by_name(&registration.name)
             .map(NodeRow::copy);
         let strict = self.is_strict();
-        let lost = strict && old_copy.is_some_and(|old| self.is_lost(old));
+        let lost = strict && old_replica.is_some_and(|old| self.is_lost(old));
         let recovered = self.version().recovery > 0;
         let (row, new) = self
             .membership
             .register(registration, lost, recovered, strict)?;
         let process = row.process();
         if new {
-            if let Some(old) = old_copy.filter(|old| old.store != registration.store) {
+            if let Some(old) = old_replica.filter(|old| old.store != registration.store) {
                 self.forget_eligible(old, changes);
             }
             if let Some(revision) = registration.forgot_by {
@@ -103,7 +103,7 @@ impl Tables {
             row.state = state;
             self.set_node(row, changes);
         }
-        self.done_answer(changes)
+        self.done_response(changes)
     }
 
     pub(super) fn report_exit(
@@ -124,7 +124,7 @@ impl Tables {
             row.state = NodeState::Down;
             self.set_node(row, changes);
         }
-        self.done_answer(changes)
+        self.done_response(changes)
     }
 
     pub(super) fn drain(
@@ -141,7 +141,7 @@ impl Tables {
             }
             self.set_node(row, changes);
         }
-        self.done_answer(changes)
+        self.done_response(changes)
     }
 
     pub(super) fn remove_node(&mut self, node: NodeId, changes: &mut Changes) -> CommandResult {
@@ -149,10 +149,10 @@ impl Tables {
             .node(node)
             .is_some_and(|n| n.state == NodeState::Removed)
         {
-            return self.done_answer(changes);
+            return self.done_response(changes);
         }
         let mut row = self.unremoved_node(node)?;
-        let is_on_node = |c: CopyId| c.node == node;
+        let is_on_node = |c: ReplicaId| c.node == node;
         let names_node = |s: &ShardRow| {
             s.copies().any(is_on_node)
                 || s.open_cuts
@@ -165,6 +165,6 @@ impl Tables {
         }
         row.state = NodeState::Removed;
         self.set_node(row, changes);
-        self.done_answer(changes)
+        self.done_response(changes)
     }
 }

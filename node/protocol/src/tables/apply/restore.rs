@@ -85,21 +85,21 @@ impl Tables {
                 for (client, open) in clients {
                     self.restore_session(*client, *open, changes);
                 }
-                self.done_answer(changes)
+                self.done_response(changes)
             }
             RestoreStep::Owners { restore, owners } => {
                 self.check_current_restore(*restore)?;
                 for (client, owner) in owners {
                     self.restore_owner(*client, owner, changes);
                 }
-                self.done_answer(changes)
+                self.done_response(changes)
             }
             RestoreStep::Bindings { restore, bindings } => {
                 self.check_current_restore(*restore)?;
                 for (name, endpoints, lease_ms) in bindings {
                     self.bind(name, endpoints, *lease_ms, None, changes)?;
                 }
-                self.done_answer(changes)
+                self.done_response(changes)
             }
             RestoreStep::Grants {
                 restore,
@@ -108,7 +108,7 @@ impl Tables {
             } => {
                 self.check_current_restore(*restore)?;
                 self.restore_grants(by, grants, changes)?;
-                self.done_answer(changes)
+                self.done_response(changes)
             }
             RestoreStep::Staged {
                 restore,
@@ -118,7 +118,7 @@ impl Tables {
                 self.naming
                     .staged
                     .extend(namespaces.iter().map(|it| (it.0.id, it.clone())));
-                self.done_answer(changes)
+                self.done_response(changes)
             }
             RestoreStep::Namespaces {
                 restore,
@@ -139,7 +139,7 @@ impl Tables {
                     self.restore_namespace(namespace, rows, copies, changes);
                 }
                 self.naming.restore = None;
-                self.done_answer(changes)
+                self.done_response(changes)
             }
         }
     }
@@ -193,10 +193,10 @@ impl Tables {
     /// deleted.
     fn check_restored(
         &self,
-        copies: &[ProcessId],
+        replicas: &[ProcessId],
         namespaces: &[(Namespace, Vec<RestoredRow>)],
     ) -> Result<(), Refusal> {
-        for process in copies {
+        for process in replicas {
             let runs = self.process_of(process.copy()) == Some(*process);
             if !runs || self.has_ended(*process) {
                 let node = process.node;
@@ -212,7 +212,7 @@ impl Tables {
             let first = namespace.first_shard;
             let is_new = is_new && shards.insert(first, namespace.shards).is_none();
             let is_valid = |row: &RestoredRow| {
-                let placed = row.0 == Epoch::ZERO || copies.get(row.1 as usize).is_some();
+                let placed = row.0 == Epoch::ZERO || replicas.get(row.1 as usize).is_some();
                 placed && row.0.0 <= COUNTER_MAX
             };
             let fits = rows.len() == namespace.shards as usize && rows.iter().all(is_valid);
@@ -235,7 +235,7 @@ impl Tables {
         &mut self,
         namespace: &Namespace,
         rows: &[RestoredRow],
-        copies: &[ProcessId],
+        replicas: &[ProcessId],
         changes: &mut Changes,
     ) {
         let namespace = Namespace {
@@ -244,7 +244,7 @@ impl Tables {
         };
         changes.push(Changed::Namespace(namespace.clone()));
         for (shard, restored) in namespace.shard_ids().zip(rows) {
-            let mut row = restored_row(&namespace, *restored, copies);
+            let mut row = restored_row(&namespace, *restored, replicas);
             if let Some(begun) = row.begun.as_mut().filter(|_| self.is_strict()) {
                 begun.epoch = timestamped_epoch(begun.epoch, self.clock_ms());
             }
@@ -273,13 +273,13 @@ fn foreign_shards() -> Refusal {
 
 /// Builds a restored shard's row. The primary is a placeholder (incarnation zero), so that no process acts before the
 /// promotion.
-fn restored_row(namespace: &Namespace, restored: RestoredRow, copies: &[ProcessId]) -> ShardRow {
-    let RestoredRow(epoch, copy, forced, forced_epoch) = restored;
+fn restored_row(namespace: &Namespace, restored: RestoredRow, replicas: &[ProcessId]) -> ShardRow {
+    let RestoredRow(epoch, replica, forced, forced_epoch) = restored;
     let mut row = ShardRow::new(namespace.id, namespace.settings.row_min_in_sync());
     if epoch == Epoch::ZERO {
         return row;
     }
-    let process = copies[copy as usize];
+    let process = replicas[replica as usize];
     row.epoch = epoch;
     row.primary = Some(ProcessId {
         incarnation: Incarnation::ZERO,

@@ -35,7 +35,7 @@ impl Tables {
             });
         }
         let (_, new) = self.sessions.register(client, owner)?;
-        self.answer_session(client, new, changes)
+        self.respond_to_session(client, new, changes)
     }
 
     pub(super) fn close_session(
@@ -44,10 +44,10 @@ impl Tables {
         changes: &mut Changes,
     ) -> CommandResult {
         let (_, new) = self.sessions.close(client)?;
-        self.answer_session(client, new, changes)
+        self.respond_to_session(client, new, changes)
     }
 
-    fn answer_session(
+    fn respond_to_session(
         &mut self,
         client: ClientId,
         new: bool,
@@ -112,7 +112,7 @@ impl Tables {
         for name in self.bindings.expire(to) {
             changes.push(Changed::Unbound(name));
         }
-        self.done_answer(changes)
+        self.done_response(changes)
     }
 
     pub(super) fn bind(
@@ -138,7 +138,7 @@ impl Tables {
             self.bindings.rows.insert(name.to_string(), binding.clone());
             changes.push(Changed::Bound(name.to_string(), binding));
         }
-        self.done_answer(changes)
+        self.done_response(changes)
     }
 
     pub(super) fn unbind(
@@ -155,6 +155,6 @@ impl Tables {
         expect_revision(revision, binding.revision)?;
         self.bindings.rows.remove(name);
         changes.push(Changed::Unbound(name.to_string()));
-        self.done_answer(changes)
+        self.done_response(changes)
     }
 }

@@ -12,7 +12,7 @@ use crate::tables::row::RowContext;
 use crate::tables::state::Tables;
 use crate::tables::watch::Changed;
 use std::collections::BTreeSet;
-use understudy_proto::ids::{CopyId, NodeId, ProcessId, Revision, ShardId};
+use understudy_proto::ids::{NodeId, ProcessId, ReplicaId, Revision, ShardId};
 
 impl Tables {
     pub(super) fn create_namespace(
@@ -105,9 +105,9 @@ impl Tables {
     }
 
     /// Removes a replica whose store was replaced from all eligible sets, because its data will not return.
-    pub(super) fn forget_eligible(&mut self, copy: CopyId, changes: &mut Changes) {
+    pub(super) fn forget_eligible(&mut self, replica: ReplicaId, changes: &mut Changes) {
         for (shard, row) in &mut self.naming.shards {
-            if row.eligible.remove(&copy) {
+            if row.eligible.remove(&replica) {
                 row.revision = changes.revision;
                 changes.push(Changed::Shard(*shard, row.clone()));
             }
@@ -116,7 +116,7 @@ impl Tables {
 
     pub(super) fn delete_namespace(&mut self, name: &str, changes: &mut Changes) -> CommandResult {
         if self.remove_restore(name, changes) {
-            return self.done_answer(changes);
+            return self.done_response(changes);
         }
         let namespace = self.known_namespace(name)?;
         for shard in namespace.shard_ids() {
@@ -131,7 +131,7 @@ impl Tables {
         self.naming.names.remove(name);
         changes.push(Changed::NamespaceDeleted(namespace.id));
         self.revoke_namespace_grants(name, changes);
-        self.done_answer(changes)
+        self.done_response(changes)
     }
 
     pub(super) fn change_rows(
@@ -215,20 +215,20 @@ impl Tables {
         new.revision = changes.revision;
         self.naming.shards.insert(shard, new.clone());
         changes.push(Changed::Shard(shard, new));
-        self.done_answer(changes)
+        self.done_response(changes)
     }
 
     /// Whether the store is the current store of a node that was not removed, and is not declared lost.
-    pub(crate) fn is_present(&self, copy: CopyId) -> bool {
-        let row = self.node(copy.node);
+    pub(crate) fn is_present(&self, replica: ReplicaId) -> bool {
+        let row = self.node(replica.node);
         let stays = row.is_some_and(|node| node.state != NodeState::Removed);
-        stays && self.process_of(copy).is_some() && !self.is_lost(copy)
+        stays && self.process_of(replica).is_some() && !self.is_lost(replica)
     }
 
     /// Checks that a replica gets a role only on a node's current store, and that only a node's newest process becomes
     /// primary.
     fn check_op_targets(&self, op: &RowOp) -> Result<(), Refusal> {
-        let check_present = |copy: CopyId| match self.is_present(copy) {
+        let check_present = |replica: ReplicaId| match self.is_present(replica) {
             true => Ok(()),
             false => Err(not_allowed("no node has that store now")),
         };
@@ -256,10 +256,10 @@ impl Tables {
                 Ok(())
             }
             RowOp::Promote { promoted, .. } => check_newest(*promoted),
-            RowOp::AddJoining { copy, .. }
-            | RowOp::Complete { copy, .. }
-            | RowOp::AddInSync { copy, .. }
-            | RowOp::AddWitness { copy, .. } => check_present(*copy),
+            RowOp::AddJoining { copy: replica, .. }
+            | RowOp::Complete { copy: replica, .. }
+            | RowOp::AddInSync { copy: replica, .. }
+            | RowOp::AddWitness { copy: replica, .. } => check_present(*replica),
             _ => Ok(()),
         }
     }

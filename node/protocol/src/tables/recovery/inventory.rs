@@ -7,7 +7,8 @@ use crate::store::{Contents, Saved};
 use crate::tables::{AccessTable, ClusterSettings, Namespace, NodeRow, Registration, ShardRow};
 use serde::{Deserialize, Serialize};
 use understudy_proto::ids::{
-    ClientId, ClusterId, CopyId, Epoch, LogPosition, NodeId, ProcessId, Revision, ShardId, StoreId,
+    ClientId, ClusterId, Epoch, LogPosition, NodeId, ProcessId, ReplicaId, Revision, ShardId,
+    StoreId,
 };
 
 /// The contents of one store, as far as a recovery needs them.
@@ -23,7 +24,7 @@ pub struct Inventory {
     pub process: Option<ProcessId>,
     /// The process's registration. `None` if a stopped node's directory was read.
     pub registration: Option<Registration>,
-    pub copies: Vec<HeldCopy>,
+    pub copies: Vec<HeldReplica>,
     /// The timestamp of the newest client id that wrote to this store.
     pub newest_client_ms: u64,
     /// The newest revision of the tables based on which a replica here deleted the dedup entries of a closed session.
@@ -38,9 +39,9 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    pub fn copy(&self) -> Option<CopyId> {
+    pub fn copy(&self) -> Option<ReplicaId> {
         let store = self.store;
-        self.node.map(|node| CopyId { node, store })
+        self.node.map(|node| ReplicaId { node, store })
     }
 
     /// Reports replicas whose deletion is in progress as empty. The disk shows a replica until its deletion is written,
@@ -62,7 +63,7 @@ impl Inventory {
 /// The on-disk state of one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct HeldCopy {
+pub struct HeldReplica {
     pub shard: ShardId,
     pub promise: Epoch,
     /// The log holds the records after this one, and ends with `last`.
@@ -77,12 +78,12 @@ pub struct HeldCopy {
     pub in_sync: Option<bool>,
 }
 
-impl HeldCopy {
-    pub fn of(shard: ShardId, saved: &Saved) -> HeldCopy {
+impl HeldReplica {
+    pub fn of(shard: ShardId, saved: &Saved) -> HeldReplica {
         let meta = &saved.meta;
         let last = saved.last.as_ref().map_or(meta.live.base, |r| r.position);
         let data = last > LogPosition::ZERO || meta.live != Contents::default();
-        HeldCopy {
+        HeldReplica {
             shard,
             promise: meta.promise,
             base: meta.live.base,

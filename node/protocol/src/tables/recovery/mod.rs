@@ -31,9 +31,9 @@ mod stores;
 mod version;
 
 pub(super) use counters::{REVISION_MARGIN, REVISIONS_PER_MS, UNKNOWN_MARGIN};
-pub use inventory::{CachedTables, HeldCopy, Inventory};
+pub use inventory::{CachedTables, HeldReplica, Inventory};
 pub use report::{
-    CopyFound, NodeFound, NodeResponse, RecoveryAction, RecoveryReport, ShardFound, UnknownShard,
+    NodeFound, NodeResponse, RecoveryAction, RecoveryReport, ReplicaFound, ShardFound, UnknownShard,
 };
 pub use source::{TablesSource, check_not_rolled_back};
 pub use version::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use understudy_proto::ids::{
-    CopyId, Epoch, Incarnation, LogPosition, NodeId, Revision, ShardId, StoreId,
+    Epoch, Incarnation, LogPosition, NodeId, ReplicaId, Revision, ShardId, StoreId,
 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct RecoveryReport {
     pub forced: bool,
     pub nodes: Vec<NodeFound>,
     /// The known stores that did not respond, or that another store of their node has replaced.
-    pub missing: BTreeSet<CopyId>,
+    pub missing: BTreeSet<ReplicaId>,
     pub shards: Vec<ShardFound>,
     /// Replicas of shards that no tables know. They stay on the nodes, and their ids are not reused.
     pub unknown: Vec<UnknownShard>,
@@ -76,11 +76,11 @@ pub struct ShardFound {
     /// The node with the most advanced replica, and the end of its log.
     pub best: Option<(NodeId, LogPosition)>,
     /// Every replica that responded.
-    pub copies: Vec<CopyFound>,
+    pub copies: Vec<ReplicaFound>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CopyFound {
+pub struct ReplicaFound {
     pub node: NodeId,
     pub promise: Epoch,
     pub last: LogPosition,
@@ -91,5 +91,5 @@ pub struct CopyFound {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnknownShard {
     pub shard: ShardId,
-    pub copies: Vec<CopyFound>,
+    pub copies: Vec<ReplicaFound>,
 }

@@ -17,14 +17,16 @@
 //! - If the old primary may still hold a lease, it stays in the row with its witnesses, so that the failover waits for
 //!   that lease. Otherwise the row names a placeholder process.
 
-use super::HeldCopy;
+use super::HeldReplica;
 use super::counters::Jump;
-use super::report::{CopyFound, RecoveryAction, ShardFound, UnknownShard};
+use super::report::{RecoveryAction, ReplicaFound, ShardFound, UnknownShard};
 use super::stores::{Stores, is_member};
 use crate::tables::state::Tables;
 use crate::tables::{Forced, Namespace, PendingFailover, ShardRow};
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::ids::{CopyId, Epoch, Incarnation, LogPosition, ProcessId, ShardId, Version};
+use understudy_proto::ids::{
+    Epoch, Incarnation, LogPosition, ProcessId, ReplicaId, ShardId, Version,
+};
 
 /// A position that no log reaches. A forced promotion that requires it waits until the operator names a replica.
 const AWAIT_OPERATOR: LogPosition = LogPosition {
@@ -49,7 +51,7 @@ struct Shard<'a> {
     /// The shard's row in the source.
     old: &'a ShardRow,
     /// The replicas in the current stores.
-    replicas: BTreeMap<CopyId, HeldCopy>,
+    replicas: BTreeMap<ReplicaId, HeldReplica>,
     /// The rows in which running processes see themselves as the primary.
     claims: Vec<&'a ShardRow>,
     is_forced: bool,
@@ -88,7 +90,7 @@ impl Tables {
         replicas.retain(|_, held| held.values().any(|it| it.present));
         let unknown = replicas.iter().map(|(shard, held)| UnknownShard {
             shard: *shard,
-            copies: held.iter().map(copy_report).collect(),
+            copies: held.iter().map(replica_report).collect(),
         });
         (found, unknown.collect())
     }
@@ -112,7 +114,7 @@ impl Shard<'_> {
             return row;
         }
         let best = self.best();
-        let Some(chosen) = best.map(|(copy, _)| copy).or_else(|| self.fallback()) else {
+        let Some(chosen) = best.map(|(replica, _)| replica).or_else(|| self.fallback()) else {
             // No node may hold this unplaced shard now. Replicas that turn up later must keep their records as orphans.
             row.forced = Some(Epoch::ZERO);
             return row;
@@ -150,28 +152,31 @@ impl Shard<'_> {
         if row.primary.is_none() {
             return self.replicas.is_empty();
         }
-        let follows = |held: &HeldCopy| {
+        let follows = |held: &HeldReplica| {
             let is_current = held.last == LogPosition::ZERO || held.last.epoch == row.epoch;
             is_current && held.promise <= row.epoch && held.orphans == 0
         };
         row.begun.is_none()
             && self.claims.contains(&row)
             && self.replicas.values().all(follows)
-            && row.complete_copies().all(|copy| self.log(copy).is_some())
+            && row
+                .complete_replicas()
+                .all(|replica| self.log(replica).is_some())
     }
 
     /// Returns the replica to promote and the end of its log, or `None` if no current store has a log.
-    fn best(&self) -> Option<(CopyId, LogPosition)> {
+    fn best(&self) -> Option<(ReplicaId, LogPosition)> {
         let running = self.old.primary.is_some_and(|it| self.runs(it));
         let rows = (self.claims.iter().copied()).chain(running.then_some(self.old));
         let rows = rows.filter(|row| row.epoch >= self.last_epoch());
         let leader = rows.max_by_key(|row| row.epoch).and_then(|row| row.primary);
-        let rank = |(copy, held): &(&CopyId, &HeldCopy)| {
-            let is = |process: Option<ProcessId>| process.is_some_and(|it| it.copy() == **copy);
-            let process = self.stores.current[*copy].registration.as_ref();
+        let rank = |(replica, held): &(&ReplicaId, &HeldReplica)| {
+            let is = |process: Option<ProcessId>| process.is_some_and(|it| it.copy() == **replica);
+            let process = self.stores.current[*replica].registration.as_ref();
             // Among equal logs, prefer one that can be promoted at once, and keep the primaries where they were.
             let is_ready = process.is_some_and(|it| !it.store_damaged);
-            let is_complete = held.complete && self.old.complete_copies().any(|it| it == **copy);
+            let is_complete =
+                held.complete && self.old.complete_replicas().any(|it| it == **replica);
             (
                 is(leader),
                 held.last,
@@ -181,28 +186,29 @@ impl Shard<'_> {
             )
         };
         let logs = self.replicas.iter().filter(|(_, held)| held.is_usable());
-        logs.max_by_key(rank).map(|(copy, held)| (*copy, held.last))
+        logs.max_by_key(rank)
+            .map(|(replica, held)| (*replica, held.last))
     }
 
     /// Returns the store for a shard of which no log was found. A lazy shard keeps its replicas, because it would start
     /// empty on another store without the operator's consent.
-    fn fallback(&self) -> Option<CopyId> {
+    fn fallback(&self) -> Option<ReplicaId> {
         let primary = self.old.primary.map(ProcessId::copy);
         let current = self.stores.current.keys().copied();
-        let own = self.old.copies().filter(|copy| self.responded(*copy));
+        let own = self.old.copies().filter(|replica| self.responded(*replica));
         let stores = own
             .chain(current)
             .chain(self.stores.missing.iter().copied());
-        let mut allowed = stores.filter(|copy| self.may_hold(*copy));
+        let mut allowed = stores.filter(|replica| self.may_hold(*replica));
         let kept = primary.filter(|_| !self.old.is_in_sync());
         kept.or_else(|| allowed.next()).or(primary)
     }
 
     /// Makes `chosen` a complete replica, and demotes the secondaries that a later failover must not promote.
-    fn assign_roles(&self, row: &mut ShardRow, chosen: CopyId) {
+    fn assign_roles(&self, row: &mut ShardRow, chosen: ReplicaId) {
         row.joining.remove(&chosen);
         row.leaving.remove(&chosen);
-        if !row.has_copy(chosen) {
+        if !row.has_replica(chosen) {
             row.secondaries.push(chosen);
         }
         if !self.may_have_lease() {
@@ -216,9 +222,9 @@ impl Shard<'_> {
         let Some(base) = self.log(chosen).map(|held| held.base) else {
             return;
         };
-        for copy in row.secondaries.clone() {
-            if self.responded(copy) && self.log(copy).is_none_or(|held| held.last < base) {
-                let marked = row.mark_joining(copy, false);
+        for replica in row.secondaries.clone() {
+            if self.responded(replica) && self.log(replica).is_none_or(|held| held.last < base) {
+                let marked = row.mark_joining(replica, false);
                 marked.expect("a secondary can always be marked as joining");
             }
         }
@@ -227,38 +233,42 @@ impl Shard<'_> {
     /// Whether the failover has to end a lease of the row's primary. The operator may have overlooked a primary on a
     /// replaced machine, so its lease is awaited too if a witness can end it.
     fn may_have_lease(&self) -> bool {
-        let has_witness = self.old.witnesses.iter().any(|copy| self.responded(*copy));
+        let has_witness = self
+            .old
+            .witnesses
+            .iter()
+            .any(|replica| self.responded(*replica));
         let may_run = |it| self.runs(it) || (has_witness && !self.tables.has_ended(it));
         self.last_epoch() <= self.old.epoch && self.old.primary.is_some_and(may_run)
     }
 
     /// Returns the stores that may have writes to this shard.
-    fn possible_holders(&self) -> BTreeSet<CopyId> {
+    fn possible_holders(&self) -> BTreeSet<ReplicaId> {
         let found = self.replicas.iter().filter(|(_, held)| held.present);
         let missing = self.stores.missing.iter().filter(|it| self.may_hold(**it));
         found
-            .map(|(copy, _)| copy)
+            .map(|(replica, _)| replica)
             .chain(missing)
             .copied()
             .collect()
     }
 
-    fn may_hold(&self, copy: CopyId) -> bool {
-        let node = self.tables.node(copy.node).filter(|it| is_member(it));
+    fn may_hold(&self, replica: ReplicaId) -> bool {
+        let node = self.tables.node(replica.node).filter(|it| is_member(it));
         let settings = &self.namespace.settings;
-        node.is_some_and(|node| self.old.has_copy(copy) || settings.allows_site(&node.site))
+        node.is_some_and(|node| self.old.has_replica(replica) || settings.allows_site(&node.site))
     }
 
-    fn responded(&self, copy: CopyId) -> bool {
-        self.stores.current.contains_key(&copy)
+    fn responded(&self, replica: ReplicaId) -> bool {
+        self.stores.current.contains_key(&replica)
     }
 
     fn runs(&self, process: ProcessId) -> bool {
         (self.stores.responses.iter()).any(|it| it.process == Some(process))
     }
 
-    fn log(&self, copy: CopyId) -> Option<&HeldCopy> {
-        self.replicas.get(&copy).filter(|held| held.is_usable())
+    fn log(&self, replica: ReplicaId) -> Option<&HeldReplica> {
+        self.replicas.get(&replica).filter(|held| held.is_usable())
     }
 
     /// Returns the highest epoch of any record.
@@ -275,8 +285,8 @@ impl Shard<'_> {
             epoch: self.old.epoch,
             new_epoch: row.begun.map_or(row.epoch, |begun| begun.epoch),
             action: self.action(row),
-            best: self.best().map(|(copy, last)| (copy.node, last)),
-            copies: self.replicas.iter().map(copy_report).collect(),
+            best: self.best().map(|(replica, last)| (replica.node, last)),
+            copies: self.replicas.iter().map(replica_report).collect(),
         }
     }
 
@@ -284,7 +294,7 @@ impl Shard<'_> {
         let Some(primary) = row.primary else {
             return RecoveryAction::Placement;
         };
-        let responded = |copy| self.responded(copy);
+        let responded = |replica| self.responded(replica);
         let mut lease_parties = row.witnesses.iter().copied().chain([primary.copy()]);
         let can_finish = (row.witnesses.is_empty() || lease_parties.any(responded))
             && row.promotable().any(responded)
@@ -297,9 +307,9 @@ impl Shard<'_> {
     }
 }
 
-fn copy_report((copy, held): (&CopyId, &HeldCopy)) -> CopyFound {
-    CopyFound {
-        node: copy.node,
+fn replica_report((replica, held): (&ReplicaId, &HeldReplica)) -> ReplicaFound {
+    ReplicaFound {
+        node: replica.node,
         promise: held.promise,
         last: held.last,
         complete: held.complete,
@@ -308,15 +318,15 @@ fn copy_report((copy, held): (&CopyId, &HeldCopy)) -> CopyFound {
 }
 
 /// Makes a complete replica the primary with incarnation zero, so that no process acts on the row.
-fn set_placeholder_primary(row: &mut ShardRow, copy: CopyId) {
+fn set_placeholder_primary(row: &mut ShardRow, replica: ReplicaId) {
     row.secondaries.extend(row.primary.map(ProcessId::copy));
-    row.secondaries.retain(|other| *other != copy);
+    row.secondaries.retain(|other| *other != replica);
     row.primary = Some(ProcessId {
-        node: copy.node,
-        store: copy.store,
+        node: replica.node,
+        store: replica.store,
         incarnation: Incarnation::ZERO,
     });
     row.witnesses.clear();
     row.eligible.clear();
-    row.in_sync = row.is_in_sync().then_some(copy).into_iter().collect();
+    row.in_sync = row.is_in_sync().then_some(replica).into_iter().collect();
 }

@@ -6,27 +6,30 @@
 //! ignored: a node is removed only when no shard needs it.
 
 use super::counters::Jump;
-use super::{HeldCopy, Inventory, NodeFound, NodeResponse};
+use super::{HeldReplica, Inventory, NodeFound, NodeResponse};
 use crate::tables::membership::{LaunchId, NodeRow, NodeState, Registration, new_row};
 use crate::tables::state::Tables;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::ids::{CopyId, Incarnation, NodeId, ShardId};
+use understudy_proto::ids::{Incarnation, NodeId, ReplicaId, ShardId};
 
 /// The stores that a recovery knows.
 pub(super) struct Stores<'a> {
     /// All inventories, including those of replaced stores.
     pub(super) responses: &'a [Inventory],
-    pub(super) current: BTreeMap<CopyId, &'a Inventory>,
-    pub(super) missing: BTreeSet<CopyId>,
+    pub(super) current: BTreeMap<ReplicaId, &'a Inventory>,
+    pub(super) missing: BTreeSet<ReplicaId>,
 }
 
 impl Stores<'_> {
     /// Returns the replicas in the current stores, by shard.
-    pub(super) fn replicas(&self) -> BTreeMap<ShardId, BTreeMap<CopyId, HeldCopy>> {
+    pub(super) fn replicas(&self) -> BTreeMap<ShardId, BTreeMap<ReplicaId, HeldReplica>> {
         let mut replicas: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
-        for (copy, inventory) in &self.current {
+        for (replica, inventory) in &self.current {
             for held in &inventory.copies {
-                replicas.entry(held.shard).or_default().insert(*copy, *held);
+                replicas
+                    .entry(held.shard)
+                    .or_default()
+                    .insert(*replica, *held);
             }
         }
         replicas
@@ -66,9 +69,9 @@ impl Tables {
         responses: &'a [Inventory],
         jump: Jump,
     ) -> Result<Stores<'a>, String> {
-        let mut known: BTreeSet<CopyId> = self.nodes().map(NodeRow::copy).collect();
+        let mut known: BTreeSet<ReplicaId> = self.nodes().map(NodeRow::copy).collect();
         known.extend(responses.iter().filter_map(Inventory::copy));
-        known.retain(|copy| self.node(copy.node).is_none_or(is_member));
+        known.retain(|replica| self.node(replica.node).is_none_or(is_member));
         for row in self.shards().values() {
             known.extend(row.copies());
             known.extend(row.open_cuts.iter().flat_map(|cut| &cut.stores));
@@ -93,8 +96,8 @@ impl Tables {
             current.extend(inventory.map(|it| (node.copy(), it)));
         }
         // Nodes do not receive the list of lost stores, so the operator may have taken any of these back since.
-        self.naming.lost.retain(|copy| !known.contains(copy));
-        known.retain(|copy| !current.contains_key(copy));
+        self.naming.lost.retain(|replica| !known.contains(replica));
+        known.retain(|replica| !current.contains_key(replica));
         Ok(Stores {
             responses,
             current,
@@ -109,17 +112,20 @@ impl Tables {
     ) -> BTreeMap<NodeId, &'a Inventory> {
         let cached = responses.iter().filter_map(|it| it.tables.as_ref());
         let rows = cached.flat_map(|it| &it.nodes).chain(directory.nodes());
-        let mut seen: BTreeSet<CopyId> = rows.map(NodeRow::copy).collect();
+        let mut seen: BTreeSet<ReplicaId> = rows.map(NodeRow::copy).collect();
         seen.extend(&directory.naming.lost);
-        let is_named = |copy: CopyId| self.node(copy.node).is_none_or(|it| it.copy() == copy);
+        let is_named = |replica: ReplicaId| {
+            self.node(replica.node)
+                .is_none_or(|it| it.copy() == replica)
+        };
         let stores = responses.iter().filter_map(|it| Some((it.copy()?, it)));
-        let stores = stores.filter(|(copy, _)| is_named(*copy) || !seen.contains(copy));
+        let stores = stores.filter(|(replica, _)| is_named(*replica) || !seen.contains(replica));
         let mut stores: Vec<_> = stores.collect();
         // The map keeps the last store of each node.
-        stores.sort_by_key(|(copy, it)| (is_named(*copy), it.process.is_some()));
+        stores.sort_by_key(|(replica, it)| (is_named(*replica), it.process.is_some()));
         stores
             .into_iter()
-            .map(|(copy, it)| (copy.node, it))
+            .map(|(replica, it)| (replica.node, it))
             .collect()
     }
 

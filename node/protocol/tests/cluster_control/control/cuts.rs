@@ -10,7 +10,7 @@ const VERY_LONG_MS: u64 = 40_000;
 
 /// Fails over from a primary that went silent and may have an unreplicated tail. Returns its replica and the surviving
 /// nodes.
-fn with_an_open_cut() -> (LeaderHarness, CopyId, Vec<u64>) {
+fn with_an_open_cut() -> (LeaderHarness, ReplicaId, Vec<u64>) {
     let mut harness = LeaderHarness::new();
     let gone = harness.process(harness.primary(S1)).copy();
     let others = harness.secondaries(S1);
@@ -31,7 +31,7 @@ fn absent_store_stays_in_the_open_cut_until_it_is_declared_lost() {
     let is_listed = |harness: &LeaderHarness| harness.row(S1).is_in_open_cut(gone);
     assert!(is_listed(&harness), "also after another leader");
     let declared = harness.apply(Command::DeclareStoreLost { copy: gone });
-    assert!(declared.answer.is_ok());
+    assert!(declared.response.is_ok());
     assert!(!is_listed(&harness) && harness.row(S1).open_cuts.is_empty());
 }
 

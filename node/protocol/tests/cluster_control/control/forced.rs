@@ -12,7 +12,7 @@ use understudy_protocol::tables::*;
 const LONG_MS: u64 = 4_000;
 
 impl LeaderHarness {
-    fn copy(&self, n: u64) -> CopyId {
+    fn copy(&self, n: u64) -> ReplicaId {
         self.process(n).copy()
     }
 
@@ -31,12 +31,12 @@ impl LeaderHarness {
             stopped: row.primary.filter(|_| primary_stopped),
         };
         let command = force_promotion(S1, revision, forced);
-        let answer = self.apply(command).answer;
+        let response = self.apply(command).response;
         self.step(Input::TablesChanged);
-        answer
+        response
     }
 
-    fn answer_seal(&mut self, n: u64, outcome: SealOutcome) {
+    fn respond_to_seal(&mut self, n: u64, outcome: SealOutcome) {
         let epoch = self.row(S1).begun.expect("a begun failover").epoch;
         let from = self.process(n);
         let seals = vec![(Claim { shard: S1, epoch }, outcome)];
@@ -66,14 +66,14 @@ fn with_silent_primary() -> (LeaderHarness, u64, u64) {
 }
 
 #[test]
-fn the_chosen_copy_is_promoted_though_another_has_more() {
+fn the_chosen_replica_is_promoted_though_another_has_more() {
     let (mut harness, longer, shorter) = with_silent_primary();
     harness
         .force(shorter, LogPosition::new(1, 3), false)
         .unwrap();
-    harness.answer_seal(longer, sealed(9));
+    harness.respond_to_seal(longer, sealed(9));
     assert_eq!(harness.row(S1).epoch, Epoch(1));
-    harness.answer_seal(shorter, sealed(3));
+    harness.respond_to_seal(shorter, sealed(3));
     let row = harness.row(S1);
     assert_eq!((row.epoch, row.forced), (Epoch(2), Some(Epoch(2))));
     assert_eq!(harness.primary(S1), shorter);
@@ -85,20 +85,20 @@ fn the_chosen_copy_is_promoted_though_another_has_more() {
 
 /// Two of three replicas are gone for good, and the third was away for so long that it was marked as joining.
 #[test]
-fn an_old_copy_is_promoted_when_there_is_no_other() {
+fn an_old_replica_is_promoted_when_there_is_no_other() {
     let (mut harness, gone, old) = with_silent_primary();
-    let copy = harness.copy(old);
+    let replica = harness.copy(old);
     let revision = harness.row(S1).revision;
     let change = RowChange {
         shard: S1,
         revision,
-        op: RowOp::MarkJoining { copy },
+        op: RowOp::MarkJoining { copy: replica },
     };
     harness.apply(Command::ChangeRows(vec![change]));
     harness.run(LONG_MS, &[old]);
     assert!(harness.force(gone, LogPosition::new(1, 9), false).is_err());
     harness.force(old, LogPosition::new(1, 3), false).unwrap();
-    harness.answer_seal(old, sealed(3));
+    harness.respond_to_seal(old, sealed(3));
     harness.run(LONG_MS, &[old]);
     assert_eq!(harness.row(S1).epoch, Epoch(2));
     assert_eq!(harness.primary(S1), old);
@@ -110,9 +110,9 @@ fn promotion_waits_for_a_witness_unless_the_old_primary_is_declared_stopped() {
     let others = harness.secondaries(S1);
     let (survivor, witness) = (others[0], others[1]);
     // The only witness is gone too, and the remaining replica is not a witness.
-    let copy = harness.copy(survivor);
+    let replica = harness.copy(survivor);
     let revision = harness.row(S1).revision;
-    let op = RowOp::DropWitness { copy };
+    let op = RowOp::DropWitness { copy: replica };
     let change = RowChange {
         shard: S1,
         revision,
@@ -123,7 +123,7 @@ fn promotion_waits_for_a_witness_unless_the_old_primary_is_declared_stopped() {
     harness
         .force(survivor, LogPosition::new(1, 1), false)
         .unwrap();
-    harness.answer_seal(survivor, sealed(5));
+    harness.respond_to_seal(survivor, sealed(5));
     harness.run(LONG_MS, &[survivor]);
     assert_eq!(
         harness.row(S1).epoch,
@@ -146,7 +146,7 @@ fn promotion_waits_for_a_witness_unless_the_old_primary_is_declared_stopped() {
 #[test]
 fn seal_skips_the_lease_wait_if_the_old_primary_is_declared_stopped() {
     let (mut harness, survivor, _) = with_silent_primary();
-    harness.answer_seal(survivor, SealOutcome::GraceNotOver);
+    harness.respond_to_seal(survivor, SealOutcome::GraceNotOver);
     let revision = harness.row(S1).revision;
     let forced = Forced {
         copy: harness.copy(survivor),
@@ -171,7 +171,7 @@ fn managers_lease_is_awaited_and_reported() {
     let primary = harness.process(harness.primary(S1));
     harness.set_down(primary.node.0);
     harness.force(others[0], LogPosition::ZERO, false).unwrap();
-    harness.answer_seal(others[0], sealed(4));
+    harness.respond_to_seal(others[0], sealed(4));
     assert_eq!(harness.row(S1).epoch, Epoch(1));
     let awaited = harness.waits_for();
     assert!(
@@ -188,15 +188,15 @@ fn new_leader_continues_a_forced_promotion() {
     harness
         .force(shorter, LogPosition::new(1, 3), true)
         .unwrap();
-    harness.answer_seal(longer, sealed(9));
+    harness.respond_to_seal(longer, sealed(9));
     harness.elect();
-    harness.answer_seal(longer, sealed(9));
+    harness.respond_to_seal(longer, sealed(9));
     assert_eq!(harness.row(S1).epoch, Epoch(1), "the choice stands");
     assert_eq!(
         harness.waits_for(),
         vec![Awaited::Seal(harness.copy(shorter))]
     );
-    harness.answer_seal(shorter, sealed(3));
+    harness.respond_to_seal(shorter, sealed(3));
     // The operator's declaration that the old primary is stopped survives too, so the new leader does not wait.
     assert_eq!(harness.primary(S1), shorter);
 }
@@ -207,7 +207,7 @@ fn replica_with_less_than_the_operator_saw_is_not_promoted() {
     harness
         .force(survivor, LogPosition::new(1, 3), true)
         .unwrap();
-    harness.answer_seal(survivor, sealed(2));
+    harness.respond_to_seal(survivor, sealed(2));
     harness.run(LONG_MS, &[survivor, other]);
     assert_eq!(harness.row(S1).epoch, Epoch(1));
     let (have, shown) = (LogPosition::new(1, 2), LogPosition::new(1, 3));
@@ -240,6 +240,6 @@ fn repeated_command_with_the_same_id_runs_once() {
     harness.index += 1;
     let index = harness.index;
     let repeated = harness.tables.apply(index, &Envelope { id, command });
-    assert!(repeated.duplicate && repeated.answer == first.answer);
-    assert!(first.answer.is_ok());
+    assert!(repeated.duplicate && repeated.response == first.response);
+    assert!(first.response.is_ok());
 }

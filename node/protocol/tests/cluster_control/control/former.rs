@@ -69,8 +69,8 @@ impl World {
         }
         let now = self.local(node);
         for action in former.input(self, Input::Heartbeat(request.clone())) {
-            if let Action::RespondToHeartbeat(answer) = action {
-                node.control.on_answer(now, manager, answer);
+            if let Action::RespondToHeartbeat(response) = action {
+                node.control.on_response(now, manager, response);
             }
         }
         self.former = Some(former);

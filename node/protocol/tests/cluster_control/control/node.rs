@@ -62,8 +62,8 @@ fn all(except: &[Claim]) -> Grants {
     Grants::AllClaimed { except }
 }
 
-fn report(shard: u64, version: u64, orphans: u64) -> CopyReport {
-    CopyReport {
+fn report(shard: u64, version: u64, orphans: u64) -> ReplicaReport {
+    ReplicaReport {
         shard: ShardId(shard),
         present: true,
         last: LogPosition::new(1, version),
@@ -80,7 +80,7 @@ fn a_lease_counts_from_when_the_heartbeat_was_sent_less_the_drift() {
     let mut node = node();
     let (to, request) = beat(&mut node, 1_000);
     assert!(!node.holds(SHARD, EPOCH, at(1_000)));
-    node.on_answer(at(1_400), to, answer(&request, 1, all(&[])));
+    node.on_response(at(1_400), to, answer(&request, 1, all(&[])));
     assert!(node.holds(SHARD, EPOCH, at(1_989)));
     assert!(
         !node.holds(SHARD, EPOCH, at(1_990)),
@@ -93,11 +93,11 @@ fn a_lease_counts_from_when_the_heartbeat_was_sent_less_the_drift() {
 }
 
 #[test]
-fn an_answer_covers_only_what_its_heartbeat_claimed() {
+fn a_response_covers_only_what_its_heartbeat_claimed() {
     let mut node = node();
     let (to, request) = beat(&mut node, 1_000);
     node.claim(ShardId(6), Epoch(1));
-    node.on_answer(at(1_010), to, answer(&request, 1, all(&[])));
+    node.on_response(at(1_010), to, answer(&request, 1, all(&[])));
     assert!(node.holds(SHARD, EPOCH, at(1_020)));
     assert!(!node.holds(ShardId(6), Epoch(1), at(1_020)));
     node.release(SHARD);
@@ -112,32 +112,32 @@ fn excluded_claim_keeps_its_earlier_lease_end() {
         epoch: EPOCH,
     };
     let (to, first) = beat(&mut node, 1_000);
-    node.on_answer(at(1_010), to, answer(&first, 1, all(&[])));
+    node.on_response(at(1_010), to, answer(&first, 1, all(&[])));
     let (to, second) = beat(&mut node, 1_500);
-    node.on_answer(at(1_510), to, answer(&second, 1, all(&[claim])));
+    node.on_response(at(1_510), to, answer(&second, 1, all(&[claim])));
     assert!(node.holds(SHARD, EPOCH, at(1_989)));
     assert!(!node.holds(SHARD, EPOCH, at(1_991)));
     let (to, third) = beat(&mut node, 1_700);
-    node.on_answer(at(1_710), to, answer(&third, 1, Grants::Pairs(vec![claim])));
+    node.on_response(at(1_710), to, answer(&third, 1, Grants::Pairs(vec![claim])));
     assert!(node.holds(SHARD, EPOCH, at(2_600)));
 }
 
 #[test]
-fn overtaken_and_repeated_answers_and_former_leaders_have_no_effect() {
+fn overtaken_and_repeated_responses_and_former_leaders_have_no_effect() {
     let mut node = node();
     let (_, first) = beat(&mut node, 1_000);
     let (to, second) = beat(&mut node, 1_100);
-    node.on_answer(at(1_110), to, answer(&second, 2, Grants::Nothing));
-    node.on_answer(at(1_120), to, answer(&first, 2, all(&[])));
+    node.on_response(at(1_110), to, answer(&second, 2, Grants::Nothing));
+    node.on_response(at(1_120), to, answer(&first, 2, all(&[])));
     assert!(!node.holds(SHARD, EPOCH, at(1_130)));
     let (to, third) = beat(&mut node, 1_300);
-    node.on_answer(at(1_310), to, answer(&third, 1, all(&[])));
-    node.on_answer(at(1_310), to, answer(&third, 2, all(&[])));
+    node.on_response(at(1_310), to, answer(&third, 1, all(&[])));
+    node.on_response(at(1_310), to, answer(&third, 2, all(&[])));
     assert!(!node.holds(SHARD, EPOCH, at(1_320)));
 }
 
 #[test]
-fn a_copy_is_deleted_only_by_tables_that_the_node_has_followed() {
+fn a_replica_is_deleted_only_by_tables_that_the_node_has_followed() {
     let mut node = node();
     let mut deletes = |ms, follows| {
         node.on_tables_applied(Revision(follows), false);
@@ -146,7 +146,7 @@ fn a_copy_is_deleted_only_by_tables_that_the_node_has_followed() {
         if let HeartbeatOutcome::Taken(taken) = &mut answer.outcome {
             taken.deletable = vec![(SHARD, Revision(7))];
         }
-        node.on_answer(at(ms + 10), to, answer).deletable
+        node.on_response(at(ms + 10), to, answer).deletable
     };
     assert_eq!(deletes(1_000, 6), vec![]);
     assert_eq!(deletes(2_000, 7), vec![(SHARD, Revision(7))]);
@@ -163,7 +163,7 @@ fn without_progress_no_heartbeat_is_sent() {
 fn failed_store_ends_leases_and_is_reported_without_progress() {
     let mut node = node();
     let (to, first) = beat(&mut node, 1_000);
-    node.on_answer(at(1_010), to, answer(&first, 1, all(&[])));
+    node.on_response(at(1_010), to, answer(&first, 1, all(&[])));
     node.on_progress(at(9_000));
     assert!(node.holds(SHARD, EPOCH, at(1_020)) && node.beacon_lease(at(1_020)).is_some());
     assert!(node.fail_store());
@@ -177,7 +177,7 @@ fn failed_store_ends_leases_and_is_reported_without_progress() {
     let (to, second) = node.next_heartbeat(at(1_020), 0, false).expect("at once");
     assert_eq!(second.condition, Condition::StoreFailed);
     // Neither a grant that was in flight nor later conditions change that.
-    node.on_answer(at(1_030), to, answer(&second, 1, all(&[])));
+    node.on_response(at(1_030), to, answer(&second, 1, all(&[])));
     node.set_condition(Condition::Serving);
     node.set_condition(Condition::Stopping);
     let (_, third) = node.next_heartbeat(at(1_200), 0, false).expect("due");
@@ -205,7 +205,7 @@ fn a_silent_manager_is_left_after_an_interval_and_the_leader_is_kept() {
     let (second, _) = beat(&mut node, 1_100);
     let (third, request) = beat(&mut node, 1_200);
     assert_eq!([first, second, third], [NodeId(1), NodeId(2), NodeId(3)]);
-    node.on_answer(at(1_210), third, answer(&request, 1, all(&[])));
+    node.on_response(at(1_210), third, answer(&request, 1, all(&[])));
     assert_eq!(beat(&mut node, 1_300).0, NodeId(3));
 }
 
@@ -220,7 +220,7 @@ fn a_manager_that_does_not_lead_is_left_for_the_one_that_it_names() {
         sequence: request.sequence,
         outcome: HeartbeatOutcome::Refused(refusal),
     };
-    node.on_answer(at(1_001), to, refused);
+    node.on_response(at(1_001), to, refused);
     assert_eq!(node.next_due(), at(1_000), "it is asked at once");
     assert_eq!(beat(&mut node, 1_001).0, NodeId(3));
 }
@@ -239,17 +239,17 @@ fn newly_named_leader_is_contacted_at_once() {
     let (to, request) = beat(&mut node, 1_000);
     // The response brought a new list of managers: one was replaced, and the new one leads.
     node.set_managers([1, 3, 4].map(NodeId).to_vec());
-    node.on_answer(at(1_001), to, refused(&request, 4));
+    node.on_response(at(1_001), to, refused(&request, 4));
     let (leader, request) = beat(&mut node, 1_001);
     assert_eq!(leader, NodeId(4));
-    node.on_answer(at(1_002), leader, answer(&request, 1, all(&[])));
+    node.on_response(at(1_002), leader, answer(&request, 1, all(&[])));
     node.set_managers([3, 4, 5].map(NodeId).to_vec());
     assert_eq!(beat(&mut node, 1_102).0, NodeId(4), "it still leads");
 
     // All managers have been replaced. The one contacted was removed, but still knows the leader.
     let (_, request) = beat(&mut node, 1_202);
     node.set_managers([6, 7, 8].map(NodeId).to_vec());
-    node.on_answer(at(1_203), NodeId(4), refused(&request, 8));
+    node.on_response(at(1_203), NodeId(4), refused(&request, 8));
     assert_eq!(beat(&mut node, 1_203).0, NodeId(8));
 }
 
@@ -261,17 +261,17 @@ fn reports_are_resent_until_acknowledged_and_again_to_a_new_leader() {
     let (to, request) = beat(&mut node, 1_100);
     assert_eq!((lost.reports.len(), request.reports.len()), (1, 1));
     node.report(report(1, 1, 4));
-    node.on_answer(at(1_110), to, answer(&request, 1, all(&[])));
+    node.on_response(at(1_110), to, answer(&request, 1, all(&[])));
     let (to, request) = beat(&mut node, 1_200);
     assert_eq!(
         request.reports,
         [report(1, 1, 4)],
         "it changed after it was sent"
     );
-    node.on_answer(at(1_210), to, answer(&request, 1, all(&[])));
+    node.on_response(at(1_210), to, answer(&request, 1, all(&[])));
     let (to, request) = beat(&mut node, 1_400);
     assert_eq!(request.reports, []);
-    node.on_answer(at(1_410), to, answer(&request, 2, all(&[])));
+    node.on_response(at(1_410), to, answer(&request, 2, all(&[])));
     assert_eq!(
         beat(&mut node, 1_500).1.reports.len(),
         1,
@@ -287,7 +287,7 @@ fn position_only_changes_are_reported_periodically() {
     for n in 0..40 {
         let (to, request) = beat(&mut node, 1_000 + n * 100);
         sent += request.reports.len();
-        node.on_answer(at(1_000 + n * 100 + 1), to, answer(&request, 1, all(&[])));
+        node.on_response(at(1_000 + n * 100 + 1), to, answer(&request, 1, all(&[])));
         node.report(report(1, 2 + n, 0));
     }
     assert!((4..=8).contains(&sent), "{sent} times");
@@ -391,7 +391,7 @@ fn a_node_continues_the_last_time_that_a_leader_sent() {
         if let HeartbeatOutcome::Taken(taken) = &mut response.outcome {
             taken.clock_ms = clock_ms;
         }
-        node.on_answer(at(ms + 30), to, response);
+        node.on_response(at(ms + 30), to, response);
         let time = node.cluster_time(at(ms + 50))?;
         Some((time.earliest_ms, time.latest_ms))
     };

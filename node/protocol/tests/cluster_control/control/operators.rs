@@ -32,8 +32,8 @@ pub fn operate(world: &mut World) {
             let _ = world.command(Command::DrainNode { node, drain });
         }
         2 => {
-            let copies = 2 + world.rng.below(3) as u32;
-            set_copies(world, copies);
+            let replicas = 2 + world.rng.below(3) as u32;
+            set_replicas(world, replicas);
         }
         3 | 4 => declare_live_store_lost(world, node),
         5 => name_a_wrong_store(world, node),
@@ -45,7 +45,7 @@ pub fn operate(world: &mut World) {
     }
 }
 
-fn set_copies(world: &mut World, copies: u32) {
+fn set_replicas(world: &mut World, copies: u32) {
     let change = NamespaceChange {
         copies: Some(copies),
         ..NamespaceChange::default()
@@ -66,24 +66,26 @@ fn declare_live_store_lost(world: &mut World, node: NodeId) {
     }
     world.nodes.get_mut(&node).unwrap().partitioned = true;
     world.run(2_500);
-    let copy = world.nodes[&node].process.copy();
-    let _ = world.command(Command::DeclareStoreLost { copy });
+    let replica = world.nodes[&node].process.copy();
+    let _ = world.command(Command::DeclareStoreLost { copy: replica });
 }
 
 fn name_a_wrong_store(world: &mut World, node: NodeId) {
     let other = any_node(world);
     let store = world.nodes[&other].store;
-    let copy = CopyId { node, store };
+    let replica = ReplicaId { node, store };
     if node != other {
-        let declared = world.command(Command::DeclareStoreLost { copy });
-        assert!(declared.is_err(), "{copy} is of node {other}");
+        let declared = world.command(Command::DeclareStoreLost { copy: replica });
+        assert!(declared.is_err(), "{replica} is of node {other}");
     }
 }
 
 /// Revokes the declaration that the node's store is lost.
 fn take_back(world: &mut World, node: NodeId) {
-    let copy = world.nodes[&node].process.copy();
-    world.command(Command::TakeStoreBack { copy }).unwrap();
+    let replica = world.nodes[&node].process.copy();
+    world
+        .command(Command::TakeStoreBack { copy: replica })
+        .unwrap();
 }
 
 fn recreate_namespace(world: &mut World) {
@@ -104,12 +106,12 @@ fn force_a_promotion(world: &mut World) {
     let rows = world.tables().shards().iter();
     let rows: Vec<(ShardId, ShardRow)> = rows.map(|(shard, row)| (*shard, row.clone())).collect();
     let (shard, row) = &rows[world.rng.below(rows.len() as u64) as usize];
-    let copies: Vec<CopyId> = row.complete_copies().collect();
-    if copies.is_empty() {
+    let replicas: Vec<ReplicaId> = row.complete_replicas().collect();
+    if replicas.is_empty() {
         return;
     }
     let forced = Forced {
-        copy: copies[world.rng.below(copies.len() as u64) as usize],
+        copy: replicas[world.rng.below(replicas.len() as u64) as usize],
         least: LogPosition::ZERO,
         stopped: None,
     };
@@ -123,22 +125,26 @@ pub fn settle(world: &mut World) {
         let drain = false;
         let _ = world.command(Command::DrainNode { node, drain });
     }
-    set_copies(world, 3);
+    set_replicas(world, 3);
     world.run(5_000);
     let cuts = world.tables().shards().values();
     let listed = cuts.flat_map(|row| &row.open_cuts);
     let listed = listed.flat_map(|cut| cut.stores.iter().copied());
-    let listed: Vec<CopyId> = listed.collect();
-    let is_gone = |copy: &CopyId| world.nodes[&copy.node].store != copy.store;
-    let gone: Vec<CopyId> = listed.into_iter().filter(is_gone).collect();
-    for copy in gone {
-        world.command(Command::DeclareStoreLost { copy }).unwrap();
+    let listed: Vec<ReplicaId> = listed.collect();
+    let is_gone = |replica: &ReplicaId| world.nodes[&replica.node].store != replica.store;
+    let gone: Vec<ReplicaId> = listed.into_iter().filter(is_gone).collect();
+    for replica in gone {
+        world
+            .command(Command::DeclareStoreLost { copy: replica })
+            .unwrap();
     }
 }
 
 pub fn take_all_back(world: &mut World) {
-    let copies = world.nodes.values().map(|node: &Node| node.process.copy());
-    for copy in copies.collect::<Vec<_>>() {
-        world.command(Command::TakeStoreBack { copy }).unwrap();
+    let replicas = world.nodes.values().map(|node: &Node| node.process.copy());
+    for replica in replicas.collect::<Vec<_>>() {
+        world
+            .command(Command::TakeStoreBack { copy: replica })
+            .unwrap();
     }
 }

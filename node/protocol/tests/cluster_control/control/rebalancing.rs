@@ -41,7 +41,9 @@ fn moving(world: &mut World) -> usize {
 }
 
 fn copies(world: &mut World, node: NodeId) -> usize {
-    count(world, |row| row.complete_copies().any(|it| it.node == node))
+    count(world, |row| {
+        row.complete_replicas().any(|it| it.node == node)
+    })
 }
 
 fn primaries(world: &mut World, node: NodeId) -> usize {
@@ -61,9 +63,9 @@ fn a_new_node_gets_its_share_of_256_small_shards_at_ten_moves_a_second() {
         assert!(steps * STEP_MS <= 25_000, "too slow");
         assert!(moving(&mut world) <= ControlSettings::default().joins_max);
         for (shard, row) in world.tables().shards() {
-            assert!(row.complete_copies().count() >= 3);
+            assert!(row.complete_replicas().count() >= 3);
             let joining = row.joining.difference(&row.leaving);
-            joins.extend(joining.map(|copy| (*shard, copy.node)));
+            joins.extend(joining.map(|replica| (*shard, replica.node)));
         }
         let holders = shards.iter().map(|shard| world.holder(*shard));
         unavailable += holders.filter(Option::is_none).count() as u64;

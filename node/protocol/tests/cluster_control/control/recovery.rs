@@ -7,7 +7,7 @@ use super::world::{Node, World};
 use std::collections::BTreeSet;
 use understudy_proto::ids::{ClusterId, LogPosition, NodeId};
 use understudy_protocol::features::FeatureLevel;
-use understudy_protocol::tables::recovery::{CachedTables, HeldCopy, Inventory, recover};
+use understudy_protocol::tables::recovery::{CachedTables, HeldReplica, Inventory, recover};
 use understudy_protocol::tables::{Registration, Tables};
 
 /// The default number of walks. `WALKS=500` runs more, and `WALK=seed` runs one.
@@ -27,14 +27,14 @@ fn known(tables: &Tables) -> CachedTables {
 }
 
 fn inventory(node: &Node) -> Inventory {
-    let copies = node.copies.iter().map(|(shard, copy)| HeldCopy {
+    let replicas = node.copies.iter().map(|(shard, replica)| HeldReplica {
         shard: *shard,
-        promise: copy.promised,
-        last: copy.last,
+        promise: replica.promised,
+        last: replica.last,
         complete: true,
-        present: copy.last > LogPosition::ZERO,
-        orphans: copy.orphans,
-        ..HeldCopy::default()
+        present: replica.last > LogPosition::ZERO,
+        orphans: replica.orphans,
+        ..HeldReplica::default()
     });
     Inventory {
         cluster: Some(ClusterId(7)),
@@ -46,7 +46,7 @@ fn inventory(node: &Node) -> Inventory {
             knows: FeatureLevel::KNOWN,
             ..Registration::default()
         }),
-        copies: copies.collect(),
+        copies: replicas.collect(),
         ..Inventory::default()
     }
 }

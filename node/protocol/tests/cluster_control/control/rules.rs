@@ -14,7 +14,7 @@ mod assignment_requests;
 mod balance;
 mod behind;
 mod clock;
-mod damaged_copy;
+mod damaged_replica;
 mod damaged_store;
 mod failovers;
 mod features;
@@ -24,7 +24,7 @@ mod links;
 mod lost_stores;
 mod mode_change;
 mod near_writers;
-mod old_copies;
+mod old_replicas;
 mod placement;
 mod recovered_sites;
 mod safety;
@@ -107,7 +107,7 @@ impl LeaderHarness {
             ..registration
         };
         let command = Command::RegisterNode(registration.clone());
-        if let Err(Refusal::Changed { revision }) = self.apply(command).answer {
+        if let Err(Refusal::Changed { revision }) = self.apply(command).response {
             let revision = Some(revision);
             self.apply(Command::RegisterNode(Registration {
                 revision,
@@ -220,7 +220,7 @@ impl LeaderHarness {
     pub(super) fn send(&mut self, request: HeartbeatRequest) -> Option<HeartbeatOutcome> {
         let actions = self.step(Input::Heartbeat(request));
         actions.into_iter().find_map(|a| match a {
-            Action::RespondToHeartbeat(answer) => Some(answer.outcome),
+            Action::RespondToHeartbeat(response) => Some(response.outcome),
             _ => None,
         })
     }
@@ -291,7 +291,7 @@ impl LeaderHarness {
         orphans: u64,
     ) {
         let mut request = self.heartbeat(n);
-        request.reports = vec![CopyReport {
+        request.reports = vec![ReplicaReport {
             shard,
             present: true,
             last: LogPosition::ZERO,

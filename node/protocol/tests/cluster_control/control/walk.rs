@@ -112,14 +112,14 @@ fn request_new_epochs(world: &mut World, node: NodeId) {
 
 fn transfer(world: &mut World, node: NodeId) {
     let Some(leader) = world.leader else { return };
-    let copy = world.nodes[&node].process.copy();
+    let replica = world.nodes[&node].process.copy();
     let shards = world.tables().shards().keys().copied().collect::<Vec<_>>();
     let shard = shards[world.rng.below(shards.len() as u64) as usize];
     world.input(
         leader,
         Input::TransferRequested {
             shard,
-            target: copy,
+            target: replica,
         },
     );
 }

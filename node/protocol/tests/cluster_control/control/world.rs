@@ -159,7 +159,7 @@ impl World {
         let applied = tables.apply(index, self.log.last().unwrap());
         self.managers[0].reached = self.log.len();
         self.check_applied(&applied.changes);
-        applied.answer
+        applied.response
     }
 
     fn deliver_log(&mut self, manager: usize) {
@@ -221,16 +221,18 @@ impl World {
             if applied.changes.iter().any(is_forced) {
                 continue;
             }
-            for copy in sealed {
-                let node = &self.nodes[&copy.node];
+            for replica in sealed {
+                let node = &self.nodes[&replica.node];
                 let Some(other) = node.copies.get(&change.shard) else {
                     continue;
                 };
-                if node.store == copy.store && other.promised == *epoch && other.last.epoch < *epoch
+                if node.store == replica.store
+                    && other.promised == *epoch
+                    && other.last.epoch < *epoch
                 {
                     assert!(
                         other.last <= *last,
-                        "I14: {promoted} at {last}, {copy} at {other:?}"
+                        "I14: {promoted} at {last}, {replica} at {other:?}"
                     );
                 }
             }
@@ -274,8 +276,8 @@ impl World {
     ) -> Node {
         let managers = (0..self.managers.len() as u64).map(NodeId).collect();
         let mut control = NodeControl::new(process, managers, Duration::from_millis(100));
-        for (shard, copy) in &copies {
-            control.report(report(*shard, copy));
+        for (shard, replica) in &copies {
+            control.report(report(*shard, replica));
         }
         let started_with = copies.iter().map(|(s, c)| (*s, c.promised)).collect();
         Node {
@@ -314,8 +316,9 @@ impl World {
         self.crash(node);
         let (name, store) = (self.nodes[&node].name.clone(), self.nodes[&node].store);
         let process = self.register(&name, "", store).unwrap_or_else(|_| {
-            let copy = CopyId { node, store };
-            self.command(Command::TakeStoreBack { copy }).unwrap();
+            let replica = ReplicaId { node, store };
+            self.command(Command::TakeStoreBack { copy: replica })
+                .unwrap();
             self.register(&name, "", store).expect("its own store")
         });
         let old = self.nodes.remove(&node).unwrap();
@@ -393,9 +396,9 @@ impl World {
                 self.log.push(Envelope { id, command });
             }
             Action::Propose(_) | Action::Warn(_) | Action::Restart(_) => {}
-            Action::RespondToHeartbeat(answer) => {
-                let to = answer.process.node;
-                self.send(Message::HeartbeatResponse(manager, to, answer));
+            Action::RespondToHeartbeat(response) => {
+                let to = response.process.node;
+                self.send(Message::HeartbeatResponse(manager, to, response));
             }
             Action::Seal(request) => self.send(Message::Seal(manager, request)),
             Action::HandOver(request) => self.send(Message::HandOver(manager, request)),
@@ -515,7 +518,7 @@ impl World {
             node.control.release(shard);
         }
         for (shard, entry) in tables.shards() {
-            let has_to_have = entry.has_copy(me.copy()) || entry.is_in_open_cut(me.copy());
+            let has_to_have = entry.has_replica(me.copy()) || entry.is_in_open_cut(me.copy());
             if has_to_have && !node.copies.contains_key(shard) {
                 let empty = Copy {
                     last: LogPosition::ZERO,
@@ -526,24 +529,24 @@ impl World {
                 node.copies.insert(*shard, empty);
                 node.control.report(report(*shard, &empty));
             }
-            let Some(copy) = node.copies.get_mut(shard) else {
+            let Some(replica) = node.copies.get_mut(shard) else {
                 continue;
             };
             let fresh = node
                 .started_with
                 .get(shard)
                 .is_none_or(|p| entry.epoch >= *p);
-            if entry.primary == Some(me) && entry.epoch >= copy.promised && fresh {
+            if entry.primary == Some(me) && entry.epoch >= replica.promised && fresh {
                 if node.acting.insert(*shard, entry.epoch) != Some(entry.epoch) {
-                    copy.promised = entry.epoch;
-                    copy.followed = entry.epoch;
-                    copy.orphans = 0;
-                    copy.last = LogPosition {
+                    replica.promised = entry.epoch;
+                    replica.followed = entry.epoch;
+                    replica.orphans = 0;
+                    replica.last = LogPosition {
                         epoch: entry.epoch,
-                        version: copy.last.version.next(),
+                        version: replica.last.version.next(),
                     };
                     node.control.claim(*shard, entry.epoch);
-                    node.control.report(report(*shard, copy));
+                    node.control.report(report(*shard, replica));
                 }
             } else if entry.primary != Some(me) && node.acting.remove(shard).is_some() {
                 node.control.release(*shard);
@@ -567,13 +570,13 @@ impl World {
             }
             let grow = self.rng.percent(30);
             let node = self.nodes.get_mut(&id).unwrap();
-            let copy = node.copies.get_mut(&shard).unwrap();
-            if grow && copy.promised == epoch {
-                copy.last.version = copy.last.version.next();
-                let report = report(shard, copy);
+            let replica = node.copies.get_mut(&shard).unwrap();
+            if grow && replica.promised == epoch {
+                replica.last.version = replica.last.version.next();
+                let report = report(shard, replica);
                 node.control.report(report);
             }
-            let source = *copy;
+            let source = *replica;
             self.follow(id, shard, epoch, source);
         }
     }
@@ -585,53 +588,54 @@ impl World {
         };
         let revision = entry.revision;
         let mut complete = Vec::new();
-        for copy_id in entry.copies().filter(|c| c.node != primary) {
+        for replica_id in entry.copies().filter(|c| c.node != primary) {
             let slow = self.rng.percent(50);
-            let Some(node) = self.nodes.get_mut(&copy_id.node) else {
+            let Some(node) = self.nodes.get_mut(&replica_id.node) else {
                 continue;
             };
-            if !node.up || node.partitioned || slow || node.store != copy_id.store {
+            if !node.up || node.partitioned || slow || node.store != replica_id.store {
                 continue;
             }
-            let Some(copy) = node.copies.get_mut(&shard) else {
+            let Some(replica) = node.copies.get_mut(&shard) else {
                 continue;
             };
-            if copy.promised > epoch || entry.epoch != epoch {
+            if replica.promised > epoch || entry.epoch != epoch {
                 continue;
             }
-            if copy.followed < epoch {
-                copy.orphans = u64::from(copy.last.epoch < epoch && copy.followed > Epoch::ZERO);
+            if replica.followed < epoch {
+                replica.orphans =
+                    u64::from(replica.last.epoch < epoch && replica.followed > Epoch::ZERO);
             } else {
-                copy.orphans = 0;
+                replica.orphans = 0;
             }
-            *copy = Copy {
+            *replica = Copy {
                 last: source.last,
                 promised: epoch,
                 followed: epoch,
-                orphans: copy.orphans,
+                orphans: replica.orphans,
             };
-            node.control.report(report(shard, copy));
-            let joins = entry.joining.contains(&copy_id) && !entry.leaving.contains(&copy_id);
+            node.control.report(report(shard, replica));
+            let joins = entry.joining.contains(&replica_id) && !entry.leaving.contains(&replica_id);
             if joins && !self.holds_joins {
-                complete.push(copy_id);
+                complete.push(replica_id);
             }
         }
         let node = self.nodes.get_mut(&primary).unwrap();
-        for copy in complete {
+        for replica in complete {
             node.control
-                .request(complete_request(shard, epoch, revision, copy));
+                .request(complete_request(shard, epoch, revision, replica));
         }
         // Drop any witness that is no longer a secondary, even the last one.
         let revision = entry.revision;
-        let joins = |copy: &&CopyId| !entry.is_secondary(**copy);
-        if let Some(copy) = entry.witnesses.iter().find(joins).copied()
+        let joins = |replica: &&ReplicaId| !entry.is_secondary(**replica);
+        if let Some(replica) = entry.witnesses.iter().find(joins).copied()
             && entry.epoch == epoch
         {
             node.control.request(AssignmentRequest::DropWitness {
                 shard,
                 epoch,
                 revision,
-                copy,
+                copy: replica,
             });
         }
     }
@@ -657,13 +661,13 @@ impl World {
             Message::Heartbeat(manager, request) => {
                 self.input(manager, Input::Heartbeat(request));
             }
-            Message::SealResponse(manager, answer) => {
-                self.input(manager, Input::SealResponse(answer));
+            Message::SealResponse(manager, response) => {
+                self.input(manager, Input::SealResponse(response));
             }
-            Message::HandOverResponse(manager, answer) => {
-                self.input(manager, Input::HandOverResponse(answer));
+            Message::HandOverResponse(manager, response) => {
+                self.input(manager, Input::HandOverResponse(response));
             }
-            Message::HeartbeatResponse(manager, to, answer) => {
+            Message::HeartbeatResponse(manager, to, response) => {
                 let Some(mut node) = self.nodes.remove(&to) else {
                     return;
                 };
@@ -671,7 +675,9 @@ impl World {
                     let now = self.local(&node);
                     let tables = &self.managers[manager].tables;
                     node.control.on_tables_applied(tables.revision(), false);
-                    let answered = node.control.on_answer(now, NodeId(manager as u64), answer);
+                    let answered = node
+                        .control
+                        .on_response(now, NodeId(manager as u64), response);
                     self.delete(&mut node, answered.deletable);
                 }
                 self.nodes.insert(to, node);
@@ -686,14 +692,14 @@ impl World {
         for (shard, revision) in deletable {
             let entry = self.managers[leader].tables.shard(shard);
             let newer =
-                entry.is_some_and(|e| e.revision > revision || e.has_copy(node.process.copy()));
+                entry.is_some_and(|e| e.revision > revision || e.has_replica(node.process.copy()));
             if newer || node.copies.remove(&shard).is_none() {
                 continue;
             }
             if node.acting.remove(&shard).is_some() {
                 node.control.release(shard);
             }
-            node.control.report(CopyReport {
+            node.control.report(ReplicaReport {
                 shard,
                 present: false,
                 last: LogPosition::ZERO,
@@ -719,14 +725,14 @@ impl World {
         for seal in request.seals {
             let outcome = match node.copies.get_mut(&seal.shard) {
                 None => SealOutcome::NoCopy,
-                Some(copy) if copy.promised > seal.epoch => SealOutcome::PromisedHigher {
-                    epoch: copy.promised,
+                Some(replica) if replica.promised > seal.epoch => SealOutcome::PromisedHigher {
+                    epoch: replica.promised,
                 },
-                Some(copy) if copy.last.epoch >= seal.epoch => continue,
-                Some(copy) => {
-                    copy.promised = seal.epoch;
-                    let report = report(seal.shard, copy);
-                    let last = copy.last;
+                Some(replica) if replica.last.epoch >= seal.epoch => continue,
+                Some(replica) => {
+                    replica.promised = seal.epoch;
+                    let report = report(seal.shard, replica);
+                    let last = replica.last;
                     node.acting.remove(&seal.shard);
                     node.control.release(seal.shard);
                     node.control.report(report);
@@ -748,17 +754,17 @@ impl World {
                 return;
             };
             let acting = node.acting.get(&h.shard) == Some(&h.epoch);
-            let Some(copy) = node.copies.get_mut(&h.shard) else {
+            let Some(replica) = node.copies.get_mut(&h.shard) else {
                 continue;
             };
-            let again = copy.promised == h.new_epoch && copy.last.epoch == h.epoch;
+            let again = replica.promised == h.new_epoch && replica.last.epoch == h.epoch;
             let ready = can && acting;
             if !(again || ready) {
                 hand_overs.push((h, HandOverOutcome::Failed));
                 continue;
             }
-            copy.promised = h.new_epoch;
-            let (last, followed) = (copy.last, copy.followed);
+            replica.promised = h.new_epoch;
+            let (last, followed) = (replica.last, replica.followed);
             node.acting.remove(&h.shard);
             node.control.release(h.shard);
             node.control.report(report(h.shard, &node.copies[&h.shard]));
@@ -772,8 +778,8 @@ impl World {
             hand_overs.push((h, HandOverOutcome::Promised { last }));
         }
         let from = request.to;
-        let answer = HandOverResponse { from, hand_overs };
-        self.send(Message::HandOverResponse(manager, answer));
+        let response = HandOverResponse { from, hand_overs };
+        self.send(Message::HandOverResponse(manager, response));
     }
 
     /// I2: no two processes hold a lease for a shard at once. A process that promised a higher epoch no longer acts.
@@ -830,7 +836,7 @@ impl World {
         let mut list = Vec::new();
         for (shard, entry) in shards {
             let tables = &self.managers[0].tables;
-            let copies = tables.namespace(entry.namespace).unwrap().settings.copies as usize;
+            let replicas = tables.namespace(entry.namespace).unwrap().settings.copies as usize;
             let mut flag = |wrong: bool, what: &str| {
                 if wrong {
                     list.push(format!("shard {shard}: {what}: {entry:?}"));
@@ -841,7 +847,7 @@ impl World {
             flag(!entry.open_cuts.is_empty(), "a cut is open");
             flag(!entry.joining.is_empty(), "a copy joins for ever");
             flag(
-                entry.secondaries.len() + 1 != copies,
+                entry.secondaries.len() + 1 != replicas,
                 "the number of copies",
             );
         }
@@ -891,14 +897,14 @@ impl World {
     }
 }
 
-fn report(shard: ShardId, copy: &Copy) -> CopyReport {
-    CopyReport {
+fn report(shard: ShardId, replica: &Copy) -> ReplicaReport {
+    ReplicaReport {
         shard,
         present: true,
-        last: copy.last,
-        promised: copy.promised,
-        followed: copy.followed,
-        orphans: copy.orphans,
+        last: replica.last,
+        promised: replica.promised,
+        followed: replica.followed,
+        orphans: replica.orphans,
         damaged: false,
         transfer_batches: 0,
     }

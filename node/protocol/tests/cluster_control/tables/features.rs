@@ -125,8 +125,8 @@ fn repeated_registration_is_recognized_without_the_newer_fields() {
     };
     let first = register(1, LEVELS);
     let again = register(2, FeatureLevel::RELEASED);
-    assert!(again.duplicate && first.answer.is_ok());
-    assert_eq!(first.answer, again.answer);
+    assert!(again.duplicate && first.response.is_ok());
+    assert_eq!(first.response, again.response);
 }
 
 #[test]

@@ -55,18 +55,18 @@ fn promote(
 fn listed(harness: &TablesHarness, shard: ShardId) -> Vec<u64> {
     let cuts = row(harness, shard).open_cuts.iter();
     let stores: BTreeSet<u64> = cuts
-        .flat_map(|cut| cut.stores.iter().map(|copy| copy.node.0))
+        .flat_map(|cut| cut.stores.iter().map(|replica| replica.node.0))
         .collect();
     stores.into_iter().collect()
 }
 
 #[test]
-fn only_the_chosen_copy_is_promoted_and_every_other_store_is_listed() {
+fn only_the_chosen_replica_is_promoted_and_every_other_store_is_listed() {
     for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
         let (mut harness, shard, nodes) = placed(mode);
         harness.set_down(nodes[0].node);
         force(&mut harness, shard, of(nodes[2])).unwrap();
-        let promotable: Vec<CopyId> = row(&harness, shard).promotable().collect();
+        let promotable: Vec<ReplicaId> = row(&harness, shard).promotable().collect();
         assert_eq!(promotable, vec![nodes[2].copy()]);
         let sealed = [nodes[1], nodes[2]];
         let last = LogPosition::new(1, 7);
@@ -117,12 +117,16 @@ fn a_row_that_changed_since_or_a_primary_that_is_up_refuses() {
 }
 
 #[test]
-fn a_copy_that_joins_is_chosen_only_where_no_complete_one_is_up() {
+fn a_replica_that_joins_is_chosen_only_where_no_complete_one_is_up() {
     for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
         let (mut harness, shard, nodes) = placed(mode);
-        let copy = nodes[2].copy();
-        harness.change(shard, RowOp::DropWitness { copy }).unwrap();
-        harness.change(shard, RowOp::MarkJoining { copy }).unwrap();
+        let replica = nodes[2].copy();
+        harness
+            .change(shard, RowOp::DropWitness { copy: replica })
+            .unwrap();
+        harness
+            .change(shard, RowOp::MarkJoining { copy: replica })
+            .unwrap();
         harness.set_down(nodes[0].node);
         let refused = force(&mut harness, shard, of(nodes[2]));
         assert!(matches!(refused, Err(Refusal::NotAllowed { .. })));
@@ -197,18 +201,32 @@ fn a_node_with_a_new_store_can_be_chosen_while_the_row_names_its_old_one() {
     harness.set_down(nodes[2].node);
     harness.set_down(nodes[1].node);
     let new = harness.register("n2", 22, "a").unwrap();
-    let (epoch, copy, leaving) = (Epoch(1), new.copy(), false);
+    let (epoch, replica, leaving) = (Epoch(1), new.copy(), false);
     for op in [
-        RowOp::AddJoining { copy, leaving },
-        RowOp::Complete { epoch, copy },
+        RowOp::AddJoining {
+            copy: replica,
+            leaving,
+        },
+        RowOp::Complete {
+            epoch,
+            copy: replica,
+        },
     ] {
         harness.change(shard, op).unwrap();
     }
     harness.set_down(nodes[0].node);
-    let copy = harness
+    let replica = harness
         .tables
-        .copy_at(row(&harness, shard), new.node)
+        .replica_at(row(&harness, shard), new.node)
         .unwrap();
-    force(&mut harness, shard, Forced { copy, ..of(new) }).unwrap();
+    force(
+        &mut harness,
+        shard,
+        Forced {
+            copy: replica,
+            ..of(new)
+        },
+    )
+    .unwrap();
     promote(&mut harness, shard, new, LogPosition::new(1, 5), &[new]).unwrap();
 }

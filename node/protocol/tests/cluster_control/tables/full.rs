@@ -6,8 +6,8 @@ use understudy_proto::limits;
 use understudy_protocol::tables::*;
 
 /// The limit that a refusal names.
-fn limit<T>(answer: Result<T, Refusal>) -> Option<usize> {
-    match answer {
+fn limit<T>(response: Result<T, Refusal>) -> Option<usize> {
+    match response {
         Err(Refusal::TooMany { limit, .. }) => Some(limit as usize),
         _ => None,
     }
@@ -32,9 +32,9 @@ fn a_new_node_beyond_the_limit_takes_the_row_of_a_removed_one_or_is_refused() {
 fn no_more_stores_are_declared_lost_than_the_limit() {
     let mut harness = TablesHarness::default();
     let mut lose = |store| {
-        let copy = harness.register("n", store, "a").unwrap().copy();
-        harness.set_down(copy.node);
-        harness.run(Command::DeclareStoreLost { copy })
+        let replica = harness.register("n", store, "a").unwrap().copy();
+        harness.set_down(replica.node);
+        harness.run(Command::DeclareStoreLost { copy: replica })
     };
     for store in 1..=limits::LOST_STORES_MAX as u128 {
         lose(store).unwrap();

@@ -40,7 +40,7 @@ impl TablesHarness {
         let id = RequestId { client, sequence };
         self.tables
             .apply(self.index, &Envelope { id, command })
-            .answer
+            .response
     }
 
     pub fn register(
@@ -152,12 +152,12 @@ impl TablesHarness {
         self.change(shard, promote).unwrap();
     }
 
-    /// Records the operator's choice of `copy` for a forced promotion.
+    /// Records the operator's choice of `replica` for a forced promotion.
     #[track_caller]
     pub fn force(
         &mut self,
         shard: ShardId,
-        copy: CopyId,
+        replica: ReplicaId,
         least: LogPosition,
         stopped: Option<ProcessId>,
     ) {
@@ -165,7 +165,7 @@ impl TablesHarness {
             shard,
             revision: self.tables.shard(shard).unwrap().revision,
             forced: Forced {
-                copy,
+                copy: replica,
                 least,
                 stopped,
             },

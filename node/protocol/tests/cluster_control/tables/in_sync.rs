@@ -21,7 +21,7 @@ fn row(harness: &TablesHarness, shard: ShardId) -> &ShardRow {
 
 /// Returns the nodes in the in-sync set, and the eligible ones.
 fn sets(harness: &TablesHarness, shard: ShardId) -> (Vec<u64>, Vec<u64>) {
-    let nodes = |set: &BTreeSet<CopyId>| set.iter().map(|c| c.node.0).collect();
+    let nodes = |set: &BTreeSet<ReplicaId>| set.iter().map(|c| c.node.0).collect();
     let row = row(harness, shard);
     (nodes(&row.in_sync), nodes(&row.eligible))
 }
@@ -38,14 +38,26 @@ fn drop_one(
     process: ProcessId,
 ) -> Result<(), Refusal> {
     let epoch = row(harness, shard).epoch;
-    let copy = process.copy();
-    harness.change(shard, RowOp::DropInSync { epoch, copy })
+    let replica = process.copy();
+    harness.change(
+        shard,
+        RowOp::DropInSync {
+            epoch,
+            copy: replica,
+        },
+    )
 }
 
 fn add(harness: &mut TablesHarness, shard: ShardId, process: ProcessId) -> Result<(), Refusal> {
     let epoch = row(harness, shard).epoch;
-    let copy = process.copy();
-    harness.change(shard, RowOp::AddInSync { epoch, copy })
+    let replica = process.copy();
+    harness.change(
+        shard,
+        RowOp::AddInSync {
+            epoch,
+            copy: replica,
+        },
+    )
 }
 
 fn promote(
@@ -88,7 +100,7 @@ fn a_first_placement_is_in_sync_and_its_primary_stays_a_member() {
 }
 
 #[test]
-fn only_copies_that_left_when_nothing_committed_any_more_are_eligible() {
+fn only_replicas_that_left_when_nothing_committed_any_more_are_eligible() {
     let (mut harness, shard, nodes) = placed(2);
     drop_one(&mut harness, shard, nodes[1]).unwrap();
     assert_eq!(candidates(&harness, shard), [1, 3]);
@@ -129,8 +141,10 @@ fn replica_that_loses_its_store_or_rejoins_is_not_eligible() {
     harness.register("n2", 22, "b").unwrap();
     assert_eq!(sets(&harness, shard), (vec![1], vec![3]));
     assert!(row(&harness, shard).revision > before, "watchers see it");
-    let copy = nodes[2].copy();
-    harness.change(shard, RowOp::MarkJoining { copy }).unwrap();
+    let replica = nodes[2].copy();
+    harness
+        .change(shard, RowOp::MarkJoining { copy: replica })
+        .unwrap();
     assert_eq!(sets(&harness, shard), (vec![1], vec![]));
     assert_eq!(candidates(&harness, shard), [1]);
 }
@@ -193,13 +207,16 @@ fn a_lower_minimum_takes_no_candidate_from_a_failover() {
 }
 
 #[test]
-fn a_copy_enters_only_at_the_revision_that_the_primary_knew() {
+fn a_replica_enters_only_at_the_revision_that_the_primary_knew() {
     let (mut harness, shard, nodes) = placed(2);
     drop_one(&mut harness, shard, nodes[1]).unwrap();
     let known = row(&harness, shard).revision;
     drop_one(&mut harness, shard, nodes[2]).unwrap();
-    let (epoch, copy) = (Epoch(1), nodes[1].copy());
-    let late = RowOp::AddInSync { epoch, copy };
+    let (epoch, replica) = (Epoch(1), nodes[1].copy());
+    let late = RowOp::AddInSync {
+        epoch,
+        copy: replica,
+    };
     assert!(matches!(
         harness.change_at(shard, known, late),
         Err(Refusal::Changed { .. })

@@ -70,7 +70,7 @@ fn replacing_a_live_process_needs_the_current_revision() {
 fn bind(tables: &mut Tables, index: u64, unix_ms: u64) -> Result<CommandResponse, Refusal> {
     let id = first_request(ClientId::from_parts(unix_ms, index.into()));
     let command = bind_command(&format!("shop/{index}"), "h:1", Some(10_000));
-    tables.apply(index, &Envelope { id, command }).answer
+    tables.apply(index, &Envelope { id, command }).response
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn one_client_whose_clock_ran_ahead_shuts_out_no_other() {
     };
     let again = tables.apply(1_000_000, &Envelope { id, command });
     assert_eq!(
-        again.answer,
+        again.response,
         Err(Refusal::Expired),
         "its own requests run once"
     );
@@ -119,7 +119,7 @@ fn a_cluster_that_was_shut_out_is_open_again_when_the_level_rises() {
     let (to, membership) = (FeatureLevel::KNOWN, tables.membership_revision());
     let command = Command::RaiseFeatureLevel { to, membership };
     let raised = tables.apply(10_001, &Envelope { id, command });
-    raised.answer.unwrap();
+    raised.response.unwrap();
     bind(&mut tables, 10_002, now + 10_000).unwrap();
 }
 
@@ -128,8 +128,10 @@ fn a_new_store_takes_the_name_of_one_that_was_declared_lost_and_lives() {
     let (mut harness, _, nodes) = placed();
     let lost = nodes[2];
     harness.set_down(lost.node);
-    let copy = lost.copy();
-    harness.run(Command::DeclareStoreLost { copy }).unwrap();
+    let replica = lost.copy();
+    harness
+        .run(Command::DeclareStoreLost { copy: replica })
+        .unwrap();
     harness.set_state(lost.node, NodeState::Up);
     let new = harness.register("n3", 30, "new").unwrap();
     assert_eq!(new.node, lost.node);

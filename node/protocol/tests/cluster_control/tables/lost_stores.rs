@@ -13,11 +13,13 @@ fn a_store_that_another_node_uses_is_not_declared_lost() {
     let (mut harness, _, nodes) = placed();
     let (gone, well) = (nodes[1], nodes[2]);
     harness.set_down(gone.node);
-    let copy = CopyId {
+    let replica = ReplicaId {
         node: gone.node,
         store: well.store,
     };
-    let refused = harness.run(Command::DeclareStoreLost { copy }).unwrap_err();
+    let refused = harness
+        .run(Command::DeclareStoreLost { copy: replica })
+        .unwrap_err();
     let refused = refused.to_string();
     assert!(refused.contains("of n3 (node 3)"), "{refused}");
     harness.register("n3", 3, "again").expect("it is well");
@@ -26,11 +28,11 @@ fn a_store_that_another_node_uses_is_not_declared_lost() {
 #[test]
 fn unknown_store_is_not_declared_lost() {
     let (mut harness, _, nodes) = placed();
-    let copy = CopyId {
+    let replica = ReplicaId {
         node: nodes[1].node,
         store: StoreId(99),
     };
-    let refused = harness.run(Command::DeclareStoreLost { copy });
+    let refused = harness.run(Command::DeclareStoreLost { copy: replica });
     assert!(
         matches!(refused, Err(Refusal::NotFound { .. })),
         "{refused:?}"
@@ -41,56 +43,76 @@ fn unknown_store_is_not_declared_lost() {
 fn former_store_can_be_declared_lost_idempotently() {
     let (mut harness, shard, nodes) = placed();
     let old = nodes[2];
-    let copy = old.copy();
-    harness.change(shard, RowOp::DropWitness { copy }).unwrap();
+    let replica = old.copy();
+    harness
+        .change(shard, RowOp::DropWitness { copy: replica })
+        .unwrap();
     harness.set_down(old.node);
     harness.register("n3", 30, "new").unwrap();
-    harness.run(Command::DeclareStoreLost { copy }).unwrap();
-    assert!(!harness.tables.shard(shard).unwrap().has_copy(copy));
-    harness.run(Command::DeclareStoreLost { copy }).unwrap();
+    harness
+        .run(Command::DeclareStoreLost { copy: replica })
+        .unwrap();
+    assert!(!harness.tables.shard(shard).unwrap().has_replica(replica));
+    harness
+        .run(Command::DeclareStoreLost { copy: replica })
+        .unwrap();
 }
 
 #[test]
 fn store_declared_lost_by_mistake_can_be_readmitted() {
     let (mut harness, shard, nodes) = placed();
     let node = nodes[2];
-    let copy = node.copy();
-    harness.change(shard, RowOp::DropWitness { copy }).unwrap();
+    let replica = node.copy();
+    harness
+        .change(shard, RowOp::DropWitness { copy: replica })
+        .unwrap();
     harness.set_down(node.node);
-    harness.run(Command::DeclareStoreLost { copy }).unwrap();
+    harness
+        .run(Command::DeclareStoreLost { copy: replica })
+        .unwrap();
     let refused = harness.register("n3", 3, "again").unwrap_err().to_string();
     assert!(
         refused.contains("declare-lost 3") && refused.contains("--undo"),
         "{refused}"
     );
     let joins = RowOp::AddJoining {
-        copy,
+        copy: replica,
         leaving: false,
     };
     assert!(harness.change(shard, joins.clone()).is_err());
     let revision = harness.tables.revision();
-    harness.run(Command::TakeStoreBack { copy }).unwrap();
+    harness
+        .run(Command::TakeStoreBack { copy: replica })
+        .unwrap();
     let mut changes = harness.tables.changes_after(revision).unwrap();
     assert!(
         changes.any(|change| matches!(&change.what, Changed::Node(row) if row.id == node.node))
     );
     drop(changes);
-    harness.run(Command::TakeStoreBack { copy }).unwrap();
+    harness
+        .run(Command::TakeStoreBack { copy: replica })
+        .unwrap();
     harness.register("n3", 3, "again").unwrap();
     harness.change(shard, joins).unwrap();
 }
 
 #[test]
-fn the_last_copy_that_is_left_may_be_promoted_after_it_was_declared_lost_by_mistake() {
+fn the_last_replica_that_is_left_may_be_promoted_after_it_was_declared_lost_by_mistake() {
     let (mut harness, shard, nodes) = placed();
-    let copy = nodes[2].copy();
+    let replica = nodes[2].copy();
     // The replica is away when the other two are destroyed.
-    harness.change(shard, RowOp::DropWitness { copy }).unwrap();
+    harness
+        .change(shard, RowOp::DropWitness { copy: replica })
+        .unwrap();
     nodes.iter().for_each(|node| harness.set_down(node.node));
     let epoch = Epoch(2);
     harness.begin_failover(shard, epoch);
-    harness.run(Command::DeclareStoreLost { copy }).unwrap();
-    harness.run(Command::TakeStoreBack { copy }).unwrap();
+    harness
+        .run(Command::DeclareStoreLost { copy: replica })
+        .unwrap();
+    harness
+        .run(Command::TakeStoreBack { copy: replica })
+        .unwrap();
     let promoted = harness.register("n3", 3, "again").unwrap();
     harness.promote(shard, epoch, promoted, LogPosition::new(1, 5), &[promoted]);
 }
@@ -98,7 +120,7 @@ fn the_last_copy_that_is_left_may_be_promoted_after_it_was_declared_lost_by_mist
 /// If the replica that the operator chose is gone, a lazy shard fails over normally. An in_sync shard needs a new
 /// choice.
 #[test]
-fn the_choice_of_a_copy_ends_with_its_store() {
+fn the_choice_of_a_replica_ends_with_its_store() {
     for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
         let settings = with_mode(mode);
         let mut harness = TablesHarness::default();
@@ -135,12 +157,12 @@ fn promote(harness: &mut TablesHarness, shard: ShardId, promoted: ProcessId, las
 fn cut_precedes_the_writes_that_a_readmitted_store_lacks() {
     for has_left_the_row in [true, false] {
         let (mut harness, shard, nodes) = placed();
-        let (second, copy, last) = (nodes[1], nodes[2].copy(), LogPosition::new(3, 3));
+        let (second, replica, last) = (nodes[1], nodes[2].copy(), LogPosition::new(3, 3));
         let (shared, written) = (LogPosition::new(1, 1), LogPosition::new(2, 3));
         harness.set_down(nodes[0].node);
         promote(&mut harness, shard, second, shared);
         promote(&mut harness, shard, nodes[2], shared);
-        harness.set_down(copy.node);
+        harness.set_down(replica.node);
         promote(&mut harness, shard, second, written);
         let close = RowOp::CloseCuts {
             copy: second.copy(),
@@ -148,26 +170,31 @@ fn cut_precedes_the_writes_that_a_readmitted_store_lacks() {
         };
         harness.change(shard, close).unwrap();
 
-        let lost = |copy| Command::DeclareStoreLost { copy };
+        let lost = |replica| Command::DeclareStoreLost { copy: replica };
         harness.run(lost(nodes[0].copy())).unwrap();
         if has_left_the_row {
-            harness.run(lost(copy)).unwrap();
+            harness.run(lost(replica)).unwrap();
         }
         harness.set_down(second.node);
         harness.begin_failover(shard, Epoch(5));
-        harness.run(lost(copy)).unwrap();
-        harness.run(Command::TakeStoreBack { copy }).unwrap();
+        harness.run(lost(replica)).unwrap();
+        harness
+            .run(Command::TakeStoreBack { copy: replica })
+            .unwrap();
         let back = harness.register("n3", 3, "again").unwrap();
         if has_left_the_row {
             let leaving = true;
-            let named = RowOp::AddJoining { copy, leaving };
+            let named = RowOp::AddJoining {
+                copy: replica,
+                leaving,
+            };
             harness.change(shard, named).unwrap();
-            harness.force(shard, copy, last, Some(second));
+            harness.force(shard, replica, last, Some(second));
         }
         promote(&mut harness, shard, back, last);
 
         let row = harness.tables.shard(shard).unwrap();
-        let cut = row.assignment(copy).oldest_open_cut;
+        let cut = row.assignment(replica).oldest_open_cut;
         assert!(row.is_in_open_cut(second.copy()), "{row:?}");
         assert!(cut.is_some_and(|cut| cut <= shared), "{row:?}");
     }
@@ -179,12 +206,12 @@ fn cut_precedes_the_writes_that_a_readmitted_store_lacks() {
 fn neither_a_witness_nor_a_later_cut_vouches_for_a_readmitted_store() {
     for is_witness in [true, false] {
         let (mut harness, shard, nodes) = placed();
-        let (second, copy) = (nodes[1], nodes[2].copy());
+        let (second, replica) = (nodes[1], nodes[2].copy());
         let (shared, last) = (LogPosition::new(1, 1), LogPosition::new(1, 9));
         harness.set_down(nodes[0].node);
         let epoch = Epoch(2);
         harness.begin_failover(shard, epoch);
-        let witness = is_witness.then_some(copy);
+        let witness = is_witness.then_some(replica);
         let first = RowOp::Promote {
             epoch,
             promoted: second,
@@ -193,27 +220,34 @@ fn neither_a_witness_nor_a_later_cut_vouches_for_a_readmitted_store() {
             caught_up: Default::default(),
         };
         harness.change(shard, first).unwrap();
-        harness.set_down(copy.node);
-        for copy in [nodes[0].copy(), copy] {
-            harness.run(Command::DeclareStoreLost { copy }).unwrap();
+        harness.set_down(replica.node);
+        for replica in [nodes[0].copy(), replica] {
+            harness
+                .run(Command::DeclareStoreLost { copy: replica })
+                .unwrap();
         }
-        harness.run(Command::TakeStoreBack { copy }).unwrap();
+        harness
+            .run(Command::TakeStoreBack { copy: replica })
+            .unwrap();
         let back = harness.register("n3", 3, "again").unwrap();
         if !is_witness {
             let leaving = false;
-            let named = RowOp::AddJoining { copy, leaving };
+            let named = RowOp::AddJoining {
+                copy: replica,
+                leaving,
+            };
             harness.change(shard, named).unwrap();
             promote(&mut harness, shard, second, LogPosition::new(2, 5));
-            assert!(harness.tables.shard(shard).unwrap().is_in_open_cut(copy));
+            assert!(harness.tables.shard(shard).unwrap().is_in_open_cut(replica));
         }
         harness.set_down(second.node);
         if !is_witness {
-            harness.force(shard, copy, last, Some(second));
+            harness.force(shard, replica, last, Some(second));
         }
         promote(&mut harness, shard, back, last);
 
         let row = harness.tables.shard(shard).unwrap();
-        let cut = row.assignment(copy).oldest_open_cut;
+        let cut = row.assignment(replica).oldest_open_cut;
         assert!(row.is_in_open_cut(second.copy()), "{row:?}");
         assert!(cut.is_some_and(|cut| cut <= shared), "{row:?}");
     }

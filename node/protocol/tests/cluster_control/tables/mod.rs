@@ -44,7 +44,7 @@ fn placed() -> (TablesHarness, ShardId, Vec<ProcessId>) {
 }
 
 #[test]
-fn a_repeated_command_gets_the_first_answer_and_does_not_run() {
+fn a_repeated_command_gets_the_first_response_and_does_not_run() {
     let mut tables = Tables::default();
     let id = first_request(ClientId::from_parts(1, 0));
     let command = Command::RegisterNode(registration("n", 1, ""));
@@ -56,13 +56,13 @@ fn a_repeated_command_gets_the_first_answer_and_does_not_run() {
         },
     );
     let again = tables.apply(2, &Envelope { id, command });
-    assert_eq!(first.answer, again.answer);
+    assert_eq!(first.response, again.response);
     assert!(again.duplicate && again.changes.is_empty());
     let other = Command::DeleteNamespace {
         name: "x".to_string(),
     };
     let misused = tables.apply(3, &Envelope { id, command: other });
-    assert_eq!(misused.answer, Err(Refusal::IdReused));
+    assert_eq!(misused.response, Err(Refusal::IdReused));
     assert!(tables.has_succeeded(id), "the first one was");
     let sequence = id.sequence.next();
     assert!(!tables.has_succeeded(RequestId { sequence, ..id }));
@@ -157,8 +157,10 @@ fn a_namespace_has_its_bounds() {
 fn every_change_of_a_row_is_a_compare_and_set() {
     let (mut harness, shard, nodes) = placed();
     let stale = harness.tables.shard(shard).unwrap().revision;
-    let copy = nodes[2].copy();
-    harness.change(shard, RowOp::MarkJoining { copy }).unwrap();
+    let replica = nodes[2].copy();
+    harness
+        .change(shard, RowOp::MarkJoining { copy: replica })
+        .unwrap();
     let op = RowOp::BeginFailover {
         epoch: Epoch(2),
         preferred: None,
@@ -266,7 +268,7 @@ fn open_cut_is_at_the_divergence_point() {
 /// another branch is promoted, whose log is longer but lacks the first one's write. Unless a cut lists the first
 /// replica, that write would be resubmitted after its dedup entry has expired.
 #[test]
-fn a_cut_lists_sealed_copies_when_the_promoted_one_may_be_of_another_branch() {
+fn a_cut_lists_sealed_replicas_when_the_promoted_one_may_be_of_another_branch() {
     let mut harness = TablesHarness::default();
     let (shard, nodes) = harness.place(NamespaceSettings::default(), 3);
     let (to, membership) = (FeatureLevel::KNOWN, harness.tables.membership_revision());
@@ -275,19 +277,22 @@ fn a_cut_lists_sealed_copies_when_the_promoted_one_may_be_of_another_branch() {
     let mut fail_over = |epoch: u64, last, sealed: &[usize]| {
         let epoch = Epoch(epoch);
         harness.begin_failover(shard, epoch);
-        let copies = sealed.iter().map(|node| nodes[*node].copy());
+        let replicas = sealed.iter().map(|node| nodes[*node].copy());
         let promote = RowOp::Promote {
             epoch,
             promoted: nodes[sealed[0]],
             last,
-            sealed: copies.clone().collect(),
+            sealed: replicas.clone().collect(),
             caught_up: Default::default(),
         };
         harness.change(shard, promote).unwrap();
         let row = harness.tables.shard(shard).unwrap().clone();
-        for copy in copies.filter(|copy| row.is_in_open_cut(*copy)) {
+        for replica in replicas.filter(|replica| row.is_in_open_cut(*replica)) {
             let followed = epoch;
-            let close = RowOp::CloseCuts { copy, followed };
+            let close = RowOp::CloseCuts {
+                copy: replica,
+                followed,
+            };
             harness.change(shard, close).unwrap();
         }
         [0, 1, 2].map(|node| row.is_in_open_cut(nodes[node].copy()))
@@ -303,7 +308,7 @@ fn a_cut_lists_sealed_copies_when_the_promoted_one_may_be_of_another_branch() {
 }
 
 #[test]
-fn a_removed_node_stays_out_with_its_store_and_takes_no_copy() {
+fn a_removed_node_stays_out_with_its_store_and_takes_no_replica() {
     let (mut harness, _, _) = placed();
     let gone = harness.register("n4", 4, "a").unwrap();
     let remove = || Command::RemoveNode { node: gone.node };
@@ -364,7 +369,7 @@ fn cut_closes_store_by_store_or_when_a_store_is_declared_lost() {
     harness.set_down(b.node);
     harness.run(Command::DeclareStoreLost { copy: b }).unwrap();
     let entry = harness.tables.shard(shard).unwrap();
-    assert!(entry.open_cuts.is_empty() && !entry.has_copy(b));
+    assert!(entry.open_cuts.is_empty() && !entry.has_replica(b));
     assert!(
         harness.register("n3", 3, "again").is_err(),
         "a lost store does not come back"

@@ -49,10 +49,10 @@ fn retried_change_is_deduplicated_after_another_clients_change() {
         harness.tables.apply(index, &Envelope { id, command })
     };
     let first = apply(1_000, 1, copies());
-    apply(1_001, 2, log_bytes()).answer.unwrap();
+    apply(1_001, 2, log_bytes()).response.unwrap();
     let again = apply(1_002, 1, copies());
-    assert!(again.duplicate && first.answer.is_ok());
-    assert_eq!(again.answer, first.answer);
+    assert!(again.duplicate && first.response.is_ok());
+    assert_eq!(again.response, first.response);
 }
 
 /// A log position of the old namespace, such as a follower's cursor or a write's condition, must not exist in the new

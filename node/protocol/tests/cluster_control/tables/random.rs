@@ -11,8 +11,8 @@ use understudy_protocol::tables::command::*;
 use understudy_protocol::tables::invariants::violations;
 use understudy_protocol::tables::*;
 
-fn copy() -> impl Strategy<Value = CopyId> {
-    (1..5_u64).prop_map(|n| CopyId {
+fn copy() -> impl Strategy<Value = ReplicaId> {
+    (1..5_u64).prop_map(|n| ReplicaId {
         node: NodeId(n),
         store: StoreId(n.into()),
     })

@@ -28,7 +28,7 @@ fn released_recoveries_open_and_continue_as_in_their_own_version() {
         assert!(tables.shards().values().any(ShardRow::awaits_operator));
         let log: Vec<Envelope> = rmp_serde::from_slice(&read(version, "log")).unwrap();
         for entry in log {
-            tables.apply(tables.applied() + 1, &entry).answer.unwrap();
+            tables.apply(tables.applied() + 1, &entry).response.unwrap();
         }
         assert!(tables.shards().values().all(|row| row.begun.is_none()));
         assert_eq!(tables, open(version, "applied"), "{version}");

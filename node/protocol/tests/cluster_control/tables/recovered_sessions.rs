@@ -82,7 +82,7 @@ fn ended_before_a_rollback() -> (TablesHarness, Vec<Inventory>, ClientId, Revisi
 
 /// n1 and n2 lost power before they had stored the newest tables.
 #[test]
-fn a_revision_that_was_given_again_does_not_hide_what_a_store_that_answers_forgot() {
+fn a_revision_that_was_given_again_does_not_hide_what_a_store_that_responds_forgot() {
     let (mut harness, mut found, client, forgot_by) = ended_before_a_rollback();
     found[0].forgot_by = forgot_by;
     harness.tables = recovered(&harness, &found).tables;

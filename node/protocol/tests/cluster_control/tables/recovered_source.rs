@@ -80,9 +80,15 @@ fn a_rolled_back_directory_revives_no_in_sync_member_and_no_session() {
     let agreed = harness.tables.clone();
     nodes.iter().for_each(|node| harness.set_down(node.node));
     let dir = std::mem::replace(&mut harness.tables, agreed);
-    let (epoch, copy) = (Epoch(1), nodes[2].copy());
+    let (epoch, replica) = (Epoch(1), nodes[2].copy());
     harness
-        .change(shard, RowOp::DropInSync { epoch, copy })
+        .change(
+            shard,
+            RowOp::DropInSync {
+                epoch,
+                copy: replica,
+            },
+        )
         .unwrap();
     harness.run(Command::CloseSession { client }).unwrap();
 

@@ -45,13 +45,13 @@ pub(super) fn holds(node: ProcessId, shard: ShardId, last: (u64, u64)) -> Invent
         node: Some(node.node),
         store: node.store,
         registration: Some(registration(&name, node.store.0, "b")),
-        copies: vec![HeldCopy {
+        copies: vec![HeldReplica {
             shard,
             promise: last.epoch,
             last,
             complete: true,
             present: true,
-            ..HeldCopy::default()
+            ..HeldReplica::default()
         }],
         ..Inventory::default()
     }
@@ -199,19 +199,23 @@ fn independent_recoveries_assign_no_epoch_or_id_twice() {
 
 /// The directory dates from when the store was wrongly declared lost.
 #[test]
-fn a_store_that_answers_is_not_lost() {
+fn a_store_that_responds_is_not_lost() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     harness.set_down(nodes[0].node);
-    let copy = nodes[0].copy();
-    harness.run(Command::DeclareStoreLost { copy }).unwrap();
+    let replica = nodes[0].copy();
+    harness
+        .run(Command::DeclareStoreLost { copy: replica })
+        .unwrap();
     let dir = harness.tables.clone();
-    harness.run(Command::TakeStoreBack { copy }).unwrap();
+    harness
+        .run(Command::TakeStoreBack { copy: replica })
+        .unwrap();
     let inventories = nodes.iter();
     let inventories: Vec<_> = inventories
         .map(|node| runs(*node, shard, (1, 9), &harness.tables))
         .collect();
     let Recovered { tables, .. } = recover(dir, &inventories, MANAGERS, NOW).unwrap();
-    assert!(!tables.is_lost(copy));
+    assert!(!tables.is_lost(replica));
 }
 
 /// The replaced machine runs again, and the directory still has its address.
@@ -220,16 +224,18 @@ fn of_two_stores_of_a_node_the_one_in_the_newest_tables_counts() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     let dir = harness.tables.clone();
     let old = remembers(nodes[1], shard, (1, 9), &dir);
-    let copy = nodes[1].copy();
-    harness.set_down(copy.node);
-    harness.run(Command::DeclareStoreLost { copy }).unwrap();
+    let replica = nodes[1].copy();
+    harness.set_down(replica.node);
+    harness
+        .run(Command::DeclareStoreLost { copy: replica })
+        .unwrap();
     let successor = harness.register("n2", 22, "a").unwrap();
     let new = remembers(successor, shard, (1, 20), &harness.tables);
     for inventories in [[old.clone(), new.clone()], [new, old]] {
         let Recovered { tables, report } =
             recover(dir.clone(), &inventories, MANAGERS, NOW).unwrap();
-        assert_eq!(tables.node(copy.node).unwrap().store, successor.store);
-        let best = (copy.node, LogPosition::new(1, 20));
+        assert_eq!(tables.node(replica.node).unwrap().store, successor.store);
+        let best = (replica.node, LogPosition::new(1, 20));
         assert_eq!(report.shards[0].best, Some(best));
     }
 }
@@ -237,7 +243,7 @@ fn of_two_stores_of_a_node_the_one_in_the_newest_tables_counts() {
 /// The same, but the successor does not respond. It is primary and may be running, so the operator must confirm that it
 /// is not.
 #[test]
-fn a_machine_that_was_replaced_does_not_answer_for_its_successor() {
+fn a_machine_that_was_replaced_does_not_respond_for_its_successor() {
     let (mut harness, _, mut nodes) = placed(ReplicationMode::Lazy);
     let (dir, old) = (harness.tables.clone(), nodes[0]);
     harness.set_down(old.node);
@@ -293,7 +299,7 @@ fn tables_that_a_node_followed_are_taken_over_where_they_are_newer() {
 
     harness.tables = tables;
     let mut register = |client| harness.run(Command::RegisterSession { client });
-    let state = |answer| match answer {
+    let state = |response| match response {
         Ok(CommandResponse::Session(row)) => row.state,
         other => panic!("{other:?}"),
     };
@@ -307,7 +313,7 @@ fn tables_that_a_node_followed_are_taken_over_where_they_are_newer() {
 }
 
 #[test]
-fn copies_that_no_table_knows_stay_and_their_ids_are_not_given_again() {
+fn replicas_that_no_table_knows_stay_and_their_ids_are_not_given_again() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     let unknown = ShardId(shard.0 + 40);
     let inventories: Vec<_> = nodes

@@ -62,14 +62,14 @@ pub(super) fn run(harness: &mut TablesHarness, step: RestoreStep) -> Result<Revi
 pub(super) fn begin(
     harness: &mut TablesHarness,
     saved: &SavedTables,
-    copy: RestoredCopy,
+    replica: RestoredReplica,
 ) -> RestoreStep {
     let restore = run(harness, saved.begin_step()).unwrap();
     for step in saved.client_steps(restore, FeatureLevel::KNOWN) {
         run(harness, step).unwrap();
     }
-    let shards = saved.shards.iter().map(|(shard, _)| (*shard, copy));
-    let shards: BTreeMap<ShardId, RestoredCopy> = shards.collect();
+    let shards = saved.shards.iter().map(|(shard, _)| (*shard, replica));
+    let shards: BTreeMap<ShardId, RestoredReplica> = shards.collect();
     saved.final_step(restore, &shards).unwrap()
 }
 
@@ -79,7 +79,7 @@ fn restored_shard_fails_over_to_an_epoch_far_above_the_lost_cluster() {
         let (saved, shard) = backup(mode);
         let (mut harness, process) = empty();
         let epoch = Epoch(5);
-        let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
+        let last = begin(&mut harness, &saved, RestoredReplica { epoch, process });
         assert!(harness.tables.shards().is_empty());
         run(&mut harness, last).unwrap();
         let tables = &harness.tables;
@@ -104,7 +104,7 @@ fn sessions_and_bindings_survive_and_ids_are_not_reused() {
     saved.owners.push((client(1), "alice".into()));
     let (mut harness, process) = empty();
     let epoch = Epoch(1);
-    let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
+    let last = begin(&mut harness, &saved, RestoredReplica { epoch, process });
     run(&mut harness, last).unwrap();
     let state = |n| harness.tables.session(client(n)).unwrap().state;
     let owner = |n| harness.tables.session(client(n)).unwrap().owner.clone();
@@ -136,7 +136,7 @@ fn point_in_time_restore_keeps_the_newest_sessions_epochs_and_ids() {
     let saved = earlier.merged_with_newest(newest);
     let (mut harness, process) = empty();
     let epoch = Epoch(1);
-    let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
+    let last = begin(&mut harness, &saved, RestoredReplica { epoch, process });
     run(&mut harness, last).unwrap();
     let tables = &harness.tables;
     let ended = tables.session(client(1)).unwrap().state;
@@ -152,12 +152,12 @@ fn point_in_time_restore_keeps_the_newest_sessions_epochs_and_ids() {
 fn restore_is_refused_with_existing_data_a_newer_restore_or_a_restarted_node() {
     let (saved, _) = backup(ReplicationMode::Lazy);
     let (mut harness, process) = empty();
-    let copy = RestoredCopy {
+    let replica = RestoredReplica {
         epoch: Epoch(1),
         process,
     };
-    let overtaken = begin(&mut harness, &saved, copy);
-    let newest = begin(&mut harness, &saved, copy);
+    let overtaken = begin(&mut harness, &saved, replica);
+    let newest = begin(&mut harness, &saved, replica);
     let why = run(&mut harness, overtaken).unwrap_err().to_string();
     assert!(why.contains("another restore"), "{why}");
     harness.register("other", 77, "b").unwrap();
@@ -185,7 +185,7 @@ fn invalid_backup_is_refused_and_changes_nothing() {
         restore,
         copies,
         namespaces,
-    } = begin(&mut harness, &saved, RestoredCopy { epoch, process })
+    } = begin(&mut harness, &saved, RestoredReplica { epoch, process })
     else {
         panic!("the last step has the namespaces");
     };
@@ -221,7 +221,7 @@ fn a_namespace_that_the_lost_cluster_had_deleted_begins_above_its_epochs() {
     let (saved, _) = backup(ReplicationMode::Lazy);
     let (mut harness, process) = empty();
     let epoch = Epoch(1);
-    let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
+    let last = begin(&mut harness, &saved, RestoredReplica { epoch, process });
     run(&mut harness, last).unwrap();
     let shard = harness.create("deleted", 1).unwrap().first_shard;
     let place = placement(process, &[]);
@@ -238,7 +238,7 @@ fn a_backup_that_is_restored_again_begins_above_the_epochs_of_the_first_restore(
         let [first, second] = [2_000, 600_000].map(|ms| {
             let (mut harness, process) = empty();
             clock(&mut harness, NOW + ms);
-            let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
+            let last = begin(&mut harness, &saved, RestoredReplica { epoch, process });
             run(&mut harness, last).unwrap();
             harness.tables.shard(shard).unwrap().begun.unwrap().epoch
         });
@@ -253,7 +253,7 @@ fn watcher_of_the_lost_cluster_must_read_again() {
     let (saved, _) = backup(ReplicationMode::Lazy);
     let (mut harness, process) = empty();
     let epoch = Epoch(1);
-    let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
+    let last = begin(&mut harness, &saved, RestoredReplica { epoch, process });
     run(&mut harness, last).unwrap();
     let tables = &harness.tables;
     // The last revision is from managers that were recovered after the backup.
@@ -275,7 +275,7 @@ fn second_restore_reuses_no_revision_and_no_first_epoch() {
         let (mut harness, process) = empty();
         clock(&mut harness, NOW + ms);
         let epoch = Epoch(1);
-        let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
+        let last = begin(&mut harness, &saved, RestoredReplica { epoch, process });
         run(&mut harness, last).unwrap();
         harness.bind(&format!("svc/{ms}"), None).unwrap();
         let shard = harness.create("later", 1).unwrap().first_shard;
@@ -300,7 +300,7 @@ fn recent_backup_of_a_restored_cluster_reuses_no_revision() {
         let (mut harness, process) = empty();
         clock(&mut harness, NOW + ms);
         let epoch = Epoch(1);
-        let last = begin(&mut harness, saved, RestoredCopy { epoch, process });
+        let last = begin(&mut harness, saved, RestoredReplica { epoch, process });
         run(&mut harness, last).unwrap();
         harness.bind(&format!("svc/{ms}"), None).unwrap();
         harness.tables
@@ -331,7 +331,7 @@ fn staged_namespaces_take_effect_once_and_only_with_the_last_step() {
     let mut last = begin(
         &mut harness,
         &saved,
-        RestoredCopy {
+        RestoredReplica {
             epoch: Epoch(1),
             process,
         },

@@ -112,8 +112,8 @@ fn a_restore_keeps_transactions_and_the_epoch_of_a_forced_promotion() {
     for forced in [None, Some(Epoch(2))] {
         let (mut harness, process) = empty();
         let epoch = Epoch(5);
-        let copy = RestoredCopy { epoch, process };
-        let last = begin(&mut harness, &backup_with(forced), copy);
+        let replica = RestoredReplica { epoch, process };
+        let last = begin(&mut harness, &backup_with(forced), replica);
         assert_eq!(last.required_level(), TRANSACTIONS.level());
         let last = message::decode(&message::encode(&last)).unwrap();
         run(&mut harness, last).unwrap();

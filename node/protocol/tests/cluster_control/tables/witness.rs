@@ -11,16 +11,22 @@ use understudy_protocol::tables::*;
 fn placed() -> (TablesHarness, ShardId, Vec<ProcessId>) {
     let mut harness = TablesHarness::default();
     let (shard, nodes) = harness.place(NamespaceSettings::default(), 4);
-    let (copy, leaving) = (nodes[3].copy(), false);
+    let (replica, leaving) = (nodes[3].copy(), false);
     harness
-        .change(shard, RowOp::AddJoining { copy, leaving })
+        .change(
+            shard,
+            RowOp::AddJoining {
+                copy: replica,
+                leaving,
+            },
+        )
         .unwrap();
     (harness, shard, nodes)
 }
 
 fn witnesses(harness: &TablesHarness, shard: ShardId) -> Vec<u64> {
     let row = harness.tables.shard(shard).unwrap();
-    row.witnesses.iter().map(|copy| copy.node.0).collect()
+    row.witnesses.iter().map(|replica| replica.node.0).collect()
 }
 
 fn ids(nodes: &[ProcessId]) -> Vec<u64> {
@@ -34,11 +40,19 @@ fn initial_witnesses_are_the_secondaries_or_after_failover_the_sealed_replicas()
     assert_eq!(witnesses(&harness, shard), ids(&nodes[1..3]));
     harness.begin_failover(shard, Epoch(2));
     // No witness can be added once a failover has begun.
-    let (epoch, copy) = (Epoch(1), nodes[1].copy());
-    harness.change(shard, RowOp::DropWitness { copy }).unwrap();
+    let (epoch, replica) = (Epoch(1), nodes[1].copy());
+    harness
+        .change(shard, RowOp::DropWitness { copy: replica })
+        .unwrap();
     assert!(
         harness
-            .change(shard, RowOp::AddWitness { epoch, copy })
+            .change(
+                shard,
+                RowOp::AddWitness {
+                    epoch,
+                    copy: replica
+                }
+            )
             .is_err()
     );
     let last = LogPosition::new(1, 1);
@@ -50,25 +64,39 @@ fn initial_witnesses_are_the_secondaries_or_after_failover_the_sealed_replicas()
 #[test]
 fn only_secondaries_of_the_current_epoch_become_witnesses() {
     let (mut harness, shard, nodes) = placed();
-    let copy = nodes[2].copy();
+    let replica = nodes[2].copy();
     let (current, earlier) = (Epoch(1), Epoch(0));
-    harness.change(shard, RowOp::DropWitness { copy }).unwrap();
+    harness
+        .change(shard, RowOp::DropWitness { copy: replica })
+        .unwrap();
     let wrong = [
-        (earlier, copy),
+        (earlier, replica),
         (current, nodes[0].copy()),
         (current, nodes[1].copy()),
         (current, nodes[3].copy()),
     ];
-    for (epoch, copy) in wrong {
+    for (epoch, replica) in wrong {
         assert!(
             harness
-                .change(shard, RowOp::AddWitness { epoch, copy })
+                .change(
+                    shard,
+                    RowOp::AddWitness {
+                        epoch,
+                        copy: replica
+                    }
+                )
                 .is_err()
         );
     }
     let epoch = current;
     harness
-        .change(shard, RowOp::AddWitness { epoch, copy })
+        .change(
+            shard,
+            RowOp::AddWitness {
+                epoch,
+                copy: replica,
+            },
+        )
         .unwrap();
     assert_eq!(witnesses(&harness, shard), ids(&nodes[1..3]));
 }
@@ -78,7 +106,10 @@ fn last_witness_stays_until_the_primary_requests_its_removal() {
     let (mut harness, shard, nodes) = placed();
     let (one, other) = (nodes[1].copy(), nodes[2].copy());
     let epoch = Epoch(1);
-    let last = |copy| RowOp::DropLastWitness { epoch, copy };
+    let last = |replica| RowOp::DropLastWitness {
+        epoch,
+        copy: replica,
+    };
     assert!(harness.change(shard, RowOp::Remove { copy: one }).is_err());
     assert!(harness.change(shard, last(one)).is_err());
     harness

@@ -61,9 +61,9 @@ impl Supervisor {
 
     /// Executes the action, and returns when it is complete.
     pub async fn execute(&self, action: Action) -> Result<(), Failure> {
-        let (answer, answered) = oneshot::channel();
+        let (response, responded) = oneshot::channel();
         self.actions
-            .try_send((action, answer))
+            .try_send((action, response))
             .map_err(|error| match error {
                 mpsc::error::TrySendError::Full(_) => Failure::no(
                     Reason::Overloaded,
@@ -74,7 +74,7 @@ impl Supervisor {
                 }
             })?;
         let stopping = |_| Failure::unknown(Reason::Stopping, "the agent is stopping");
-        answered.await.map_err(stopping)?
+        responded.await.map_err(stopping)?
     }
 
     /// Returns whether the process's latest start had this launch id.

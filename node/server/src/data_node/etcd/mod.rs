@@ -66,7 +66,7 @@ const ALL_KEYS: Resource = Resource::Keys {
     prefix: b"",
 };
 /// The maximum response size.
-const ANSWER_BYTES_MAX: usize = kv::index::BYTES_MAX;
+const RESPONSE_BYTES_MAX: usize = kv::index::BYTES_MAX;
 
 /// All etcd services. Clones share their state.
 #[derive(Clone, Debug)]
@@ -112,7 +112,7 @@ impl EtcdServer {
             ($bytes_max:expr, $($part:ident: $service:path),+) => {$(
                 let service = <$service>::from_arc(self.$part.clone())
                     .max_decoding_message_size($bytes_max)
-                    .max_encoding_message_size(ANSWER_BYTES_MAX);
+                    .max_encoding_message_size(RESPONSE_BYTES_MAX);
                 routes.add_service(Intercepted { server: server.clone(), service });
             )+};
         }

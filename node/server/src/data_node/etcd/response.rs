@@ -19,7 +19,7 @@ pub fn answer_of(outcome: &v1::Outcome) -> Option<&Bytes> {
         .kind
         .as_ref()?
     {
-        v1::value::Kind::Data(answer) => Some(answer),
+        v1::value::Kind::Data(response) => Some(response),
         v1::value::Kind::Counter(_) => None,
     }
 }

@@ -93,11 +93,11 @@ impl Services {
 }
 
 /// Forbids caching. Some proxies would otherwise keep responses for a day, and serve them to other clients.
-fn forbid_caching(mut answer: Response) -> Response {
+fn forbid_caching(mut response: Response) -> Response {
     let no_store = HeaderValue::from_static("no-store");
-    let cache_control = answer.headers_mut().entry(header::CACHE_CONTROL);
+    let cache_control = response.headers_mut().entry(header::CACHE_CONTROL);
     cache_control.or_insert(no_store);
-    answer
+    response
 }
 
 /// Returns all routes. A key may contain unescaped slashes.
@@ -165,8 +165,8 @@ impl Services {
         if params.deadline_ms > 0 {
             request.set_timeout(Duration::from_millis(params.deadline_ms.into()));
         }
-        let answer = self.request_log.get_outcome(request).await?;
-        let explained = Explained::from(answer.into_inner());
+        let response = self.request_log.get_outcome(request).await?;
+        let explained = Explained::from(response.into_inner());
         Ok(response::outcome_response(id, &explained, look_only))
     }
 }

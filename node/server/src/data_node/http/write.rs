@@ -83,8 +83,8 @@ impl Services {
             deadline_ms: write.deadline_ms,
             ..v1::ReadRequest::default()
         };
-        let answer = self.objects.serve_read(caller, &mut req).await?;
-        let found = Found::from_wire(answer);
+        let response = self.objects.serve_read(caller, &mut req).await?;
+        let found = Found::from_wire(response);
         let object = found.objects.into_iter().next().flatten();
         Ok(object.map(|object| object.pair))
     }
@@ -104,11 +104,12 @@ impl Services {
         };
         loop {
             req.request_id = Some(understudy_wire::request_id(request_id));
-            let answer = self.objects.serve_write(caller.clone(), req).await;
-            let refused = match answer.and_then(|answer| Executed::from_wire(answer, request_id)) {
-                Ok(executed) => return Ok(executed),
-                Err(failure) => ApiError::from(failure),
-            };
+            let response = self.objects.serve_write(caller.clone(), req).await;
+            let refused =
+                match response.and_then(|response| Executed::from_wire(response, request_id)) {
+                    Ok(executed) => return Ok(executed),
+                    Err(failure) => ApiError::from(failure),
+                };
             match retry.take() {
                 // The id is new, so nothing ran under it, and a retry under another id is safe. If a forwarding node had
                 // sent the request twice, the refusal would have another reason.

@@ -100,8 +100,8 @@ impl Future for Response {
     type Output = LinkResult;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<LinkResult> {
-        let answer = Pin::new(&mut self.0).poll(context);
-        answer.map(|answer| answer.unwrap_or_else(|_| Err(broke("the stream has ended"))))
+        let response = Pin::new(&mut self.0).poll(context);
+        response.map(|response| response.unwrap_or_else(|_| Err(broke("the stream has ended"))))
     }
 }
 
@@ -345,11 +345,11 @@ impl Link {
 
     /// Returns false if the primary ended a request long before its deadline. This node's clock has then stalled or runs
     /// slowly, so that all further messages would appear delayed. Only a new link resets that.
-    fn deliver(&self, answers: &mut Vec<v1::StreamAnswer>) -> bool {
+    fn deliver(&self, responses: &mut Vec<v1::StreamAnswer>) -> bool {
         let state = &mut *self.state.lock();
         let mut is_usable = true;
-        for answer in answers.drain(..) {
-            let tag = answer.tag as usize;
+        for response in responses.drain(..) {
+            let tag = response.tag as usize;
             let Some(slot) = state.slots.get_mut(tag).and_then(Option::take) else {
                 continue;
             };
@@ -360,7 +360,7 @@ impl Link {
                 clock::now().since(slot.queued_at) < half
             };
             // The caller may be gone.
-            let _ = reply.send(match answer.kind {
+            let _ = reply.send(match response.kind {
                 Some(ResponseKind::Failure(failure)) => Err(match wire::to_failure(failure) {
                     Ok(failure) if failure.reason == Reason::DeadlinePassed && is_early() => {
                         is_usable = false;

@@ -180,7 +180,7 @@ impl Census {
             .unwrap_or((count.current, SizePass::default()));
         let range = self.subject.range();
         match node
-            .read_copy(shard, move |database| database.measure(shard, &range, pass))
+            .read_replica(shard, move |database| database.measure(shard, &range, pass))
             .await
         {
             Ok(Ok(pass)) if pass.is_complete => count.complete = Some((state, pass.total)),

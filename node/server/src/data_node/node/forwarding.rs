@@ -30,7 +30,7 @@ where
     let deadline = Instant::now() + limit;
     let broke = match await_response(limit, call()).await {
         Err(ForwardError::Broke(why)) => why,
-        answer => return answer.map_err(ForwardError::failure),
+        response => return response.map_err(ForwardError::failure),
     };
     let left = deadline.saturating_duration_since(Instant::now());
     if left.is_zero() {
@@ -96,49 +96,49 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(5);
 
     /// Forwards a call whose attempts have these results, in order. Also returns the number of unused results.
-    async fn calls(answers: Vec<Result<u8, Status>>) -> (Result<u8, Failure>, usize) {
-        let left = RefCell::new(answers.into_iter());
+    async fn calls(responses: Vec<Result<u8, Status>>) -> (Result<u8, Failure>, usize) {
+        let left = RefCell::new(responses.into_iter());
         let call = || async { left.borrow_mut().next().unwrap().map(Response::new) };
-        let answer = forwarded_with_retry(LIMIT, call).await;
-        (answer, left.into_inner().count())
+        let response = forwarded_with_retry(LIMIT, call).await;
+        (response, left.into_inner().count())
     }
 
     #[tokio::test]
     async fn call_is_retried_once_if_its_connection_breaks() {
         let broken = || Err(Status::unavailable("transport error"));
         assert_eq!(calls(vec![broken(), Ok(7)]).await, (Ok(7), 0));
-        let (answer, left) = calls(vec![broken(), broken(), Ok(7)]).await;
+        let (response, left) = calls(vec![broken(), broken(), Ok(7)]).await;
         assert_eq!(left, 1);
-        let failure = answer.unwrap_err();
+        let failure = response.unwrap_err();
         assert_eq!(failure.reason, Reason::PeerUnreachable);
         assert_eq!(failure.applied, Applied::Unknown);
         assert!(failure.message.ends_with("transport error"), "{failure}");
 
         // The retry is refused, but the first attempt may have run.
         let refused = Failure::no(Reason::NotPrimary, "x");
-        let (answer, _) = calls(vec![broken(), Err(refused.clone().into())]).await;
-        assert_eq!(answer.unwrap_err().applied, Applied::Unknown);
-        let (answer, left) = calls(vec![Err(refused.into()), Ok(7)]).await;
-        assert_eq!((answer.unwrap_err().applied, left), (Applied::No, 1));
+        let (response, _) = calls(vec![broken(), Err(refused.clone().into())]).await;
+        assert_eq!(response.unwrap_err().applied, Applied::Unknown);
+        let (response, left) = calls(vec![Err(refused.into()), Ok(7)]).await;
+        assert_eq!((response.unwrap_err().applied, left), (Applied::No, 1));
 
         // The first attempt's outcome may have been forgotten. The client must not take that as a reason to retry under
         // another id.
         for reason in [Reason::RequestExpired, Reason::ClientIdRefused] {
             let refused = || Err(Failure::no(reason, "x").into());
-            let (answer, _) = calls(vec![broken(), refused()]).await;
-            let failure = answer.unwrap_err();
+            let (response, _) = calls(vec![broken(), refused()]).await;
+            let failure = response.unwrap_err();
             let actual = (failure.reason, failure.applied);
             assert_eq!(actual, (Reason::PeerUnreachable, Applied::Unknown));
-            let (answer, _) = calls(vec![refused()]).await;
-            assert_eq!(answer.unwrap_err().reason, reason);
+            let (response, _) = calls(vec![refused()]).await;
+            assert_eq!(response.unwrap_err().reason, reason);
         }
     }
 
     #[tokio::test]
     async fn call_that_never_connected_certainly_did_not_run() {
         let unreached = Status::from_error(Box::new(ConnectError("refused".into())));
-        let (answer, left) = calls(vec![Err(unreached), Ok(7)]).await;
-        let failure = answer.unwrap_err();
+        let (response, left) = calls(vec![Err(unreached), Ok(7)]).await;
+        let failure = response.unwrap_err();
         assert_eq!((failure.applied, left), (Applied::No, 1));
         assert!(failure.message.ends_with("refused"), "{failure}");
     }

@@ -17,7 +17,7 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Node {
     /// Like `read_store`, for the data of one replica. If that is corrupt, the replica is marked as damaged.
-    pub(in crate::data_node) async fn read_copy<T: Send + 'static>(
+    pub(in crate::data_node) async fn read_replica<T: Send + 'static>(
         &self,
         shard: ShardId,
         read: impl FnOnce(&Database) -> Result<T, StoreError> + Send + 'static,

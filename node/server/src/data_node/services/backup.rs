@@ -168,7 +168,7 @@ pub async fn read_from_primary(
         // The replica may have been deleted since, or truncated under another primary. The stream then ends early,
         // and the client retries.
         let mut emit = |(shard, part)| has_at_least(&part, min_end) && emit((shard, part));
-        database.save_copy(shard, since, COPY_CHUNK_BYTES_MAX, &mut emit)
+        database.save_replica(shard, since, COPY_CHUNK_BYTES_MAX, &mut emit)
     });
     Ok(receiver)
 }

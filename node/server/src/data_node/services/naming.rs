@@ -63,7 +63,11 @@ fn route(node: &Node, request: &v1::RouteRequest) -> Result<v1::RouteResponse, F
             shard: shard.0,
             epoch: entry.epoch.0,
             primary: entry.primary.map_or(0, |primary| primary.node.0),
-            secondaries: entry.secondaries.iter().map(|copy| copy.node.0).collect(),
+            secondaries: entry
+                .secondaries
+                .iter()
+                .map(|replica| replica.node.0)
+                .collect(),
         });
     }
     response.nodes = addresses(directory.nodes(), &request.site);
@@ -106,8 +110,8 @@ impl Naming for RoutesServer {
                 let revision = node.directory.read().revision.0;
                 if revision > revision_seen {
                     revision_seen = revision;
-                    let answer = route(&node, &request);
-                    let same = match (&answer, &last_sent) {
+                    let response = route(&node, &request);
+                    let same = match (&response, &last_sent) {
                         (Ok(new), Some(old)) => {
                             (&new.shards, &new.nodes, &new.managers)
                                 == (&old.shards, &old.nodes, &old.managers)
@@ -116,9 +120,9 @@ impl Naming for RoutesServer {
                         _ => false,
                     };
                     if !same {
-                        last_sent = answer.as_ref().ok().cloned();
-                        let failed = answer.is_err();
-                        if out.send(answer.map_err(Status::from)).await.is_err() || failed {
+                        last_sent = response.as_ref().ok().cloned();
+                        let failed = response.is_err();
+                        if out.send(response.map_err(Status::from)).await.is_err() || failed {
                             return;
                         }
                     }

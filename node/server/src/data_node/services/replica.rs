@@ -10,7 +10,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::replica_server::Replica;
 use understudy_proto::v1::{ControlRequest, ControlResponse};
 use understudy_protocol::control::describe::{
-    DescribeRequest, DescribeResponse, DescribedCopy, LogEnd, list_beyond,
+    DescribeRequest, DescribeResponse, DescribedReplica, LogEnd, list_beyond,
 };
 use understudy_protocol::control::message::{
     self, HandOverOutcome, HandOverRequest, HandOverResponse, SealOutcome, SealRequest,
@@ -111,7 +111,10 @@ impl Replica for ReplicaServer {
 }
 
 /// Describes the local replica's log. Returns `None` if there is no readable replica.
-async fn describe(node: &Node, request: DescribeRequest) -> Result<Option<DescribedCopy>, Status> {
+async fn describe(
+    node: &Node,
+    request: DescribeRequest,
+) -> Result<Option<DescribedReplica>, Status> {
     let Ok(view) = node.host.view_contents(request.shard).await else {
         return Ok(None);
     };
@@ -122,7 +125,7 @@ async fn describe(node: &Node, request: DescribeRequest) -> Result<Option<Descri
     };
     let local_end = log_end.clone();
     let result = node
-        .read_copy(request.shard, move |database| {
+        .read_replica(request.shard, move |database| {
             let stored: &dyn Stored = database;
             list_beyond(
                 stored,
@@ -135,7 +138,7 @@ async fn describe(node: &Node, request: DescribeRequest) -> Result<Option<Descri
         })
         .await?;
     let beyond = result.map_err(|error| store_failure(&error))?;
-    Ok(Some(DescribedCopy {
+    Ok(Some(DescribedReplica {
         log: log_end,
         promise: report.promise,
         complete: report.complete,

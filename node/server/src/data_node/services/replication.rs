@@ -30,7 +30,7 @@ use understudy_proto::codec::Exact;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::v1::{DeliverEnd, PeerBatch, PeerReceipt};
-use understudy_proto::{CopyId, NodeId, StoreId};
+use understudy_proto::{NodeId, ReplicaId, StoreId};
 use understudy_protocol::control::Arrival;
 use understudy_protocol::control::shutdown::Stage;
 use understudy_protocol::features::FeatureLevel;
@@ -75,7 +75,7 @@ struct Incoming {
     batches: MessageReader,
     decoder: BatchDecoder,
     /// The sender, from the last batch that named it.
-    from: Option<CopyId>,
+    from: Option<ReplicaId>,
     meter: StreamMeter,
     delivery: Delivery,
 }
@@ -136,7 +136,7 @@ impl Incoming {
     }
 
     /// Checks the fields that later batches of the stream may omit, and returns the sender.
-    fn accept_sender(&mut self, batch: &PeerBatch) -> Result<CopyId, Status> {
+    fn accept_sender(&mut self, batch: &PeerBatch) -> Result<ReplicaId, Status> {
         check_cluster(&self.node, &batch.cluster_id)?;
         if batch.to_node != self.node.me.node.0 {
             return Err(
@@ -149,7 +149,7 @@ impl Incoming {
         let level = FeatureLevel::from_wire(batch.feature_level);
         self.node.database.raise_feature_level(level);
         let node = NodeId(batch.from_node);
-        Ok(*self.from.insert(CopyId { node, store }))
+        Ok(*self.from.insert(ReplicaId { node, store }))
     }
 }
 

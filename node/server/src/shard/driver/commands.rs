@@ -10,7 +10,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::control::message as control;
-use understudy_protocol::shard::effect::{self, Input, SealedCopy, SubscriberCall};
+use understudy_protocol::shard::effect::{self, Input, SealedReplica, SubscriberCall};
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::clock;
@@ -104,10 +104,10 @@ impl Driver {
                 });
                 drop(reply.send(states.collect()));
             }
-            Command::AheadOfCopies { reply } => {
+            Command::AheadOfReplicas { reply } => {
                 let now = clock::now();
                 let copies = self.replicas.iter();
-                let ahead = copies.filter(|(_, replica)| replica.is_ahead_of_copies(now));
+                let ahead = copies.filter(|(_, replica)| replica.is_ahead_of_replicas(now));
                 let _ = reply.send(ahead.count());
             }
             Command::Scrub {
@@ -189,7 +189,7 @@ impl Driver {
         &mut self,
         claim: control::Claim,
         grace: Option<CoreDuration>,
-        reply: oneshot::Sender<SealedCopy>,
+        reply: oneshot::Sender<SealedReplica>,
     ) {
         let caller = self.register_caller(PendingReply::Seal(reply));
         let input = Input::Seal(effect::Seal {
@@ -207,7 +207,7 @@ impl Driver {
         &mut self,
         hand_over: &control::HandOver,
         deadline: Instant,
-        reply: oneshot::Sender<SealedCopy>,
+        reply: oneshot::Sender<SealedReplica>,
     ) {
         let caller = self.register_caller(PendingReply::Seal(reply));
         match self.replicas.hand_over(hand_over, caller, deadline) {

@@ -94,23 +94,23 @@ impl Driver {
                 self.environment.peers.send(to, shard, message, urgent);
             }
             Effect::SendToShard { shard, message } => self.router.send(shard, message),
-            Effect::Reply { caller, answer } => {
+            Effect::Reply { caller, response } => {
                 if let Some(PendingReply::Write(responder, site, arrived)) =
                     self.pending.remove(&caller.0)
                 {
                     let usage = &self.environment.counts.usage;
-                    usage.record_latency(shard, self.now.since(arrived), answer.is_ok());
-                    if let (Some(site), Ok(answer)) = (site, &answer)
-                        && !answer.duplicate
+                    usage.record_latency(shard, self.now.since(arrived), response.is_ok());
+                    if let (Some(site), Ok(response)) = (site, &response)
+                        && !response.duplicate
                     {
                         self.replicas.count_write(shard, &site, self.now);
                     }
-                    responder.send(answer);
+                    responder.send(response);
                 }
             }
-            Effect::Sealed { caller, answer } => {
+            Effect::Sealed { caller, response } => {
                 if let Some(PendingReply::Seal(reply)) = self.pending.remove(&caller.0) {
-                    let _ = reply.send(answer);
+                    let _ = reply.send(response);
                 }
             }
             Effect::Reconciled(decision) => self.environment.counts.orphans.record(shard, decision),
@@ -120,14 +120,14 @@ impl Driver {
                     .mismatches
                     .record(shard, pair, &difference)
             }
-            Effect::Scrubbed { caller, answer } => {
+            Effect::Scrubbed { caller, response } => {
                 if let Some(PendingReply::Scrub(reply)) = self.pending.remove(&caller.0) {
-                    let _ = reply.send(answer);
+                    let _ = reply.send(response);
                 }
             }
-            Effect::SubscriberResponse { caller, answer } => {
+            Effect::SubscriberResponse { caller, response } => {
                 if let Some(PendingReply::Subscriber(reply)) = self.pending.remove(&caller.0) {
-                    let _ = reply.send(answer);
+                    let _ = reply.send(response);
                 }
             }
             Effect::Expired(objects) => {
@@ -142,9 +142,9 @@ impl Driver {
             }
             Effect::Read {
                 caller,
-                answer,
+                response,
                 as_primary,
-            } => self.on_read_result(shard, caller, answer, as_primary),
+            } => self.on_read_result(shard, caller, response, as_primary),
             Effect::Dropped { pair, request } => tracing::info!(
                 %shard, %pair, %request,
                 "dropped an unacknowledged record that a failover cut off"

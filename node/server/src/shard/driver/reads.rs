@@ -24,14 +24,14 @@ impl Driver {
         responder: ReadResponder,
     ) {
         let kind = ReadKind::from(&mode);
-        let answer = match mode {
+        let response = match mode {
             ReadMode::Now(level) => self.read(shard, &keys, level),
             ReadMode::Fresh(freshness, deadline) => {
                 // Most reads at the primary meet no due object and no transaction, and so need not wait in the replica.
-                let answer = matches!(freshness, Freshness::Unexpired)
+                let response = matches!(freshness, Freshness::Unexpired)
                     .then(|| self.read(shard, &keys, ReadLevel::Primary));
-                match answer {
-                    Some(Ok(answer)) if !self.has_due_object(shard, &answer) => Ok(answer),
+                match response {
+                    Some(Ok(response)) if !self.has_due_object(shard, &response) => Ok(response),
                     Some(Err(failure)) if !self.must_defer_read(shard, &keys) => Err(failure),
                     _ => {
                         let pending = PendingReply::Read(responder, kind);
@@ -40,9 +40,9 @@ impl Driver {
                 }
             }
         };
-        self.report_corruption(shard, &answer);
-        self.environment.counts.reads.record(kind, &answer);
-        responder.send(answer);
+        self.report_corruption(shard, &response);
+        self.environment.counts.reads.record(kind, &response);
+        responder.send(response);
     }
 
     fn report_corruption<T>(&self, shard: ShardId, result: &Result<T, Failure>) {
@@ -55,11 +55,11 @@ impl Driver {
     }
 
     /// Whether the primary should delete one of the objects first. No clock is read unless an object expires.
-    fn has_due_object(&self, shard: ShardId, answer: &ShardReadResponse) -> bool {
-        let mut objects = answer.objects.iter().flatten();
+    fn has_due_object(&self, shard: ShardId, response: &ShardReadResponse) -> bool {
+        let mut objects = response.objects.iter().flatten();
         objects.any(|object| object.expires_at_ms().is_some())
             && self.replicas.get(shard).is_some_and(|replica| {
-                self.with_context(|context| replica.has_due_object(context, answer))
+                self.with_context(|context| replica.has_due_object(context, response))
             })
     }
 
@@ -77,12 +77,12 @@ impl Driver {
     ) -> Result<ShardReadResponse, Failure> {
         let replica = self.replica(shard)?;
         let context = context(&self.environment, self.now, self.wall_ms);
-        let answer = replica.read(&context, keys, level)?;
+        let response = replica.read(&context, keys, level)?;
         if level == ReadLevel::Primary {
             // The lease is checked again after the values were read.
             self.with_context(|context| replica.check_primary(context))?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Starts a read that may wait in its replica until the replica is fresh enough.
@@ -114,23 +114,23 @@ impl Driver {
         &mut self,
         shard: ShardId,
         caller: Caller,
-        answer: Result<ShardReadResponse, Failure>,
+        response: Result<ShardReadResponse, Failure>,
         as_primary: bool,
     ) {
         let Some(PendingReply::Read(responder, kind)) = self.pending.remove(&caller.0) else {
             return;
         };
         // The lease is checked again after the values were read.
-        let checked = match (&answer, self.replicas.get(shard)) {
+        let checked = match (&response, self.replicas.get(shard)) {
             (Ok(_), Some(replica)) if as_primary => {
                 self.with_context(|context| replica.check_primary(context))
             }
             _ => Ok(()),
         };
-        let answer = checked.and(answer);
-        self.report_corruption(shard, &answer);
-        self.environment.counts.reads.record(kind, &answer);
-        responder.send(answer);
+        let response = checked.and(response);
+        self.report_corruption(shard, &response);
+        self.environment.counts.reads.record(kind, &response);
+        responder.send(response);
     }
 
     pub(super) fn view(

@@ -23,7 +23,7 @@ impl Driver {
         let only_removes = changes.iter().all(|change| {
             matches!(
                 change,
-                StoreChange::DropCopy | StoreChange::DropOrphan { .. }
+                StoreChange::DropReplica | StoreChange::DropOrphan { .. }
             )
         });
         let refusal = self.restore_refusal(only_removes).or_else(|| {

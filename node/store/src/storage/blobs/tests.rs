@@ -188,7 +188,7 @@ fn an_idle_store_frees_the_files_of_dropped_logs() {
         compact(&database);
         compact_dropped_logs(&database).unwrap();
         for shard in [BUSY, QUIET] {
-            write(&database, shard, vec![StoreChange::DropCopy]);
+            write(&database, shard, vec![StoreChange::DropReplica]);
         }
         if restarts {
             assert!(database.flush_all().unwrap());
@@ -210,7 +210,7 @@ fn a_failed_compaction_of_dropped_logs_stays_due() {
     let mut contents = std::fs::read(&path).unwrap();
     contents[10] ^= 0xff;
     std::fs::write(&path, contents).unwrap();
-    write(&database, QUIET, vec![StoreChange::DropCopy]);
+    write(&database, QUIET, vec![StoreChange::DropReplica]);
     assert!(compact_dropped_logs(&database).is_err());
     assert!(
         database

@@ -201,7 +201,7 @@ impl Replica {
                 self.states.truncate(1);
                 self.staged.clear();
                 self.has_meta = false;
-                vec![StoreChange::DropCopy]
+                vec![StoreChange::DropReplica]
             }
             18..26 => self.rebuild(),
             _ => {

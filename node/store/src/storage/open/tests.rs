@@ -54,7 +54,7 @@ fn a_start_flushes_dropped_replicas_out_of_memory() {
     write(
         2,
         vec![
-            StoreChange::DropCopy,
+            StoreChange::DropReplica,
             StoreChange::PutMeta(Box::new(promise)),
         ],
     );

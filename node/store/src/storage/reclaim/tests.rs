@@ -123,7 +123,7 @@ fn the_journal_keeps_its_space_during_a_short_pause() {
 fn a_quiet_store_frees_a_dropped_replica() {
     let dir = tempfile::tempdir().unwrap();
     let database = filled(dir.path());
-    write(&database, SHARD, vec![StoreChange::DropCopy]);
+    write(&database, SHARD, vec![StoreChange::DropReplica]);
     // A job that does not run to its end leaves its ranges to the next one.
     let abandoned = QuietPlanner::default().check(&database, QUIET_INTERVAL);
     assert!(abandoned.unwrap().is_some());

@@ -5,7 +5,7 @@ use crate::world::{Disk, SHARD, Store, batch, contents, orphan};
 use bytes::Bytes;
 use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::{
-    CopyId, Epoch, LogPosition, NamespaceId, NodeId, Revision, ShardId, StoreId,
+    Epoch, LogPosition, NamespaceId, NodeId, ReplicaId, Revision, ShardId, StoreId,
 };
 use understudy_protocol::backup::{LogEnd, Relocation, SavedHead, SavedPart, Split, TargetChanges};
 use understudy_protocol::consent::{OPEN_PREFIX, SUBSCRIBER_PREFIX};
@@ -38,7 +38,7 @@ fn reservation(shards: u32) -> Reservation {
             origin: None,
         },
         first_source: SHARD,
-        stores: vec![CopyId {
+        stores: vec![ReplicaId {
             node: NodeId(1),
             store: StoreId(1),
         }],
@@ -112,7 +112,7 @@ fn each_target_has_its_objects_and_all_dedup_entries() {
                 (opened.meta.live.base, &opened.meta.staging),
                 (*last, &None)
             );
-            let checked = startup::check(shard, &opened, stored, Window::per_copy(1)).unwrap();
+            let checked = startup::check(shard, &opened, stored, Window::per_replica(1)).unwrap();
             assert!(checked.mismatches.is_empty());
         }
     }

@@ -11,7 +11,7 @@ use understudy_protocol::shard::message::Reject;
 use understudy_protocol::time::Duration;
 use understudy_protocol::transaction::{AttemptId, Kind};
 
-const SENDER: CopyId = CopyId {
+const SENDER: ReplicaId = ReplicaId {
     node: NodeId(2),
     store: StoreId(9),
 };

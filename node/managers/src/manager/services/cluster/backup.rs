@@ -21,7 +21,7 @@ use understudy_proto::{Epoch, Incarnation, NamespaceId, NodeId, ProcessId, Revis
 use understudy_protocol::control::message;
 use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::tables::access::Administrator;
-use understudy_protocol::tables::{Command, RestoreStep, RestoredCopy, SavedTables, Tables};
+use understudy_protocol::tables::{Command, RestoreStep, RestoredReplica, SavedTables, Tables};
 use understudy_wire::to_store_id;
 
 const PART_BYTES: usize = 1024 * 1024;
@@ -90,7 +90,7 @@ pub(super) struct RestoredTables {
     tables: SavedTables,
     /// The encoded size of the tables.
     bytes: usize,
-    shards: BTreeMap<ShardId, RestoredCopy>,
+    shards: BTreeMap<ShardId, RestoredReplica>,
     with_grants: bool,
 }
 
@@ -113,7 +113,7 @@ impl RestoredTables {
                 return Err(Failure::too_large("shards", count, SHARDS_MAX).into());
             }
             for shard in part.shards {
-                shards.insert(ShardId(shard.shard), restored_copy(&shard)?);
+                shards.insert(ShardId(shard.shard), restored_replica(&shard)?);
             }
         }
         let tables = decode_tables(&bytes, &newest)?;
@@ -223,8 +223,8 @@ pub(super) fn append_part(field: &str, bytes: &mut BytesMut, part: &[u8]) -> Res
     Ok(())
 }
 
-fn restored_copy(shard: &v1::RestoredShard) -> Result<RestoredCopy, Failure> {
-    Ok(RestoredCopy {
+fn restored_replica(shard: &v1::RestoredShard) -> Result<RestoredReplica, Failure> {
+    Ok(RestoredReplica {
         epoch: Epoch(shard.epoch),
         process: ProcessId {
             node: NodeId(shard.node),

@@ -90,7 +90,7 @@ mod tests {
                 sequence: Sequence(index),
             };
             let applied = tables.apply(index, &Envelope { id, command });
-            applied.answer.expect("the command is valid");
+            applied.response.expect("the command is valid");
         }
         tables
     }

@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::v1::{self, PromotionCopy};
-use understudy_proto::{CopyId, Incarnation, LogPosition, NodeId, ProcessId, ShardId};
+use understudy_proto::{Incarnation, LogPosition, NodeId, ProcessId, ReplicaId, ShardId};
 use understudy_protocol::control::describe::{
-    Beyond, DescribeRequest, DescribedCopy, LACKING_MAX, LogEnd, StateToken, merge_lacking,
+    Beyond, DescribeRequest, DescribedReplica, LACKING_MAX, LogEnd, StateToken, merge_lacking,
 };
 use understudy_protocol::control::{Awaited, FailoverProgress};
 use understudy_protocol::tables::{Command, Forced, NodeState, ShardRow, Tables};
@@ -33,8 +33,8 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 struct DescribedShard {
     shard: ShardId,
     entry: ShardRow,
-    chosen: CopyId,
-    responses: BTreeMap<CopyId, Result<DescribedCopy, String>>,
+    chosen: ReplicaId,
+    responses: BTreeMap<ReplicaId, Result<DescribedReplica, String>>,
 }
 
 impl DescribedShard {
@@ -44,21 +44,24 @@ impl DescribedShard {
         if !chosen.complete {
             return None;
         }
-        let log_end = |copy: &Result<DescribedCopy, String>| copy.as_ref().ok().map(|c| c.log.last);
+        let log_end =
+            |replica: &Result<DescribedReplica, String>| replica.as_ref().ok().map(|c| c.log.last);
         let ends = self
             .responses
             .iter()
-            .map(|(copy, described)| (*copy, log_end(described)));
+            .map(|(replica, described)| (*replica, log_end(described)));
         StateToken::compute(self.shard, &self.entry, self.chosen, &ends.collect())
     }
 
     /// Returns, for each other replica, its records after the point where it diverges from the chosen one.
-    fn extra_records(&self) -> BTreeMap<CopyId, Beyond> {
-        let described = self.responses.iter().filter_map(|(copy, described)| {
+    fn extra_records(&self) -> BTreeMap<ReplicaId, Beyond> {
+        let described = self.responses.iter().filter_map(|(replica, described)| {
             let beyond = described.as_ref().ok()?.beyond.clone()?;
-            Some((*copy, beyond))
+            Some((*replica, beyond))
         });
-        described.filter(|(copy, _)| *copy != self.chosen).collect()
+        described
+            .filter(|(replica, _)| *replica != self.chosen)
+            .collect()
     }
 
     /// Returns whether a replica responded that the failover may promote without a new choice by the operator.
@@ -67,7 +70,10 @@ impl DescribedShard {
             .entry
             .forcing()
             .map_or(LogPosition::ZERO, |it| it.least);
-        let mut responses = self.entry.promotable().map(|copy| &self.responses[&copy]);
+        let mut responses = self
+            .entry
+            .promotable()
+            .map(|replica| &self.responses[&replica]);
         responses.any(|it| {
             it.as_ref()
                 .is_ok_and(|it| it.complete && it.log.last >= least)
@@ -77,7 +83,8 @@ impl DescribedShard {
     /// Returns whether the old primary may have a lease from its witnesses that no responding replica can end.
     fn needs_primary_stopped(&self, tables: &Tables) -> bool {
         let witnesses = &self.entry.witnesses;
-        let responded = |copy: &CopyId| self.responses.get(copy).is_some_and(Result::is_ok);
+        let responded =
+            |replica: &ReplicaId| self.responses.get(replica).is_some_and(Result::is_ok);
         let may_run =
             |primary: ProcessId| !tables.has_ended(primary) && !responded(&primary.copy());
         self.entry.primary.is_some_and(may_run)
@@ -85,34 +92,30 @@ impl DescribedShard {
             && !witnesses.iter().any(responded)
     }
 
-    fn copy_info(&self, copy_info: CopyId) -> PromotionCopy {
+    fn replica_info(&self, replica: ReplicaId) -> PromotionCopy {
         let entry = &self.entry;
-        let role = if entry.primary.map(ProcessId::copy) == Some(copy_info) {
+        let role = if entry.primary.map(ProcessId::copy) == Some(replica) {
             "primary"
-        } else if entry.is_secondary(copy_info) {
+        } else if entry.is_secondary(replica) {
             "secondary"
         } else {
             "joining"
         };
         let mut info = PromotionCopy {
-            node: copy_info.node.0,
-            store_id: copy_info.store.to_bytes().to_vec().into(),
+            node: replica.node.0,
+            store_id: replica.store.to_bytes().to_vec().into(),
             role: role.to_string(),
-            candidate: entry.candidates().any(|candidate| candidate == copy_info),
+            candidate: entry.candidates().any(|candidate| candidate == replica),
             ..PromotionCopy::default()
         };
-        match &self.responses[&copy_info] {
+        match &self.responses[&replica] {
             Err(why) => info.why = why.clone(),
             Ok(response) => {
                 info.answered = true;
                 info.last = Some(log_position(response.log.last));
                 info.orphans = response.orphans;
                 info.complete = response.complete;
-                if let Some(beyond) = response
-                    .beyond
-                    .as_ref()
-                    .filter(|_| copy_info != self.chosen)
-                {
+                if let Some(beyond) = response.beyond.as_ref().filter(|_| replica != self.chosen) {
                     info.cut = Some(log_position(beyond.cut));
                     info.records_beyond = beyond.records;
                     info.trimmed = beyond.trimmed;
@@ -138,9 +141,9 @@ impl ForcedPromotion<'_> {
         };
         let after = req.after.map(|p| LogPosition::new(p.epoch, p.version));
         let (shard, entry) = self.find_shard(&req.namespace, req.shard, timeout).await?;
-        let chosen = self.choose_copy(&entry, req.target_node)?;
+        let chosen = self.choose_replica(&entry, req.target_node)?;
         let described = self
-            .describe_copies(shard, entry, chosen, after, max_lacking)
+            .describe_replicas(shard, entry, chosen, after, max_lacking)
             .await;
         let (list, more) = merge_lacking(&described.extra_records(), max_lacking as usize);
         let lacking = list.into_iter().map(|lacking| v1::LackingRequest {
@@ -167,7 +170,7 @@ impl ForcedPromotion<'_> {
             revision: entry.revision.0,
             copies: entry
                 .copies()
-                .map(|copy| described.copy_info(copy))
+                .map(|replica| described.replica_info(replica))
                 .collect(),
             lacking: lacking.collect(),
             more,
@@ -201,7 +204,7 @@ impl ForcedPromotion<'_> {
                 0 => None,
                 node => Some(stopped_process(&entry, node, req.stopped_incarnation)?),
             };
-            Ok((self.choose_copy(&entry, req.target_node)?, stopped))
+            Ok((self.choose_replica(&entry, req.target_node)?, stopped))
         };
         let (chosen, stopped) = match resolve() {
             Ok(resolved) => resolved,
@@ -226,7 +229,7 @@ impl ForcedPromotion<'_> {
         }
         // If the token's revision is older, the tables refuse the command or recognise it as a retry.
         if entry.revision == state.revision {
-            let described = self.describe_copies(shard, entry, chosen, None, 0).await;
+            let described = self.describe_replicas(shard, entry, chosen, None, 0).await;
             let current = described.state();
             if current != Some(state) {
                 let why = "a copy has changed since the preview, does not answer, or is broken: look again";
@@ -251,7 +254,7 @@ impl ForcedPromotion<'_> {
     async fn wait_for_promotion(
         &self,
         shard: ShardId,
-        chosen: CopyId,
+        chosen: ReplicaId,
         deadline: Instant,
     ) -> Result<v1::ForcePromotionResponse, Failure> {
         let deadline = deadline
@@ -316,21 +319,21 @@ impl ForcedPromotion<'_> {
     }
 
     /// Returns the replica on `node`, if the operator may choose it as primary.
-    fn choose_copy(&self, entry: &ShardRow, node: u64) -> Result<CopyId, Failure> {
+    fn choose_replica(&self, entry: &ShardRow, node: u64) -> Result<ReplicaId, Failure> {
         let missing = || Failure::no(Reason::NotAllowed, "that node has no copy of the shard");
         let view = self.0.group.stale()?;
-        let copy = view.with(|tables| tables.copy_at(entry, NodeId(node)));
-        let copy = copy.ok_or_else(missing)?;
-        view.with(|tables| tables.check_choice(entry, copy))?;
-        Ok(copy)
+        let replica = view.with(|tables| tables.replica_at(entry, NodeId(node)));
+        let replica = replica.ok_or_else(missing)?;
+        view.with(|tables| tables.check_choice(entry, replica))?;
+        Ok(replica)
     }
 
     /// Queries the chosen replica, then the others, which compare their logs with the chosen one's.
-    async fn describe_copies(
+    async fn describe_replicas(
         &self,
         shard: ShardId,
         entry: ShardRow,
-        chosen: CopyId,
+        chosen: ReplicaId,
         after: Option<LogPosition>,
         limit: u32,
     ) -> DescribedShard {
@@ -340,16 +343,19 @@ impl ForcedPromotion<'_> {
             responses: BTreeMap::new(),
             entry,
         };
-        let response = self.describe_copy(shard, chosen, None, after, limit).await;
-        let compare_with: Option<LogEnd> = response.as_ref().ok().map(|copy| copy.log.clone());
+        let response = self
+            .describe_replica(shard, chosen, None, after, limit)
+            .await;
+        let compare_with: Option<LogEnd> =
+            response.as_ref().ok().map(|replica| replica.log.clone());
         described.responses.insert(chosen, response);
-        let others: Vec<CopyId> = described.entry.copies().filter(|c| *c != chosen).collect();
-        let calls = others.iter().map(|copy| {
+        let others: Vec<ReplicaId> = described.entry.copies().filter(|c| *c != chosen).collect();
+        let calls = others.iter().map(|replica| {
             let compare_with = compare_with.clone();
             async move {
                 (
-                    *copy,
-                    self.describe_copy(shard, *copy, compare_with, after, limit)
+                    *replica,
+                    self.describe_replica(shard, *replica, compare_with, after, limit)
                         .await,
                 )
             }
@@ -359,17 +365,17 @@ impl ForcedPromotion<'_> {
         described
     }
 
-    async fn describe_copy(
+    async fn describe_replica(
         &self,
         shard: ShardId,
-        copy: CopyId,
+        replica: ReplicaId,
         compare_with: Option<LogEnd>,
         after: Option<LogPosition>,
         limit: u32,
-    ) -> Result<DescribedCopy, String> {
+    ) -> Result<DescribedReplica, String> {
         let view = self.0.group.stale();
         let view = view.map_err(|failure| failure.message)?;
-        let to = view.with(|tables| reachable(tables, copy))?;
+        let to = view.with(|tables| reachable(tables, replica))?;
         let request = DescribeRequest {
             to,
             shard,
@@ -377,8 +383,8 @@ impl ForcedPromotion<'_> {
             after,
             limit,
         };
-        let answer = self.0.group.describe(&request, DESCRIBE_TIMEOUT).await?;
-        answer
+        let response = self.0.group.describe(&request, DESCRIBE_TIMEOUT).await?;
+        response
             .copy
             .ok_or_else(|| "its node has no readable copy".to_string())
     }
@@ -403,26 +409,26 @@ impl ForcedPromotion<'_> {
 /// Builds the id of the process that the operator declares stopped. The tables check whether that process is the
 /// primary.
 fn stopped_process(entry: &ShardRow, node: u64, incarnation: u64) -> Result<ProcessId, Failure> {
-    let copy = entry.copies().find(|copy| copy.node.0 == node);
-    let copy = copy.ok_or_else(|| {
+    let replica = entry.copies().find(|replica| replica.node.0 == node);
+    let replica = replica.ok_or_else(|| {
         let why = "the process that was declared stopped is on a node without a copy of the shard";
         Failure::no(Reason::NotAllowed, why)
     })?;
     Ok(ProcessId {
-        node: copy.node,
-        store: copy.store,
+        node: replica.node,
+        store: replica.store,
         incarnation: Incarnation(incarnation),
     })
 }
 
 /// Returns the process that serves the replica, or the reason why there is none.
-fn reachable(tables: &Tables, copy: CopyId) -> Result<ProcessId, String> {
-    if tables.is_lost(copy) {
+fn reachable(tables: &Tables, replica: ReplicaId) -> Result<ProcessId, String> {
+    if tables.is_lost(replica) {
         return Err("the operator declared its store lost".to_string());
     }
-    let process = tables.process_of(copy);
+    let process = tables.process_of(replica);
     let process = process.ok_or("its node has another store now")?;
-    let state = tables.node(copy.node).map(|node| node.state);
+    let state = tables.node(replica.node).map(|node| node.state);
     match state {
         Some(NodeState::Down | NodeState::Removed) | None => Err("its node is down".to_string()),
         Some(_) => Ok(process),
@@ -430,8 +436,11 @@ fn reachable(tables: &Tables, copy: CopyId) -> Result<ProcessId, String> {
 }
 
 fn describe_progress(progress: &FailoverProgress, entry: &ShardRow) -> Vec<String> {
-    let list = |copies: &[CopyId]| {
-        let nodes: Vec<String> = copies.iter().map(|copy| copy.node.to_string()).collect();
+    let list = |replicas: &[ReplicaId]| {
+        let nodes: Vec<String> = replicas
+            .iter()
+            .map(|replica| replica.node.to_string())
+            .collect();
         nodes.join(", ")
     };
     let old = entry
@@ -439,23 +448,23 @@ fn describe_progress(progress: &FailoverProgress, entry: &ShardRow) -> Vec<Strin
         .map_or_else(String::new, |p| format!("{}@{}", p.node, p.incarnation));
     let describe = |awaited: &Awaited| match awaited {
         Awaited::TheTables => "the managers commit the start of the failover".to_string(),
-        Awaited::OneOfTheCandidates(copies) => {
+        Awaited::OneOfTheCandidates(replicas) => {
             format!(
                 "one of the copies that may be promoted answers: nodes {}",
-                list(copies)
+                list(replicas)
             )
         }
-        Awaited::Seal(copy) => format!(
+        Awaited::Seal(replica) => format!(
             "the copy of node {} promises the new epoch, and is complete",
-            copy.node
+            replica.node
         ),
         Awaited::AsMuchAsShown { have, shown } => format!(
             "the chosen copy has {shown} again, as was shown; it has {have}: show it again and choose again"
         ),
-        Awaited::OneOfTheWitnesses(copies) => format!(
+        Awaited::OneOfTheWitnesses(replicas) => format!(
             "one of the witnesses promises the new epoch (nodes {}), or the old primary {old} is reported as ended or said \
              to be stopped: until then it may have a lease from them",
-            list(copies)
+            list(replicas)
         ),
         Awaited::LeaseOfTheManagers { left } => format!(
             "the lease that the managers gave the old primary is over, in at most {} ms",

@@ -11,7 +11,7 @@ use understudy_proto::v1::{
     self, AdvanceNamespaceRestoreRequest, BeginNamespaceRestoreRequest,
     BeginNamespaceRestoreResponse,
 };
-use understudy_proto::{CopyId, Epoch, NamespaceId, NodeId, Revision};
+use understudy_proto::{Epoch, NamespaceId, NodeId, ReplicaId, Revision};
 use understudy_protocol::features::Feature;
 use understudy_protocol::tables::access::Administrator;
 use understudy_protocol::tables::namespace_restore::{PendingRestore, RestorePlan, StoredShard};
@@ -126,7 +126,7 @@ fn to_plan(
         .nodes
         .iter()
         .map(|node| Some(tables.node(NodeId(*node))?.process().copy()));
-    let stores: Option<Vec<CopyId>> = stores.collect();
+    let stores: Option<Vec<ReplicaId>> = stores.collect();
     let old = source.settings.clone();
     let min_in_sync = options
         .copies

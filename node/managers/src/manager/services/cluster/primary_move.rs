@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::{TransferShardRequest, TransferShardResponse};
-use understudy_proto::{CopyId, Epoch, ShardId};
+use understudy_proto::{Epoch, ReplicaId, ShardId};
 use understudy_protocol::tables::{NodeState, Tables};
 use understudy_wire::tables::primary_id;
 
@@ -33,7 +33,7 @@ impl PrimaryMove<'_> {
         let view = self.0.group.stale()?;
         let mut revisions = view.revisions();
         let (_, first) = view.with(|tables| target(tables, shard, req.target_node))?;
-        let primary = first.map_or(req.target_node, |copy| copy.node.0);
+        let primary = first.map_or(req.target_node, |replica| replica.node.0);
         let (mut next_request, mut was_requested) = (Instant::now(), false);
         loop {
             revisions.borrow_and_update();
@@ -68,24 +68,28 @@ impl PrimaryMove<'_> {
 
 /// Returns the shard's epoch and the replica to promote, which is `None` if `node` is already the primary. Node 0 means
 /// any secondary that is up.
-fn target(tables: &Tables, shard: ShardId, node: u64) -> Result<(Epoch, Option<CopyId>), Failure> {
+fn target(
+    tables: &Tables,
+    shard: ShardId,
+    node: u64,
+) -> Result<(Epoch, Option<ReplicaId>), Failure> {
     let entry = tables
         .shard(shard)
         .ok_or_else(|| Failure::no(Reason::NotFound, "the shard is not placed"))?;
     if node != 0 && primary_id(entry) == node {
         return Ok((entry.epoch, None));
     }
-    let up = |copy: &&CopyId| {
+    let up = |replica: &&ReplicaId| {
         tables
-            .node(copy.node)
+            .node(replica.node)
             .is_some_and(|row| row.state == NodeState::Up)
     };
     // The shard's row may still name an earlier store of a node.
     let secondaries = entry.secondaries.iter();
-    let mut secondaries = secondaries.filter(|copy| tables.process_of(**copy).is_some());
+    let mut secondaries = secondaries.filter(|replica| tables.process_of(**replica).is_some());
     let chosen = match node {
         0 => secondaries.find(up),
-        node => secondaries.find(|copy| copy.node.0 == node),
+        node => secondaries.find(|replica| replica.node.0 == node),
     };
     let why = "that node has no complete copy of the shard, or no complete copy is up";
     let chosen = chosen.ok_or_else(|| Failure::no(Reason::NotAllowed, why))?;

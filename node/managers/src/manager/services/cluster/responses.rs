@@ -73,7 +73,7 @@ pub(super) fn status(observed: &Observed<'_>, degraded: &Degraded) -> StatusResp
 }
 
 pub(super) fn node_info(tables: &Tables, node: &NodeRow) -> NodeInfo {
-    let copy = node.copy();
+    let replica = node.copy();
     let count = |matches: &dyn Fn(&ShardRow) -> bool| {
         tables
             .shards()
@@ -91,13 +91,17 @@ pub(super) fn node_info(tables: &Tables, node: &NodeRow) -> NodeInfo {
         outside_address: node.public.outside.clone(),
         internal_address: node.internal.inside.clone(),
         state: state_name(node.state).to_string(),
-        primaries: count(&|entry| entry.primary.is_some_and(|process| process.copy() == copy)),
-        secondaries: count(&|entry| entry.is_secondary(copy)),
-        joining: count(&|entry| entry.joining.contains(&copy)),
+        primaries: count(&|entry| {
+            entry
+                .primary
+                .is_some_and(|process| process.copy() == replica)
+        }),
+        secondaries: count(&|entry| entry.is_secondary(replica)),
+        joining: count(&|entry| entry.joining.contains(&replica)),
         labels: node.labels.clone().into_iter().collect(),
         orphans: None,
-        store_lost: tables.is_lost(copy),
-        replaces_lost_store: tables.replaces_lost_store(copy),
+        store_lost: tables.is_lost(replica),
+        replaces_lost_store: tables.replaces_lost_store(replica),
     }
 }
 
@@ -119,7 +123,7 @@ pub(super) fn shard_infos<'a>(
                 store_ids: cut
                     .stores
                     .iter()
-                    .map(|copy| copy.store.to_bytes().to_vec().into())
+                    .map(|replica| replica.store.to_bytes().to_vec().into())
                     .collect(),
             };
             Some(ShardInfo {

@@ -7,7 +7,7 @@ use super::{DedupExpiry, shard_state};
 use crate::dedup::DedupEntry;
 use crate::record::expiry::{ClientState, client_state_id};
 use crate::shard::effect::{ClientSession, Context};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::primary::key_expiry::has_lost_keys;
 use crate::store::StoreError;
 use understudy_proto::failure::{Failure, Reason};
@@ -17,7 +17,7 @@ impl DedupExpiry {
     /// Returns a request's dedup entry, with the number of the batch that writes it.
     pub fn entry(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         id: RequestId,
     ) -> Result<Option<(u64, DedupEntry)>, StoreError> {
@@ -30,7 +30,7 @@ impl DedupExpiry {
     /// Whether a request id that another shard has admitted has no entry here, and cannot have had one.
     pub fn is_new(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         id: RequestId,
     ) -> Result<bool, StoreError> {
@@ -45,7 +45,7 @@ impl DedupExpiry {
     /// expired. Also records the client's mark.
     pub fn check(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         id: RequestId,
         mark: Sequence,
@@ -64,7 +64,7 @@ impl DedupExpiry {
     #[inline(always)]
     fn check_not_forgotten(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         id: RequestId,
     ) -> Result<Result<(), Failure>, StoreError> {
@@ -106,7 +106,7 @@ impl DedupExpiry {
 
     fn may_be_lost(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         client: ClientId,
     ) -> Result<bool, StoreError> {
@@ -130,7 +130,7 @@ impl DedupExpiry {
 /// Whether an orphan without a dedup entry may have run on this branch after the divergence point, with its entry
 /// expiring since.
 pub fn may_have_run(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     client: ClientId,
     diverged_at: LogPosition,

@@ -7,18 +7,18 @@
 use crate::dedup::DedupEntry;
 use crate::record::{Body, Record};
 use crate::shard::effect::{Bulk, Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::message::{DeltaChunk, Message, Subscribe};
 use crate::shard::primary::log::Log;
 use crate::shard::primary::sent_chunk::SentChunk;
 use crate::shard::primary::tracker::Tracker;
-use crate::store::{CopyProgress, StoreError};
+use crate::store::{SnapshotProgress, StoreError};
 use crate::time::Instant;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use understudy_proto::limits::{DELTA_BYTES_MAX, DELTA_ITEMS_PER_STEP, DELTA_READ_BYTES};
-use understudy_proto::{CopyId, Epoch, LogPosition, RequestId};
+use understudy_proto::{Epoch, LogPosition, ReplicaId, RequestId};
 
 /// A delta must be at least this many times smaller than the records.
 const SAVINGS_FACTOR: u64 = 2;
@@ -73,7 +73,7 @@ impl DeltaScan {
     /// Scans the next part of the log.
     pub(super) fn read_log(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
     ) -> Result<(), StoreError> {
         let (shard, generation) = (local.shard(), local.generation());
@@ -111,7 +111,7 @@ impl DeltaScan {
     /// Reads the next changed objects to measure their size.
     pub(super) fn measure(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         mut after: Option<Bytes>,
     ) -> Result<(), StoreError> {
@@ -142,11 +142,11 @@ impl DeltaScan {
     /// there, so it could not undo records that a promoted candidate lacks.
     pub(super) fn is_on_all_candidates(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         tracker: &Tracker,
-        copy: CopyId,
+        replica: ReplicaId,
     ) -> bool {
-        let slowest = tracker.slowest_except(local, copy);
+        let slowest = tracker.slowest_except(local, replica);
         // In an `in_sync` shard, the delta ends at the commit point, which every candidate has. Only the operator can
         // promote a replica that lacks it. The writes before this follower's log then become conflicts
         // (`local/salvage.rs`).
@@ -157,11 +157,11 @@ impl DeltaScan {
     /// Sends the requested chunk, unless it is still in flight.
     pub(super) fn send_chunk(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         log: &Log,
         tracker: &Tracker,
-        copy: CopyId,
+        replica: ReplicaId,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let Some(subscribe) = self.pending.take() else {
@@ -169,15 +169,15 @@ impl DeltaScan {
         };
         let starts_at = subscribe
             .copying
-            .unwrap_or(CopyProgress::Objects { after: None });
+            .unwrap_or(SnapshotProgress::Objects { after: None });
         let sent = self.sent.as_ref();
-        let answered = tracker.answered_beacon(copy);
+        let answered = tracker.answered_beacon(replica);
         if sent.is_some_and(|sent| sent.is_in_flight(local, context, answered, &starts_at)) {
             return Ok(());
         }
         // The first transmission may still be in a full send queue. The follower will repeat its request.
         let is_repeated = sent.is_some_and(|sent| sent.starts_at == starts_at);
-        if is_repeated && !context.pace.has_capacity(copy.node, Bulk::Chunks) {
+        if is_repeated && !context.pace.has_capacity(replica.node, Bulk::Chunks) {
             return Ok(());
         }
         let chunk = self.chunk(local, context, log.epoch(), subscribe.stream, starts_at)?;
@@ -186,7 +186,7 @@ impl DeltaScan {
             sent_at: context.now,
         });
         out.push(Effect::Send {
-            to: copy.node,
+            to: replica.node,
             message: Message::Delta(Box::new(chunk)),
         });
         Ok(())
@@ -194,11 +194,11 @@ impl DeltaScan {
 
     fn chunk(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         epoch: Epoch,
         stream: u64,
-        starts_at: CopyProgress,
+        starts_at: SnapshotProgress,
     ) -> Result<DeltaChunk, StoreError> {
         let (shard, generation, changes) = (local.shard(), local.generation(), &self.changes);
         let mut chunk = DeltaChunk {
@@ -218,12 +218,12 @@ impl DeltaScan {
         };
         let (mut bytes, bytes_max) = (0, local.settings().steps.chunk_bytes);
         match &chunk.starts_at {
-            CopyProgress::Objects { after } => {
-                chunk.ends_at = CopyProgress::Dedup { after: None };
+            SnapshotProgress::Objects { after } => {
+                chunk.ends_at = SnapshotProgress::Dedup { after: None };
                 let mut last = None;
                 for key in after_key(&changes.keys, after.as_ref()) {
                     if bytes >= bytes_max || chunk.objects.len() >= DELTA_ITEMS_PER_STEP {
-                        chunk.ends_at = CopyProgress::Objects { after: last };
+                        chunk.ends_at = SnapshotProgress::Objects { after: last };
                         break;
                     }
                     let object = context.stored.object(shard, generation, key)?;
@@ -232,14 +232,14 @@ impl DeltaScan {
                     chunk.objects.push((key.clone(), object));
                 }
             }
-            CopyProgress::Dedup { after } => {
-                chunk.ends_at = CopyProgress::Records;
+            SnapshotProgress::Dedup { after } => {
+                chunk.ends_at = SnapshotProgress::Records;
                 let mut entries = BTreeMap::new();
                 let from = after.map_or(Bound::Unbounded, Bound::Excluded);
                 let mut last = None;
                 for (id, (size, _)) in changes.ids.range((from, Bound::Unbounded)) {
                     if bytes >= bytes_max || entries.len() >= DELTA_ITEMS_PER_STEP {
-                        chunk.ends_at = CopyProgress::Dedup { after: last };
+                        chunk.ends_at = SnapshotProgress::Dedup { after: last };
                         break;
                     }
                     bytes += size;
@@ -249,7 +249,7 @@ impl DeltaScan {
                 local.roll_back_to_commit(&mut entries);
                 chunk.dedup = entries.into_iter().collect();
             }
-            CopyProgress::Records => {}
+            SnapshotProgress::Records => {}
         }
         Ok(chunk)
     }

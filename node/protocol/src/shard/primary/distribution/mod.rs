@@ -54,7 +54,7 @@ use crate::shard::effect::{
     Caller, Context, DurabilityLevel, Effect, SubscriberCall, Write, WriteResponse,
 };
 use crate::shard::local::disk_space::{reject_growth, space_for_outcome};
-use crate::shard::local::{LocalCopy, storage_failure};
+use crate::shard::local::{LocalReplica, storage_failure};
 use crate::shard::primary::own_records::{append, log_internal};
 use crate::shard::subscriber_call::{DistributionReport, SubscriberReply, SubscriberRequest};
 use crate::store::{DiskSpace, StoreError};
@@ -97,7 +97,7 @@ impl Distribution {
     // ---- loading
 
     /// Loads the subscribers and open updates from the committed objects, unless that was already done.
-    pub fn load(&mut self, local: &LocalCopy, context: &Context<'_>) -> Result<(), StoreError> {
+    pub fn load(&mut self, local: &LocalReplica, context: &Context<'_>) -> Result<(), StoreError> {
         // `clients` is this node's view of the tables, which includes the namespace's settings.
         if self.loaded || !context.clients.is_distribution(local.shard()) {
             return Ok(());
@@ -117,7 +117,7 @@ impl Distribution {
 
     fn read_from_store(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
     ) -> Result<(), StoreError> {
         let corrupt = |malformed| StoreError::Corrupt(format!("{}: {malformed}", local.shard()));
@@ -177,7 +177,7 @@ impl Distribution {
     // ---- subscribers
 
     /// Checks that the shard supports subscribers with consent.
-    pub fn check_supported(local: &LocalCopy, context: &Context<'_>) -> Result<(), Failure> {
+    pub fn check_supported(local: &LocalReplica, context: &Context<'_>) -> Result<(), Failure> {
         let why = if !local.is_in_sync() || !context.clients.is_distribution(local.shard()) {
             "subscribers consent only in a namespace of mode in_sync with one shard"
         } else if !context.stored.may_use(Feature::Consent) {
@@ -215,7 +215,10 @@ impl Distribution {
                 ))),
             },
         };
-        let reply = |answer| Effect::SubscriberResponse { caller, answer };
+        let reply = |answer| Effect::SubscriberResponse {
+            caller,
+            response: answer,
+        };
         out.extend(answer.map(reply));
     }
 
@@ -311,7 +314,7 @@ impl Distribution {
     /// Opens the write as an update that waits for consent, if it requests consent and affects a subscriber.
     pub fn open(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         log: &mut Log,
         write: &Write,
@@ -384,7 +387,7 @@ impl Distribution {
     /// update is decided. The primary must hold its lease and be able to commit.
     pub fn decide(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         log: &mut Log,
         out: &mut Vec<Effect>,
@@ -431,7 +434,13 @@ impl Distribution {
                     duplicate: is_retry,
                     ..answer.clone()
                 };
-                (reply_to, LoggedResponse { batch, answer })
+                (
+                    reply_to,
+                    LoggedResponse {
+                        batch,
+                        response: answer,
+                    },
+                )
             });
             return Ok(Some((update, answers.collect())));
         }
@@ -441,7 +450,7 @@ impl Distribution {
     /// Logs the pending subscriber changes. Called periodically, so that many changes share one record.
     pub fn log_subscribers(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         log: &mut Log,
         out: &mut Vec<Effect>,
@@ -458,7 +467,7 @@ impl Distribution {
 
     fn log_changes(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         log: &mut Log,
         out: &mut Vec<Effect>,
@@ -497,7 +506,7 @@ impl Distribution {
     }
 
     /// Sends the replies whose records are committed. The caller must hold the lease.
-    pub fn send_ready(&mut self, local: &LocalCopy, out: &mut Vec<Effect>) {
+    pub fn send_ready(&mut self, local: &LocalReplica, out: &mut Vec<Effect>) {
         let settled = |(batch, position, ..): &(u64, LogPosition, Caller, SubscriberReply)| {
             local.is_settled(*batch, *position)
         };
@@ -505,7 +514,7 @@ impl Distribution {
             let (_, _, caller, reply) = self.replies.pop_front().expect("the queue is not empty");
             out.push(Effect::SubscriberResponse {
                 caller,
-                answer: Ok(reply),
+                response: Ok(reply),
             });
         }
     }
@@ -535,7 +544,10 @@ impl Distribution {
 
 pub fn refuse(caller: Caller, failure: Failure, out: &mut Vec<Effect>) {
     let answer = Err(failure);
-    out.push(Effect::SubscriberResponse { caller, answer });
+    out.push(Effect::SubscriberResponse {
+        caller,
+        response: answer,
+    });
 }
 
 /// Returns the error for a subscriber change during which the replica failed. Only the next primary knows its outcome.

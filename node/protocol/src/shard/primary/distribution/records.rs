@@ -9,7 +9,7 @@ use crate::object::LastWrite;
 use crate::outcome::Outcome;
 use crate::record::{Body, RequestBody};
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::primary::log::Log;
 use crate::store::StoreError;
 use understudy_proto::limits::RECORD_BYTES_MAX;
@@ -22,7 +22,7 @@ const GROWTH_MARGIN: usize = 1_024;
 /// Whether the update would apply now, and the record that applies it would fit the size limit. That record can be
 /// larger than the one that opens the update, because it holds the old values as well as the new ones.
 pub fn outcome_fits(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     update: &OpenUpdate,
     id: RequestId,
@@ -51,7 +51,7 @@ pub fn outcome_fits(
 /// it did when it was opened. If it does not, the objects on which it depends have changed, which is reported as
 /// corruption.
 pub fn build_outcome(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     log: &Log,
     decided: Decided,

@@ -10,7 +10,7 @@ use crate::record::change::ObjectChange;
 use crate::record::conflict::{Conflict, ConflictBody, ConflictReason};
 use crate::record::{Body, Record, RequestBody};
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::message::ReconciliationKind;
 use crate::shard::primary::log::Log;
 use crate::store::StoreError;
@@ -20,7 +20,7 @@ use understudy_proto::limits::RECORD_BYTES_MAX;
 
 /// Returns the kind of the outcome, and the position of the record that has it.
 pub fn log_decision(
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     log: &mut Log,
     orphan: Record,
@@ -102,7 +102,7 @@ fn to_log_again(orphan: Record) -> Box<RequestBody> {
 
 /// Applies the changes as the record `last`, and adds the changes to the index of expiry times.
 fn apply_with_index(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     changes: &mut Vec<ObjectChange>,
     last: LastWrite,
@@ -123,7 +123,7 @@ fn apply_with_index(
 }
 
 pub fn log_conflict(
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     log: &mut Log,
     conflict: Conflict,

@@ -16,7 +16,7 @@ use crate::record::conflict::{
 use crate::record::{Body, Record, RequestBody, RequestRecord};
 use crate::shard::branch;
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::primary::dedup_expiry::may_have_run;
 use crate::shard::primary::later_writes::{Mark, Marks, Unknown};
 use crate::shard::primary::log::Log;
@@ -62,7 +62,7 @@ impl From<StoreError> for Misfit {
 
 /// The state against which one orphan is checked.
 pub struct OrphanCheck<'a> {
-    pub local: &'a LocalCopy,
+    pub local: &'a LocalReplica,
     pub context: &'a Context<'a>,
     pub log: &'a Log,
     pub equivalents: &'a EquivalentRecords,

@@ -15,7 +15,7 @@ use crate::record::conflict::{Conflict, ConflictBody, conflict_key, is_conflict_
 use crate::record::{Body, RequestBody};
 use crate::request::{Op, Request};
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::primary::object_expiry::deletion_time;
 use crate::store::StoreError;
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ use understudy_proto::failure::{Failure, Reason};
 
 /// Returns the open conflict that the operations resolve.
 fn resolved_by(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     ops: &[Op],
 ) -> Result<Option<Conflict>, StoreError> {
@@ -56,7 +56,7 @@ fn as_sent(op: &Op) -> Op {
 
 /// Gives a request that takes a conflict the recorded expiry times, or refuses it. Other requests stay as they are.
 pub fn prepare_take(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     request: &mut Request,
 ) -> Result<Result<(), Failure>, StoreError> {
@@ -142,7 +142,7 @@ pub fn prepare_take(
 
 /// Returns the record that must follow `body`, if that resolves a conflict. Call this before `body` is logged.
 pub fn fate_record(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     body: &RequestBody,
 ) -> Result<Option<Body>, StoreError> {

@@ -9,12 +9,12 @@ use crate::record::Body;
 use crate::request::{Op, Request, internal_request};
 use crate::shard::effect::{Context, Effect, Read, ShardReadResponse, Write};
 use crate::shard::local::disk_space::reject_if_no_space;
-use crate::shard::local::{LocalCopy, storage_failure};
+use crate::shard::local::{LocalReplica, storage_failure};
 use crate::shard::primary::Primary;
 use crate::shard::primary::locks::{Ticket, Wanted};
 use crate::shard::primary::object_expiry::{delete_due, set_expiry_times};
 use crate::shard::primary::responses::{LoggedResponse, ReplyTo};
-use crate::shard::primary::write::{new_answer, refuse};
+use crate::shard::primary::write::{new_response, refuse};
 use crate::store::StoreError;
 use crate::time::Duration;
 use crate::transaction::{
@@ -82,7 +82,7 @@ impl Primary {
     /// Starts a transaction. A retry waits for the attempt that is running.
     pub(super) fn coordinate_write(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         mut write: Write,
         out: &mut Vec<Effect>,
@@ -113,7 +113,7 @@ impl Primary {
     /// Starts a read of keys in several shards. It runs like a transaction that only reads, and is not logged.
     pub(super) fn coordinate_read(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         read: Read,
         out: &mut Vec<Effect>,
@@ -128,7 +128,7 @@ impl Primary {
 
     fn plan(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         request: &Request,
     ) -> Result<(u32, Plan), Failure> {
@@ -144,7 +144,7 @@ impl Primary {
     /// Begins an attempt. If `is_hopeful`, several participants are asked at once, which is faster unless a key is locked.
     fn begin_attempt(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         (coordinator, plan): (u32, Plan),
         callers: Callers,
@@ -174,7 +174,7 @@ impl Primary {
     /// Asks for the locks that the attempt may ask for now.
     fn ask_next(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         attempt: &mut Attempt,
         out: &mut Vec<Effect>,
@@ -202,7 +202,7 @@ impl Primary {
 
     pub(super) fn grant_own_part(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         ticket: Ticket,
         number: u64,
@@ -231,7 +231,7 @@ impl Primary {
     /// Continues after one more part was locked.
     fn on_locked(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         attempt: &mut Attempt,
         out: &mut Vec<Effect>,
@@ -258,7 +258,7 @@ impl Primary {
     }
 
     /// The releases wait for the commit, because the coordinator's part may have read a write that is not committed yet.
-    fn send_releases(&mut self, local: &LocalCopy, attempt: &Attempt) {
+    fn send_releases(&mut self, local: &LocalReplica, attempt: &Attempt) {
         for (_, to, progress) in attempt.participants() {
             if let Progress::Locked(receipt) = progress {
                 let release = Kind::Release { receipt };
@@ -269,7 +269,7 @@ impl Primary {
 
     pub(super) fn on_participant_message(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         from: (u32, AttemptId),
         kind: Kind,
@@ -303,7 +303,7 @@ impl Primary {
                 return Ok(());
             }
             // Without a lease, a successor may have run a retry, and have its outcome.
-            (_, Kind::Refuse(Refusal::MayHaveRun)) if !self.may_answer(local, context) => {}
+            (_, Kind::Refuse(Refusal::MayHaveRun)) if !self.may_respond(local, context) => {}
             (Some((_, Progress::Asked)), Kind::Refuse(refusal)) => {
                 self.abandon(local, context, &mut attempt, out);
                 let failure = refused_by(from.0, refusal);
@@ -340,7 +340,7 @@ impl Primary {
     }
 
     /// Forgets an attempt that was taken out, and releases the coordinator's own locks.
-    fn close(&mut self, local: &LocalCopy, attempt: &mut Attempt) {
+    fn close(&mut self, local: &LocalReplica, attempt: &mut Attempt) {
         let attempts = &mut self.transactions.attempts;
         attempts.complete.remove(&attempt.id.number);
         let own = &attempt.plan.parts[attempt.own].request;
@@ -353,7 +353,7 @@ impl Primary {
     /// Ends an attempt without a record. No other primary can decide it, so the participants may unlock at once.
     fn abandon(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         attempt: &mut Attempt,
         out: &mut Vec<Effect>,
@@ -370,7 +370,7 @@ impl Primary {
     /// Logs the outcome of the oldest attempt that has all its votes, unless the request must not run any more.
     pub(super) fn decide_next(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -404,7 +404,7 @@ impl Primary {
     /// Responds to the write, or queues its response. Returns whether the attempt's record was logged.
     fn decide(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         attempt: &mut Attempt,
         write: &Write,
@@ -415,10 +415,13 @@ impl Primary {
         }
         let logged = self.log_outcome(local, context, attempt, out);
         let (failure, result) = match logged {
-            Ok(Ok(LoggedResponse { batch, answer })) => {
+            Ok(Ok(LoggedResponse {
+                batch,
+                response: answer,
+            })) => {
                 self.expiry.on_decided(write.request.id);
                 let reply_to = ReplyTo::for_write(write);
-                self.answers.push(local, reply_to, batch, answer);
+                self.responses.push(local, reply_to, batch, answer);
                 return Ok(true);
             }
             Ok(Err(failure)) => (failure, Ok(false)),
@@ -431,7 +434,7 @@ impl Primary {
     /// Logs the decision record, and queues the messages to the participants.
     fn log_outcome(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         attempt: &mut Attempt,
         out: &mut Vec<Effect>,
@@ -465,7 +468,7 @@ impl Primary {
         if let Some(failure) = reject_if_no_space(context.stored.disk_space(), &body) {
             return Ok(Err(failure));
         }
-        let answer = new_answer(body.outcome.clone(), position);
+        let response = new_response(body.outcome.clone(), position);
         let record = local.build_record(context, position.epoch, Body::Request(Box::new(body)));
         let batch = self.log.append(local, context, record, written, out);
         for (at, to, progress) in attempt.participants() {
@@ -478,13 +481,13 @@ impl Primary {
         if let Some(decision) = decision {
             self.on_decided(local, context, slot, decision);
         }
-        Ok(Ok(LoggedResponse { batch, answer }))
+        Ok(Ok(LoggedResponse { batch, response }))
     }
 
     /// Ends the attempts whose callers have given up, and repeats unanswered messages.
     pub(super) fn sweep_attempts(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {
@@ -519,7 +522,7 @@ impl Primary {
 
     fn repeat(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         attempt: &Attempt,
         out: &mut Vec<Effect>,
@@ -552,12 +555,12 @@ fn decision_of(attempt: &Attempt, request: RequestId) -> Option<Decision> {
     })
 }
 
-fn read_effect(local: &LocalCopy, read: &Read, outcome: Outcome) -> Effect {
+fn read_effect(local: &LocalReplica, read: &Read, outcome: Outcome) -> Effect {
     let object = |result| match result {
         OpResult::Object(object) => object.map(Arc::unwrap_or_clone),
         _ => None,
     };
-    let answer = match outcome {
+    let response = match outcome {
         Outcome::Applied(results) => Ok(ShardReadResponse {
             objects: results.into_iter().map(object).collect(),
             token: local.objects_upto(),
@@ -574,7 +577,7 @@ fn read_effect(local: &LocalCopy, read: &Read, outcome: Outcome) -> Effect {
     };
     Effect::Read {
         caller: read.caller,
-        answer,
+        response,
         as_primary: true,
     }
 }

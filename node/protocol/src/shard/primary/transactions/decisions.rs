@@ -4,7 +4,7 @@
 use super::retry::Retry;
 use crate::request::Op;
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::primary::Primary;
 use crate::shard::primary::own_records::log_internal;
 use crate::store::StoreError;
@@ -31,7 +31,7 @@ struct Open {
 }
 
 impl Open {
-    fn commits(&self, local: &LocalCopy) -> impl Iterator<Item = ((u32, AttemptId), Kind)> {
+    fn commits(&self, local: &LocalReplica) -> impl Iterator<Item = ((u32, AttemptId), Kind)> {
         let (attempt, request) = (self.decision.attempt, self.decision.request);
         let writers = self.decision.writers.iter();
         let is_doubtful = local.predates_forced_promotion(attempt.epoch);
@@ -78,7 +78,7 @@ impl Primary {
     /// Adds the decision that was just logged.
     pub(super) fn on_decided(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         slot: Slot,
         decision: Decision,
@@ -98,7 +98,7 @@ impl Primary {
     }
 
     /// Tells a participant the result of an attempt that is not running here.
-    pub(super) fn tell_result(&mut self, local: &LocalCopy, to: (u32, AttemptId)) {
+    pub(super) fn tell_result(&mut self, local: &LocalReplica, to: (u32, AttemptId)) {
         let attempt = to.1;
         if attempt.epoch > self.epoch() {
             return;
@@ -118,11 +118,11 @@ impl Primary {
     /// Repeats the unanswered commits, and deletes the decisions that are done.
     pub(super) fn sweep_decisions(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        if !self.may_answer(local, context) {
+        if !self.may_respond(local, context) {
             return Ok(());
         }
         let mut repeated = Vec::new();

@@ -15,7 +15,7 @@ use crate::record::RequestBody;
 use crate::record::conflict::{Conflict, ConflictReason, conflict_key};
 use crate::request::{Request, internal_request};
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::message::Reconciliation;
 use crate::shard::primary::Primary;
 use crate::shard::primary::reconcile::log_conflict;
@@ -27,7 +27,7 @@ impl Primary {
     /// Logs a part as a conflict, unless that has happened. `intent` is the position of the part's intent.
     pub(super) fn report_part(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         mut part: RequestBody,
         intent: LogPosition,
@@ -57,7 +57,7 @@ impl Primary {
     /// Reports a part of a committed transaction whose intent is lost, so that its operations are unknown.
     pub(super) fn report_lost_part(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         id: RequestId,
         intent: LogPosition,

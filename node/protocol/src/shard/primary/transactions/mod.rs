@@ -69,7 +69,7 @@ use crate::features::TRANSACTIONS;
 use crate::fence::is_fence;
 use crate::request::Request;
 use crate::shard::effect::{Context, Effect, Read, Write};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::message::Message;
 use crate::store::StoreError;
 use crate::time::{Duration, Instant};
@@ -145,13 +145,13 @@ enum Outgoing {
 }
 
 impl Transactions {
-    fn layout(&self, local: &LocalCopy, context: &Context<'_>) -> Option<Layout> {
+    fn layout(&self, local: &LocalReplica, context: &Context<'_>) -> Option<Layout> {
         let known = self.layout;
         known.or_else(|| context.clients.layout(local.shard()))
     }
 
     /// Like `layout`, and keeps the result for the messages that follow.
-    fn learn_layout(&mut self, local: &LocalCopy, context: &Context<'_>) -> Option<Layout> {
+    fn learn_layout(&mut self, local: &LocalReplica, context: &Context<'_>) -> Option<Layout> {
         self.layout = self.layout(local, context);
         self.layout
     }
@@ -159,7 +159,7 @@ impl Transactions {
     /// Sends a message at once.
     fn send(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         (to, attempt): (u32, AttemptId),
         kind: Kind,
@@ -181,16 +181,21 @@ impl Transactions {
     }
 
     /// Sends a message once the log so far is committed.
-    fn send_committed(&mut self, local: &LocalCopy, (to, attempt): (u32, AttemptId), kind: Kind) {
+    fn send_committed(
+        &mut self,
+        local: &LocalReplica,
+        (to, attempt): (u32, AttemptId),
+        kind: Kind,
+    ) {
         self.after_commit(local, Outgoing::Message { to, attempt, kind });
     }
 
-    fn after_commit(&mut self, local: &LocalCopy, outgoing: Outgoing) {
+    fn after_commit(&mut self, local: &LocalReplica, outgoing: Outgoing) {
         let entry = (local.last_log_batch(), local.position(), outgoing);
         self.outbox.push_back(entry);
     }
 
-    fn next_committed(&mut self, local: &LocalCopy) -> Option<Outgoing> {
+    fn next_committed(&mut self, local: &LocalReplica) -> Option<Outgoing> {
         let (batch, position, _) = self.outbox.front()?;
         if !local.is_settled(*batch, *position) {
             return None;
@@ -221,7 +226,7 @@ impl Primary {
     /// Reads the intents and decisions that earlier primaries left, and locks the intents' keys.
     pub(super) fn load_transactions(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
     ) -> Result<(), StoreError> {
         let layout = self.transactions.learn_layout(local, context);
@@ -248,7 +253,7 @@ impl Primary {
 
     pub fn transaction_report(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
     ) -> TransactionReport {
         let now_ms = local.record_time(context);
@@ -267,7 +272,7 @@ impl Primary {
 
     /// Whether the limits allow one more transaction, part or waiting request. Records are admitted without regard to this
     /// memory, because only records free it.
-    fn has_room_to_wait(&self, local: &LocalCopy) -> bool {
+    fn has_room_to_wait(&self, local: &LocalReplica) -> bool {
         let state = &self.transactions;
         let count = self.log.locks().len() + state.attempts.callers() + state.barriers.len();
         let own = self.pending_bytes() + self.transaction_bytes();
@@ -280,7 +285,7 @@ impl Primary {
     /// Handles a message from the primary of another shard.
     pub fn on_transaction_message(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         message: TransactionMessage,
         out: &mut Vec<Effect>,
@@ -313,7 +318,7 @@ impl Primary {
     #[inline]
     pub(super) fn advance_transactions(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -321,7 +326,7 @@ impl Primary {
         let has_work = !state.outbox.is_empty()
             || state.attempts.has_complete()
             || self.log.locks().has_candidates();
-        match has_work && self.may_answer(local, context) {
+        match has_work && self.may_respond(local, context) {
             true => self.work_off(local, context, out),
             false => Ok(()),
         }
@@ -329,7 +334,7 @@ impl Primary {
 
     fn work_off(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -357,7 +362,7 @@ impl Primary {
 
     fn deliver(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         outgoing: Outgoing,
         out: &mut Vec<Effect>,
@@ -368,7 +373,7 @@ impl Primary {
                 state.send(local, context, (to, attempt), kind, out)
             }
             Outgoing::Vote(attempt, ticket) => self.vote(local, context, (attempt, ticket), out)?,
-            Outgoing::Read(read, ticket) => self.answer_read(local, context, read, ticket, out),
+            Outgoing::Read(read, ticket) => self.respond_to_read(local, context, read, ticket, out),
         }
         Ok(())
     }
@@ -376,7 +381,7 @@ impl Primary {
     /// Gives a request its turn. Returns false if the request cannot proceed yet.
     fn grant(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         ticket: Ticket,
         out: &mut Vec<Effect>,
@@ -390,7 +395,7 @@ impl Primary {
     }
 
     /// Unlocks, and wakes the reads that waited for these locks. Returns the ticket's owner.
-    fn release(&mut self, local: &LocalCopy, ticket: Ticket) -> Option<Owner> {
+    fn release(&mut self, local: &LocalReplica, ticket: Ticket) -> Option<Owner> {
         self.log.locks_mut().release(ticket);
         self.wake_barriers(local, ticket);
         self.transactions.owners.remove(&ticket)
@@ -410,7 +415,7 @@ impl Primary {
     /// Ends requests at their deadlines, repeats unanswered messages, and deletes the decisions that are done.
     pub(super) fn sweep_transactions(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
@@ -434,7 +439,7 @@ impl Primary {
 
     /// Refuses all waiting requests, because the primary steps down. The participants of its attempts will ask the next
     /// primary, and learn that nothing was decided.
-    pub(super) fn abort_transactions(&mut self, local: &LocalCopy, out: &mut Vec<Effect>) {
+    pub(super) fn abort_transactions(&mut self, local: &LocalReplica, out: &mut Vec<Effect>) {
         let failure = local.not_primary();
         self.refuse_waiting(local, |_| Some(failure.clone()), out);
         std::mem::take(&mut self.transactions.attempts).refuse_all(&failure, out);
@@ -443,7 +448,7 @@ impl Primary {
 
 /// Returns the content of each slot, with the position of the record that wrote it.
 fn read_stored(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
 ) -> Result<Vec<(Slot, LogPosition, Stored)>, StoreError> {
     let objects = local.committed_with_prefix(context, TRANSACTION_PREFIX)?;

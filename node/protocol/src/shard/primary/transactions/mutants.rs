@@ -7,7 +7,7 @@
 use super::{Outgoing, Owner, Transactions};
 use crate::mutant::Mutant;
 use crate::shard::effect::{Caller, Context, Effect, WriteResponse};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::primary::Primary;
 use crate::shard::primary::locks::Wanted;
 use crate::transaction::{AttemptId, Certainty, Kind, Slot, Stored, TransactionMessage};
@@ -48,7 +48,7 @@ pub(super) fn on_message(
     has_room: bool,
     state: &Transactions,
     (is_serving, epoch): (bool, Epoch),
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     message: &TransactionMessage,
     out: &mut Vec<Effect>,
@@ -75,7 +75,7 @@ pub(super) fn on_message(
 pub(super) fn on_asked(
     _: (),
     primary: &mut Primary,
-    local: &mut LocalCopy,
+    local: &mut LocalReplica,
     context: &Context<'_>,
     out: &mut Vec<Effect>,
 ) {
@@ -100,7 +100,7 @@ pub(super) fn on_asked(
 pub(super) fn on_message_for_attempt(
     at: Option<usize>,
     state: &mut Transactions,
-    local: &LocalCopy,
+    local: &LocalReplica,
     from: (u32, AttemptId),
     kind: &Kind,
 ) -> Option<usize> {
@@ -118,17 +118,17 @@ pub(super) fn may_decide<E>(admit: impl FnOnce() -> Result<bool, E>) -> Result<b
     }
 }
 
-// in coordinator.rs: self.answers.push(local, reply_to, batch, `answer; write.caller, out`);
-pub(super) fn answer_to_queue(
-    answer: WriteResponse,
+// in coordinator.rs: self.responses.push(local, reply_to, batch, `answer; write.caller, out`);
+pub(super) fn response_to_queue(
+    response: WriteResponse,
     caller: Caller,
     out: &mut Vec<Effect>,
 ) -> WriteResponse {
     if Mutant::AnswerBeforeDecision.on() {
-        let answer = Ok(answer.clone());
-        out.push(Effect::Reply { caller, answer });
+        let response = Ok(response.clone());
+        out.push(Effect::Reply { caller, response });
     }
-    answer
+    response
 }
 
 /// Returns whether an attempt waits for one shard's locks before it asks the next shard.

@@ -8,7 +8,7 @@ use crate::record::Body;
 use crate::request::{Op, Precondition, Request};
 use crate::shard::branch;
 use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::local::disk_space::reject_cleanup;
 use crate::shard::primary::Primary;
 use crate::shard::primary::locks::{Ticket, Wanted};
@@ -70,7 +70,7 @@ impl Parts {
 
     /// Whether a finish record is not visible to reads yet, although its keys are unlocked.
     #[inline]
-    pub fn is_finishing(&self, local: &LocalCopy) -> bool {
+    pub fn is_finishing(&self, local: &LocalReplica) -> bool {
         local.committed().is_some_and(|at| at < self.last_finish)
     }
 }
@@ -78,7 +78,7 @@ impl Parts {
 impl Primary {
     pub(super) fn on_coordinator_message(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         attempt: AttemptId,
         kind: Kind,
@@ -140,7 +140,7 @@ impl Primary {
         self.transactions.parts.by_attempt.entry(id).or_insert(part)
     }
 
-    fn remove_part(&mut self, local: &LocalCopy, attempt: AttemptId) {
+    fn remove_part(&mut self, local: &LocalReplica, attempt: AttemptId) {
         if let Some(part) = self.transactions.parts.by_attempt.remove(&attempt) {
             if let Some((slot, _)) = part.intent {
                 self.transactions.slots.mark_free(slot);
@@ -151,7 +151,7 @@ impl Primary {
 
     fn on_prepare(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         attempt: AttemptId,
         prepare: Prepare,
@@ -181,7 +181,7 @@ impl Primary {
     /// Deletes the part's due objects, takes its locks, and logs its intent.
     pub(super) fn grant_part(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         attempt: AttemptId,
         out: &mut Vec<Effect>,
@@ -233,7 +233,7 @@ impl Primary {
     }
 
     /// Votes once the log is committed, if the part holds its locks.
-    fn queue_vote(&mut self, local: &LocalCopy, attempt: AttemptId) {
+    fn queue_vote(&mut self, local: &LocalReplica, attempt: AttemptId) {
         let state = &mut self.transactions;
         if let Some(part) = state.parts.by_attempt.get_mut(&attempt)
             && part.receipt.is_some()
@@ -246,7 +246,7 @@ impl Primary {
 
     pub(super) fn vote(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         (attempt, ticket): (AttemptId, Ticket),
         out: &mut Vec<Effect>,
@@ -270,7 +270,7 @@ impl Primary {
     /// Applies the intent at `receipt`, unless that has happened. Returns false if `Commit` has to be repeated.
     fn commit_part(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         attempt: AttemptId,
         (request, receipt, is_doubtful): (RequestId, LogPosition, bool),
@@ -325,7 +325,7 @@ impl Primary {
     /// Drops the attempt's part, if there is one. Returns false if that is not possible yet.
     fn abort_part(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         attempt: AttemptId,
         certainty: Certainty,
@@ -366,7 +366,7 @@ impl Primary {
         Ok(true)
     }
 
-    fn on_release(&mut self, local: &LocalCopy, attempt: AttemptId, receipt: LogPosition) {
+    fn on_release(&mut self, local: &LocalReplica, attempt: AttemptId, receipt: LogPosition) {
         let part = self.transactions.parts.by_attempt.get(&attempt);
         if part.is_some_and(|part| part.is_logged) {
             return;
@@ -380,7 +380,7 @@ impl Primary {
     /// Asks about the parts that have waited for a while. Their coordinators may have failed, or a message may be lost.
     pub(super) fn ask_coordinators(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {

@@ -10,7 +10,7 @@
 
 use super::{Outgoing, Owner};
 use crate::shard::effect::{Caller, Context, Effect, Read, Write};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::primary::Primary;
 use crate::shard::primary::locks::{Access, Ticket, Wanted};
 use crate::shard::primary::object_expiry::delete_due;
@@ -35,7 +35,7 @@ impl Primary {
     /// Whether the write has keys in other shards, or meets a lock.
     pub(in crate::shard::primary) fn must_defer(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         write: &Write,
     ) -> bool {
@@ -47,7 +47,7 @@ impl Primary {
 
     fn spans_shards<'a>(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         keys: impl Iterator<Item = &'a Bytes>,
     ) -> bool {
@@ -58,7 +58,7 @@ impl Primary {
     /// Starts a transaction, or queues a write. The request has passed the checks for a new one.
     pub(in crate::shard::primary) fn defer_write(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         write: Write,
         out: &mut Vec<Effect>,
@@ -78,7 +78,7 @@ impl Primary {
 
     pub(super) fn grant_write(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         ticket: Ticket,
         out: &mut Vec<Effect>,
@@ -96,7 +96,7 @@ impl Primary {
     #[inline]
     pub fn must_defer_read(
         &self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         keys: &[Bytes],
     ) -> bool {
@@ -123,7 +123,7 @@ impl Primary {
     /// Serves a read once the transactions allow it.
     pub fn defer_read(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         read: Read,
         out: &mut Vec<Effect>,
@@ -164,7 +164,7 @@ impl Primary {
     }
 
     /// Queues the read behind the intent. Without an intent, the read only waits for the commit.
-    fn await_intent(&mut self, local: &LocalCopy, read: Read, intent: Option<Ticket>) {
+    fn await_intent(&mut self, local: &LocalReplica, read: Read, intent: Option<Ticket>) {
         let state = &mut self.transactions;
         match intent {
             Some(ticket) => drop(state.barriers.insert((ticket, read.caller), read)),
@@ -172,7 +172,7 @@ impl Primary {
         }
     }
 
-    pub(super) fn wake_barriers(&mut self, local: &LocalCopy, ticket: Ticket) {
+    pub(super) fn wake_barriers(&mut self, local: &LocalReplica, ticket: Ticket) {
         let of_ticket = (ticket, Caller(0))..=(ticket, Caller(u64::MAX));
         let barriers = self.transactions.barriers.range(of_ticket);
         let woken = Vec::from_iter(barriers.map(|(key, _)| *key));
@@ -190,7 +190,7 @@ impl Primary {
 
     pub(super) fn grant_read(
         &mut self,
-        local: &mut LocalCopy,
+        local: &mut LocalReplica,
         context: &Context<'_>,
         ticket: Ticket,
         out: &mut Vec<Effect>,
@@ -210,9 +210,9 @@ impl Primary {
         Ok(true)
     }
 
-    pub(super) fn answer_read(
+    pub(super) fn respond_to_read(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         read: Read,
         ticket: Option<Ticket>,
@@ -220,7 +220,7 @@ impl Primary {
     ) {
         out.push(Effect::Read {
             caller: read.caller,
-            answer: local.read_objects(context, &read.keys, true, None),
+            response: local.read_objects(context, &read.keys, true, None),
             as_primary: true,
         });
         if let Some(ticket) = ticket {
@@ -230,7 +230,7 @@ impl Primary {
 
     pub(super) fn expire_waiting(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         now: Instant,
         out: &mut Vec<Effect>,
     ) {
@@ -243,7 +243,7 @@ impl Primary {
     /// Refuses each waiting request for whose deadline `failure` returns an error.
     pub(super) fn refuse_waiting(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         failure: impl Fn(Instant) -> Option<Failure>,
         out: &mut Vec<Effect>,
     ) {

@@ -7,7 +7,7 @@
 use super::TrimPoint;
 use crate::record::Record;
 use crate::shard::effect::Context;
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::store::StoreError;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -47,7 +47,7 @@ impl InheritedLog {
     /// Takes one sample, and counts about `budget` bytes in pages of `page_bytes`.
     pub fn measure(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         mut budget: u64,
         page_bytes: u64,
@@ -80,7 +80,7 @@ impl InheritedLog {
     /// needs its records will detect the damage, and otherwise the damage disappears when the log is trimmed.
     fn read(
         &mut self,
-        local: &LocalCopy,
+        local: &LocalReplica,
         context: &Context<'_>,
         versions: &Range<u64>,
         bytes_max: u64,

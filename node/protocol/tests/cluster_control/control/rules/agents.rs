@@ -77,7 +77,7 @@ fn a_repeated_report_changes_nothing_more() {
 }
 
 #[test]
-fn a_report_ends_the_wait_for_the_primary_and_for_no_sealed_copy() {
+fn a_report_ends_the_wait_for_the_primary_and_for_no_sealed_replica() {
     let mut harness = LeaderHarness::new();
     harness.run(2_000, &[1, 2, 3]);
     let (primary, others) = (harness.primary(S1), harness.secondaries(S1));

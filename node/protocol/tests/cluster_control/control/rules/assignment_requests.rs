@@ -10,12 +10,12 @@ impl LeaderHarness {
     fn request_for_secondary(
         &mut self,
         shard: ShardId,
-        assignment_request: impl Fn(Epoch, Revision, CopyId) -> AssignmentRequest,
-    ) -> CopyId {
+        assignment_request: impl Fn(Epoch, Revision, ReplicaId) -> AssignmentRequest,
+    ) -> ReplicaId {
         let row = self.row(shard);
-        let (epoch, revision, copy) = (row.epoch, row.revision, row.secondaries[0]);
-        self.send_request(shard, assignment_request(epoch, revision, copy));
-        copy
+        let (epoch, revision, replica) = (row.epoch, row.revision, row.secondaries[0]);
+        self.send_request(shard, assignment_request(epoch, revision, replica));
+        replica
     }
 
     pub(super) fn send_request(&mut self, shard: ShardId, assignment_request: AssignmentRequest) {
@@ -36,36 +36,40 @@ impl LeaderHarness {
     }
 }
 
-pub(super) fn drop_in_sync(epoch: Epoch, revision: Revision, copy: CopyId) -> AssignmentRequest {
-    drop_request(IN_SYNC, epoch, revision, copy)
+pub(super) fn drop_in_sync(
+    epoch: Epoch,
+    revision: Revision,
+    replica: ReplicaId,
+) -> AssignmentRequest {
+    drop_request(IN_SYNC, epoch, revision, replica)
 }
 
 #[test]
 fn request_based_on_an_older_row_has_no_effect() {
     let mut harness = LeaderHarness::new();
     let row = harness.row(S1).clone();
-    let (epoch, copy) = (row.epoch, row.secondaries[0]);
+    let (epoch, replica) = (row.epoch, row.secondaries[0]);
     let mark = |revision| AssignmentRequest::MarkJoining {
         shard: S1,
         epoch,
         revision,
-        copy,
+        copy: replica,
     };
-    let complete = |revision| complete_request(S1, epoch, revision, copy);
+    let complete = |revision| complete_request(S1, epoch, revision, replica);
     harness.send_request(S1, mark(row.revision));
-    assert!(harness.row(S1).joining.contains(&copy));
+    assert!(harness.row(S1).joining.contains(&replica));
     // A stale request: the replica was complete once, but now lacks trimmed records.
     harness.send_request(S1, complete(row.revision));
-    assert!(harness.row(S1).joining.contains(&copy));
+    assert!(harness.row(S1).joining.contains(&replica));
     let joining = harness.row(S1).revision;
     harness.send_request(S1, complete(joining));
-    assert!(harness.row(S1).is_secondary(copy));
+    assert!(harness.row(S1).is_secondary(replica));
     // A stale request: the replica was far behind once.
     harness.send_request(S1, mark(row.revision));
-    assert!(harness.row(S1).is_secondary(copy));
+    assert!(harness.row(S1).is_secondary(replica));
     // Some older versions do not send the revision.
     harness.send_request(S1, mark(Revision::ZERO));
-    assert!(harness.row(S1).joining.contains(&copy));
+    assert!(harness.row(S1).joining.contains(&replica));
 }
 
 #[test]

@@ -21,7 +21,7 @@ impl LeaderHarness {
 
     fn copies(&self, n: u64) -> usize {
         let rows = self.tables.shards().values();
-        rows.filter(|row| row.copies().any(|copy| copy.node.0 == n))
+        rows.filter(|row| row.copies().any(|replica| replica.node.0 == n))
             .count()
     }
 
@@ -35,12 +35,12 @@ impl LeaderHarness {
     /// Completes the shard's joining replicas, and reports that its leaving ones have no orphans.
     fn finish(&mut self, shard: ShardId) {
         let row = self.row(shard).clone();
-        for copy in &row.joining {
-            if row.leaving.contains(copy) {
-                self.report(copy.node.0, shard, row.epoch, row.epoch, 0);
+        for replica in &row.joining {
+            if row.leaving.contains(replica) {
+                self.report(replica.node.0, shard, row.epoch, row.epoch, 0);
                 continue;
             }
-            let request = complete_request(shard, row.epoch, Revision::ZERO, *copy);
+            let request = complete_request(shard, row.epoch, Revision::ZERO, *replica);
             self.send_request(shard, request);
         }
     }
@@ -58,14 +58,14 @@ fn a_new_node_gets_its_share_after_long_calm() {
     let moving = harness.moving();
     assert_eq!(moving.len(), 1, "the next one waits for this one");
     let row = harness.row(moving[0]);
-    assert_eq!((row.complete_copies().count(), row.joining.len()), (3, 1));
+    assert_eq!((row.complete_replicas().count(), row.joining.len()), (3, 1));
     for _ in 0..40 {
         for shard in harness.moving() {
             harness.finish(shard);
         }
         harness.run(600, &ALL);
         let rows = harness.tables.shards().values();
-        assert!(rows.clone().all(|row| row.complete_copies().count() >= 3));
+        assert!(rows.clone().all(|row| row.complete_replicas().count() >= 3));
     }
     let counts = ALL.map(|n| harness.copies(n));
     assert_eq!(counts.iter().sum::<usize>(), 30, "{counts:?}");
@@ -81,7 +81,7 @@ fn a_move_that_does_not_finish_is_cancelled_by_a_new_leader() {
     harness.elect();
     harness.run(100, &ALL);
     let row = harness.row(shard);
-    assert_eq!((row.complete_copies().count(), row.leaving.len()), (3, 1));
+    assert_eq!((row.complete_replicas().count(), row.leaving.len()), (3, 1));
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn a_drained_node_that_is_down_for_long_is_replaced_like_any_other() {
         }
         harness.run(600, &alive);
     }
-    assert!(!harness.row(S1).has_copy(CopyId {
+    assert!(!harness.row(S1).has_replica(ReplicaId {
         node: NodeId(away),
         store: StoreId(away.into())
     }));

@@ -74,7 +74,7 @@ impl Machines {
                     .unwrap();
                 let (process, sequence) = (request.process, request.sequence);
                 let outcome = self.harness.send(request).unwrap();
-                node.on_answer(
+                node.on_response(
                     now,
                     to,
                     HeartbeatResponse {

@@ -28,7 +28,9 @@ fn reason_to_keep(tables: &Tables, n: u64, row: &ShardRow) -> Option<StillNeeded
 fn led_by(tables: &Tables, primary: u64) -> ShardRow {
     let mut row = tables.shard(S1).unwrap().clone();
     let process = tables.node(NodeId(primary)).unwrap().process();
-    let others = row.complete_copies().filter(|copy| *copy != process.copy());
+    let others = row
+        .complete_replicas()
+        .filter(|replica| *replica != process.copy());
     row.secondaries = others.collect();
     row.primary = Some(process);
     row.witnesses.clear();
@@ -67,7 +69,7 @@ fn store_is_discarded_only_if_a_healthy_replica_has_all_its_data() {
         Some(StillNeeded::Unsettled(S1))
     );
     let mut fills = sound.clone();
-    fills.secondaries.retain(|copy| *copy != third);
+    fills.secondaries.retain(|replica| *replica != third);
     fills.joining.insert(third);
     assert_eq!(
         reason_to_keep(tables, 2, &fills),

@@ -37,7 +37,7 @@ fn primary_with_a_failed_store_is_replaced_at_once_and_gets_no_lease() {
     assert_eq!(harness.row(S1).epoch, Epoch(2), "no wait is left");
     assert_ne!(harness.primary(S1), failed);
     let cut = &harness.row(S1).open_cuts[0].stores;
-    assert_eq!(cut.first().map(|copy| copy.node.0), Some(failed));
+    assert_eq!(cut.first().map(|replica| replica.node.0), Some(failed));
     let state = harness.tables.node(NodeId(failed)).unwrap().state;
     assert_eq!(state, NodeState::Up, "it still answers reads");
 }
@@ -51,9 +51,9 @@ fn stale_heartbeat_does_not_undo_a_store_failure() {
     let mut request = harness.heartbeat(failed);
     request.condition = Condition::StoreFailed;
     harness.send(request.clone());
-    let answer = harness.send(late.clone());
+    let response = harness.send(late.clone());
     assert_eq!(
-        answer,
+        response,
         Some(HeartbeatOutcome::Refused(HeartbeatRefusal::Stale))
     );
     // A new leader that receives the stale heartbeat first grants nothing, because the failover is recorded in the row.
@@ -78,7 +78,7 @@ fn restarted_primary_needs_no_lease_wait_and_may_be_promoted() {
 }
 
 #[test]
-fn the_most_advanced_sealed_copy_is_promoted_epoch_first() {
+fn the_most_advanced_sealed_replica_is_promoted_epoch_first() {
     let mut harness = LeaderHarness::new();
     let primary = harness.primary(S1);
     let others = harness.secondaries(S1);
@@ -113,19 +113,19 @@ fn replica_is_not_marked_joining_during_a_failover_and_not_promoted_if_it_was() 
     harness.request_new_epoch(S1);
     harness.seal(others[0], S1, LogPosition::new(1, 5));
     // The primary, unaware of the failover, considers the sealed replica silent.
-    let copy = harness.process(others[0]).copy();
+    let replica = harness.process(others[0]).copy();
     let epoch = Epoch(1);
     let request = AssignmentRequest::MarkJoining {
         shard: S1,
         epoch,
         revision: Revision::ZERO,
-        copy,
+        copy: replica,
     };
     harness.send_request(S1, request);
-    assert!(harness.row(S1).is_secondary(copy), "not in a failover");
+    assert!(harness.row(S1).is_secondary(replica), "not in a failover");
     // A command that was in flight when the failover began may still be applied.
     let revision = harness.row(S1).revision;
-    let op = RowOp::MarkJoining { copy };
+    let op = RowOp::MarkJoining { copy: replica };
     harness.apply(Command::ChangeRows(vec![RowChange {
         shard: S1,
         revision,
@@ -136,7 +136,7 @@ fn replica_is_not_marked_joining_during_a_failover_and_not_promoted_if_it_was() 
     assert_eq!(harness.primary(S1), primary);
     assert_eq!(harness.row(S1).epoch, Epoch(2));
     let away = &harness.row(S1).open_cuts[0].stores;
-    assert!(away.contains(&copy), "it has what was cut off");
+    assert!(away.contains(&replica), "it has what was cut off");
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn unassigned_replica_resubmits_its_orphans_before_it_is_deleted() {
     harness.report(4, S1, Epoch(1), Epoch(1), 2);
     assert!(harness.row(S1).leaving.contains(&stray));
     harness.report(4, S1, Epoch(1), Epoch(1), 0);
-    assert!(!harness.row(S1).has_copy(stray));
+    assert!(!harness.row(S1).has_replica(stray));
     let Some(HeartbeatOutcome::Taken(taken)) = harness.beat(4) else {
         panic!("no answer");
     };

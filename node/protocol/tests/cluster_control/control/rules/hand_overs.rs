@@ -6,10 +6,10 @@ use super::*;
 /// target's.
 fn promised_hand_over(harness: &mut LeaderHarness, last: LogPosition) -> (u64, u64) {
     let (primary, target) = (harness.primary(S1), harness.secondaries(S1)[1]);
-    let copy = harness.process(target).copy();
+    let replica = harness.process(target).copy();
     let actions = harness.step(Input::TransferRequested {
         shard: S1,
-        target: copy,
+        target: replica,
     });
     let Some(Action::HandOver(request)) = actions.first() else {
         panic!("{actions:?}");

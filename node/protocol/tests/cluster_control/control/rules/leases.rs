@@ -129,7 +129,7 @@ fn only_the_newest_process_of_a_node_is_answered() {
 }
 
 #[test]
-fn a_leader_waits_the_longest_lease_since_it_last_answered() {
+fn a_leader_waits_the_longest_lease_since_it_last_responded() {
     let mut harness = LeaderHarness::new();
     harness.run(2_000, &[1, 2, 3]);
     let primary = harness.primary(S1);

@@ -125,11 +125,11 @@ impl Cluster {
                 *head = LogPosition::new(row.epoch.0, head.version.0 + 1);
             }
             let head = *head;
-            for copy in row.copies().skip(1).map(|copy| copy.node.0) {
+            for replica in row.copies().skip(1).map(|replica| replica.node.0) {
                 // A node opens a replica as soon as the row names it.
-                self.logs.entry((copy, *shard)).or_default();
-                let (there, back) = ((primary, copy), (copy, primary));
-                if self.broken.contains(&there) || !self.nodes.contains(&copy) {
+                self.logs.entry((replica, *shard)).or_default();
+                let (there, back) = ((primary, replica), (replica, primary));
+                if self.broken.contains(&there) || !self.nodes.contains(&replica) {
                     continue;
                 }
                 traffic.insert(there);
@@ -137,8 +137,8 @@ impl Cluster {
                     continue;
                 }
                 traffic.insert(back);
-                if !self.stuck.contains(&copy) {
-                    self.logs.insert((copy, *shard), head);
+                if !self.stuck.contains(&replica) {
+                    self.logs.insert((replica, *shard), head);
                 }
             }
         }
@@ -157,7 +157,7 @@ impl Cluster {
         });
         let transfer_batches = request.sequence * u64::from(self.staging.contains(&node));
         let logs = self.logs.iter().filter(|((of, _), _)| *of == node);
-        let reports = logs.map(|((_, shard), last)| CopyReport {
+        let reports = logs.map(|((_, shard), last)| ReplicaReport {
             shard: *shard,
             present: true,
             last: *last,
@@ -176,12 +176,12 @@ impl Cluster {
     fn completions(&self, node: u64) -> Vec<AssignmentRequest> {
         let mut requests = Vec::new();
         for (shard, row) in self.harness.tables.shards() {
-            let has_all = |copy: &&CopyId| {
-                self.logs.get(&(copy.node.0, *shard)) == self.logs.get(&(node, *shard))
+            let has_all = |replica: &&ReplicaId| {
+                self.logs.get(&(replica.node.0, *shard)) == self.logs.get(&(node, *shard))
             };
             let complete = row.joining.iter().filter(has_all);
             requests.extend(
-                complete.map(|copy| complete_request(*shard, row.epoch, row.revision, *copy)),
+                complete.map(|replica| complete_request(*shard, row.epoch, row.revision, *replica)),
             );
         }
         requests
@@ -248,8 +248,8 @@ impl Cluster {
 
     fn copies(&self) -> BTreeSet<u64> {
         self.row()
-            .complete_copies()
-            .map(|copy| copy.node.0)
+            .complete_replicas()
+            .map(|replica| replica.node.0)
             .collect()
     }
 }
@@ -290,7 +290,7 @@ fn an_isolated_primary_is_replaced_and_an_open_cut_waits_for_its_tail() {
         assert_eq!(cluster.row().epoch, Epoch(2), "exactly one failover");
         assert_ne!(cluster.harness.primary(S1), 1);
         let old = cluster.harness.process(1).copy();
-        assert!(cluster.row().is_in_open_cut(old) && cluster.row().has_copy(old));
+        assert!(cluster.row().is_in_open_cut(old) && cluster.row().has_replica(old));
         assert_eq!(cluster.degraded().len(), 1);
         cluster.repair();
         cluster.run(2);
@@ -480,7 +480,7 @@ fn a_slow_link_is_neither_degraded_nor_a_reason_for_a_failover() {
 }
 
 #[test]
-fn a_copy_that_does_not_advance_over_a_working_link_is_degraded_unless_it_takes_a_full_copy() {
+fn a_replica_that_does_not_advance_over_a_working_link_is_degraded_unless_it_takes_a_snapshot() {
     let mut cluster = Cluster::new(3, 1, 3);
     cluster.stuck.extend([2, 3]);
     cluster.staging.insert(3);
@@ -496,7 +496,7 @@ fn a_copy_that_does_not_advance_over_a_working_link_is_degraded_unless_it_takes_
 }
 
 #[test]
-fn a_link_that_keeps_failing_for_a_moment_does_not_hide_a_stuck_copy() {
+fn a_link_that_keeps_failing_for_a_moment_does_not_hide_a_stuck_replica() {
     let mut cluster = Cluster::new(3, 1, 3);
     cluster.writes = true;
     cluster.stuck.insert(2);
@@ -529,7 +529,7 @@ fn with_two_nodes_the_break_is_reported_and_the_primary_stays() {
 }
 
 #[test]
-fn two_copies_end_up_on_the_two_nodes_that_reach_each_other() {
+fn two_replicas_end_up_on_the_two_nodes_that_reach_each_other() {
     for (blocked, left, epoch) in [(1, [2, 3], 2), (2, [1, 3], 1)] {
         let mut cluster = Cluster::new(3, 1, 2);
         assert_eq!(cluster.copies(), [1, 2].into());
@@ -541,17 +541,17 @@ fn two_copies_end_up_on_the_two_nodes_that_reach_each_other() {
 }
 
 #[test]
-fn an_unreachable_copy_is_replaced_as_late_as_one_whose_node_is_down() {
+fn an_unreachable_replica_is_replaced_as_late_as_one_whose_node_is_down() {
     let mut cluster = Cluster::new(4, 1, 3);
     cluster.block_port(3);
     cluster.run(25);
-    assert!(!cluster.row().has_copy(cluster.harness.process(4).copy()));
+    assert!(!cluster.row().has_replica(cluster.harness.process(4).copy()));
     cluster.run(10);
     assert_eq!(cluster.copies(), [1, 2, 4].into());
 }
 
 #[test]
-fn an_in_sync_primary_that_commits_nothing_stays_while_its_copies_catch_up() {
+fn an_in_sync_primary_that_commits_nothing_stays_while_its_replicas_catch_up() {
     let settings = with_mode(ReplicationMode::InSync);
     let mut cluster = Cluster::with(3, 1, settings);
     cluster.writes = true;

@@ -17,11 +17,11 @@ impl LeaderHarness {
         harness.run(2_000, &others);
         let node = harness.tables.node(NodeId(cut_off)).unwrap();
         assert_eq!(node.state, NodeState::Down);
-        let copy = node.copy();
-        let declared = harness.apply(Command::DeclareStoreLost { copy });
-        declared.answer.unwrap();
+        let replica = node.copy();
+        let declared = harness.apply(Command::DeclareStoreLost { copy: replica });
+        declared.response.unwrap();
         harness.run(1_000, &others);
-        assert!(!harness.row(S1).has_copy(copy) && !harness.row(S2).has_copy(copy));
+        assert!(!harness.row(S1).has_replica(replica) && !harness.row(S2).has_replica(replica));
         // The partition heals. The process never exited, so it does not register again.
         harness.run(1_000, &[1, 2, 3]);
         (harness, cut_off)
@@ -56,12 +56,15 @@ fn lost_node_does_not_block_a_third_replica() {
     harness.register(4);
     harness.run(5_000, &[1, 2, 3, 4]);
     for shard in [S1, S2] {
-        let copies: Vec<u64> = harness
+        let replicas: Vec<u64> = harness
             .row(shard)
             .copies()
-            .map(|copy| copy.node.0)
+            .map(|replica| replica.node.0)
             .collect();
-        assert!(copies.contains(&4) && !copies.contains(&lost), "{copies:?}");
+        assert!(
+            replicas.contains(&4) && !replicas.contains(&lost),
+            "{replicas:?}"
+        );
     }
 }
 
@@ -71,9 +74,9 @@ fn a_primary_that_was_declared_lost_and_lives_loses_its_shards() {
     let lost = harness.primary(S1);
     let others: Vec<u64> = (1..=3).filter(|n| *n != lost).collect();
     harness.run(2_000, &others);
-    let copy = harness.process(lost).copy();
-    let declared = harness.apply(Command::DeclareStoreLost { copy });
-    declared.answer.unwrap();
+    let replica = harness.process(lost).copy();
+    let declared = harness.apply(Command::DeclareStoreLost { copy: replica });
+    declared.response.unwrap();
     harness.elect();
     harness.run(3_000, &[1, 2, 3]);
     for n in &others {
@@ -82,33 +85,36 @@ fn a_primary_that_was_declared_lost_and_lives_loses_its_shards() {
     harness.run(1_000, &[1, 2, 3]);
     assert_ne!(harness.primary(S1), lost);
     let row = harness.row(S1);
-    assert!(!row.has_copy(copy) && !row.is_in_open_cut(copy), "{row:?}");
+    assert!(
+        !row.has_replica(replica) && !row.is_in_open_cut(replica),
+        "{row:?}"
+    );
 }
 
 #[test]
 fn readmitted_store_rejoins_to_resubmit_its_orphans() {
     let (mut harness, lost) = LeaderHarness::with_a_lost_node_that_lives();
     harness.report(lost, S1, Epoch(1), Epoch(1), 3);
-    let copy = harness.process(lost).copy();
+    let replica = harness.process(lost).copy();
     assert!(
-        !harness.row(S1).has_copy(copy),
+        !harness.row(S1).has_replica(replica),
         "it is asked for nothing while it is lost"
     );
-    harness.apply(Command::TakeStoreBack { copy });
+    harness.apply(Command::TakeStoreBack { copy: replica });
     harness.run(1_000, &[1, 2, 3]);
     assert!(!harness.is_notified_as_lost(lost));
-    assert!(harness.row(S1).joining.contains(&copy));
+    assert!(harness.row(S1).joining.contains(&replica));
 }
 
 /// All complete replicas are gone. Forces the promotion of an unassigned replica that reports having followed epoch
 /// `followed`.
 fn promote_leftover(mut harness: LeaderHarness, left: u64, up: &[u64], followed: Epoch) {
-    let copy = harness.process(left).copy();
+    let replica = harness.process(left).copy();
     harness.run(3_000, up);
-    harness.apply(Command::TakeStoreBack { copy });
+    harness.apply(Command::TakeStoreBack { copy: replica });
     harness.run(100, up);
     let forced = Forced {
-        copy,
+        copy: replica,
         least: LogPosition::new(1, 5),
         // The witnesses of the old primary are gone too.
         stopped: harness.row(S1).primary,
@@ -117,7 +123,7 @@ fn promote_leftover(mut harness: LeaderHarness, left: u64, up: &[u64], followed:
         let revision = harness.row(S1).revision;
         let shard = S1;
         let choice = force_promotion(shard, revision, forced);
-        harness.apply(choice).answer
+        harness.apply(choice).response
     };
     assert!(
         choose(&mut harness).is_err(),

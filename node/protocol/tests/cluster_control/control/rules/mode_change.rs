@@ -11,7 +11,9 @@ fn alter(
     name: &str,
     mode: ReplicationMode,
 ) -> Result<CommandResponse, Refusal> {
-    harness.apply(alter_namespace(name, with_mode(mode))).answer
+    harness
+        .apply(alter_namespace(name, with_mode(mode)))
+        .response
 }
 
 /// Waits for the shard's hand-over, and lets the primary promise. Returns the end of its log.
@@ -29,12 +31,12 @@ fn promise(harness: &mut LeaderHarness, shard: ShardId) -> LogPosition {
 }
 
 /// Runs a hand-over of `S1` after which the two secondaries lack these numbers of records. Returns the secondaries.
-fn hand_over(harness: &mut LeaderHarness, lags: [u64; 2]) -> Vec<CopyId> {
+fn hand_over(harness: &mut LeaderHarness, lags: [u64; 2]) -> Vec<ReplicaId> {
     let secondaries = harness.row(S1).secondaries.clone();
     let last = promise(harness, S1);
-    for (copy, lag) in secondaries.iter().zip(lags) {
+    for (replica, lag) in secondaries.iter().zip(lags) {
         harness.seal(
-            copy.node.0,
+            replica.node.0,
             S1,
             LogPosition::new(last.epoch.0, last.version.0 - lag),
         );
@@ -56,7 +58,7 @@ fn changing_to_lazy() -> LeaderHarness {
 }
 
 #[test]
-fn the_primary_stays_and_only_caught_up_copies_enter_the_in_sync_set() {
+fn the_primary_stays_and_only_caught_up_replicas_enter_the_in_sync_set() {
     let mut harness = changing_to_in_sync();
     let primary = harness.row(S1).primary.unwrap();
     let secondaries = hand_over(&mut harness, [0, 1]);
@@ -68,7 +70,7 @@ fn the_primary_stays_and_only_caught_up_copies_enter_the_in_sync_set() {
 }
 
 #[test]
-fn a_shard_stays_lazy_until_enough_copies_have_caught_up() {
+fn a_shard_stays_lazy_until_enough_replicas_have_caught_up() {
     let mut harness = changing_to_in_sync();
     hand_over(&mut harness, [1, 1]);
     assert_eq!(harness.row(S1).mode(), Lazy);
@@ -77,18 +79,18 @@ fn a_shard_stays_lazy_until_enough_copies_have_caught_up() {
 }
 
 #[test]
-fn no_writes_are_held_while_too_few_copies_are_up() {
+fn no_writes_are_held_while_too_few_replicas_are_up() {
     let mut harness = LeaderHarness::new();
     let up = [harness.primary(S1), harness.primary(S2)];
     harness.run(3_000, &up);
     let command = alter_namespace("main", in_sync_with_minimum(3));
-    harness.apply(command).answer.unwrap();
+    harness.apply(command).response.unwrap();
     assert_eq!(handed_over(&harness.run(6_000, &up)), []);
     assert_ne!(handed_over(&harness.run(1_000, &ALL)), []);
 }
 
 #[test]
-fn a_distant_copy_is_waited_for_and_a_silent_one_gets_an_open_cut() {
+fn a_distant_replica_is_waited_for_and_a_silent_one_gets_an_open_cut() {
     let mut harness = changing_to_in_sync();
     let secondaries = harness.row(S1).secondaries.clone();
     let last = promise(&mut harness, S1);
@@ -100,7 +102,7 @@ fn a_distant_copy_is_waited_for_and_a_silent_one_gets_an_open_cut() {
 }
 
 #[test]
-fn a_copy_that_lacks_in_sync_writes_is_no_lazy_candidate() {
+fn a_replica_that_lacks_in_sync_writes_is_no_lazy_candidate() {
     let mut harness = changing_to_lazy();
     let secondaries = hand_over(&mut harness, [0, 1]);
     let row = harness.row(S1);
@@ -187,7 +189,7 @@ fn the_mode_is_fixed_while_the_cluster_has_older_members() {
 }
 
 #[test]
-fn a_shard_keeps_its_minimum_of_copies_until_it_is_lazy() {
+fn a_shard_keeps_its_minimum_of_replicas_until_it_is_lazy() {
     let mut harness = changing_to_lazy();
     let settings = NamespaceSettings {
         copies: 1,
@@ -195,7 +197,7 @@ fn a_shard_keeps_its_minimum_of_copies_until_it_is_lazy() {
     };
     harness
         .apply(alter_namespace("main", settings))
-        .answer
+        .response
         .unwrap();
     harness.run(500, &ALL);
     assert_eq!(harness.row(S1).in_sync.len(), 2);

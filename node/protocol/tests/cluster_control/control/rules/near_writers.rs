@@ -230,13 +230,13 @@ fn draining_silent_or_orphan_holding_replica_is_not_a_target() {
 fn in_sync_shard_moves_only_to_a_member_of_the_set() {
     let mut harness = LeaderHarness::near_writers_with(in_sync_with_minimum(1));
     let (revision, epoch) = (harness.row(S1).revision, harness.row(S1).epoch);
-    let copy = CopyId {
+    let replica = ReplicaId {
         node: NodeId(2),
         store: StoreId(2),
     };
-    let request = drop_request(S1, epoch, revision, copy);
+    let request = drop_request(S1, epoch, revision, replica);
     harness.send_request(S1, request);
-    assert!(!harness.row(S1).in_sync.contains(&copy));
+    assert!(!harness.row(S1).in_sync.contains(&replica));
     harness.run(CALM, &ALL);
     assert!(harness.write(2 * AFTER, &[("b", 900)]).is_empty());
     let requests = harness.write(2 * AFTER, &[("c", 900)]);

@@ -4,7 +4,7 @@ use super::*;
 use crate::builders::complete_request;
 
 #[test]
-fn each_namespace_has_its_primary_at_its_first_site_and_copies_only_at_its_own() {
+fn each_namespace_has_its_primary_at_its_first_site_and_replicas_only_at_its_own() {
     let mut harness = LeaderHarness::new();
     for n in 4..=7 {
         harness.register_as(Registration {
@@ -38,7 +38,7 @@ fn each_namespace_has_its_primary_at_its_first_site_and_copies_only_at_its_own()
 
 /// Otherwise there could be too few in-sync members to commit, while the only possible members are leaving.
 #[test]
-fn a_leaving_copy_stays_when_no_other_node_can_take_one() {
+fn a_leaving_replica_stays_when_no_other_node_can_take_one() {
     let mut harness = LeaderHarness::new();
     harness.register(4);
     harness.beat(4);
@@ -62,12 +62,12 @@ fn a_replacement_is_placed_when_a_node_stays_away_and_joins_until_complete() {
     harness.run(20_000, &alive);
     assert!(harness.row(S1).joining.is_empty());
     harness.run(12_000, &alive);
-    let copy = harness.process(4).copy();
-    assert!(harness.row(S1).joining.contains(&copy));
+    let replica = harness.process(4).copy();
+    assert!(harness.row(S1).joining.contains(&replica));
     let epoch = harness.row(S1).epoch;
-    let request = complete_request(S1, epoch, Revision::ZERO, copy);
+    let request = complete_request(S1, epoch, Revision::ZERO, replica);
     harness.send_request(S1, request);
-    assert!(harness.row(S1).is_secondary(copy));
+    assert!(harness.row(S1).is_secondary(replica));
     assert!(
         !harness.secondaries(S1).contains(&away),
         "the missing copy gave its place up"

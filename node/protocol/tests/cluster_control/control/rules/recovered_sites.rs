@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::builders::create_namespace;
-use understudy_protocol::tables::recovery::{HeldCopy, Inventory, recover};
+use understudy_protocol::tables::recovery::{HeldReplica, Inventory, recover};
 
 const NOW: u64 = 1_795_365_000_000;
 const LAST: LogPosition = LogPosition {
@@ -15,13 +15,13 @@ fn recovered_at(n: u64, dir: &Tables, now_ms: u64) -> Tables {
     let found = Inventory {
         node: Some(NodeId(n)),
         store: StoreId(n.into()),
-        copies: vec![HeldCopy {
+        copies: vec![HeldReplica {
             shard: S1,
             promise: LAST.epoch,
             last: LAST,
             complete: true,
             present: true,
-            ..HeldCopy::default()
+            ..HeldReplica::default()
         }],
         ..Inventory::default()
     };

@@ -28,8 +28,8 @@ fn replicated(nodes: u64, settings: NamespaceSettings) -> LeaderHarness {
     harness
 }
 
-fn at(version: u64) -> CopyReport {
-    CopyReport {
+fn at(version: u64) -> ReplicaReport {
+    ReplicaReport {
         shard: S1,
         present: true,
         last: LogPosition::new(1, version),
@@ -41,7 +41,7 @@ fn at(version: u64) -> CopyReport {
     }
 }
 
-fn send(harness: &mut LeaderHarness, n: u64, report: CopyReport) {
+fn send(harness: &mut LeaderHarness, n: u64, report: ReplicaReport) {
     let mut request = harness.heartbeat(n);
     request.reports = vec![report];
     harness.send(request);
@@ -87,8 +87,8 @@ fn an_empty_node_waits_for_the_rebuild_wherever_it_happens() {
     let mut harness = replicated(4, NamespaceSettings::default());
     let replace_after = harness.tables.settings().replace_after.as_millis();
     harness.run(replace_after + 3_000, &[1, 2, 4]);
-    let copy = harness.process(4).copy();
-    assert!(harness.row(S1).joining.contains(&copy));
+    let replica = harness.process(4).copy();
+    assert!(harness.row(S1).joining.contains(&replica));
     assert_eq!(passing(&mut harness, Established), [1, 2, 4]);
     assert_eq!(passing(&mut harness, Resuming), [1, 2, 4]);
     harness.register_as(Registration {
@@ -99,7 +99,7 @@ fn an_empty_node_waits_for_the_rebuild_wherever_it_happens() {
     });
     harness.run(100, &[1, 2, 3, 4]);
     let empty = harness.process(3);
-    assert!(!harness.row(S1).has_copy(empty.copy()));
+    assert!(!harness.row(S1).has_replica(empty.copy()));
     send(&mut harness, 4, at(10));
     assert!(!passes(&mut harness, Returning(empty), LONG_MS));
     let mut request = harness.heartbeat(1);
@@ -108,7 +108,7 @@ fn an_empty_node_waits_for_the_rebuild_wherever_it_happens() {
         S1,
         Epoch(1),
         revision,
-        copy,
+        replica,
     )];
     harness.send(request);
     assert!(passes(&mut harness, Returning(empty), LONG_MS));
@@ -141,9 +141,14 @@ fn a_lazy_replica_needs_the_writes_from_before_the_wait_but_not_the_newest() {
 #[test]
 fn a_replica_outside_the_in_sync_set_fails_its_own_node() {
     let mut harness = replicated(3, in_sync_with_minimum(2));
-    let (revision, copy) = (harness.row(S1).revision, harness.process(3).copy());
+    let (revision, replica) = (harness.row(S1).revision, harness.process(3).copy());
     let mut request = harness.heartbeat(1);
-    request.asks = vec![crate::builders::drop_request(S1, Epoch(1), revision, copy)];
+    request.asks = vec![crate::builders::drop_request(
+        S1,
+        Epoch(1),
+        revision,
+        replica,
+    )];
     harness.send(request);
     assert_eq!(passing(&mut harness, Established), [1, 2]);
     assert!(passing(&mut harness, Returning).is_empty());
@@ -152,15 +157,15 @@ fn a_replica_outside_the_in_sync_set_fails_its_own_node() {
 #[test]
 fn a_damaged_or_unreconciled_replica_does_not_count() {
     let reports = [
-        CopyReport {
+        ReplicaReport {
             damaged: true,
             ..at(10)
         },
-        CopyReport {
+        ReplicaReport {
             orphans: 1,
             ..at(10)
         },
-        CopyReport {
+        ReplicaReport {
             followed: Epoch::ZERO,
             ..at(10)
         },
@@ -173,7 +178,7 @@ fn a_damaged_or_unreconciled_replica_does_not_count() {
 }
 
 #[test]
-fn with_fewer_nodes_than_copies_the_nodes_pass_and_the_cluster_does_not() {
+fn with_fewer_nodes_than_replicas_the_nodes_pass_and_the_cluster_does_not() {
     let mut harness = replicated(3, NamespaceSettings::default());
     let settings = NamespaceSettings {
         copies: 5,
@@ -206,7 +211,7 @@ fn orphans_outside_the_complete_replicas_are_an_obstacle() {
     send(
         &mut harness,
         4,
-        CopyReport {
+        ReplicaReport {
             orphans: 1,
             ..at(10)
         },

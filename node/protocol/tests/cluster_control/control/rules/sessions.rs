@@ -13,7 +13,7 @@ fn sessions_end_as_fast_as_they_begin() {
     for n in 0..10 * 6_000 {
         let client = ClientId::from_parts(DAY, n);
         let registered = harness.apply(Command::RegisterSession { client });
-        registered.answer.unwrap();
+        registered.response.unwrap();
     }
     // All clients are idle for over a day. Ten minutes' worth of sessions must end within ten minutes.
     harness.apply(raise(DAY, 3 * DAY));

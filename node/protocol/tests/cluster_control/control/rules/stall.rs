@@ -23,9 +23,9 @@ impl LeaderHarness {
     fn lose_members(&mut self, primary: u64) {
         for n in self.secondaries(S3) {
             let (epoch, revision) = (self.row(S3).epoch, self.row(S3).revision);
-            let copy = self.process(n).copy();
+            let replica = self.process(n).copy();
             let mut request = self.heartbeat(primary);
-            request.asks = vec![drop_request(S3, epoch, revision, copy)];
+            request.asks = vec![drop_request(S3, epoch, revision, replica)];
             self.send(request);
             self.step(Input::TablesChanged);
         }
@@ -34,7 +34,7 @@ impl LeaderHarness {
 
     fn report_corrupt(&mut self, n: u64) {
         let mut request = self.heartbeat(n);
-        request.reports = vec![CopyReport {
+        request.reports = vec![ReplicaReport {
             shard: S3,
             present: true,
             last: LogPosition::ZERO,
@@ -103,7 +103,7 @@ fn healthy_replica_takes_over_even_if_it_must_rebuild_the_third() {
 /// Two healthy replicas cannot reach each other. Either could rebuild the third, but each failover restarts the
 /// snapshot.
 #[test]
-fn alternating_primaries_get_increasing_time_for_a_full_copy() {
+fn alternating_primaries_get_increasing_time_for_a_snapshot() {
     let (mut harness, _) = LeaderHarness::with_an_isolated_primary();
     let damaged = harness.secondaries(S3)[0];
     harness.report_corrupt(damaged);

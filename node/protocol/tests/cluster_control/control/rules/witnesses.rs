@@ -6,7 +6,7 @@ use super::*;
 impl LeaderHarness {
     fn witnesses(&self) -> BTreeSet<u64> {
         let witnesses = self.row(S1).witnesses.iter();
-        witnesses.map(|copy| copy.node.0).collect()
+        witnesses.map(|replica| replica.node.0).collect()
     }
 
     fn state(&self, n: u64) -> NodeState {

@@ -87,7 +87,7 @@ impl World {
         if self.tables().shard(shard).is_none() {
             return;
         }
-        let is_lost = |copy| self.tables().is_lost(copy);
+        let is_lost = |replica| self.tables().is_lost(replica);
         let write = Write {
             id,
             shard,
@@ -98,7 +98,7 @@ impl World {
     }
 
     /// Exempts from (a) the writes for which the shard may need the store that the operator declared lost.
-    pub fn on_store_lost(&mut self, lost: CopyId) {
+    pub fn on_store_lost(&mut self, lost: ReplicaId) {
         let mut writes = std::mem::take(&mut self.truth.writes);
         for write in &mut writes {
             let is_elsewhere = self.tables().shard(write.shard).is_some_and(|row| {
@@ -163,12 +163,14 @@ impl World {
         self.check_writes();
     }
 
-    fn check_has_in_sync_writes(&mut self, shard: ShardId, copy: CopyId) {
+    fn check_has_in_sync_writes(&mut self, shard: ShardId, replica: ReplicaId) {
         let mut writes = self.truth.writes.iter().filter(|it| it.shard == shard);
-        if let Some(write) = writes.find(|it| it.must_be_on_primary && !self.store(copy).logs(it)) {
+        if let Some(write) =
+            writes.find(|it| it.must_be_on_primary && !self.store(replica).logs(it))
+        {
             let why = format!(
                 "{} leads shard {shard} without w{}",
-                self.store(copy),
+                self.store(replica),
                 write.id
             );
             self.fail("(b)", why);
@@ -176,7 +178,7 @@ impl World {
     }
 
     /// Returns the replicas that are primary, or may become primary without the operator.
-    fn possible_primaries(&self, shard: ShardId) -> Vec<CopyId> {
+    fn possible_primaries(&self, shard: ShardId) -> Vec<ReplicaId> {
         let row = self
             .tables()
             .shard(shard)
@@ -188,8 +190,8 @@ impl World {
         self.check_writes();
         self.check_sessions();
         for found in &report.shards {
-            for copy in self.possible_primaries(found.shard) {
-                self.check_has_in_sync_writes(found.shard, copy);
+            for replica in self.possible_primaries(found.shard) {
+                self.check_has_in_sync_writes(found.shard, replica);
             }
             self.check_action(loss, found);
             self.check_leases(loss, found.shard);
@@ -202,7 +204,7 @@ impl World {
         let row = &self.tables().shards()[&shard];
         let names: BTreeSet<&str> = self.stores.iter().map(|it| it.name.as_str()).collect();
         let mut stores = self.stores.iter().filter_map(Store::copy);
-        let is_missing = |copy| !loss.answers(copy) && loss.last.names(copy);
+        let is_missing = |replica| !loss.answers(replica) && loss.last.names(replica);
         let mut old_rows = loss.remembered.known.shards.iter();
         let is_undecided = old_rows.any(|(_, row)| row.awaits_operator());
         let (situation, is_right) = if is_undecided || stores.any(is_missing) {
@@ -247,15 +249,16 @@ impl World {
         let row = &self.tables().shards()[&shard];
         let settings = &self.tables().namespace(row.namespace).unwrap().settings;
         let old_row = loss.remembered.row(shard);
-        let is_new = |copy: &CopyId| {
-            !self.store(*copy).copies.contains_key(&shard)
-                && !old_row.is_some_and(|row| row.has_copy(*copy) || row.is_in_open_cut(*copy))
+        let is_new = |replica: &ReplicaId| {
+            !self.store(*replica).copies.contains_key(&shard)
+                && !old_row
+                    .is_some_and(|row| row.has_replica(*replica) || row.is_in_open_cut(*replica))
         };
-        let is_excluded = |copy: &CopyId| !settings.allows_site(self.store(*copy).site);
+        let is_excluded = |replica: &ReplicaId| !settings.allows_site(self.store(*replica).site);
         let listed = row.open_cuts.iter().flat_map(|cut| &cut.stores).copied();
         let misplaced = row.copies().chain(listed).filter(is_new).find(is_excluded);
-        if let Some(copy) = misplaced {
-            self.fail("(g)", format!("{} gets shard {shard}", self.store(copy)));
+        if let Some(replica) = misplaced {
+            self.fail("(g)", format!("{} gets shard {shard}", self.store(replica)));
         }
     }
 

@@ -78,12 +78,12 @@ impl World {
     fn place(&mut self, view: &ShardView) -> Option<RowOp> {
         let mut usable = self.usable(view);
         let mut chosen = Vec::from_iter(self.newcomer(view));
-        usable.retain(|copy| !chosen.contains(copy));
+        usable.retain(|replica| !chosen.contains(replica));
         while chosen.len() < view.settings.copies as usize
-            && let Some(copy) = self.pick(&usable)
+            && let Some(replica) = self.pick(&usable)
         {
-            usable.retain(|it| *it != copy);
-            chosen.push(copy);
+            usable.retain(|it| *it != replica);
+            chosen.push(replica);
         }
         let (first, secondaries) = chosen.split_first()?;
         Some(RowOp::Place {
@@ -94,18 +94,22 @@ impl World {
 
     fn begin_failover(&self, view: &ShardView, primary: ProcessId) -> Option<RowOp> {
         let ShardView { shard, row, .. } = view;
-        let alive = row.complete_copies().filter(|copy| self.is_alive(*copy));
-        let promised = alive.map(|copy| self.store(copy).promise(*shard)).max();
+        let alive = row
+            .complete_replicas()
+            .filter(|replica| self.is_alive(*replica));
+        let promised = alive
+            .map(|replica| self.store(replica).promise(*shard))
+            .max();
         let promised = promised.unwrap_or_default();
         let old = primary.copy();
         let stays = self.is_eligible(old) && self.store(old).process() == Some(primary);
-        let is_wanted = |copy: &CopyId| self.availability(view, *copy) == Availability::Up;
+        let is_wanted = |replica: &ReplicaId| self.availability(view, *replica) == Availability::Up;
         let preferred = row
             .candidates()
             .find(is_wanted)
             .filter(|_| !is_wanted(&old));
-        let newcomer = self.newcomer(view).filter(|copy| *copy != old);
-        let preferred = preferred.or(row.candidates().find(|copy| Some(*copy) == newcomer));
+        let newcomer = self.newcomer(view).filter(|replica| *replica != old);
+        let preferred = preferred.or(row.candidates().find(|replica| Some(*replica) == newcomer));
         let epoch = promised.max(row.epoch.next());
         let begins = !stays || promised > row.epoch || preferred.is_some();
         begins.then_some(RowOp::BeginFailover { epoch, preferred })
@@ -121,19 +125,24 @@ impl World {
         ) = (row.begun?, row.primary?);
         let forced = row.forcing();
         let is_gone =
-            |copy| self.tables().process_of(copy).is_none() || self.tables().is_lost(copy);
+            |replica| self.tables().process_of(replica).is_none() || self.tables().is_lost(replica);
         if forced.is_some_and(|it| is_gone(it.copy)) && !row.is_in_sync() {
             let epoch = epoch.next();
             return Some(RowOp::BeginFailover { epoch, preferred });
         }
-        if !row.complete_copies().any(|copy| self.is_eligible(copy))
-            && let Some(copy) = self
+        if !row
+            .complete_replicas()
+            .any(|replica| self.is_eligible(replica))
+            && let Some(replica) = self
                 .unassigned(view)
                 .into_iter()
                 .find(|it| self.is_eligible(*it))
         {
             let leaving = true;
-            return Some(RowOp::AddJoining { copy, leaving });
+            return Some(RowOp::AddJoining {
+                copy: replica,
+                leaving,
+            });
         }
         let promised = match self.seal(view, epoch) {
             Ok(promised) => promised,
@@ -144,13 +153,16 @@ impl World {
             || row.primary_is_stopped()
             || row.witnesses.is_empty()
             || !row.witnesses.is_disjoint(&promised);
-        let eligible = promised.iter().filter(|copy| self.is_eligible(**copy));
-        let living = eligible.map(|copy| (*copy, &self.store(*copy).copies[shard]));
+        let eligible = promised
+            .iter()
+            .filter(|replica| self.is_eligible(**replica));
+        let living = eligible.map(|replica| (*replica, &self.store(*replica).copies[shard]));
         let intact = living.filter(|(_, it)| it.is_intact() && it.last().epoch < epoch);
-        let intact: BTreeMap<CopyId, LogPosition> = intact.map(|(c, it)| (c, it.last())).collect();
-        let mut sealed: BTreeSet<CopyId> = row.promotable().collect();
-        sealed.retain(|copy| intact.contains_key(copy));
-        let rank = |copy: &&CopyId| (intact[*copy], Some(**copy) == preferred);
+        let intact: BTreeMap<ReplicaId, LogPosition> =
+            intact.map(|(c, it)| (c, it.last())).collect();
+        let mut sealed: BTreeSet<ReplicaId> = row.promotable().collect();
+        sealed.retain(|replica| intact.contains_key(replica));
+        let rank = |replica: &&ReplicaId| (intact[*replica], Some(**replica) == preferred);
         let best = *sealed.iter().max_by_key(rank)?;
         let last = intact[&best];
         if !leases_end || forced.is_some_and(|it| last < it.least) {
@@ -158,8 +170,8 @@ impl World {
         }
         if forced.is_some() {
             sealed.extend(
-                row.complete_copies()
-                    .filter(|copy| intact.contains_key(copy)),
+                row.complete_replicas()
+                    .filter(|replica| intact.contains_key(replica)),
             );
         }
         Some(RowOp::Promote {
@@ -173,16 +185,16 @@ impl World {
 
     /// Returns the replicas that promised in time, or `Err` with a higher promise. A store needs no current tables to
     /// be sealed, but it needs an open replica.
-    fn seal(&mut self, view: &ShardView, epoch: Epoch) -> Result<BTreeSet<CopyId>, Epoch> {
+    fn seal(&mut self, view: &ShardView, epoch: Epoch) -> Result<BTreeSet<ReplicaId>, Epoch> {
         let ShardView { shard, row, .. } = view;
-        let mut targets: BTreeSet<CopyId> = row.candidates().chain(row.promotable()).collect();
+        let mut targets: BTreeSet<ReplicaId> = row.candidates().chain(row.promotable()).collect();
         targets.extend(
             row.primary
                 .map(ProcessId::copy)
                 .iter()
                 .chain(&row.witnesses),
         );
-        targets.extend(row.complete_copies().filter(|_| row.forcing().is_some()));
+        targets.extend(row.complete_replicas().filter(|_| row.forcing().is_some()));
         let mut promised = BTreeSet::new();
         for copy in targets {
             if !self.is_alive(copy) || self.rng.percent(8) {
@@ -216,11 +228,15 @@ impl World {
         ops.extend(self.fill(view));
         ops.extend(self.shed(view));
         Some(match self.pick(&ops)? {
-            RowOp::Remove { copy } if row.is_last_witness(copy) => RowOp::DropLastWitness {
-                epoch: row.epoch,
-                copy,
-            },
-            RowOp::Remove { copy } if row.witnesses.contains(&copy) => RowOp::DropWitness { copy },
+            RowOp::Remove { copy: replica } if row.is_last_witness(replica) => {
+                RowOp::DropLastWitness {
+                    epoch: row.epoch,
+                    copy: replica,
+                }
+            }
+            RowOp::Remove { copy: replica } if row.witnesses.contains(&replica) => {
+                RowOp::DropWitness { copy: replica }
+            }
             op => op,
         })
     }
@@ -263,26 +279,35 @@ impl World {
     fn clean_up(&self, view: &ShardView) -> Vec<RowOp> {
         let (row, leaving) = (&view.row, true);
         let mut ops = Vec::new();
-        for copy in self.unassigned(view) {
-            if self.is_eligible(copy) && !self.has_resubmitted_all(view, copy) {
-                ops.push(RowOp::AddJoining { copy, leaving });
+        for replica in self.unassigned(view) {
+            if self.is_eligible(replica) && !self.has_resubmitted_all(view, replica) {
+                ops.push(RowOp::AddJoining {
+                    copy: replica,
+                    leaving,
+                });
             }
         }
         for cut in &row.open_cuts {
-            for copy in cut.stores.iter().copied() {
-                let report = self.report(view, copy).filter(|it| it.orphans.is_empty());
+            for replica in cut.stores.iter().copied() {
+                let report = self
+                    .report(view, replica)
+                    .filter(|it| it.orphans.is_empty());
                 if let Some(report) = report.filter(|it| it.followed >= cut.new_epoch) {
                     let followed = report.followed.min(row.epoch);
-                    ops.push(RowOp::CloseCuts { copy, followed });
+                    ops.push(RowOp::CloseCuts {
+                        copy: replica,
+                        followed,
+                    });
                 }
             }
         }
-        for copy in row.copies().skip(1) {
-            let has_left = row.leaving.contains(&copy) && self.has_resubmitted_all(view, copy);
-            let is_gone =
-                row.joining.contains(&copy) && self.availability(view, copy) == Availability::Gone;
-            if has_left || is_gone || self.tables().is_lost(copy) {
-                ops.push(RowOp::Remove { copy });
+        for replica in row.copies().skip(1) {
+            let has_left =
+                row.leaving.contains(&replica) && self.has_resubmitted_all(view, replica);
+            let is_gone = row.joining.contains(&replica)
+                && self.availability(view, replica) == Availability::Gone;
+            if has_left || is_gone || self.tables().is_lost(replica) {
+                ops.push(RowOp::Remove { copy: replica });
             }
         }
         ops
@@ -291,60 +316,69 @@ impl World {
     /// Adds a joining replica on the newly joined store, or elsewhere if the shard has too few replicas.
     fn fill(&mut self, view: &ShardView) -> Option<RowOp> {
         let row = &view.row;
-        if let Some(copy) = self.newcomer(view).filter(|copy| !row.has_copy(*copy)) {
+        if let Some(replica) = self
+            .newcomer(view)
+            .filter(|replica| !row.has_replica(*replica))
+        {
             let leaving = false;
-            return Some(RowOp::AddJoining { copy, leaving });
+            return Some(RowOp::AddJoining {
+                copy: replica,
+                leaving,
+            });
         }
-        let counts = |copy: &CopyId| {
-            let availability = self.availability(view, *copy);
-            !row.leaving.contains(copy)
+        let counts = |replica: &ReplicaId| {
+            let availability = self.availability(view, *replica);
+            !row.leaving.contains(replica)
                 && matches!(availability, Availability::Up | Availability::Down)
         };
         if row.copies().filter(counts).count() >= view.settings.copies as usize {
             return None;
         }
         let mut free = self.usable(view);
-        free.retain(|copy| !row.has_copy(*copy) || row.leaving.contains(copy));
-        let (copy, leaving) = (self.pick(&free)?, false);
-        Some(RowOp::AddJoining { copy, leaving })
+        free.retain(|replica| !row.has_replica(*replica) || row.leaving.contains(replica));
+        let (replica, leaving) = (self.pick(&free)?, false);
+        Some(RowOp::AddJoining {
+            copy: replica,
+            leaving,
+        })
     }
 
     /// Removes a surplus replica or marks it as leaving, once enough other replicas are up.
     fn shed(&mut self, view: &ShardView) -> Option<RowOp> {
         let (row, target) = (&view.row, view.settings.copies as usize);
         let has_state =
-            |availability, copy: &CopyId| self.availability(view, *copy) == availability;
-        let counts = |copy: &CopyId| !row.is_in_sync() || row.in_sync.contains(copy);
-        let up_count = row.complete_copies().filter(counts);
+            |availability, replica: &ReplicaId| self.availability(view, *replica) == availability;
+        let counts = |replica: &ReplicaId| !row.is_in_sync() || row.in_sync.contains(replica);
+        let up_count = row.complete_replicas().filter(counts);
         let up_count = up_count
-            .filter(|copy| has_state(Availability::Up, copy))
+            .filter(|replica| has_state(Availability::Up, replica))
             .count();
         if up_count < target {
             return None;
         }
-        let secondaries_with = |availability| -> Vec<CopyId> {
+        let secondaries_with = |availability| -> Vec<ReplicaId> {
             let secondaries = row.secondaries.iter().copied();
             secondaries
-                .filter(|copy| has_state(availability, copy))
+                .filter(|replica| has_state(availability, replica))
                 .collect()
         };
-        if let Some(&copy) = secondaries_with(Availability::Gone).first() {
-            return Some(RowOp::Remove { copy });
+        if let Some(&replica) = secondaries_with(Availability::Gone).first() {
+            return Some(RowOp::Remove { copy: replica });
         }
         let mut spare = secondaries_with(Availability::Unwanted);
         spare.extend(row.joining.difference(&row.leaving));
         if spare.is_empty() && up_count > target {
             spare = secondaries_with(Availability::Up);
         }
-        spare.retain(|copy| Some(*copy) != self.newcomer(view));
-        let copy = self.pick(&spare)?;
-        Some(RowOp::MarkLeaving { copy })
+        spare.retain(|replica| Some(*replica) != self.newcomer(view));
+        let replica = self.pick(&spare)?;
+        Some(RowOp::MarkLeaving { copy: replica })
     }
 
     /// Deletes unassigned replicas. A node deletes a replica only on the basis of tables that it follows, and keeps its
     /// promise.
     fn delete_unassigned(&mut self, view: &ShardView) {
-        let full = view.row.complete_copies();
+        let full = view.row.complete_replicas();
         let full = full.filter(|copy| self.availability(view, *copy) != Availability::Gone);
         if full.count() < view.settings.copies as usize {
             return;
@@ -363,45 +397,45 @@ impl World {
         }
     }
 
-    fn report(&self, view: &ShardView, copy: CopyId) -> Option<&Replica> {
+    fn report(&self, view: &ShardView, copy: ReplicaId) -> Option<&Replica> {
         let replica = self.store(copy).copies.get(&view.shard);
         replica.filter(|_| self.is_alive(copy))
     }
 
-    fn has_resubmitted_all(&self, view: &ShardView, copy: CopyId) -> bool {
+    fn has_resubmitted_all(&self, view: &ShardView, replica: ReplicaId) -> bool {
         let has_followed = |it: &Replica| it.orphans.is_empty() && it.followed == view.row.epoch;
-        self.report(view, copy).is_some_and(has_followed) && !view.row.is_in_open_cut(copy)
+        self.report(view, replica).is_some_and(has_followed) && !view.row.is_in_open_cut(replica)
     }
 
     /// Returns the replicas on live stores that the row does not name. A store that an open cut lists always opens a
     /// replica.
-    fn unassigned(&self, view: &ShardView) -> Vec<CopyId> {
+    fn unassigned(&self, view: &ShardView) -> Vec<ReplicaId> {
         let stores = self.stores.iter().filter_map(Store::copy);
-        let is_open = |copy: &CopyId| {
-            let is_listed = view.row.is_in_open_cut(*copy) && self.is_alive(*copy);
-            is_listed || self.report(view, *copy).is_some_and(Replica::is_present)
+        let is_open = |replica: &ReplicaId| {
+            let is_listed = view.row.is_in_open_cut(*replica) && self.is_alive(*replica);
+            is_listed || self.report(view, *replica).is_some_and(Replica::is_present)
         };
-        let others = stores.filter(|copy| !view.row.has_copy(*copy));
+        let others = stores.filter(|replica| !view.row.has_replica(*replica));
         others.filter(is_open).collect()
     }
 
-    fn newcomer(&self, view: &ShardView) -> Option<CopyId> {
+    fn newcomer(&self, view: &ShardView) -> Option<ReplicaId> {
         self.newcomer
-            .filter(|copy| self.availability(view, *copy) == Availability::Up)
+            .filter(|replica| self.availability(view, *replica) == Availability::Up)
     }
 
     /// Returns the stores on which a new replica may be placed.
-    fn usable(&self, view: &ShardView) -> Vec<CopyId> {
+    fn usable(&self, view: &ShardView) -> Vec<ReplicaId> {
         let stores = self.tables().nodes().map(NodeRow::copy);
-        let is_usable = |copy: &CopyId| self.availability(view, *copy) == Availability::Up;
+        let is_usable = |replica: &ReplicaId| self.availability(view, *replica) == Availability::Up;
         stores.filter(is_usable).collect()
     }
 
-    fn availability(&self, view: &ShardView, copy: CopyId) -> Availability {
-        let node = self.tables().node(copy.node).unwrap();
-        let is_away = !self.is_alive(copy);
-        let is_gone = node.store != copy.store || node.state == NodeState::Removed;
-        if is_gone || self.tables().is_lost(copy) || (is_away && view.replaces_down) {
+    fn availability(&self, view: &ShardView, replica: ReplicaId) -> Availability {
+        let node = self.tables().node(replica.node).unwrap();
+        let is_away = !self.is_alive(replica);
+        let is_gone = node.store != replica.store || node.state == NodeState::Removed;
+        if is_gone || self.tables().is_lost(replica) || (is_away && view.replaces_down) {
             Availability::Gone
         } else if node.drain || !view.settings.allows_site(&node.site) {
             Availability::Unwanted

@@ -33,17 +33,17 @@ impl World {
 
     /// Returns whether the store responded to the recovery and is now its node's store.
     fn represents_node(&self, loss: &Loss, store: &Store) -> bool {
-        let is_the_node = |copy| self.tables().process_of(copy).is_some();
-        (store.copy()).is_some_and(|copy| loss.answers(copy) && is_the_node(copy))
+        let is_the_node = |replica| self.tables().process_of(replica).is_some();
+        (store.copy()).is_some_and(|replica| loss.answers(replica) && is_the_node(replica))
     }
 
     /// Exempts a write from (a) if no open cut can list any of the stores that have it.
     fn allow_for_unlisted_stores(&mut self, loss: &Loss, write: &mut Write) {
         let limit = |store: &Store| {
-            let copy = store.copy()?;
+            let replica = store.copy()?;
             match () {
                 () if self.represents_node(loss, store) => None,
-                () if !loss.answers(copy) && !loss.remembered.names(copy) => Some(UNNAMED),
+                () if !loss.answers(replica) && !loss.remembered.names(replica) => Some(UNNAMED),
                 () if is_excluded(&loss.remembered, store, write) => Some(EXCLUDED),
                 () => None,
             }
@@ -90,6 +90,6 @@ fn is_excluded(view: &View, store: &Store, write: &Write) -> bool {
         let mut namespaces = view.known.namespaces.iter();
         let excludes =
             namespaces.any(|it| it.id == row.namespace && !it.settings.allows_site(store.site));
-        excludes && !store.copy().is_some_and(|copy| row.has_copy(copy))
+        excludes && !store.copy().is_some_and(|replica| row.has_replica(replica))
     })
 }

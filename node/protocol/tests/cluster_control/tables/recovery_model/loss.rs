@@ -29,8 +29,8 @@ pub struct Loss {
 }
 
 impl Loss {
-    pub fn answers(&self, copy: CopyId) -> bool {
-        self.answering.contains(&index(copy))
+    pub fn answers(&self, replica: ReplicaId) -> bool {
+        self.answering.contains(&index(replica))
     }
 }
 
@@ -38,7 +38,7 @@ impl World {
     pub fn lose_managers(&mut self) {
         self.trace(format_args!("THE MANAGERS ARE LOST"));
         self.now_ms += self.pick(&[30_000, HOUR_MS]).unwrap();
-        let answering = self.draw_answers();
+        let answering = self.draw_responders();
         let dir = self.draw_dir(&answering);
         let reported = answering
             .iter()
@@ -107,7 +107,7 @@ impl World {
     }
 
     /// Picks the stores that respond to the recovery, and stops or restarts processes at random.
-    fn draw_answers(&mut self) -> BTreeSet<usize> {
+    fn draw_responders(&mut self) -> BTreeSet<usize> {
         let silent = self.draw_silent();
         let restarts = self.pick(&[0, 0, 30, 100]).unwrap();
         let power_fails = self.rng.percent(50);
@@ -169,13 +169,13 @@ impl World {
             inventories.push(inventory);
         }
         let mut stores = self.stores.iter().filter_map(Store::copy);
-        let is_written_off = |copy| {
+        let is_written_off = |replica| {
             [&loss.remembered, &loss.last]
                 .iter()
-                .all(|it| it.lost.contains(&copy))
+                .all(|it| it.lost.contains(&replica))
         };
-        let is_unlisted = |copy| !loss.answers(copy) && !loss.remembered.names(copy);
-        let force = stores.any(|copy| is_unlisted(copy) && !is_written_off(copy));
+        let is_unlisted = |replica| !loss.answers(replica) && !loss.remembered.names(replica);
+        let force = stores.any(|replica| is_unlisted(replica) && !is_written_off(replica));
         self.reached
             .extend(force.then_some("the operator forces a recovery"));
         let overrides = Overrides {
@@ -256,9 +256,9 @@ impl World {
     }
 
     fn note_situations(&mut self, loss: &Loss, report: &RecoveryReport) {
-        let answers: Vec<&Store> = loss.answering.iter().map(|s| &self.stores[*s]).collect();
-        let nodes: Vec<NodeId> = answers.iter().filter_map(|it| it.node).collect();
-        let copies = || answers.iter().flat_map(|it| &it.copies);
+        let responses: Vec<&Store> = loss.answering.iter().map(|s| &self.stores[*s]).collect();
+        let nodes: Vec<NodeId> = responses.iter().filter_map(|it| it.node).collect();
+        let copies = || responses.iter().flat_map(|it| &it.copies);
         let epoch = |shard| loss.remembered.row(shard).map(|row| row.epoch);
         let is_done = |action| report.shards.iter().any(|it| it.action == action);
         let situations = [
@@ -273,7 +273,7 @@ impl World {
             ),
             (
                 "a folder of a node is read",
-                answers.iter().any(|it| it.life == Life::Stopped),
+                responses.iter().any(|it| it.life == Life::Stopped),
             ),
             (
                 "nobody remembers the last tables",

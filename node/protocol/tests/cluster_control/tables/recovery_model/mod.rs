@@ -1,6 +1,6 @@
 //! Random histories that end in a recovery of the managers, checked against what really happened.
 //!
-//! The tables, their commands and `recover` are the real code. Stores (`store`), their replicas (`copies`) and the
+//! The tables, their commands and `recover` are the real code. Stores (`store`), their replicas (`replicas`) and the
 //! leader (`leader`) are models, so that each node can remember different tables. `events` picks machine faults
 //! (`machines`) and operator commands (`operator`), and `loss` picks which nodes respond to the recovery. `invariants` has
 //! the invariants, and `limits` the exceptions that the manual documents.
@@ -11,7 +11,6 @@
 //! `HISTORIES=200000` runs more seeds, `HISTORIES_FROM` sets the first one, and `HISTORY=seed` runs one. `--nocapture`
 //! shows how often each situation was reached.
 
-mod copies;
 mod events;
 mod invariants;
 mod leader;
@@ -19,6 +18,7 @@ mod limits;
 mod loss;
 mod machines;
 mod operator;
+mod replicas;
 mod sessions;
 mod store;
 mod world;

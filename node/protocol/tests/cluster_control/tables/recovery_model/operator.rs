@@ -14,9 +14,10 @@ impl World {
         let is_away = |world: &World, it: &Store| it.copy().is_some_and(|it| !world.is_alive(it));
         let s = self.pick_store(is_away).or_else(|| self.pick_running())?;
         self.fail_somehow(s);
-        let copy = self.stores[s].copy()?;
-        self.run(Command::DeclareStoreLost { copy }).then_some(())?;
-        self.on_store_lost(copy);
+        let replica = self.stores[s].copy()?;
+        self.run(Command::DeclareStoreLost { copy: replica })
+            .then_some(())?;
+        self.on_store_lost(replica);
         Some(())
     }
 
@@ -29,9 +30,9 @@ impl World {
             self.snapshot_manager_dir();
         }
         let s = self.pick_store(is_lost)?;
-        let copy = self.stores[s].copy()?;
-        self.run(Command::TakeStoreBack { copy });
-        self.newcomer = Some(copy);
+        let replica = self.stores[s].copy()?;
+        self.run(Command::TakeStoreBack { copy: replica });
+        self.newcomer = Some(replica);
         self.come_back(s);
         Some(())
     }
@@ -52,7 +53,7 @@ impl World {
 
     pub fn create(&mut self) -> Option<()> {
         let name = format!("ns{}", self.rng.below(NAMESPACES_MAX as u64));
-        let (copies, min_in_sync) = self.draw_copies();
+        let (copies, min_in_sync) = self.draw_replicas();
         let modes = [ReplicationMode::Lazy, ReplicationMode::InSync];
         let settings = NamespaceSettings {
             copies,
@@ -71,7 +72,7 @@ impl World {
     }
 
     /// Returns random values for `copies` and `min_in_sync`.
-    fn draw_copies(&mut self) -> (u32, u32) {
+    fn draw_replicas(&mut self) -> (u32, u32) {
         let usual = [(3, 2); 4];
         let others = [(1, 1), (2, 1), (2, 2), (2, 2), (3, 1), (3, 3)];
         self.pick(&[&usual[..], &others].concat()).unwrap()
@@ -94,11 +95,11 @@ impl World {
         Some(())
     }
 
-    /// Changes `copies` and `min_in_sync` of a namespace.
+    /// Changes `replicas` and `min_in_sync` of a namespace.
     pub fn alter(&mut self) -> Option<()> {
-        let (name, (copies, min)) = (self.namespace()?.name, self.draw_copies());
+        let (name, (replicas, min)) = (self.namespace()?.name, self.draw_replicas());
         let change = NamespaceChange {
-            copies: Some(copies),
+            copies: Some(replicas),
             min_in_sync: Some(min),
             ..NamespaceChange::default()
         };
@@ -118,26 +119,27 @@ impl World {
     }
 
     /// Picks a shard that is not failing over, and one of its secondaries.
-    fn secondary(&mut self) -> Option<(ShardId, ShardRow, CopyId)> {
+    fn secondary(&mut self) -> Option<(ShardId, ShardRow, ReplicaId)> {
         let shard = self.pick(&self.shards())?;
         let row = self.tables().shard(shard)?.clone();
-        let copy = self.pick(&row.secondaries)?;
-        (row.begun.is_none() && self.is_eligible(row.primary?.copy())).then_some((shard, row, copy))
+        let replica = self.pick(&row.secondaries)?;
+        (row.begun.is_none() && self.is_eligible(row.primary?.copy()))
+            .then_some((shard, row, replica))
     }
 
     pub fn hand_over(&mut self) -> Option<()> {
-        let (shard, row, copy) = self.secondary()?;
-        let (epoch, preferred) = (row.epoch.next(), Some(copy));
+        let (shard, row, replica) = self.secondary()?;
+        let (epoch, preferred) = (row.epoch.next(), Some(replica));
         self.change(shard, RowOp::BeginFailover { epoch, preferred });
         Some(())
     }
 
     /// Rebuilds a secondary, as if the primary no longer had the records that it lacks.
     pub fn rebuild(&mut self) -> Option<()> {
-        let (shard, row, copy) = self.secondary()?;
-        row.can_spare(copy).then_some(())?;
+        let (shard, row, replica) = self.secondary()?;
+        row.can_spare(replica).then_some(())?;
         self.follow(index(row.primary?.copy()));
-        self.change(shard, RowOp::MarkJoining { copy });
+        self.change(shard, RowOp::MarkJoining { copy: replica });
         Some(())
     }
 
@@ -147,8 +149,8 @@ impl World {
         let row = self.tables().shard(shard)?.clone();
         if row.begun.is_none() {
             let spared = self.pick(&row.secondaries).filter(|_| self.rng.percent(50));
-            for copy in row.candidates().filter(|copy| Some(*copy) != spared) {
-                self.fail_somehow(index(copy));
+            for replica in row.candidates().filter(|replica| Some(*replica) != spared) {
+                self.fail_somehow(index(replica));
             }
             self.lead(3);
         }
@@ -161,7 +163,7 @@ impl World {
     pub fn choose(&mut self, shard: ShardId) -> Option<()> {
         let row = self.tables().shard(shard)?.clone();
         row.begun?;
-        let allowed = |copy: &CopyId| self.tables().check_choice(&row, *copy).is_ok();
+        let allowed = |copy: &ReplicaId| self.tables().check_choice(&row, *copy).is_ok();
         let eligible = row.copies().filter(|copy| self.is_eligible(*copy));
         let copy = self.pick(&eligible.filter(allowed).collect::<Vec<_>>())?;
         let replica = self.store(copy).copies.get(&shard);

@@ -63,9 +63,9 @@ impl Replica {
         self.log.push(Record { position, write });
     }
 
-    fn held(&self, shard: ShardId) -> HeldCopy {
+    fn held(&self, shard: ShardId) -> HeldReplica {
         let base = self.log[..self.base].last();
-        HeldCopy {
+        HeldReplica {
             shard,
             promise: self.promise,
             base: base.map_or(LogPosition::ZERO, |it| it.position),
@@ -83,7 +83,7 @@ impl Replica {
 pub struct View {
     pub known: CachedTables,
     /// The stores declared lost. Nodes do not receive this set.
-    pub lost: BTreeSet<CopyId>,
+    pub lost: BTreeSet<ReplicaId>,
 }
 
 impl View {
@@ -93,10 +93,10 @@ impl View {
     }
 
     /// Returns whether the store appears as a node's store, in a shard's row, or in an open cut.
-    pub fn names(&self, copy: CopyId) -> bool {
+    pub fn names(&self, replica: ReplicaId) -> bool {
         let (mut nodes, mut rows) = (self.known.nodes.iter(), self.known.shards.iter());
-        nodes.any(|node| node.copy() == copy && node.state != NodeState::Removed)
-            || rows.any(|(_, row)| row.has_copy(copy) || row.is_in_open_cut(copy))
+        nodes.any(|node| node.copy() == replica && node.state != NodeState::Removed)
+            || rows.any(|(_, row)| row.has_replica(replica) || row.is_in_open_cut(replica))
     }
 }
 
@@ -136,8 +136,8 @@ pub struct Store {
 const INDEX_SHIFT: u32 = 96;
 
 /// Returns the index of the replica's store in `World::stores`.
-pub fn index(copy: CopyId) -> usize {
-    (copy.store.0 >> INDEX_SHIFT) as usize - 1
+pub fn index(replica: ReplicaId) -> usize {
+    (replica.store.0 >> INDEX_SHIFT) as usize - 1
 }
 
 impl Store {
@@ -159,9 +159,9 @@ impl Store {
         }
     }
 
-    pub fn copy(&self) -> Option<CopyId> {
+    pub fn copy(&self) -> Option<ReplicaId> {
         let store = self.id;
-        self.node.map(|node| CopyId { node, store })
+        self.node.map(|node| ReplicaId { node, store })
     }
 
     pub fn process(&self) -> Option<ProcessId> {
@@ -207,14 +207,14 @@ impl Store {
 
     /// Returns the report for a recovery. For a stopped store, the report is read from its directory.
     pub fn inventory(&self, cluster: Option<ClusterId>) -> Inventory {
-        let copies = self.copies.iter();
+        let replicas = self.copies.iter();
         Inventory {
             cluster: self.node.and(cluster),
             node: self.node,
             store: self.id,
             process: self.process(),
             registration: (self.life != Life::Stopped).then(|| self.registration(0)),
-            copies: copies.map(|(shard, it)| it.held(*shard)).collect(),
+            copies: replicas.map(|(shard, it)| it.held(*shard)).collect(),
             tables: self.reported_tables().map(|view| view.known.clone()),
             forgot_by: self.forgot_by,
             fence: Some(self.fence),

@@ -21,7 +21,7 @@ pub struct World {
     pub truth: Truth,
     pub now_ms: u64,
     /// A store that just joined, to which the leader moves primaries to balance them.
-    pub newcomer: Option<CopyId>,
+    pub newcomer: Option<ReplicaId>,
     /// The chance that a process persists the tables that it has just received.
     pub persist_percent: u64,
     /// The first invariant that was violated.
@@ -62,8 +62,8 @@ impl World {
         self.tables().shards().keys().copied().collect()
     }
 
-    pub fn store(&self, copy: CopyId) -> &Store {
-        &self.stores[index(copy)]
+    pub fn store(&self, replica: ReplicaId) -> &Store {
+        &self.stores[index(replica)]
     }
 
     /// Returns whether the tables accepted the command.
@@ -117,16 +117,16 @@ impl World {
     }
 
     /// Returns whether the managers receive and accept the store's heartbeats.
-    pub fn is_alive(&self, copy: CopyId) -> bool {
-        let store = self.store(copy);
-        let node = self.tables().node(copy.node);
+    pub fn is_alive(&self, replica: ReplicaId) -> bool {
+        let store = self.store(replica);
+        let node = self.tables().node(replica.node);
         let node = node.filter(|node| node.state != NodeState::Removed);
         store.reaches_managers() && node.is_some_and(|node| Some(node.process()) == store.process())
     }
 
     /// Returns whether the store may be given a role.
-    pub fn is_eligible(&self, copy: CopyId) -> bool {
-        self.is_alive(copy) && !self.tables().is_lost(copy)
+    pub fn is_eligible(&self, replica: ReplicaId) -> bool {
+        self.is_alive(replica) && !self.tables().is_lost(replica)
     }
 
     /// Lets the leader mark nodes up or down. A process whose heartbeat it refuses exits.
@@ -157,7 +157,7 @@ impl World {
     pub fn follow(&mut self, s: usize) {
         if !self.stores[s]
             .copy()
-            .is_some_and(|copy| self.is_alive(copy))
+            .is_some_and(|replica| self.is_alive(replica))
         {
             return;
         }
@@ -181,7 +181,7 @@ impl World {
         let stores = self.stores.iter().filter_map(Store::copy);
         Rc::new(View {
             known: known(tables),
-            lost: stores.filter(|copy| tables.is_lost(*copy)).collect(),
+            lost: stores.filter(|replica| tables.is_lost(*replica)).collect(),
         })
     }
 
@@ -232,7 +232,7 @@ pub fn abbreviate(is_verbose: bool, value: &impl std::fmt::Debug) -> String {
     }
     let mut text = format!("{value:?}");
     for (long, short) in [
-        ("CopyId { node: NodeId(", "("),
+        ("ReplicaId { node: NodeId(", "("),
         ("ProcessId { node: NodeId(", "("),
         ("), store: StoreId(0000000", "/"),
         ("-0000-0000-0000-000000000000) }", ")"),

@@ -93,8 +93,8 @@ impl Auth for AuthService {
         &self,
         request: Request<pb::AuthStatusRequest>,
     ) -> Reply<pb::AuthStatusResponse> {
-        let (answer, header) = self.forward_auth(request, Kind::Status).await?;
-        let state = answer.state.unwrap_or_default();
+        let (response, header) = self.forward_auth(request, Kind::Status).await?;
+        let state = response.state.unwrap_or_default();
         Ok(Response::new(pb::AuthStatusResponse {
             header,
             enabled: state.is_on,
@@ -117,7 +117,7 @@ impl Auth for AuthService {
             .execute_auth(&node_caller, Kind::PasswordOf(name.clone()))
             .await
         {
-            Ok((answer, _)) => answer.password,
+            Ok((response, _)) => response.password,
             Err(CommandError::Refused(why)) if why.message() == refusal::AUTH_FAILED.text => None,
             Err(error) => return Err(error.into()),
         };
@@ -153,8 +153,8 @@ impl Auth for AuthService {
         &self,
         request: Request<pb::AuthUserGetRequest>,
     ) -> Reply<pb::AuthUserGetResponse> {
-        let (answer, header) = self.forward_auth(request, Kind::UserGet).await?;
-        let roles = answer.names;
+        let (response, header) = self.forward_auth(request, Kind::UserGet).await?;
+        let roles = response.names;
         Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
     }
 
@@ -162,8 +162,8 @@ impl Auth for AuthService {
         &self,
         request: Request<pb::AuthUserListRequest>,
     ) -> Reply<pb::AuthUserListResponse> {
-        let (answer, header) = self.forward_auth(request, Kind::UserList).await?;
-        let users = answer.names;
+        let (response, header) = self.forward_auth(request, Kind::UserList).await?;
+        let users = response.names;
         Ok(Response::new(pb::AuthUserListResponse { header, users }))
     }
 
@@ -215,8 +215,8 @@ impl Auth for AuthService {
         &self,
         request: Request<pb::AuthRoleGetRequest>,
     ) -> Reply<pb::AuthRoleGetResponse> {
-        let (answer, header) = self.forward_auth(request, Kind::RoleGet).await?;
-        let perm = answer.permissions;
+        let (response, header) = self.forward_auth(request, Kind::RoleGet).await?;
+        let perm = response.permissions;
         Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
     }
 
@@ -224,8 +224,8 @@ impl Auth for AuthService {
         &self,
         request: Request<pb::AuthRoleListRequest>,
     ) -> Reply<pb::AuthRoleListResponse> {
-        let (answer, header) = self.forward_auth(request, Kind::RoleList).await?;
-        let roles = answer.names;
+        let (response, header) = self.forward_auth(request, Kind::RoleList).await?;
+        let roles = response.names;
         Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
     }
 

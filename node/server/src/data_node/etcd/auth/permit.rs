@@ -33,7 +33,7 @@ impl AuthService {
     ) -> Result<(AuthAnswer, Option<ResponseHeader>), CommandError> {
         let req = command::Kind::Auth(AuthCommand { kind: Some(kind) });
         match self.shard.execute(caller, req).await? {
-            (ResponseKind::Auth(answer), at) => Ok((answer, self.shard.header(at))),
+            (ResponseKind::Auth(response), at) => Ok((response, self.shard.header(at))),
             _ => Err(CommandError::Refused(unexpected_response())),
         }
     }

@@ -50,7 +50,7 @@ impl KvService {
     async fn first_stored_revision(&self) -> Option<i64> {
         let node = &self.shard.node;
         let shard = node.namespace(NAMESPACE).ok()?.first_shard;
-        let base = node.read_copy(shard, move |database| database.log_base(shard));
+        let base = node.read_replica(shard, move |database| database.log_base(shard));
         let base = base.await.ok()?.ok()??;
         Some(revision::of(base) + 1)
     }

@@ -60,8 +60,8 @@ impl Kv for KvService {
         let serve = async {
             let caller = etcd_caller(&request)?;
             self.check_message_size(request.get_ref().encoded_len())?;
-            let answer = self.read_range(&caller, request.into_inner()).await?;
-            Ok(Response::new(answer))
+            let response = self.read_range(&caller, request.into_inner()).await?;
+            Ok(Response::new(response))
         };
         finish(timer, serve.await)
     }
@@ -96,8 +96,8 @@ impl Kv for KvService {
                 false => 0,
             };
             self.check_txn_size(request.get_ref(), free_bytes)?;
-            let answer = self.transaction(&caller, request.into_inner()).await?;
-            Ok(Response::new(answer))
+            let response = self.transaction(&caller, request.into_inner()).await?;
+            Ok(Response::new(response))
         };
         finish(timer, serve.await)
     }

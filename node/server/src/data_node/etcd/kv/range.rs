@@ -35,9 +35,9 @@ impl KvService {
             return Err(status(refusal::EMPTY_KEY));
         }
         if req.revision <= 0
-            && let Some(answer) = self.read_atomically(caller, &req).await?
+            && let Some(response) = self.read_atomically(caller, &req).await?
         {
-            return Ok(answer);
+            return Ok(response);
         }
         // The boxes in this file keep the future of a read of one key small.
         loop {
@@ -66,7 +66,7 @@ impl KvService {
         let direct = match () {
             () if caller.has_token() => None,
             () if req.range_end.is_empty() => self.read_key(&caller.identity, req).await?,
-            () if req.serializable => Box::pin(self.read_copy(&caller.identity, req)).await,
+            () if req.serializable => Box::pin(self.read_replica(&caller.identity, req)).await,
             () => None,
         };
         if direct.is_some() {
@@ -84,9 +84,9 @@ impl KvService {
             return Ok(None);
         }
         match Box::pin(self.execute(caller, Kind::Range(req.clone()))).await {
-            Ok((ResponseKind::Range(mut answer), at)) => {
-                answer.header = self.header(at);
-                Ok(Some(answer))
+            Ok((ResponseKind::Range(mut response), at)) => {
+                response.header = self.header(at);
+                Ok(Some(response))
             }
             Ok(_) => Err(unexpected_response()),
             Err(CommandError::Failed(failure)) if failure.reason == Reason::TooLarge => Ok(None),
@@ -96,7 +96,11 @@ impl KvService {
 
     /// Reads a range from the nearest replica, which works even without a primary. Returns `None` if the range exceeds
     /// one page, the replica is behind, authentication is enabled, or a tombstone may hide keys.
-    async fn read_copy(&self, identity: &Principal, req: &RangeRequest) -> Option<RangeResponse> {
+    async fn read_replica(
+        &self,
+        identity: &Principal,
+        req: &RangeRequest,
+    ) -> Option<RangeResponse> {
         let (start, end) = Keys::new(&req.key, &req.range_end).bounds();
         let scan = v1::ScanRequest {
             namespace: NAMESPACE.to_string(),

@@ -92,7 +92,7 @@ impl KvService {
         let (node, shard) = (&self.shard.node, self.shard.shard_id()?);
         let view = node.host.view(shard, ReadLevel::Primary).await.ok()?;
         let generation = view.log.generation;
-        let read = node.read_copy(shard, move |it| it.object(shard, generation, TOMBSTONES));
+        let read = node.read_replica(shard, move |it| it.object(shard, generation, TOMBSTONES));
         Some(!Tombstone::all_in(&read.await.ok()?.ok()??).is_empty())
     }
 

@@ -104,14 +104,14 @@ fn older_ranges<'a>(
 
 /// Returns the range response at `path`, or `None` if its branch was not chosen.
 fn range_at<'a>(
-    answer: &'a mut TxnResponse,
+    response: &'a mut TxnResponse,
     path: &[(bool, usize)],
 ) -> Option<&'a mut RangeResponse> {
     let ((is_success, index), rest) = path.split_first()?;
-    if answer.succeeded != *is_success {
+    if response.succeeded != *is_success {
         return None;
     }
-    match answer.responses.get_mut(*index)?.response.as_mut()? {
+    match response.responses.get_mut(*index)?.response.as_mut()? {
         OpResponse::ResponseRange(range) => Some(range),
         OpResponse::ResponseTxn(inner) => range_at(inner, rest),
         _ => None,

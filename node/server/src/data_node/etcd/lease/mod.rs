@@ -42,9 +42,9 @@ impl LeaseService {
         let timer = self.shard.time_request(Operation::EtcdLease);
         let serve = async {
             match self.shard.execute(caller, Kind::KeepAlive(req)).await? {
-                (ResponseKind::KeepAlive(mut answer), at) => {
-                    answer.header = self.shard.header(at);
-                    Ok(answer)
+                (ResponseKind::KeepAlive(mut response), at) => {
+                    response.header = self.shard.header(at);
+                    Ok(response)
                 }
                 _ => Err(unexpected_response()),
             }
@@ -116,7 +116,7 @@ impl LeaseService {
                 false => Kind::Revoke(pb::LeaseRevokeRequest { id }),
             };
             match (self.shard.execute(caller, command).await, has_begun) {
-                (Ok((ResponseKind::Revoke(answer), at)), _) => return Ok((answer, at)),
+                (Ok((ResponseKind::Revoke(response), at)), _) => return Ok((response, at)),
                 // The lease has more keys to delete.
                 (Ok((ResponseKind::Ending(_), _)), _) => has_begun = true,
                 // Another caller completed the revocation.
@@ -163,9 +163,9 @@ impl Lease for LeaseService {
         let timer = self.shard.time_request(Operation::EtcdLease);
         let serve = async {
             let caller = etcd_caller(&request)?;
-            let (mut answer, at) = self.revoke(&caller, request.get_ref().id).await?;
-            answer.header = self.shard.header(at);
-            Ok(Response::new(answer))
+            let (mut response, at) = self.revoke(&caller, request.get_ref().id).await?;
+            response.header = self.shard.header(at);
+            Ok(Response::new(response))
         };
         finish(timer, serve.await)
     }

@@ -48,9 +48,9 @@ impl Election for QueueService {
         let req = request.into_inner();
         let req = to_queue_entry(req.leader)?.put(req.value);
         self.kv.check_txn_size(&req, 0)?;
-        let answer = self.kv.transaction(&caller, req).await?;
-        let header = answer.header;
-        match answer.succeeded {
+        let response = self.kv.transaction(&caller, req).await?;
+        let header = response.header;
+        match response.succeeded {
             true => Ok(Response::new(pb::ProclaimResponse { header })),
             false => Err(Status::unknown("election: not leader")),
         }
@@ -126,11 +126,11 @@ impl QueueService {
             ..WatchCreateRequest::default()
         };
         let mut responses = self.watch.start_watches(caller, vec![queue]).await?;
-        while let Some(answer) = responses.next().await.transpose()? {
-            if answer.canceled {
+        while let Some(response) = responses.next().await.transpose()? {
+            if response.canceled {
                 break;
             }
-            for event in answer.events {
+            for event in response.events {
                 let key = &event.kv.as_ref().expect("each event has its key").key;
                 if leader.get_or_insert_with(|| key.clone()) != key {
                     continue;
@@ -138,7 +138,7 @@ impl QueueService {
                 if event.r#type() == EventType::Delete {
                     return Ok(());
                 }
-                let _ = send(answer.header, event.kv).await;
+                let _ = send(response.header, event.kv).await;
             }
         }
         Ok(())

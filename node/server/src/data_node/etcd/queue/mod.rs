@@ -182,9 +182,9 @@ impl QueueService {
         let request = Some(Op::RequestRange(entry.get()));
         req.failure.push(pb::RequestOp { request });
         self.kv.check_txn_size(&req, 0)?;
-        let answer = self.kv.transaction(caller, req).await?;
-        entry.created = revision(&answer.header);
-        let first = answer.responses.into_iter().next();
+        let response = self.kv.transaction(caller, req).await?;
+        entry.created = revision(&response.header);
+        let first = response.responses.into_iter().next();
         let Some(OpResponse::ResponseRange(existing)) = first.and_then(|first| first.response)
         else {
             return Ok((entry, true));
@@ -250,8 +250,8 @@ impl QueueService {
             ..pb::WatchCreateRequest::default()
         });
         let mut responses = self.watch.start_watches(caller, watches.into()).await?;
-        while let Some(answer) = responses.next().await.transpose()? {
-            if answer.canceled || !answer.events.is_empty() {
+        while let Some(response) = responses.next().await.transpose()? {
+            if response.canceled || !response.events.is_empty() {
                 break;
             }
         }

@@ -207,7 +207,7 @@ impl EtcdShard {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         loop {
             let failure = match read().await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
             let is_retryable = matches!(
@@ -243,16 +243,16 @@ fn defer(command: &mut Command) -> Bytes {
     command.encode_to_vec().into()
 }
 
-fn decode_response(answer: v1::ExecuteResponse) -> Executed {
-    let position = wire::to_log_position(answer.pair);
-    let data = answer.outcome.as_ref().and_then(answer_of);
+fn decode_response(response: v1::ExecuteResponse) -> Executed {
+    let position = wire::to_log_position(response.pair);
+    let data = response.outcome.as_ref().and_then(answer_of);
     let Some(data) = data else {
         // The outcome has no response if the write does not fit into a log record.
         return Err(CommandError::Refused(status(refusal::REQUEST_TOO_LARGE)));
     };
     let kind = Answer::decode(data.clone())
         .ok()
-        .and_then(|answer| answer.kind);
+        .and_then(|response| response.kind);
     match kind {
         Some(ResponseKind::Refusal(refusal)) => Err(CommandError::Refused(refused(refusal))),
         Some(kind) => Ok((kind, position)),

@@ -56,7 +56,7 @@ impl EtcdShard {
     }
 
     /// Returns this node's replica, if its log contains the position.
-    pub async fn copy_with(&self, position: LogPosition) -> Option<(ShardId, Generation)> {
+    pub async fn replica_with(&self, position: LogPosition) -> Option<(ShardId, Generation)> {
         let shard = self.shard_id()?;
         let view = self.node.host.view(shard, ReadLevel::Any).await.ok()?;
         branch::contains(&view.log.epoch_starts, view.report.durable, position)
@@ -70,8 +70,8 @@ impl EtcdShard {
         committed: LogPosition,
         bytes: usize,
     ) -> Option<Vec<v1::LogRecord>> {
-        let (shard, generation) = self.copy_with(committed).await?;
-        let read = self.node.read_copy(shard, move |database| {
+        let (shard, generation) = self.replica_with(committed).await?;
+        let read = self.node.read_replica(shard, move |database| {
             let stored = database.records(shard, generation, Version(from), bytes)?;
             let numbered = stored.iter().zip(from..=last);
             numbered

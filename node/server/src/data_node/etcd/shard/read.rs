@@ -62,17 +62,17 @@ impl EtcdShard {
             level: level.into(),
             ..v1::ReadRequest::default()
         };
-        let answer = self
+        let response = self
             .retry_read(|| self.objects.read_for(identity, req.clone()))
             .await?;
-        let mut found = answer.objects.into_iter();
+        let mut found = response.objects.into_iter();
         let mut next = || found.next().and_then(|found| found.object);
         let is_on = |auth: v1::Object| side_of(&auth).is_none_or(|auth| has_users(&auth.value));
         Ok(KeyRead {
             object: next(),
             auth_enabled: next().is_some_and(is_on),
             tombstones_object: next(),
-            position: wire::to_log_position(answer.token),
+            position: wire::to_log_position(response.token),
         })
     }
 

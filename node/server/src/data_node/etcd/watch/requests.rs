@@ -113,14 +113,14 @@ impl WatchStream {
     }
 
     async fn refuse(&self, head: Head, why: &str) -> Step {
-        let answer = WatchResponse {
+        let response = WatchResponse {
             header: self.service.shard.header(head.position),
             created: true,
             canceled: true,
             cancel_reason: why.to_string(),
             ..self.empty_response(NO_WATCH)
         };
-        self.outbox.send(answer).await
+        self.outbox.send(response).await
     }
 
     fn free_id(&mut self) -> i64 {
@@ -137,10 +137,10 @@ impl WatchStream {
             return Ok(());
         };
         self.remove_watch(serial);
-        let answer = WatchResponse {
+        let response = WatchResponse {
             canceled: true,
             ..self.empty_response(id)
         };
-        self.outbox.send(answer).await
+        self.outbox.send(response).await
     }
 }

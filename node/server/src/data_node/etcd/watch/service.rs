@@ -42,11 +42,11 @@ impl WatchService {
         });
         let incoming = Box::pin(futures::stream::iter(requests));
         let responses = self.watch_for(caller.clone(), incoming).await?;
-        Ok(Box::pin(responses.map(|answer| match answer {
-            Ok(answer) if answer.created && answer.canceled => {
-                Err(Status::unknown(answer.cancel_reason))
+        Ok(Box::pin(responses.map(|response| match response {
+            Ok(response) if response.created && response.canceled => {
+                Err(Status::unknown(response.cancel_reason))
             }
-            answer => answer,
+            response => response,
         })))
     }
 
@@ -60,7 +60,7 @@ impl WatchService {
         };
         caller.identity.check_while_open(log).map_err(failed)?;
         self.shard.check_namespace().await.map_err(failed)?;
-        let (out, answers) = Outbox::open();
+        let (out, responses) = Outbox::open();
         let stream = WatchStream::new(self.clone(), caller, out.clone());
         let stop = self.shard.node.stop.clone();
         tokio::spawn(async move {
@@ -73,6 +73,6 @@ impl WatchService {
                 out.fail(why).await;
             }
         });
-        Ok(answers)
+        Ok(responses)
     }
 }

@@ -226,7 +226,7 @@ impl WatchStream {
         let Some(watch_id) = self.remove_watch(serial) else {
             return Ok(());
         };
-        let answer = WatchResponse {
+        let response = WatchResponse {
             header: self.service.shard.header(LogPosition::ZERO),
             watch_id,
             canceled: true,
@@ -234,7 +234,7 @@ impl WatchStream {
             cancel_reason: refusal::COMPACTED.text.to_string(),
             ..WatchResponse::default()
         };
-        self.outbox.send(answer).await
+        self.outbox.send(response).await
     }
 
     /// Removes a watch, and returns its client-visible id.

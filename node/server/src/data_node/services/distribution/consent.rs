@@ -5,7 +5,7 @@
 //! forgotten joins again. Only a subscriber's departure is an event, which is repeated until it is acknowledged once. A
 //! `Word` is one message of a `Tell` call.
 
-use super::reading::StoredCopy;
+use super::reading::StoredReplica;
 use super::tell::send_to_primary;
 use crate::distribution::{Departure, Feed, Present, ReceivedAnswer};
 use prost::Message;
@@ -40,7 +40,7 @@ const CALL_BYTES: usize = 1024 * 1024;
 
 /// Reports the subscribers of one feed to the primary.
 pub(super) struct Reporter<'a> {
-    pub copy: &'a StoredCopy,
+    pub copy: &'a StoredReplica,
     pub namespace: &'a str,
     pub feed: &'a Feed,
 }

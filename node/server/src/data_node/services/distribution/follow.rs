@@ -5,7 +5,7 @@
 //! primary.
 
 use super::consent::Reporter;
-use super::reading::StoredCopy;
+use super::reading::StoredReplica;
 use crate::data_node::node::Node;
 use crate::distribution::{Feed, FreshUpTo, Membership};
 use crate::shard::{ReadMode, ReadResponder};
@@ -47,18 +47,18 @@ impl Feeds {
         let membership = feed.add(subscriber)?;
         feeds.insert(shard, feed.clone());
         let (feeds, namespace) = (self.clone(), namespace.to_string());
-        let copy = StoredCopy {
+        let replica = StoredReplica {
             node: node.clone(),
             shard,
         };
         tokio::spawn(async move {
             let reporter = Reporter {
-                copy: &copy,
+                copy: &replica,
                 namespace: &namespace,
                 feed: &feed,
             };
             let result = tokio::select! {
-                result = follow_log(&copy, &feeds, &feed) => result,
+                result = follow_log(&replica, &feeds, &feed) => result,
                 result = reporter.run() => result,
             };
             if let Err(failure) = result {
@@ -95,16 +95,20 @@ fn remove(feeds: &mut HashMap<ShardId, Arc<Feed>>, shard: ShardId, feed: &Arc<Fe
 }
 
 /// Reads the log until the feed has no subscribers or the replica cannot be read.
-async fn follow_log(copy: &StoredCopy, feeds: &Feeds, feed: &Arc<Feed>) -> Result<(), Failure> {
-    let (node, shard) = (&copy.node, copy.shard);
+async fn follow_log(
+    replica: &StoredReplica,
+    feeds: &Feeds,
+    feed: &Arc<Feed>,
+) -> Result<(), Failure> {
+    let (node, shard) = (&replica.node, replica.shard);
     let mut views = node.host.follow(shard).await?;
     let mut at = None;
     while !feeds.remove_if_unused(shard, feed) {
         views.mark_unchanged();
         let offers = feed.offers();
         let advance = match at {
-            None => copy.begin(&offers).await?,
-            Some(at) => copy.advance(at, &offers).await?,
+            None => replica.begin(&offers).await?,
+            Some(at) => replica.advance(at, &offers).await?,
         };
         feed.set_freshness(freshness(node, shard).await?);
         let to = advance.to;

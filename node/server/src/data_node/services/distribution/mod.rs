@@ -18,7 +18,7 @@ use crate::distribution::{Role, SubscribeOut, SubscriberState, SubscriberStream,
 use follow::Feeds;
 use futures::future::pending;
 use futures::{StreamExt, stream};
-use reading::{ServedCopy, StoredCopy};
+use reading::{ServedReplica, StoredReplica};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
@@ -61,13 +61,13 @@ impl DistributionServer {
     fn start_stream(
         &self,
         begin: Begin,
-        copy: StoredCopy,
+        replica: StoredReplica,
         held: Option<SubscriberState>,
         incoming: Streaming<SubscribeRequest>,
         begun: Begun,
     ) -> Result<SubscribeOut, Failure> {
         let (role, scope) = (Role::from_begin(&begin), Scope::new(begin.scope.clone())?);
-        let (node, shard) = (&self.node, copy.shard);
+        let (node, shard) = (&self.node, replica.shard);
         let namespace = begin.namespace.clone();
         let subscriber = listed::Subscriber {
             node: node.me.node.0,
@@ -75,8 +75,8 @@ impl DistributionServer {
         };
         let membership = self.feeds.enter(node, shard, &namespace, subscriber)?;
         let subscriber = SubscriberStream {
-            source: Arc::new(ServedCopy {
-                copy,
+            source: Arc::new(ServedReplica {
+                copy: replica,
                 feed: membership.feed.clone(),
             }),
             membership,
@@ -99,7 +99,7 @@ impl DistributionServer {
         local_failure: Failure,
     ) -> Result<SubscribeOut, Status> {
         let local_failure = self.node.with_primary(shard, local_failure);
-        let others = nodes_with_copies(&self.node, shard);
+        let others = nodes_with_replicas(&self.node, shard);
         let other = others.into_iter().find(|other| *other != self.node.me.node);
         let Some(other) = other.filter(|_| !begin.refuse_forwarding) else {
             return Err(local_failure.into());
@@ -156,13 +156,13 @@ impl Distribution for DistributionServer {
                 .await?;
             return Ok(Response::new(stream));
         }
-        let copy = StoredCopy {
+        let replica = StoredReplica {
             node: self.node.clone(),
             shard,
         };
         if Role::from_begin(&begin) == Role::Consents
             && let Some(id) = SubscriberId::from_slice(&begin.subscriber_id)
-            && let Some(scope) = copy.scopes_of(vec![id]).await?.remove(&id)
+            && let Some(scope) = replica.scopes_of(vec![id]).await?.remove(&id)
         {
             // This stream replaces the registered subscriber with the same id, and takes over its right to reject
             // updates. The caller must therefore also have access to that subscriber's scope.
@@ -178,7 +178,7 @@ impl Distribution for DistributionServer {
             takes_moves: true,
             ..Begun::default()
         };
-        let stream = self.start_stream(begin, copy, held, incoming, begun)?;
+        let stream = self.start_stream(begin, replica, held, incoming, begun)?;
         Ok(Response::new(stream))
     }
 
@@ -197,7 +197,7 @@ impl Distribution for DistributionServer {
             return Ok(Response::new(list::at_this_node(node, feeds, shard).await));
         }
         // Nodes that are down are skipped: their subscribers have moved to another node or are disconnected.
-        let others = nodes_with_copies(node, shard).into_iter();
+        let others = nodes_with_replicas(node, shard).into_iter();
         let others = others.filter(|other| *other != node.me.node && is_up(node, *other));
         let listed = list::at_all_nodes(node, &caller, feeds, shard, others.collect(), request);
         Ok(Response::new(listed.await))
@@ -225,13 +225,13 @@ fn shard_of(namespace: &Namespace) -> Result<ShardId, Failure> {
 }
 
 /// Returns the nodes of the shard's primary and secondaries. Nodes that are up come first.
-fn nodes_with_copies(node: &Node, shard: ShardId) -> Vec<NodeId> {
+fn nodes_with_replicas(node: &Node, shard: ShardId) -> Vec<NodeId> {
     let directory = node.directory.read();
     let Some(row) = directory.shard(shard) else {
         return Vec::new();
     };
     let primary = row.primary.map(|primary| primary.node);
-    let secondaries = row.secondaries.iter().map(|copy| copy.node);
+    let secondaries = row.secondaries.iter().map(|replica| replica.node);
     let mut nodes: Vec<NodeId> = primary.into_iter().chain(secondaries).collect();
     drop(directory);
     nodes.sort_by_key(|id| !is_up(node, *id));
@@ -245,7 +245,7 @@ fn is_up(node: &Node, other: NodeId) -> bool {
 }
 
 fn addresses(node: &Node, shard: ShardId, site: &str) -> Vec<String> {
-    let nodes = nodes_with_copies(node, shard).into_iter();
+    let nodes = nodes_with_replicas(node, shard).into_iter();
     let directory = node.directory.read();
     nodes
         .filter_map(|id| directory.public_address(id, site))

@@ -27,18 +27,18 @@ use understudy_wire as wire;
 
 /// This node's replica of a distribution.
 #[derive(Clone)]
-pub(super) struct StoredCopy {
+pub(super) struct StoredReplica {
     pub node: Arc<Node>,
     pub shard: ShardId,
 }
 
 /// The replica as a `Source` for subscriber streams. `feed` knows how stale the replica is.
-pub(super) struct ServedCopy {
-    pub copy: StoredCopy,
+pub(super) struct ServedReplica {
+    pub copy: StoredReplica,
     pub feed: Arc<Feed>,
 }
 
-impl Source for ServedCopy {
+impl Source for ServedReplica {
     fn lacking(
         &self,
         scope: &Scope,
@@ -72,10 +72,11 @@ impl Source for ServedCopy {
         key: &Bytes,
         hash: FileHash,
     ) -> BoxFuture<'static, Result<Option<LargeFile>, Failure>> {
-        let (copy, key) = (self.copy.clone(), key.clone());
-        let shard = copy.shard;
+        let (replica, key) = (self.copy.clone(), key.clone());
+        let shard = replica.shard;
         Box::pin(async move {
-            copy.read(move |database| database.referenced_file(shard, &key, hash))
+            replica
+                .read(move |database| database.referenced_file(shard, &key, hash))
                 .await
         })
     }
@@ -85,10 +86,11 @@ impl Source for ServedCopy {
         hash: FileHash,
         number: u32,
     ) -> BoxFuture<'static, Result<Option<Bytes>, Failure>> {
-        let copy = self.copy.clone();
-        let shard = copy.shard;
+        let replica = self.copy.clone();
+        let shard = replica.shard;
         Box::pin(async move {
-            copy.read(move |database| database.file_part(shard, hash, number))
+            replica
+                .read(move |database| database.file_part(shard, hash, number))
                 .await
         })
     }
@@ -127,12 +129,12 @@ fn to_piece(state: &mut Update, piece: CatchUp) -> Option<Piece> {
     Some(Piece::Part(part))
 }
 
-impl StoredCopy {
+impl StoredReplica {
     async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Database) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Failure> {
-        let read = self.node.read_copy(self.shard, read).await?;
+        let read = self.node.read_replica(self.shard, read).await?;
         read.map_err(|error| store_failure(&error))
     }
 

@@ -1,7 +1,7 @@
 //! Forwards a write or a read to the primary of its shard: on a [link](crate::data_node::links) if one takes it, and
 //! otherwise in a call of its own.
 
-use super::write::{ANSWER_MARGIN, Trace, time_left};
+use super::write::{RESPONSE_MARGIN, Trace, time_left};
 use crate::data_node::etcd;
 use crate::data_node::links::{Item, LinkError, Response, Route};
 use crate::data_node::node::{ForwardError, Node, forwarded_with_retry, primary_replaced};
@@ -167,7 +167,7 @@ fn may_return_much_data(request: &v1::ExecuteRequest) -> bool {
 
 /// The primary gets a slightly shorter deadline, so that its response arrives in time.
 fn primary_deadline_ms(left: Duration) -> u32 {
-    let timeout = left - (left / 20).min(ANSWER_MARGIN);
+    let timeout = left - (left / 20).min(RESPONSE_MARGIN);
     // A deadline of 0 would mean the default.
     (timeout.as_millis() as u32).max(1)
 }

@@ -176,11 +176,11 @@ fn call_handle<T>(request: &Request<T>) -> Option<Arc<Call>> {
 }
 
 /// Wraps the response to a read-only call. Fails if the client already has too many response bytes waiting.
-fn respond<T: Message>(call: Option<Arc<Call>>, answer: T) -> Result<Response<T>, Failure> {
+fn respond<T: Message>(call: Option<Arc<Call>>, response: T) -> Result<Response<T>, Failure> {
     if let Some(call) = call {
-        call.add_response(answer.encoded_len())?;
+        call.add_response(response.encoded_len())?;
     }
-    Ok(Response::new(answer))
+    Ok(Response::new(response))
 }
 
 #[tonic::async_trait]

@@ -158,7 +158,7 @@ pub(super) async fn read_local<T: Send + 'static>(
 ) -> Result<Scanned<T>, Failure> {
     let checked = check_before(node, level, &[(shard, LogPosition::ZERO)], until).await?;
     checked.into_iter().collect::<Result<(), _>>()?;
-    let scanned = node.read_copy(shard, read).await?;
+    let scanned = node.read_replica(shard, read).await?;
     let scanned = scanned.map_err(|error| store_failure(&error))?;
     let state = ReadState::of(shard, LogPosition::ZERO, &scanned);
     let checked = check_after(node, level, &[state], until).await?;
@@ -172,11 +172,11 @@ pub(super) async fn wait_until_fresh(
     shard: ShardId,
     mode: ReadMode,
 ) -> Result<LogPosition, Failure> {
-    let (reply, answer) = oneshot::channel();
+    let (reply, response) = oneshot::channel();
     let responder = ReadResponder::Unary(reply);
     node.host.read(shard, Vec::new(), mode, responder);
-    let answer = answer.await.map_err(|_| stopping())??;
-    Ok(answer.token)
+    let response = response.await.map_err(|_| stopping())??;
+    Ok(response.token)
 }
 
 /// Waits until the primary has applied or dropped the parts of transactions that it has in doubt now. A transaction is

@@ -62,7 +62,7 @@ pub(super) fn check(
         false => {
             let directory = node.directory.read();
             let assignment = directory.shard(shard);
-            assignment.is_some_and(|assignment| !assignment.has_copy(node.me.copy()))
+            assignment.is_some_and(|assignment| !assignment.has_replica(node.me.copy()))
         }
     };
     // A read that another node will serve is counted there.

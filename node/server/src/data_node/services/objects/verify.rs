@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::SCRUB_KEYS_TOLD_MAX;
-use understudy_proto::{CopyId, v1};
-use understudy_protocol::shard::{ScrubbedCopy, ScrubbedPage};
+use understudy_proto::{ReplicaId, v1};
+use understudy_protocol::shard::{ScrubbedPage, ScrubbedReplica};
 use understudy_protocol::ttl::parse_index_key;
 use understudy_runtime::access::Principal;
 use understudy_wire::deadline::deadline_ms;
@@ -35,7 +35,7 @@ pub(crate) async fn run(
     let end = Instant::now() + CALL_SPAN;
     let mut after = request.after.clone();
     let mut total = v1::VerifyResponse::default();
-    let mut copies: BTreeMap<CopyId, Copy> = BTreeMap::new();
+    let mut replicas: BTreeMap<ReplicaId, Copy> = BTreeMap::new();
     loop {
         let page = match scrub::compare(node, shard, after.clone(), request.primary_wins).await {
             Ok(page) => page,
@@ -52,19 +52,19 @@ pub(crate) async fn run(
                     refuse_forwarding: true,
                     ..request
                 };
-                let answer = forwarded(timeout, client.verify(caller.forwarded(request))).await;
-                return answer.map_err(|failure| node.with_address(primary, failure));
+                let response = forwarded(timeout, client.verify(caller.forwarded(request))).await;
+                return response.map_err(|failure| node.with_address(primary, failure));
             }
         };
         after.clone_from(&page.next);
-        add_page(&mut total, &mut copies, page);
+        add_page(&mut total, &mut replicas, page);
         if after.is_none() || Instant::now() >= end {
             break;
         }
     }
     total.next = after;
     total.primary = node.me.node.0;
-    total.copies = copies.into_values().collect();
+    total.copies = replicas.into_values().collect();
     Ok(total)
 }
 
@@ -78,7 +78,7 @@ fn shown_key(key: Bytes) -> Bytes {
 
 fn add_page(
     total: &mut v1::VerifyResponse,
-    copies: &mut BTreeMap<CopyId, Copy>,
+    replicas: &mut BTreeMap<ReplicaId, Copy>,
     page: ScrubbedPage,
 ) {
     total.pages += 1;
@@ -89,19 +89,19 @@ fn add_page(
         .extend(page.primary_differs.into_iter().map(shown_key));
     total.primary_differs.truncate(SCRUB_KEYS_TOLD_MAX);
     for (id, result) in page.copies {
-        let copy = copies.entry(id).or_insert_with(|| Copy {
+        let replica = replicas.entry(id).or_insert_with(|| Copy {
             node: id.node.0,
             store_id: id.store.to_bytes().to_vec().into(),
             ..Copy::default()
         });
         match result {
-            ScrubbedCopy::Same => copy.pages_compared += 1,
-            ScrubbedCopy::NotCompared => {}
-            ScrubbedCopy::Differs { objects, keys } => {
-                copy.pages_compared += 1;
-                copy.differing += objects;
-                copy.keys.extend(keys.into_iter().map(shown_key));
-                copy.keys.truncate(SCRUB_KEYS_TOLD_MAX);
+            ScrubbedReplica::Same => replica.pages_compared += 1,
+            ScrubbedReplica::NotCompared => {}
+            ScrubbedReplica::Differs { objects, keys } => {
+                replica.pages_compared += 1;
+                replica.differing += objects;
+                replica.keys.extend(keys.into_iter().map(shown_key));
+                replica.keys.truncate(SCRUB_KEYS_TOLD_MAX);
             }
         }
     }

@@ -3,7 +3,7 @@
 //! Only the node that the caller reached waits, because forwarded attempts have `refuse_forwarding`. A waiting write
 //! counts against its client's limits like any other request without a response.
 
-use super::write::{self, ANSWER_MARGIN};
+use super::write::{self, RESPONSE_MARGIN};
 use crate::data_node::node::{Node, stopping};
 use crate::request_ids;
 use std::time::Duration;
@@ -52,7 +52,7 @@ impl Retries {
     ) -> Result<(), Failure> {
         // The margin lets the failure reach the caller before the caller's own timeout.
         let left = write::time_left(self.deadline, clock::now());
-        let has_time = left.is_ok_and(|left| left > self.delay + ANSWER_MARGIN);
+        let has_time = left.is_ok_and(|left| left > self.delay + RESPONSE_MARGIN);
         if !is_worth_retrying(&failure) || !has_time {
             return Err(final_failure(request, failure, self.earlier_may_have_run));
         }

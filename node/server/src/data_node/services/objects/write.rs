@@ -38,7 +38,7 @@ use understudy_wire as wire;
 use understudy_wire::deadline::deadline_ms;
 
 /// The time reserved for the return trip of a response that the primary sends at its deadline.
-pub(super) const ANSWER_MARGIN: Duration = Duration::from_millis(100);
+pub(super) const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 
 /// A validated write, ready for its shard.
 pub(super) struct CheckedWrite {
@@ -409,10 +409,10 @@ fn start(
 
 fn submit(node: &Node, write: CheckedWrite, trace: &Trace) -> Step {
     node.sessions.mark_active(write.claim.client, clock::now);
-    let (reply, answer) = oneshot::channel();
+    let (reply, response) = oneshot::channel();
     let responder = Responder::Unary(reply).traced(trace.span.clone());
     node.host.write(write.shard, write.write, responder);
-    Step::Submitted(answer, write.keys)
+    Step::Submitted(response, write.keys)
 }
 
 /// Returns the time until the deadline. Fails if the deadline has passed, so that the attempt does not start.

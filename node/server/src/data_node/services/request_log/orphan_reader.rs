@@ -54,7 +54,7 @@ impl OrphanReader {
             return Ok(None);
         };
         let (shard, view) = (self.shard, self.view.clone());
-        let reading = node.read_copy(shard, move |database| {
+        let reading = node.read_replica(shard, move |database| {
             // The log is read first, because an undo moves records from there to the orphan log.
             let tail = view.map_or(Ok(Vec::new()), |view| {
                 read_tail(database, shard, &view, after)

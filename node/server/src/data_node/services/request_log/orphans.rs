@@ -86,9 +86,9 @@ pub(super) async fn list(
             forwarded(OTHER_NODES_TIMEOUT, client.list_orphans(request)).await
         }
     });
-    let answers = futures::future::join_all(calls).await;
-    for (other, answer) in others.iter().zip(answers) {
-        let Ok(answer) = answer else {
+    let responses = futures::future::join_all(calls).await;
+    for (other, response) in others.iter().zip(responses) {
+        let Ok(response) = response else {
             page.response.unreachable_nodes.push(other.0);
             continue;
         };
@@ -98,10 +98,10 @@ pub(super) async fn list(
             let record = orphan.record.as_ref();
             record.map(|it| (ShardId(it.shard), wire::to_log_position(it.pair))) > after
         };
-        for orphan in answer.orphans.into_iter().filter(is_new) {
+        for orphan in response.orphans.into_iter().filter(is_new) {
             page.push(orphan);
         }
-        page.response.more |= answer.more;
+        page.response.more |= response.more;
     }
     Ok(page.response)
 }

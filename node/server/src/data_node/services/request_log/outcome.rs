@@ -199,12 +199,12 @@ async fn query_all(
         query_node(node, other, request, until)
     });
     let calls = futures::stream::iter(calls).buffered(OUTCOME_NODES_MAX);
-    let (local, answers) = tokio::join!(
+    let (local, responses) = tokio::join!(
         at_this_node(node, query, fence, until),
         calls.collect::<Vec<_>>()
     );
     let mut response = local?;
-    for (other, answer) in others.iter().zip(answers) {
+    for (other, answer) in others.iter().zip(responses) {
         match answer {
             Ok(answer) => {
                 response.found.extend(answer.found);

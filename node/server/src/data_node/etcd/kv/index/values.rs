@@ -40,7 +40,7 @@ impl KvService {
     ) -> Result<Vec<(Bytes, Entry)>, Status> {
         let slots = hits.into_iter().map(|hit| Slot { hit, value: None });
         let mut slots: Vec<Slot> = slots.collect();
-        self.fetch_from_copy(&mut slots, committed).await;
+        self.fetch_from_replica(&mut slots, committed).await;
         let changed = self.fetch_from_primary(&mut slots, &mut committed).await;
         let changed = changed.map_err(failed)?;
         if !changed.is_empty() {
@@ -64,13 +64,13 @@ impl KvService {
     }
 
     /// Fetches what the local replica has. After a failed read, the primary serves the rest.
-    async fn fetch_from_copy(&self, slots: &mut [Slot], committed: LogPosition) {
-        let Some((shard, generation)) = self.shard.copy_with(committed).await else {
+    async fn fetch_from_replica(&self, slots: &mut [Slot], committed: LogPosition) {
+        let Some((shard, generation)) = self.shard.replica_with(committed).await else {
             return;
         };
         for batch in batches(slots) {
             let keys = keys_of(&batch);
-            let read = self.shard.node.read_copy(shard, move |database| {
+            let read = self.shard.node.read_replica(shard, move |database| {
                 let objects = keys
                     .iter()
                     .map(|key| database.object(shard, generation, key));

@@ -23,11 +23,11 @@ use understudy_wire as wire;
 use understudy_wire::stream::{DIRECT_BYTES_MAX, Origin, encode_executed, encode_read};
 
 /// The target size of one response message. A larger response is sent alone.
-const ANSWERS_BYTES: usize = 1024 * 1024;
+const RESPONSES_BYTES: usize = 1024 * 1024;
 /// The maximum size of one response, leaving space for its protobuf tag and length. An oversized message would make the
 /// client end the stream, and fail all other items in flight.
-const ANSWER_BYTES_MAX: usize = PUBLIC_MESSAGE_BYTES_MAX - 16;
-const _: () = assert!(ANSWERS_BYTES + DIRECT_BYTES_MAX <= PUBLIC_MESSAGE_BYTES_MAX);
+const RESPONSE_BYTES_MAX: usize = PUBLIC_MESSAGE_BYTES_MAX - 16;
+const _: () = assert!(RESPONSES_BYTES + DIRECT_BYTES_MAX <= PUBLIC_MESSAGE_BYTES_MAX);
 /// The maximum capacity of the encoding buffer that is kept between two messages.
 const BUFFER_BYTES_KEPT: usize = 4 * 1024;
 /// The size of the buffer that small messages share, so that they need no allocation.
@@ -91,13 +91,13 @@ impl Outgoing {
                 self.pending.pop_front();
             } else if let Some(reply) = self.pending.pop_front() {
                 let is_read = matches!(reply.kind, StreamReplyKind::Read(_));
-                let mut answer = to_stream_answer(&self.node, reply);
-                if self.is_link && is_read && answer.encoded_len() > DIRECT_BYTES_MAX {
+                let mut response = to_stream_answer(&self.node, reply);
+                if self.is_link && is_read && response.encoded_len() > DIRECT_BYTES_MAX {
                     let why =
                         "the response is too large for a shared stream; read in a call of its own";
-                    answer.kind = Some(failed(Failure::no(Reason::TooLarge, why)));
+                    response.kind = Some(failed(Failure::no(Reason::TooLarge, why)));
                 }
-                self.builder.add(answer);
+                self.builder.add(response);
             }
         }
         if self.pending.is_empty() && self.pending.capacity() > REPLIES_KEPT {
@@ -178,14 +178,14 @@ impl MessageBuilder {
     fn begin(&mut self) {
         self.buffer.extend_from_slice(&[0; HEADER_LEN]);
         if self.carried_over.is_some()
-            && let Some(answer) = self.carried_over.take()
+            && let Some(response) = self.carried_over.take()
         {
-            self.add(answer);
+            self.add(response);
         }
     }
 
     fn is_full(&self) -> bool {
-        self.carried_over.is_some() || self.buffer.len() >= ANSWERS_BYTES
+        self.carried_over.is_some() || self.buffer.len() >= RESPONSES_BYTES
     }
 
     /// Adds a common, small reply without converting it to the generated types. Returns false for any other reply.
@@ -196,10 +196,12 @@ impl MessageBuilder {
             node: node.me.node,
         };
         let is_added = match &reply.kind {
-            StreamReplyKind::Executed(answer) => encode_executed(&mut self.buffer, origin, answer),
-            StreamReplyKind::Read(answer) => {
+            StreamReplyKind::Executed(response) => {
+                encode_executed(&mut self.buffer, origin, response)
+            }
+            StreamReplyKind::Read(response) => {
                 let ttl_ms = |at_ms| node.ttl_ms(at_ms);
-                encode_read(&mut self.buffer, origin, &reply.keys, answer, ttl_ms)
+                encode_read(&mut self.buffer, origin, &reply.keys, response, ttl_ms)
             }
             StreamReplyKind::Failed(_) | StreamReplyKind::Forwarded(_) => false,
         };
@@ -208,24 +210,24 @@ impl MessageBuilder {
     }
 
     /// Adds any response, or carries it over if it does not fit.
-    fn add(&mut self, mut answer: v1::StreamAnswer) {
-        let mut size = answer.encoded_len();
+    fn add(&mut self, mut response: v1::StreamAnswer) {
+        let mut size = response.encoded_len();
         // A write has run, and one object cannot be read in parts. The size of a record bounds their responses.
         let is_divisible =
-            matches!(&answer.kind, Some(ResponseKind::Read(read)) if read.objects.len() > 1);
-        if size > ANSWER_BYTES_MAX && is_divisible {
-            answer.kind = Some(too_large(size));
-            size = answer.encoded_len();
+            matches!(&response.kind, Some(ResponseKind::Read(read)) if read.objects.len() > 1);
+        if size > RESPONSE_BYTES_MAX && is_divisible {
+            response.kind = Some(too_large(size));
+            size = response.encoded_len();
         }
-        if self.count > 0 && self.buffer.len() + size > ANSWERS_BYTES {
-            self.carried_over = Some(answer);
+        if self.count > 0 && self.buffer.len() + size > RESPONSES_BYTES {
+            self.carried_over = Some(response);
             return;
         }
         // Concatenated messages equal one message with all their responses.
-        let answers = vec![answer];
+        let responses = vec![response];
         self.buffer
             .reserve(1 + prost::length_delimiter_len(size) + size);
-        let encoded = v1::StreamResponse { answers }.encode(&mut self.buffer);
+        let encoded = v1::StreamResponse { answers: responses }.encode(&mut self.buffer);
         encoded.expect("a vector grows as needed");
         self.count += 1;
     }
@@ -249,19 +251,19 @@ impl MessageBuilder {
 
 fn too_large(size: usize) -> ResponseKind {
     let why = format!(
-        "its answer has {size} bytes, the limit is {ANSWER_BYTES_MAX}; read fewer keys at once, or scan"
+        "its answer has {size} bytes, the limit is {RESPONSE_BYTES_MAX}; read fewer keys at once, or scan"
     );
     let failure = Failure::no(Reason::TooLarge, why).with("field", "keys");
-    failed(failure.with("limit", ANSWER_BYTES_MAX.to_string()))
+    failed(failure.with("limit", RESPONSE_BYTES_MAX.to_string()))
 }
 
 fn to_stream_answer(node: &Node, reply: StreamReply) -> v1::StreamAnswer {
     let kind = match reply.kind {
-        StreamReplyKind::Executed(answer) => {
-            ResponseKind::Executed(write::response(node, reply.shard, answer, &reply.keys))
+        StreamReplyKind::Executed(response) => {
+            ResponseKind::Executed(write::response(node, reply.shard, response, &reply.keys))
         }
-        StreamReplyKind::Read(answer) => {
-            ResponseKind::Read(read::response(node, reply.shard, &reply.keys, answer))
+        StreamReplyKind::Read(response) => {
+            ResponseKind::Read(read::response(node, reply.shard, &reply.keys, response))
         }
         StreamReplyKind::Failed(failure) => failed(node.with_primary(reply.shard, failure)),
         StreamReplyKind::Forwarded(kind) => *kind,
@@ -281,17 +283,17 @@ mod tests {
     use super::*;
 
     /// Packs the responses into messages, and returns the tags and kinds in each message.
-    fn messages(answers: Vec<ResponseKind>) -> Vec<Vec<(u64, ResponseKind)>> {
+    fn messages(responses: Vec<ResponseKind>) -> Vec<Vec<(u64, ResponseKind)>> {
         let answer = |(tag, kind)| v1::StreamAnswer {
             tag,
             kind: Some(kind),
         };
-        let mut answers = (0..).zip(answers).map(answer);
+        let mut responses = (0..).zip(responses).map(answer);
         let mut builder = MessageBuilder::new();
         let message = || {
             builder.begin();
             while !builder.is_full()
-                && let Some(answer) = answers.next()
+                && let Some(answer) = responses.next()
             {
                 builder.add(answer);
             }
@@ -300,9 +302,9 @@ mod tests {
             assert_eq!(header, &(message.len() as u64).to_be_bytes()[3..]);
             assert!(message.len() <= understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX);
             assert!(builder.buffer.capacity() <= BUFFER_BYTES_KEPT);
-            let answers = v1::StreamResponse::decode(message).unwrap().answers;
-            assert_eq!(answers.len(), count);
-            let kinds = (answers.into_iter()).map(|it| (it.tag, it.kind.expect("a kind")));
+            let responses = v1::StreamResponse::decode(message).unwrap().answers;
+            assert_eq!(responses.len(), count);
+            let kinds = (responses.into_iter()).map(|it| (it.tag, it.kind.expect("a kind")));
             Some(kinds.collect::<Vec<_>>()).filter(|kinds| !kinds.is_empty())
         };
         std::iter::from_fn(message).collect()
@@ -326,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn large_answers_are_spread_over_messages_and_none_is_lost() {
+    fn large_responses_are_spread_over_messages_and_none_is_lost() {
         let sizes = [10, 600_000, 600_000, 3_000_000, 10, 10];
         let messages = messages(sizes.map(read).into());
         let tags = messages

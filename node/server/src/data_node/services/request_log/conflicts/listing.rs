@@ -140,7 +140,7 @@ async fn list_shard(
     let mut done = false;
     while !done && conflicts.len() < limit {
         let from = after.unwrap_or(Bytes::from_static(CONFLICT_PREFIX));
-        let reading = node.read_copy(shard, move |database| {
+        let reading = node.read_replica(shard, move |database| {
             summarize(
                 index,
                 database.objects_after(shard, generation, Some(&from[..]), READ_BYTES)?,
@@ -204,15 +204,15 @@ async fn at_other_node(
         limit: limit as u32,
         ..query.clone()
     };
-    let answer = async {
+    let response = async {
         let mut client = node.request_log_client(other)?;
         forwarded(OTHER_NODES_TIMEOUT, client.list_conflicts(request)).await
     };
-    match answer.await {
-        Ok(answer) => Part {
-            more: !answer.page_token.is_empty(),
-            unserved: answer.unserved_shards.into_iter().collect(),
-            conflicts: (answer.conflicts.into_iter())
+    match response.await {
+        Ok(response) => Part {
+            more: !response.page_token.is_empty(),
+            unserved: response.unserved_shards.into_iter().collect(),
+            conflicts: (response.conflicts.into_iter())
                 .filter_map(|listed| Some((sort_key_of(&listed)?, listed)))
                 .collect(),
         },

@@ -45,7 +45,7 @@ pub(crate) async fn get(
     };
     let local_failure = match get_locally(node, shard, place, conflict_key(request, cut_off)).await
     {
-        Ok(answer) => return Ok(answer),
+        Ok(response) => return Ok(response),
         Err(local_failure) => local_failure,
     };
     let primary = node.forward_target(shard, &local_failure);
@@ -122,15 +122,15 @@ async fn read_all(
     while objects.len() < keys.len() {
         let rest = &keys[objects.len()..];
         let chunk = &rest[..batch.min(rest.len())];
-        let answer = match read(node, shard, chunk.to_vec()).await {
+        let response = match read(node, shard, chunk.to_vec()).await {
             Err(failure) if failure.reason == Reason::TooLarge && chunk.len() > 1 => {
                 batch = chunk.len() / 2;
                 continue;
             }
-            answer => answer?,
+            response => response?,
         };
         let start = objects.len();
-        objects.extend(answer.objects);
+        objects.extend(response.objects);
         let upto = objects.len().min(keys.len() - 1);
         let new = objects[start..upto].iter().flatten();
         bytes += new.map(size).sum::<usize>();
@@ -146,10 +146,10 @@ async fn read_all(
 
 async fn read(node: &Node, shard: ShardId, keys: Vec<Bytes>) -> Result<ShardReadResponse, Failure> {
     let read_with = |mode| {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let responder = ReadResponder::Unary(reply);
         node.host.read(shard, keys.clone(), mode, responder);
-        answer.map(|answer| answer.unwrap_or_else(|_| Err(stopping())))
+        response.map(|response| response.unwrap_or_else(|_| Err(stopping())))
     };
     match read_with(ReadMode::Now(ReadLevel::Primary)).await {
         // A transaction across shards may have locked a key.
@@ -157,7 +157,7 @@ async fn read(node: &Node, shard: ShardId, keys: Vec<Bytes>) -> Result<ShardRead
             let deadline = clock::now() + LOCK_TIMEOUT;
             read_with(ReadMode::Fresh(Freshness::Unexpired, deadline)).await
         }
-        answer => answer,
+        response => response,
     }
 }
 

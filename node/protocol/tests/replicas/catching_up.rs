@@ -2,7 +2,7 @@
 
 use crate::process::{Process, SHARD, assignment, process, put, settings};
 use std::collections::VecDeque;
-use understudy_proto::{CopyId, NodeId, ShardId};
+use understudy_proto::{NodeId, ReplicaId, ShardId};
 use understudy_protocol::record::replication_format::SentRecord;
 use understudy_protocol::shard::effect::Input;
 use understudy_protocol::shard::message::Message;
@@ -93,7 +93,7 @@ struct Nodes {
 const FAST: u64 = 100_000_000;
 const LARGE: usize = 10_000;
 
-fn copy_of(other: usize) -> CopyId {
+fn replica_of(other: usize) -> ReplicaId {
     process(other as u64 + 2, 1).copy()
 }
 
@@ -139,8 +139,8 @@ impl Nodes {
 
     /// Starts the next epoch with a secondary and an optional joining replica, given as indexes into `others`.
     fn place(&mut self, shard: ShardId, secondary: usize, joining: Option<usize>) {
-        let mut assignment = assignment(2, 2, process(1, 1), &[copy_of(secondary)]);
-        assignment.joining.extend(joining.map(copy_of));
+        let mut assignment = assignment(2, 2, process(1, 1), &[replica_of(secondary)]);
+        assignment.joining.extend(joining.map(replica_of));
         self.primary.assign_of(shard, assignment.clone());
         for other in joining.into_iter().chain([secondary]) {
             self.others[other].0.assign_of(shard, assignment.clone());
@@ -208,8 +208,8 @@ fn records_are_sent_about_once_at_any_latency() {
             let logs = (1..=SHARDS).map(|shard| process.log_bytes(ShardId(shard)));
             logs.sum()
         };
-        let (logs, (copy, there, _)) = (log_bytes(&nodes.primary), &nodes.others[0]);
-        assert_eq!(log_bytes(copy), logs);
+        let (logs, (replica, there, _)) = (log_bytes(&nodes.primary), &nodes.others[0]);
+        assert_eq!(log_bytes(replica), logs);
         assert!(
             there.bytes_sent <= logs + logs / 10,
             "{} bytes for logs of {logs}, with {round_trip_ms} ms at {bytes_per_second} B/s",
@@ -232,7 +232,7 @@ fn shards_share_the_in_flight_limit_on_a_slow_link() {
 }
 
 #[test]
-fn a_distant_copy_of_an_earlier_release_keeps_up_with_writes() {
+fn a_distant_replica_of_an_earlier_release_keeps_up_with_writes() {
     let lag = |round_trip_ms, earlier| {
         let mut nodes = Nodes::new(1, Steps::default(), round_trip_ms, FAST);
         let (_, there, back) = &mut nodes.others[0];
@@ -275,7 +275,7 @@ fn replica_catches_up_at_normal_speed_after_disk_space_is_freed() {
 }
 
 #[test]
-fn a_node_with_a_full_disk_does_not_slow_a_full_copy_to_another_node() {
+fn a_node_with_a_full_disk_does_not_slow_a_snapshot_to_another_node() {
     let [alone, beside] = [0, 128].map(|shards| {
         let mut nodes = Nodes::new(2, Steps::default(), 0, FAST);
         nodes.others[1].0.store.disk_space = DiskSpace::Short { left: 1_000 };
@@ -288,8 +288,8 @@ fn a_node_with_a_full_disk_does_not_slow_a_full_copy_to_another_node() {
         nodes.pass_ms(2_000);
         nodes.place(SHARD, 1, Some(0));
         let ms = nodes.ms_to_catch_up();
-        let copy = nodes.others[0].0.copies.get(SHARD).unwrap();
-        assert_eq!(copy.log_view().generation, 1, "it came by a full copy");
+        let replica = nodes.others[0].0.copies.get(SHARD).unwrap();
+        assert_eq!(replica.log_view().generation, 1, "it came by a full copy");
         ms
     });
     assert!(beside <= 4 * alone, "{beside} ms, not {alone}");

@@ -4,7 +4,7 @@
 use super::{Observed, has_live_primary, is_away, is_down, node_names, node_of, nodes_to_start};
 use std::collections::BTreeMap;
 use understudy_proto::shell::{namespace_command, quote};
-use understudy_proto::{CopyId, NodeId};
+use understudy_proto::{NodeId, ReplicaId};
 use understudy_protocol::tables::{
     Namespace, NamespaceSettings, NodeRow, NodeState, ReplicationMode, ShardRow, Tables,
 };
@@ -14,8 +14,9 @@ use understudy_protocol::tables::{
 pub fn is_under_replicated(tables: &Tables, row: &ShardRow, degraded: &[NodeId]) -> bool {
     let namespace = tables.namespace(row.namespace);
     let required = namespace.map_or(0, |it| it.settings.copies as usize);
-    let counts = |copy: &CopyId| is_running(tables, *copy) && !degraded.contains(&copy.node);
-    row.complete_copies().filter(counts).count() < required
+    let counts =
+        |replica: &ReplicaId| is_running(tables, *replica) && !degraded.contains(&replica.node);
+    row.complete_replicas().filter(counts).count() < required
 }
 
 /// Returns whether the shard has a primary that cannot commit. The size of the in-sync set does not show that, because
@@ -32,7 +33,7 @@ pub(super) fn too_few_in_sync(observed: &Observed<'_>) -> Vec<String> {
     let hosts = Hosts::new(tables, |node| node.state != NodeState::Down);
     let describe = |(namespace, rows): (&Namespace, Vec<&ShardRow>)| {
         let min = namespace.settings.min_in_sync as usize;
-        let possible = hosts.possible_copies(&namespace.settings, &rows).max(1);
+        let possible = hosts.possible_replicas(&namespace.settings, &rows).max(1);
         let away = nodes_to_start(tables, rows.iter().flat_map(|row| row.copies()));
         let start = match away.is_empty() {
             true => "more nodes".to_string(),
@@ -58,20 +59,20 @@ pub(super) fn too_few_in_sync(observed: &Observed<'_>) -> Vec<String> {
 }
 
 /// Degraded replicas are left out, because they have their own condition (`degraded.rs`).
-pub(super) fn missing_copies(observed: &Observed<'_>) -> Vec<String> {
+pub(super) fn missing_replicas(observed: &Observed<'_>) -> Vec<String> {
     let tables = observed.tables;
     // A node that is down counts until its store is declared lost, so that a reboot is no reason for fewer replicas.
     let hosts = Hosts::new(tables, |_| true);
     let (mut texts, mut repairable) = (Vec::new(), Vec::new());
     for (namespace, rows) in affected(tables, |row| is_under_replicated(tables, row, &[])) {
-        let possible = hosts.possible_copies(&namespace.settings, &rows);
+        let possible = hosts.possible_replicas(&namespace.settings, &rows);
         match possible < namespace.settings.copies as usize {
             true => texts.push(too_few_nodes(namespace, &rows, possible)),
             false => repairable.extend(rows),
         }
     }
     if !repairable.is_empty() {
-        texts.insert(0, awaited_copies(tables, &repairable));
+        texts.insert(0, awaited_replicas(tables, &repairable));
     }
     texts
 }
@@ -100,7 +101,7 @@ fn too_few_nodes(namespace: &Namespace, rows: &[&ShardRow], possible: usize) -> 
     )
 }
 
-fn awaited_copies(tables: &Tables, rows: &[&ShardRow]) -> String {
+fn awaited_replicas(tables: &Tables, rows: &[&ShardRow]) -> String {
     let away = nodes_to_start(tables, tables.nodes().map(NodeRow::copy));
     let why = if !away.is_empty() {
         format!("no heartbeat from {}", node_names(tables, &away))
@@ -134,14 +135,15 @@ impl<'a> Hosts<'a> {
 
     /// Returns the number of replicas that each of these shards can get. A node that is drained or at another site keeps
     /// its replica while no other node can take it.
-    fn possible_copies(&self, settings: &NamespaceSettings, rows: &[&ShardRow]) -> usize {
+    fn possible_replicas(&self, settings: &NamespaceSettings, rows: &[&ShardRow]) -> usize {
         let allowed = self
             .by_site
             .iter()
             .filter(|(site, _)| settings.allows_site(site));
-        let is_kept = |copy: &CopyId| {
+        let is_kept = |replica: &ReplicaId| {
             let is_unwanted = |node: &NodeRow| node.drain || !settings.allows_site(&node.site);
-            !is_down(self.tables, *copy) && node_of(self.tables, *copy).is_some_and(is_unwanted)
+            !is_down(self.tables, *replica)
+                && node_of(self.tables, *replica).is_some_and(is_unwanted)
         };
         let kept = rows.iter().map(|row| row.copies().filter(is_kept).count());
         allowed.map(|(_, nodes)| nodes).sum::<usize>() + kept.min().unwrap_or(0)
@@ -165,6 +167,6 @@ fn shards_of(namespace: &Namespace, rows: &[&ShardRow]) -> String {
     format!("{} of {total} shards of namespace {name}", rows.len())
 }
 
-fn is_running(tables: &Tables, copy: CopyId) -> bool {
-    node_of(tables, copy).is_some_and(|node| !is_away(node))
+fn is_running(tables: &Tables, replica: ReplicaId) -> bool {
+    node_of(tables, replica).is_some_and(|node| !is_away(node))
 }

@@ -6,12 +6,12 @@ use understudy_protocol::tables::recovery::recover;
 
 /// A node was away for so long that a fourth node is joining in its place. Now the node is back and has reported its
 /// replica.
-fn with_a_copy_that_was_replaced() -> (LeaderHarness, u64) {
+fn with_a_replica_that_was_replaced() -> (LeaderHarness, u64) {
     let mut harness = LeaderHarness::new();
     harness.register(4);
     harness.run(100, &[1, 2, 3, 4]);
     let old = harness.secondaries(S1)[0];
-    let copy = harness.process(old).copy();
+    let replica = harness.process(old).copy();
     let row = harness.row(S1).clone();
     harness.send_request(
         S1,
@@ -19,7 +19,7 @@ fn with_a_copy_that_was_replaced() -> (LeaderHarness, u64) {
             shard: S1,
             epoch: row.epoch,
             revision: row.revision,
-            copy,
+            copy: replica,
         },
     );
     let others: Vec<u64> = (1..=4).filter(|n| *n != old).collect();
@@ -44,8 +44,8 @@ impl LeaderHarness {
 }
 
 #[test]
-fn a_copy_that_was_replaced_stays_until_its_successor_is_complete() {
-    let (mut harness, old) = with_a_copy_that_was_replaced();
+fn a_replica_that_was_replaced_stays_until_its_successor_is_complete() {
+    let (mut harness, old) = with_a_replica_that_was_replaced();
     assert!(!harness.may_delete(old, Condition::Serving));
     let row = harness.row(S1).clone();
     harness.send_request(
@@ -58,7 +58,7 @@ fn a_copy_that_was_replaced_stays_until_its_successor_is_complete() {
 /// Otherwise two shards could each wait for the disk space of the other.
 #[test]
 fn replaced_replica_is_deleted_if_its_disk_is_full() {
-    let (mut harness, old) = with_a_copy_that_was_replaced();
+    let (mut harness, old) = with_a_replica_that_was_replaced();
     harness.may_delete(old, Condition::StoreUnwell);
     assert!(harness.may_delete(old, Condition::StoreUnwell));
 }

@@ -7,7 +7,7 @@ use understudy_proto::{
 };
 use understudy_protocol::assignment::{Assignment, InSyncSet};
 use understudy_protocol::control::message::{self, AssignmentRequest};
-use understudy_protocol::copies::Notice;
+use understudy_protocol::replicas::Notice;
 use understudy_protocol::request::{Op, Request};
 use understudy_protocol::shard::effect::{self, Caller, Input};
 use understudy_protocol::shard::message::{Branch, BranchMode, Message};
@@ -68,7 +68,7 @@ fn assignment_request_is_sent_once_and_withdrawn_by_the_next_assignment() {
 }
 
 #[test]
-fn a_copy_that_was_deleted_is_reported_as_gone_and_deleted_once() {
+fn a_replica_that_was_deleted_is_reported_as_gone_and_deleted_once() {
     let (me, other) = (process(1, 1), process(2, 1));
     let mut deleted = Process::new(me);
     deleted.assign(assignment(1, 4, me, &[]));
@@ -95,7 +95,7 @@ fn a_copy_that_was_deleted_is_reported_as_gone_and_deleted_once() {
 }
 
 #[test]
-fn a_copy_that_an_open_cut_lists_is_reported_though_it_holds_nothing() {
+fn a_replica_that_an_open_cut_lists_is_reported_though_it_holds_nothing() {
     let mut empty = Process::new(process(1, 1));
     let named = assignment(1, 4, process(2, 1), &[process(1, 1).copy()]);
     empty.assign(named);
@@ -287,13 +287,13 @@ fn hand_over_applies_only_to_the_primary_of_its_epoch() {
 }
 
 #[test]
-fn a_primary_that_stops_waits_for_a_copy_that_did_not_subscribe_yet() {
+fn a_primary_that_stops_waits_for_a_replica_that_did_not_subscribe_yet() {
     let (me, other) = (process(1, 1), process(2, 1).copy());
     let mut primary = Process::new(me);
     primary.assign(assignment(1, 4, me, &[other]));
     let is_ahead = |primary: &Process| {
-        let copy = primary.copies.get(SHARD).unwrap();
-        copy.is_ahead_of_copies(primary.now)
+        let replica = primary.copies.get(SHARD).unwrap();
+        replica.is_ahead_of_replicas(primary.now)
     };
     assert!(is_ahead(&primary));
     // The primary does not wait for ever for a replica that never subscribes.
@@ -365,33 +365,37 @@ fn replica_keeps_committed_records_as_orphans() {
             min: 1,
         })
     };
-    let mut copy = Process::new(me);
-    copy.assign(Assignment {
+    let mut replica = Process::new(me);
+    replica.assign(Assignment {
         in_sync: in_sync(me),
         ..assignment(1, 4, me, &[])
     });
     const WRITES: u64 = 8;
-    (1..=WRITES).for_each(|sequence| copy.write(SHARD, sequence, vec![put(300_000)]));
-    copy.pass_a_second();
-    copy.pass_a_second();
-    let base = copy.copies.get(SHARD).unwrap().log_view().base;
+    (1..=WRITES).for_each(|sequence| replica.write(SHARD, sequence, vec![put(300_000)]));
+    replica.pass_a_second();
+    replica.pass_a_second();
+    let base = replica.copies.get(SHARD).unwrap().log_view().base;
     let cut = LogPosition::new(4, 2);
     assert!(base > cut, "the log begins after {base}");
-    copy.assign(Assignment {
+    replica.assign(Assignment {
         in_sync: in_sync(other),
         ..assignment(2, 5, other, &[me.copy()])
     });
     let branch = Branch {
         epoch: Epoch(5),
-        stream: copy.stream,
+        stream: replica.stream,
         cut,
         mode: BranchMode::Rebuild,
     };
-    copy.step(Input::Message {
+    replica.step(Input::Message {
         from: other.node,
         message: Message::Branch(branch),
     });
-    let orphans = copy.store.orphans(SHARD, None, usize::MAX).unwrap().items;
+    let orphans = replica
+        .store
+        .orphans(SHARD, None, usize::MAX)
+        .unwrap()
+        .items;
     let orphans: Vec<LogPosition> = orphans.iter().map(|it| it.record.position).collect();
     let after_cut = (3..2 + WRITES).map(|version| LogPosition::new(4, version));
     assert_eq!(orphans, after_cut.collect::<Vec<_>>());

@@ -135,20 +135,22 @@ async fn diverged_objects_are_found_and_repaired() {
     let node = node_of(&client, others[0]).await;
     let (status, found) = until_found(&cluster, |shard| {
         let copies = shard["copies"].as_array().unwrap();
-        copies.iter().any(|copy| copy["differing"] != json!(0))
+        copies
+            .iter()
+            .any(|replica| replica["differing"] != json!(0))
     })
     .await;
     assert_eq!(status, 1, "{found:#}");
     let copies = found["shards"][0]["copies"].as_array().unwrap();
     let altered = copies
         .iter()
-        .find(|copy| copy["node"] == json!(node))
+        .find(|replica| replica["node"] == json!(node))
         .unwrap();
     // Objects after the first difference are compared once the replica is rebuilt.
     assert_eq!(altered["keys"][0], json!(key(17)), "{found:#}");
     let fine = copies
         .iter()
-        .find(|copy| copy["node"] != json!(node))
+        .find(|replica| replica["node"] != json!(node))
         .unwrap();
     assert_eq!(fine["differing"], json!(0), "{found:#}");
     client
@@ -175,8 +177,8 @@ async fn diverged_objects_are_found_and_repaired() {
     // replica that responds too late for a page has no vote on it.
     let differs = &found["shards"][0]["primary_differs"];
     let copies = found["shards"][0]["copies"].as_array().unwrap().iter();
-    let mut copies = copies.filter(|copy| copy["node"] != json!(node));
-    let first = match copies.all(|copy| copy["keys"][0] == json!(key(17))) {
+    let mut copies = copies.filter(|replica| replica["node"] != json!(node));
+    let first = match copies.all(|replica| replica["keys"][0] == json!(key(17))) {
         true => key(17),
         false => key(1_500),
     };

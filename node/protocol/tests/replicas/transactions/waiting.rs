@@ -215,10 +215,10 @@ fn a_read_that_cannot_wait_is_refused_unless_it_accepts_any_state() {
     cluster.run_until("commit 0>1");
     let node = &cluster.nodes[cluster.primary(1)];
     let context = node.env.context(cluster.now, &cluster.clients);
-    let answer = node
+    let response = node
         .replica()
         .read(&context, &[key("b1")], ReadLevel::Primary);
-    assert_eq!(answer.unwrap_err().reason, Reason::Starting);
+    assert_eq!(response.unwrap_err().reason, Reason::Starting);
     assert_eq!(cluster.balance("b1"), 100);
 }
 

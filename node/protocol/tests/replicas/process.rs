@@ -3,15 +3,15 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use understudy_proto::{
-    ClientId, CopyId, Epoch, Incarnation, LogPosition, NamespaceId, NodeId, ProcessId, RequestId,
-    Revision, Sequence, ShardId, StoreId,
+    ClientId, Epoch, Incarnation, LogPosition, NamespaceId, NodeId, ProcessId, ReplicaId,
+    RequestId, Revision, Sequence, ShardId, StoreId,
 };
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::computed::BuiltIn;
-use understudy_protocol::copies::{Copies, Notice, StepOutput};
 use understudy_protocol::expiry_pace::ExpiryPace;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::record::replication_format::SentRecord;
+use understudy_protocol::replicas::{Notice, Replicas, StepOutput};
 use understudy_protocol::request::{Op, Request};
 use understudy_protocol::shard::Settings;
 use understudy_protocol::shard::effect::{
@@ -89,7 +89,7 @@ impl Pace for LinkPace<'_> {
 
 /// A process with a disk on which every write is durable at once.
 pub struct Process {
-    pub copies: Copies,
+    pub copies: Replicas,
     pub store: MemoryStore,
     pub now: Instant,
     pub wall_ms: u64,
@@ -139,7 +139,7 @@ pub fn assignment(
     revision: u64,
     epoch: u64,
     primary: ProcessId,
-    secondaries: &[CopyId],
+    secondaries: &[ReplicaId],
 ) -> Assignment {
     Assignment {
         revision: Revision(revision),
@@ -178,7 +178,7 @@ impl Process {
         let mut store = MemoryStore::new();
         store.feature_level = FeatureLevel::KNOWN;
         Process {
-            copies: Copies::new(id, settings),
+            copies: Replicas::new(id, settings),
             store,
             now: Instant(1_000_000),
             wall_ms: 0,
@@ -255,9 +255,12 @@ impl Process {
                     Some(link) => link.send(shard, message),
                     None => self.outbox.push_back((to, shard, message)),
                 }
-            } else if let Effect::Reply { answer, .. } = effect {
-                self.reply = Some(answer);
-            } else if let Effect::Read { answer: Ok(_), .. } = effect {
+            } else if let Effect::Reply { response, .. } = effect {
+                self.reply = Some(response);
+            } else if let Effect::Read {
+                response: Ok(_), ..
+            } = effect
+            {
                 self.reads += 1;
             } else if let Effect::Expired(objects) = effect {
                 self.expired.push((shard, objects));
@@ -351,14 +354,14 @@ impl Process {
     }
 
     /// Subscribes a replica whose log ends with the epoch-start record.
-    pub fn subscribe(&mut self, shard: ShardId, copy: CopyId, stream: u64, delta: bool) {
+    pub fn subscribe(&mut self, shard: ShardId, replica: ReplicaId, stream: u64, delta: bool) {
         let start = LogPosition::new(4, 1);
         let generation = self.copies.get(shard).unwrap().log_view().generation;
         let record = self.store.record(shard, generation, start.version);
         let message = Message::Subscribe(Box::new(Subscribe {
             epoch: Epoch(4),
             stream,
-            copy,
+            copy: replica,
             position: start,
             checksum: record.unwrap().unwrap().checksum,
             epoch_starts: vec![start],
@@ -369,7 +372,7 @@ impl Process {
             whole: false,
             knows_flow_control: true,
         }));
-        let from = copy.node;
+        let from = replica.node;
         self.step_of(shard, Input::Message { from, message });
     }
 }

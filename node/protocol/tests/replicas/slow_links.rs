@@ -1,13 +1,13 @@
 //! Tests catch-ups and large records on a link with limited bandwidth. The tests use the real send queue and window, in
 //! simulated time.
 //!
-//! To see the measurements: `cargo test -p understudy-protocol --test copies slow_links -- --nocapture`.
+//! To see the measurements: `cargo test -p understudy-protocol --test replicas slow_links -- --nocapture`.
 
 use crate::process::{Process, assignment, process, settings};
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::assignment::{Assignment, InSyncSet};
 use understudy_protocol::control::message::AssignmentRequest;
-use understudy_protocol::copies::Notice;
+use understudy_protocol::replicas::Notice;
 use understudy_protocol::request::Op;
 use understudy_protocol::shard::Settings;
 use understudy_protocol::shard::effect::Input;
@@ -27,7 +27,7 @@ const SHARD_BYTES: usize = 2_000_000;
 enum Method {
     Records,
     Delta,
-    FullCopy,
+    Snapshot,
 }
 
 /// Node 1 has all primaries, and node 2 is behind the link.
@@ -40,7 +40,7 @@ struct TwoNodes {
     /// The number of upcoming chunks that the link drops.
     chunks_to_lose: usize,
     /// The replica's process is frozen, or its disk hangs: bytes arrive, but nothing is acknowledged.
-    copy_hangs: bool,
+    replica_hangs: bool,
 }
 
 struct Measured {
@@ -54,7 +54,7 @@ struct Measured {
 impl TwoNodes {
     fn new(mbit: u64, round_trip_ms: u64, method: Method) -> TwoNodes {
         let settings = Settings {
-            log_bytes: if method == Method::FullCopy {
+            log_bytes: if method == Method::Snapshot {
                 1
             } else {
                 64 << 20
@@ -65,7 +65,7 @@ impl TwoNodes {
             buffers_records: true,
             ..settings()
         };
-        let [primary, copy] = [1, 2].map(|node| {
+        let [primary, replica] = [1, 2].map(|node| {
             let mut process = Process::with(process(node, 1), settings.clone());
             let delay = Duration::from_millis(round_trip_ms).scale(1, 2);
             process.link = Some(LimitedLink::new(mbit * MBIT, delay));
@@ -73,11 +73,11 @@ impl TwoNodes {
         });
         let mut nodes = TwoNodes {
             primary,
-            copy,
+            copy: replica,
             sequence: 0,
             arrived: [0; 3],
             chunks_to_lose: 0,
-            copy_hangs: false,
+            replica_hangs: false,
         };
         let (me, other) = (process(1, 1), process(2, 1).copy());
         let in_sync = Some(InSyncSet {
@@ -141,8 +141,8 @@ impl TwoNodes {
         let method = match message {
             Message::Records(_) if shard != LIVE => Method::Records,
             Message::Delta(_) => Method::Delta,
-            Message::CopyChunk(_) => Method::FullCopy,
-            _ => return !self.copy_hangs,
+            Message::CopyChunk(_) => Method::Snapshot,
+            _ => return !self.replica_hangs,
         };
         let is_lost = method != Method::Records && self.chunks_to_lose > 0;
         self.chunks_to_lose -= usize::from(is_lost);
@@ -243,8 +243,8 @@ fn assert_targets(method: Method, value_bytes: usize, live_bytes: usize) {
 }
 
 #[test]
-fn full_copies_are_sent_once_and_give_way_to_live_writes() {
-    assert_targets(Method::FullCopy, 100_000, 100);
+fn snapshots_are_sent_once_and_give_way_to_live_writes() {
+    assert_targets(Method::Snapshot, 100_000, 100);
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn large_old_records_give_way_to_large_live_writes() {
 
 #[test]
 fn a_lost_chunk_is_sent_again() {
-    for method in [Method::FullCopy, Method::Delta] {
+    for method in [Method::Snapshot, Method::Delta] {
         let [usual, lossy] = [0, 3].map(|lost| {
             let mut nodes = TwoNodes::new(100, 2, method);
             nodes.chunks_to_lose = lost;
@@ -280,7 +280,7 @@ fn a_lost_chunk_is_sent_again() {
 /// A new connection has to probe its window size first, which may cost a few round trips on a high-latency link.
 #[test]
 fn the_window_does_not_slow_fast_or_long_links() {
-    for method in [Method::Records, Method::FullCopy] {
+    for method in [Method::Records, Method::Snapshot] {
         for (mbit, round_trip_ms) in [(10_000, 0), (1_000, 20), (100, 200)] {
             let [with, without] = [true, false].map(|has_window| {
                 let mut nodes = TwoNodes::new(mbit, round_trip_ms, method);
@@ -299,7 +299,7 @@ fn the_window_does_not_slow_fast_or_long_links() {
 }
 
 #[test]
-fn a_copy_stays_in_sync_while_a_large_record_arrives() {
+fn a_replica_stays_in_sync_while_a_large_record_arrives() {
     let mut nodes = TwoNodes::new(8, 2, Method::Records);
     let began = nodes.primary.now;
     nodes.write(LIVE, 0, 4, 1_000_000);
@@ -309,16 +309,16 @@ fn a_copy_stays_in_sync_while_a_large_record_arrives() {
 }
 
 #[test]
-fn a_copy_that_acknowledges_nothing_leaves_the_set_although_bytes_arrive() {
+fn a_replica_that_acknowledges_nothing_leaves_the_set_although_bytes_arrive() {
     let mut nodes = TwoNodes::new(8, 2, Method::Records);
-    nodes.copy_hangs = true;
+    nodes.replica_hangs = true;
     (0..60).for_each(|key| nodes.write(LIVE, key, 1, 100_000));
     nodes.pass_ms(1_500);
     assert!(nodes.requested_drop() && !nodes.link().is_idle());
 }
 
 #[test]
-fn a_copy_leaves_the_set_when_its_link_stops_in_the_middle_of_a_record() {
+fn a_replica_leaves_the_set_when_its_link_stops_in_the_middle_of_a_record() {
     let mut nodes = TwoNodes::new(8, 2, Method::Records);
     nodes.write(LIVE, 0, 4, 1_000_000);
     nodes.pass_ms(2_000);
@@ -329,7 +329,7 @@ fn a_copy_leaves_the_set_when_its_link_stops_in_the_middle_of_a_record() {
 }
 
 #[test]
-fn a_copy_leaves_the_set_when_its_full_disk_refuses_the_same_record_again_and_again() {
+fn a_replica_leaves_the_set_when_its_full_disk_refuses_the_same_record_again_and_again() {
     let mut nodes = TwoNodes::new(8, 2, Method::Records);
     nodes.copy.store.disk_space = DiskSpace::Short { left: 1_000_000 };
     nodes.write(LIVE, 0, 1, 1_000_000);

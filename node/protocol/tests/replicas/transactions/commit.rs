@@ -266,9 +266,13 @@ fn a_retry_joins_the_running_attempt_or_gets_the_stored_outcome() {
     cluster.settle();
     let late = cluster.submit(&transfer);
 
-    let answers = [first, joined, uncommitted, late].map(|it| cluster.answer(it));
-    assert!(answers.iter().all(|it| it.outcome == counters(&[90, 110])));
-    assert_eq!(answers.iter().filter(|it| !it.duplicate).count(), 1);
+    let responses = [first, joined, uncommitted, late].map(|it| cluster.answer(it));
+    assert!(
+        responses
+            .iter()
+            .all(|it| it.outcome == counters(&[90, 110]))
+    );
+    assert_eq!(responses.iter().filter(|it| !it.duplicate).count(), 1);
     assert_eq!(cluster.log(1), ["intent", "finish"]);
 }
 

@@ -116,16 +116,16 @@ async fn a_large_record_crosses_a_slow_link_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn full_copies_cross_a_slow_link_once_beside_live_writes() {
+async fn snapshots_cross_a_slow_link_once_beside_live_writes() {
     const VALUES: u64 = 160;
     const VALUE_BYTES: u64 = 100_000;
     let rates = std::env::var("SLOW_LINK_MBIT").unwrap_or_else(|_| "40".to_string());
     for mbit in rates.split(',').map(|rate| rate.parse().unwrap()) {
         let far = FarNode::start(mbit).await;
         let managers = far.client.cluster();
-        let policy = |shards, copies| NamespacePolicy {
+        let policy = |shards, replicas| NamespacePolicy {
             log_bytes: 256 * 1024,
-            ..serving::policy(shards, copies)
+            ..serving::policy(shards, replicas)
         };
         let created = managers.create_namespace("files", policy(16, 1), false);
         created.await.unwrap();

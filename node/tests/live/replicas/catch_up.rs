@@ -120,7 +120,7 @@ async fn read(endpoint: &str, keys: &[String], token: Pair) -> ReadResponse {
     loop {
         let mut objects = ObjectsClient::connect(endpoint.to_string()).await.unwrap();
         match objects.read(request.clone()).await {
-            Ok(answer) => return answer.into_inner(),
+            Ok(response) => return response.into_inner(),
             Err(status) => assert!(began.elapsed() < TIMEOUT, "{status}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;

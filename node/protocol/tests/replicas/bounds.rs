@@ -1,7 +1,7 @@
 //! Tests the resource bounds for the replicas of one process: bytes in flight, delta scans, and idle ticks.
 
 use crate::process::{Process, SHARD, assignment, process, put};
-use understudy_proto::{CopyId, Epoch, LogPosition, ShardId};
+use understudy_proto::{Epoch, LogPosition, ReplicaId, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::policy::ReplicationFormat;
 use understudy_protocol::record::replication_format::SentRecord;
@@ -13,27 +13,27 @@ use understudy_protocol::time::Duration;
 /// An operation may be small on the wire, but the replica holds the full record until it is on disk.
 #[test]
 fn credit_counts_full_record_size_even_if_operations_are_sent() {
-    let (me, copy) = (process(1, 1), process(2, 1).copy());
+    let (me, replica) = (process(1, 1), process(2, 1).copy());
     let mut primary = Process::new(me);
     primary.clients.replication_format = ReplicationFormat::Operation;
-    primary.assign(assignment(1, 4, me, &[copy]));
+    primary.assign(assignment(1, 4, me, &[replica]));
     primary.write(SHARD, 1, vec![put(200_000)]);
     for sequence in 2..=30 {
         let get = Op::Get { key: "k".into() };
         primary.write(SHARD, sequence, vec![get]);
     }
-    primary.subscribe(SHARD, copy, 1, false);
+    primary.subscribe(SHARD, replica, 1, false);
     let message = Message::Ack(Ack {
         low_space: false,
         epoch: Epoch(4),
         stream: 1,
-        copy,
+        copy: replica,
         position: LogPosition::new(4, 1),
         sent: primary.now,
         beacon: None,
         revision: None,
     });
-    let from = copy.node;
+    let from = replica.node;
     primary.step(Input::Message { from, message });
     let is_operation = |sent: &&SentRecord| matches!(sent, SentRecord::Operation(_));
     let operations = primary.sent.iter().filter(is_operation).count();
@@ -46,7 +46,7 @@ fn credit_counts_full_record_size_even_if_operations_are_sent() {
 fn delta_scan_limit_is_shared_between_shards() {
     let (me, joiner) = (process(1, 1), process(2, 1).copy());
     let mut primary = Process::new(me);
-    let with = |revision, joining: &[CopyId]| Assignment {
+    let with = |revision, joining: &[ReplicaId]| Assignment {
         joining: joining.to_vec(),
         ..assignment(revision, 4, me, &[process(3, 1).copy()])
     };
@@ -92,39 +92,39 @@ fn idle_shard_costs_the_primary_one_tick_per_pulse_and_a_secondary_none() {
         Some(primary.now.next_beat(Duration::from_millis(100)))
     );
 
-    let mut copy = Process::new(other);
-    copy.assign(assignment(1, 1, me, &[other.copy()]));
-    assert_eq!(copy.pass_a_second(), 100, "it waits for its primary");
+    let mut replica = Process::new(other);
+    replica.assign(assignment(1, 1, me, &[other.copy()]));
+    assert_eq!(replica.pass_a_second(), 100, "it waits for its primary");
     let branch = Message::Branch(Branch {
         epoch: Epoch(1),
-        stream: copy.stream,
+        stream: replica.stream,
         cut: LogPosition::ZERO,
         mode: BranchMode::Records,
     });
-    copy.step(Input::Message {
+    replica.step(Input::Message {
         from: me.node,
         message: branch,
     });
-    copy.pass_a_second();
-    assert_eq!(copy.pass_a_second(), 0);
-    copy.reported();
-    assert_eq!(copy.copies.next_tick(), None);
+    replica.pass_a_second();
+    assert_eq!(replica.pass_a_second(), 0);
+    replica.reported();
+    assert_eq!(replica.copies.next_tick(), None);
     let pulse = Message::Pulse(Pulse {
         epoch: Epoch(1),
         position: LogPosition::ZERO,
         base: LogPosition::ZERO,
         echo: None,
         commit: LogPosition::ZERO,
-        stream: copy.stream,
+        stream: replica.stream,
         beacon: None,
         held_back_after: None,
     });
-    copy.step(Input::Message {
+    replica.step(Input::Message {
         from: me.node,
         message: pulse,
     });
     assert!(
-        copy.reported().is_empty(),
+        replica.reported().is_empty(),
         "nothing is new for the managers"
     );
 }

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use understudy_proto::limits::RECORD_BYTES_MAX;
 use understudy_proto::{Epoch, ProcessId, ShardId};
 use understudy_protocol::computed::BuiltIn;
-use understudy_protocol::copies::{Copies, StepOutput};
 use understudy_protocol::features::FeatureLevel;
+use understudy_protocol::replicas::{Replicas, StepOutput};
 use understudy_protocol::shard::effect::{Context, Effect, Input, Lease, Unbounded};
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::{Replica, Settings};
@@ -68,7 +68,7 @@ impl Environment {
 pub struct Node {
     pub id: ProcessId,
     pub shard: ShardId,
-    pub copies: Copies,
+    pub copies: Replicas,
     pub env: Environment,
     pub state: State,
     pub inbox: VecDeque<Message>,
@@ -87,7 +87,7 @@ impl Node {
         let mut store = MemoryStore::new();
         store.feature_level = FeatureLevel::KNOWN;
         let id = process(number, 1);
-        let mut copies = Copies::new(id, settings);
+        let mut copies = Replicas::new(id, settings);
         copies.open(shard, store.open_shard(shard).unwrap(), now);
         Node {
             id,

@@ -161,11 +161,13 @@ impl Cluster {
                         message: TransactionMessage::decode(message.encode()).unwrap(),
                     });
                 }
-                Effect::Reply { caller, answer } => {
-                    assert!(self.replies.insert(caller, answer).is_none());
+                Effect::Reply { caller, response } => {
+                    assert!(self.replies.insert(caller, response).is_none());
                 }
-                Effect::Read { caller, answer, .. } => {
-                    assert!(self.reads.insert(caller, answer).is_none());
+                Effect::Read {
+                    caller, response, ..
+                } => {
+                    assert!(self.reads.insert(caller, response).is_none());
                 }
                 Effect::Broken(_) | Effect::Differs { .. } => panic!("{effect:?}"),
                 _ => {}
@@ -299,12 +301,12 @@ impl Cluster {
     fn assign(&mut self, shard: u32, has_secondary: bool) {
         let at = self.primary(shard);
         let listed = &[at, at ^ 1][..1 + usize::from(has_secondary)];
-        let copies = Vec::from_iter(listed.iter().map(|at| self.nodes[*at].id.copy()));
+        let replicas = Vec::from_iter(listed.iter().map(|at| self.nodes[*at].id.copy()));
         let assignment = &mut self.assignments[shard as usize];
         assignment.revision.0 += 1;
-        assignment.secondaries = copies[1..].to_vec();
+        assignment.secondaries = replicas[1..].to_vec();
         assignment.in_sync = Some(InSyncSet {
-            members: copies.into_iter().collect(),
+            members: replicas.into_iter().collect(),
             eligible: Default::default(),
             min: 1,
         });
@@ -451,9 +453,9 @@ impl Cluster {
         if node.replica().must_defer_read(&context, &keys) {
             return self.read_at(at, names, Freshness::Unexpired);
         }
-        let answer = node.replica().read(&context, &keys, ReadLevel::Primary);
+        let response = node.replica().read(&context, &keys, ReadLevel::Primary);
         let caller = Caller(self.next_number());
-        self.reads.insert(caller, answer);
+        self.reads.insert(caller, response);
         caller
     }
 

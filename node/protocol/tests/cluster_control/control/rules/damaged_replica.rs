@@ -19,7 +19,7 @@ impl LeaderHarness {
         orphans: u64,
     ) {
         let mut request = self.heartbeat(n);
-        request.reports = vec![CopyReport {
+        request.reports = vec![ReplicaReport {
             shard,
             present: true,
             last: LogPosition::new(1, 1),
@@ -34,15 +34,15 @@ impl LeaderHarness {
     }
 
     /// The primary requests that a silent replica be dropped from the in-sync set.
-    fn drop_from_set(&mut self, copy: CopyId) {
+    fn drop_from_set(&mut self, replica: ReplicaId) {
         let row = self.row(IN_SYNC);
-        let request = drop_in_sync(row.epoch, row.revision, copy);
+        let request = drop_in_sync(row.epoch, row.revision, replica);
         self.send_request(IN_SYNC, request);
     }
 
     fn joining(&self) -> Vec<u64> {
         let joining = self.row(S1).joining.iter();
-        joining.map(|copy| copy.node.0).collect()
+        joining.map(|replica| replica.node.0).collect()
     }
 }
 
@@ -73,7 +73,7 @@ fn corrupt_replicas_are_rebuilt_one_at_a_time_from_a_healthy_primary() {
 
 /// If the primary is gone, a joining replica could not take over.
 #[test]
-fn a_damaged_copy_stays_a_secondary_while_its_primary_is_suspected() {
+fn a_damaged_replica_stays_a_secondary_while_its_primary_is_suspected() {
     let mut harness = LeaderHarness::new();
     let (primary, others) = (harness.primary(S1), harness.secondaries(S1));
     harness.report_state(primary, false, Epoch(1), 0);
@@ -148,8 +148,8 @@ fn corrupt_member_is_rebuilt_if_no_other_can_enter_the_set() {
     harness.apply(Command::ChangeNamespace { name, change });
     harness.report_state_of(IN_SYNC, primary, false, Epoch(1), 0);
     harness.report_state_of(IN_SYNC, damaged, true, Epoch(1), 0);
-    let copy = harness.process(damaged).copy();
-    assert!(harness.row(IN_SYNC).joining.contains(&copy));
+    let replica = harness.process(damaged).copy();
+    assert!(harness.row(IN_SYNC).joining.contains(&replica));
 }
 
 /// The replica fails on every record, so nothing commits with it, and the third replica may never return.
@@ -192,7 +192,7 @@ fn corrupt_replica_is_rebuilt_from_a_primary_that_has_committed_nothing() {
     harness.report_state_of(IN_SYNC, damaged.node.0, true, Epoch(2), 0);
     let joins_after = |harness: &mut LeaderHarness, last: LogPosition| {
         let mut request = harness.heartbeat(primary);
-        request.reports = vec![CopyReport {
+        request.reports = vec![ReplicaReport {
             shard: IN_SYNC,
             present: true,
             last,
@@ -216,7 +216,7 @@ fn corrupt_replica_is_rebuilt_from_a_primary_that_has_committed_nothing() {
 /// The corrupt replica stayed in the set, so it is sealed first when the primary restarts. Its extra records were never
 /// acknowledged.
 #[test]
-fn a_sound_copy_is_promoted_before_a_damaged_one() {
+fn a_sound_replica_is_promoted_before_a_damaged_one() {
     for (damaged, version) in [(0, 5), (1, 5), (0, 6)] {
         let mut harness = LeaderHarness::with_in_sync();
         let (primary, others) = (harness.primary(IN_SYNC), harness.secondaries(IN_SYNC));
@@ -236,7 +236,7 @@ fn a_sound_copy_is_promoted_before_a_damaged_one() {
 
 /// The corrupt replica stays a secondary while it has orphans, and its node may be the one with the fewest primaries.
 #[test]
-fn a_node_that_is_drained_hands_over_to_the_sound_copy() {
+fn a_node_that_is_drained_hands_over_to_the_sound_replica() {
     for damaged in [0, 1] {
         let mut harness = LeaderHarness::new();
         let (primary, others) = (harness.primary(S1), harness.secondaries(S1));

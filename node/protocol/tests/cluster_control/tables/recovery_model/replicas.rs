@@ -17,7 +17,7 @@ impl World {
     }
 
     pub fn has_witness_lease(&self, s: usize, shard: ShardId, row: &ShardRow) -> bool {
-        let answers = |copy: &CopyId| self.can_follow(index(*copy), s, shard, row.epoch);
+        let answers = |replica: &ReplicaId| self.can_follow(index(*replica), s, shard, row.epoch);
         !row.witnesses.is_empty() && row.witnesses.iter().all(answers)
     }
 
@@ -29,7 +29,8 @@ impl World {
 
     fn can_follow(&self, f: usize, p: usize, shard: ShardId, epoch: Epoch) -> bool {
         let store = &self.stores[f];
-        let is_named = |row: &ShardRow| store.copy().is_some_and(|copy| row.has_copy(copy));
+        let is_named =
+            |row: &ShardRow| store.copy().is_some_and(|replica| row.has_replica(replica));
         store.is_partitioned == self.stores[p].is_partitioned
             && store.promise(shard) <= epoch
             && (store.row(shard)).is_some_and(|row| row.epoch == epoch && is_named(row))
@@ -162,7 +163,7 @@ impl World {
                 }
             }
             let is_committed = self.replicate(p, shard, row, 100);
-            let is_reached = |copy: &CopyId| self.can_follow(index(*copy), p, shard, row.epoch);
+            let is_reached = |copy: &ReplicaId| self.can_follow(index(*copy), p, shard, row.epoch);
             if is_committed && row.secondaries.iter().all(is_reached) {
                 self.replica(f, shard).orphans.clear();
                 self.trace_store(

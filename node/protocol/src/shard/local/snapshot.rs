@@ -4,16 +4,16 @@
 //! The live contents stay intact during the transfer. So the replica can become primary with them under the same
 //! conditions as before.
 
-use super::copy::LocalCopy;
 use super::generation::GenerationState;
+use super::replica::LocalReplica;
 use crate::shard::effect::{Context, Effect};
 use crate::shard::message::CopyChunk;
-use crate::store::{Contents, CopyProgress, DiskSpace, Staging, StoreChange, StoreError};
+use crate::store::{Contents, DiskSpace, SnapshotProgress, Staging, StoreChange, StoreError};
 use understudy_proto::{Epoch, LogPosition};
 
-impl LocalCopy {
+impl LocalReplica {
     /// Starts staging a snapshot. Returns the number of the batch that clears the staged generation.
-    pub fn begin_full_copy(&mut self, out: &mut Vec<Effect>) -> u64 {
+    pub fn begin_snapshot(&mut self, out: &mut Vec<Effect>) -> u64 {
         assert!(
             self.staged.is_none(),
             "{}: one rebuild at a time",
@@ -29,7 +29,7 @@ impl LocalCopy {
         self.meta.staging = Some(Staging {
             contents,
             consistent_at: LogPosition::ZERO,
-            progress: CopyProgress::Objects { after: None },
+            progress: SnapshotProgress::Objects { after: None },
             delta_since: None,
             bytes: 0,
         });
@@ -38,7 +38,7 @@ impl LocalCopy {
     }
 
     /// Stages a chunk if it is the next one. Returns the number of the batch that writes it.
-    pub fn stage_copy_chunk(
+    pub fn stage_snapshot_chunk(
         &mut self,
         context: &Context<'_>,
         chunk: CopyChunk,
@@ -57,7 +57,7 @@ impl LocalCopy {
         if chunk.from < staging.contents.base {
             return None;
         }
-        if chunk.starts_at == (CopyProgress::Objects { after: None }) {
+        if chunk.starts_at == (SnapshotProgress::Objects { after: None }) {
             staging.contents.base = chunk.from;
             staging.contents.base_checksum = chunk.checksum;
             staging.contents.epoch_starts = chunk.epoch_starts;
@@ -91,7 +91,7 @@ impl LocalCopy {
             // A delta is merged by `switch_delta`, after all its batches are durable.
             return Vec::new();
         }
-        if staging.progress != CopyProgress::Records || reached < staging.consistent_at {
+        if staging.progress != SnapshotProgress::Records || reached < staging.consistent_at {
             return Vec::new();
         }
         // This replica may be a failover candidate whose old contents have acknowledged writes that the chunks lack:

@@ -1,4 +1,4 @@
-//! `LocalCopy`: the state of a replica that does not depend on its role. It consists of the contents, the promised
+//! `LocalReplica`: the state of a replica that does not depend on its role. It consists of the contents, the promised
 //! epoch, the newest assignment, and the numbered write *batches* in flight to the disk.
 //!
 //! The contents (objects, dedup entries and log) form a *generation*. Besides the *live* generation there is a *staged*
@@ -22,7 +22,7 @@ use crate::store::{Batch, Contents, Generation, Meta, Saved, StoreChange, StoreE
 use crate::time::{Duration, Instant};
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::{
-    ClientId, CopyId, Epoch, LogPosition, ProcessId, RequestId, Sequence, ShardId, limits,
+    ClientId, Epoch, LogPosition, ProcessId, ReplicaId, RequestId, Sequence, ShardId, limits,
 };
 
 /// The configuration of a replica.
@@ -78,7 +78,7 @@ impl Default for Steps {
 
 /// One replica of one shard, without its role.
 #[derive(Debug)]
-pub struct LocalCopy {
+pub struct LocalReplica {
     pub(super) shard: ShardId,
     pub(super) me: ProcessId,
     pub(super) settings: Settings,
@@ -125,7 +125,7 @@ pub enum AssignedRole {
     Unassigned,
 }
 
-impl LocalCopy {
+impl LocalReplica {
     /// Creates the replica from its state on disk.
     pub fn open(
         shard: ShardId,
@@ -133,13 +133,13 @@ impl LocalCopy {
         saved: Saved,
         settings: Settings,
         now: Instant,
-    ) -> LocalCopy {
+    ) -> LocalReplica {
         let live = GenerationState::open(&saved.meta.live, saved.last.as_ref());
         let staged = saved.meta.staging.as_ref().map(|staging| {
             let last = saved.staged_last.as_ref();
             GenerationState::open_staging(staging, saved.meta.live.generation, last)
         });
-        LocalCopy {
+        LocalReplica {
             shard,
             me,
             settings,
@@ -171,7 +171,7 @@ impl LocalCopy {
         self.live.overlay = Overlay::for_deleted(self.batches.next());
         self.staged = None;
         self.damage.on_repaired();
-        let changes = vec![StoreChange::DropCopy, self.put_meta()];
+        let changes = vec![StoreChange::DropReplica, self.put_meta()];
         self.persist(changes, out);
         self.drop_unneeded_promise(out);
     }
@@ -192,7 +192,7 @@ impl LocalCopy {
         self.shard
     }
 
-    pub fn id(&self) -> CopyId {
+    pub fn id(&self) -> ReplicaId {
         self.me.copy()
     }
 
@@ -247,9 +247,9 @@ impl LocalCopy {
     /// An `in_sync` shard keeps the members of its set, which commits need. While the set is too small to commit, the
     /// shard keeps all secondaries, because one may have to be promoted. Such a secondary has all committed records,
     /// whatever it has acknowledged in this epoch.
-    pub fn may_demote(&self, copy: CopyId) -> bool {
+    pub fn may_demote(&self, replica: ReplicaId) -> bool {
         let set = self.in_sync_set();
-        set.is_none_or(|set| set.can_commit() && !set.members.contains(&copy))
+        set.is_none_or(|set| set.can_commit() && !set.members.contains(&replica))
     }
 
     /// Whether the shard is `in_sync` and its in-sync set is too small to commit.

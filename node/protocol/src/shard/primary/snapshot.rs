@@ -26,9 +26,9 @@ use super::tracker::Tracker;
 use super::trim::full_log_bytes;
 use crate::shard::branch;
 use crate::shard::effect::{Bulk, Context, Effect};
-use crate::shard::local::LocalCopy;
+use crate::shard::local::LocalReplica;
 use crate::shard::message::{CopyChunk, Message};
-use crate::store::{CopyProgress, StoreError};
+use crate::store::{SnapshotProgress, StoreError};
 use understudy_proto::LogPosition;
 
 /// For a slow candidate, a snapshot includes at most this multiple of the shard's full log size.
@@ -36,7 +36,7 @@ const LOG_FACTOR_MAX: u64 = 2;
 
 /// Sends the requested chunks, as far as the node's rate limit and the send queues allow.
 pub fn send_chunks(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     log: &Log,
     tracker: &Tracker,
@@ -45,7 +45,7 @@ pub fn send_chunks(
 ) -> Result<(), StoreError> {
     while streams.has_chunk_requests() && context.pace.may_send_chunk(context.now) {
         let has_capacity = |node| context.pace.has_capacity(node, Bulk::Chunks);
-        let Some((copy, stream, after)) = streams.take_chunk_request(has_capacity) else {
+        let Some((replica, stream, after)) = streams.take_chunk_request(has_capacity) else {
             break;
         };
         let chunk = match next_chunk(local, context, log, tracker, stream, after) {
@@ -58,9 +58,9 @@ pub fn send_chunks(
             }
         };
         context.pace.on_chunk_sent(size_of(&chunk), context.now);
-        streams.on_chunk_sent(copy, chunk.starts_at.clone(), context.now);
+        streams.on_chunk_sent(replica, chunk.starts_at.clone(), context.now);
         out.push(Effect::Send {
-            to: copy.node,
+            to: replica.node,
             message: Message::CopyChunk(Box::new(chunk)),
         });
     }
@@ -69,15 +69,15 @@ pub fn send_chunks(
 
 /// Reads the chunk that continues the transfer from `starts_at`. Returns `None` if only records remain.
 fn next_chunk(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     log: &Log,
     tracker: &Tracker,
     stream: u64,
-    starts_at: CopyProgress,
+    starts_at: SnapshotProgress,
 ) -> Result<Option<CopyChunk>, StoreError> {
     let (shard, generation) = (local.shard(), local.generation());
-    let is_first = starts_at == (CopyProgress::Objects { after: None });
+    let is_first = starts_at == (SnapshotProgress::Objects { after: None });
     let needed = match is_first {
         true => earlier_log_start(local, context, log, tracker)?,
         false => None,
@@ -100,35 +100,35 @@ fn next_chunk(
     };
     let (stored, bytes_max) = (context.stored, local.settings().steps.chunk_bytes);
     match &chunk.starts_at {
-        CopyProgress::Objects { after } => {
+        SnapshotProgress::Objects { after } => {
             let after = after.as_deref();
             let page = stored.objects_after(shard, generation, after, bytes_max)?;
             chunk.ends_at = match page.items.last() {
-                Some((key, _)) if !page.done => CopyProgress::Objects {
+                Some((key, _)) if !page.done => SnapshotProgress::Objects {
                     after: Some(key.clone()),
                 },
-                _ => CopyProgress::Dedup { after: None },
+                _ => SnapshotProgress::Dedup { after: None },
             };
             chunk.objects = page.items;
         }
-        CopyProgress::Dedup { after } => {
+        SnapshotProgress::Dedup { after } => {
             let page = stored.dedup_after(shard, generation, *after, bytes_max)?;
             chunk.ends_at = match page.items.last() {
-                Some((id, _)) if !page.done => CopyProgress::Dedup { after: Some(*id) },
-                _ => CopyProgress::Records,
+                Some((id, _)) if !page.done => SnapshotProgress::Dedup { after: Some(*id) },
+                _ => SnapshotProgress::Records,
             };
             let last = page.items.last().map(|(id, _)| *id).filter(|_| !page.done);
             let entries = local.entries_at_commit(page.items, *after, last);
             chunk.dedup = entries;
         }
-        CopyProgress::Records => return Ok(None),
+        SnapshotProgress::Records => return Ok(None),
     }
     Ok(Some(chunk))
 }
 
 /// Returns the position up to which the objects on disk reflect the log, and the running checksum there.
 fn objects_position(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     log: &Log,
 ) -> Result<(LogPosition, u64), StoreError> {
@@ -149,7 +149,7 @@ fn objects_position(
 /// Returns an earlier position for the follower's log to begin after, with its checksum. Returns `None` if none is
 /// needed, or if the log from there is unavailable.
 fn earlier_log_start(
-    local: &LocalCopy,
+    local: &LocalReplica,
     context: &Context<'_>,
     log: &Log,
     tracker: &Tracker,

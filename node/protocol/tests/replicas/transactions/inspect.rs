@@ -95,8 +95,8 @@ impl Cluster {
     pub fn object(&self, name: &str) -> Option<Object> {
         let node = &self.nodes[self.primary(shard_of(name))];
         let context = node.env.context(self.now, &self.clients);
-        let answer = node.replica().read(&context, &[key(name)], ReadLevel::Any);
-        answer.unwrap().objects.remove(0)
+        let response = node.replica().read(&context, &[key(name)], ReadLevel::Any);
+        response.unwrap().objects.remove(0)
     }
 
     pub fn balance(&self, name: &str) -> i64 {

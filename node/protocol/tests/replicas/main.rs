@@ -1,4 +1,4 @@
-//! Tests `Copies`, the set of replicas that one driver steps.
+//! Tests `Replicas`, the set of replicas that one driver steps.
 
 mod bounds;
 mod catching_up;

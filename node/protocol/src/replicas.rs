@@ -3,13 +3,13 @@
 //! sends for it, and which replica a hand-over addresses. The *driver* is the code that does the I/O for the replicas.
 //! A *claim* is a shard and epoch for which the process wants a primary's lease.
 //!
-//! Each data thread of a node and each simulator host owns one [`Copies`], and only carries out what it returns. Logic
+//! Each data thread of a node and each simulator host owns one [`Replicas`], and only carries out what it returns. Logic
 //! in the real driver could have bugs that the simulator never sees. So a driver only provides the clock, the store and
 //! the leases, and executes effects, which never wait for each other. It tracks no claims, requests or reports.
 
 use crate::assignment::Assignment;
 use crate::control::NodeControl;
-use crate::control::message::{AssignmentRequest, CopyReport, HandOver};
+use crate::control::message::{AssignmentRequest, HandOver, ReplicaReport};
 use crate::shard::effect::{self, Caller, Context, Effect, Input};
 use crate::shard::{Load, Replica, Settings};
 use crate::store::{Saved, StoreError};
@@ -22,7 +22,7 @@ use understudy_proto::{Epoch, NodeId, ProcessId, ShardId};
 
 /// A driver's replicas, with the claims and assignment requests that were passed on for each.
 #[derive(Debug)]
-pub struct Copies {
+pub struct Replicas {
     me: ProcessId,
     settings: Settings,
     slots: BTreeMap<ShardId, Box<Slot>>,
@@ -39,9 +39,9 @@ struct Slot {
     replica: Replica,
     claim: Option<Epoch>,
     requests: BTreeSet<AssignmentRequest>,
-    /// Whether the shard is in `Copies::changed`.
+    /// Whether the shard is in `Replicas::changed`.
     is_changed: bool,
-    /// The replica's part of `Copies::load`.
+    /// The replica's part of `Replicas::load`.
     load: Load,
     catch_up_nodes: Vec<NodeId>,
     tick: Deadline,
@@ -114,7 +114,7 @@ pub enum Notice {
     Release(ShardId),
     Request(AssignmentRequest),
     Withdraw(AssignmentRequest),
-    Report(CopyReport),
+    Report(ReplicaReport),
 }
 
 impl Notice {
@@ -129,9 +129,9 @@ impl Notice {
     }
 }
 
-impl Copies {
-    pub fn new(me: ProcessId, settings: Settings) -> Copies {
-        Copies {
+impl Replicas {
+    pub fn new(me: ProcessId, settings: Settings) -> Replicas {
+        Replicas {
             me,
             settings,
             slots: BTreeMap::new(),
@@ -197,7 +197,7 @@ impl Copies {
             return false;
         }
         if let Some(replica) = self.get(shard) {
-            out.push(Notice::Report(CopyReport {
+            out.push(Notice::Report(ReplicaReport {
                 present: false,
                 ..report(shard, replica)
             }));
@@ -216,7 +216,7 @@ impl Copies {
         }
     }
 
-    /// Returns the failed replicas that are due for [`Copies::reopen`].
+    /// Returns the failed replicas that are due for [`Replicas::reopen`].
     pub fn due_for_reopen(&self, now: Instant) -> Vec<ShardId> {
         let is_due = |shard: &ShardId| self.slots[shard].replica.may_reopen(now);
         let mut due: Vec<ShardId> = self.ticks.always_due().filter(is_due).collect();
@@ -274,7 +274,7 @@ impl Copies {
         due
     }
 
-    /// Returns the next time at which [`Copies::take_due`] or [`Copies::take_reports`] has work, or `None` if there is
+    /// Returns the next time at which [`Replicas::take_due`] or [`Replicas::take_reports`] has work, or `None` if there is
     /// none before the next input.
     pub fn next_tick(&self) -> Option<Instant> {
         match self.changed.is_empty() {
@@ -440,9 +440,9 @@ fn pass_on_requests(shard: ShardId, slot: &mut Slot, out: &mut StepOutput) {
 }
 
 /// Builds the replica's report for the managers.
-fn report(shard: ShardId, replica: &Replica) -> CopyReport {
+fn report(shard: ShardId, replica: &Replica) -> ReplicaReport {
     let report = replica.report();
-    CopyReport {
+    ReplicaReport {
         shard,
         present: replica.is_present(),
         last: report.durable,
@@ -468,22 +468,22 @@ fn to_managers(
         effect::AssignmentRequest::Complete {
             epoch,
             revision,
-            copy,
+            copy: replica,
         } => AssignmentRequest::Complete {
             shard,
             epoch,
             revision,
-            copy,
+            copy: replica,
         },
         effect::AssignmentRequest::TooFarBehind {
             epoch,
             revision,
-            copy,
+            copy: replica,
         } => AssignmentRequest::MarkJoining {
             shard,
             epoch,
             revision,
-            copy,
+            copy: replica,
         },
         effect::AssignmentRequest::HandOver { epoch, to } => {
             AssignmentRequest::HandOver { shard, epoch, to }
@@ -491,42 +491,42 @@ fn to_managers(
         effect::AssignmentRequest::AddInSync {
             epoch,
             revision,
-            copy,
+            copy: replica,
         } => AssignmentRequest::AddInSync {
             shard,
             epoch,
             revision,
-            copy,
+            copy: replica,
         },
         effect::AssignmentRequest::DropInSync {
             epoch,
             revision,
-            copy,
+            copy: replica,
         } => AssignmentRequest::DropInSync {
             shard,
             epoch,
             revision,
-            copy,
+            copy: replica,
         },
         effect::AssignmentRequest::AddWitness {
             epoch,
             revision,
-            copy,
+            copy: replica,
         } => AssignmentRequest::AddWitness {
             shard,
             epoch,
             revision,
-            copy,
+            copy: replica,
         },
         effect::AssignmentRequest::DropWitness {
             epoch,
             revision,
-            copy,
+            copy: replica,
         } => AssignmentRequest::DropWitness {
             shard,
             epoch,
             revision,
-            copy,
+            copy: replica,
         },
     }
 }
