@@ -157,7 +157,8 @@ class Raft:
         if is_accepted:
             follower.matched = max(follower.matched, index)
         else:
-            follower.sent = index
+            # A late rejection must not skip the entries that an earlier one asked for.
+            follower.sent = min(follower.sent, index)
         if follower.sent < len(self.disk.log):
             self.replicate(peer)
         self.advance()
