@@ -73,7 +73,7 @@ pub fn all() -> Vec<(&'static str, String, Expected)> {
         ),
         (
             "pass",
-            other_keys().page(model, run()),
+            fresh_read().page(model, run()),
             &[("h1", "No violation"), ("#run", "faults")],
         ),
         (
@@ -157,6 +157,16 @@ fn other_keys() -> History {
             took_ns,
             json!({"type": outcome, "f": "write", "key": 2 + index % 50, "value": index}),
         );
+    }
+    history
+}
+
+/// A history passes only if a read has observed the state.
+fn fresh_read() -> History {
+    let mut history = other_keys();
+    for (at_ms, function) in [(9_800, "write"), (11_300, "read")] {
+        let event = json!({"type": "ok", "f": function, "key": 1, "value": 401});
+        history.push(2, at_ms, MS, event);
     }
     history
 }
