@@ -45,7 +45,7 @@ pub struct ServerArgs<C: ServerConfig, P: clap::Args = PortFlags> {
         value_name = "FILE",
         env = "UNDERSTUDY_CONFIG",
         id = "config-file",
-        help = format!("A TOML file with settings; `understudy {}` prints one with all of them", C::DEFAULTS_COMMAND)
+        help = format!("A TOML file with settings; {} prints one with all of them", C::DEFAULTS_COMMAND)
     )]
     config: Option<PathBuf>,
     /// Print the settings in effect and where each comes from, and exit
@@ -95,10 +95,10 @@ macro_rules! server_config {
         }
     };
 }
-server_config!(ManagerConfig, "manager", "config default");
-server_config!(NodeConfig, "node", "config default");
-server_config!(AgentConfig, "agent", "config default agent");
-server_config!(RelayConfig, "relay", "config default relay");
+server_config!(ManagerConfig, "manager", "`understudy config default`");
+server_config!(NodeConfig, "node", "`understudy config default`");
+server_config!(AgentConfig, "agent", "`understudy config default agent`");
+server_config!(RelayConfig, "relay", "`understudy config default relay`");
 
 /// The settings that managers and nodes have in common.
 trait RoleConfig: ServerConfig + Advertised {
