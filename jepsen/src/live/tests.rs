@@ -19,6 +19,7 @@ use crate::checker::history::{InputError, Operations, Value};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::net::TcpStream;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
@@ -29,7 +30,7 @@ enum Bug {
     None,
     /// Some reads wrongly return nil.
     Forgets,
-    /// A process ends by itself.
+    /// A process ends by itself during the workload. An earlier exit would make the run invalid.
     Exits,
     /// The system stays unhealthy after healing.
     StaysUnhealthy,
@@ -54,12 +55,15 @@ struct Toy {
     guarantees: Guarantees,
     registers: Arc<Mutex<BTreeMap<Value, Value>>>,
     polls: AtomicU64,
+    /// The file that clients create once the workload runs.
+    load_marker: PathBuf,
 }
 
 struct ToyClient {
     forgets: bool,
     reads_only: bool,
     reads: u64,
+    load_marker: PathBuf,
     registers: Arc<Mutex<BTreeMap<Value, Value>>>,
 }
 
@@ -73,6 +77,9 @@ impl Client for ToyClient {
                 ("write" | "cas", _) if self.reads_only => Completion::fail(op, "no writes"),
                 ("read", _) => {
                     self.reads += 1;
+                    if self.reads == 10 {
+                        std::fs::write(&self.load_marker, "").unwrap();
+                    }
                     let forgets = self.forgets && self.reads.is_multiple_of(20);
                     Completion::ok(if forgets { Value::Nil } else { now })
                 }
@@ -120,13 +127,17 @@ impl System for Toy {
                 log: host.log.clone(),
             };
         }
-        let seconds = match (self.bug, member) {
-            (Bug::Exits, 1) => "1",
-            _ => "60",
+        let script = match (self.bug, member) {
+            (Bug::Exits, 1) => r#"until rm "$0" 2>/dev/null; do sleep 0.1; done"#,
+            _ => "exec sleep 60",
         };
         Start {
-            program: "sleep".into(),
-            arguments: vec![seconds.to_string()],
+            program: "sh".into(),
+            arguments: vec![
+                "-c".into(),
+                script.into(),
+                self.load_marker.display().to_string(),
+            ],
             environment: Vec::new(),
             log: hosts[member].log.clone(),
         }
@@ -162,6 +173,7 @@ impl System for Toy {
             reads_only: matches!(self.bug, Bug::ReadOnly | Bug::NoWrites),
             forgets: self.bug == Bug::Forgets,
             reads: 0,
+            load_marker: self.load_marker.clone(),
             registers: self.registers.clone(),
         });
         Box::pin(async { Ok(client) })
@@ -219,6 +231,7 @@ async fn run_with(
             guarantees,
             registers: Arc::default(),
             polls: AtomicU64::default(),
+            load_marker: scratch.path().join("load"),
         }),
         workload,
         wanted: selections.clone(),
