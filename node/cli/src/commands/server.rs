@@ -45,7 +45,7 @@ pub struct ServerArgs<C: ServerConfig, P: clap::Args = PortFlags> {
         value_name = "FILE",
         env = "UNDERSTUDY_CONFIG",
         id = "config-file",
-        help = format!("A TOML file with settings; {} prints one with all of them", C::DEFAULTS_COMMAND)
+        help = format!("A TOML file with settings; `understudy config default {}` prints one with all of them", C::ROLE)
     )]
     config: Option<PathBuf>,
     /// Print the settings in effect and where each comes from, and exit
@@ -75,17 +75,14 @@ pub struct NoFlags {}
 /// The settings of any server.
 pub trait ServerConfig: Section + Default + DeserializeOwned {
     const ROLE: &'static str;
-    /// The command that prints the default settings, for the help of `--config`.
-    const DEFAULTS_COMMAND: &'static str;
     fn problems(&self) -> Vec<Problem>;
     fn log(&self) -> &LogSettings;
 }
 
 macro_rules! server_config {
-    ($config:ty, $role:literal, $defaults_command:literal) => {
+    ($config:ty, $role:literal) => {
         impl ServerConfig for $config {
             const ROLE: &'static str = $role;
-            const DEFAULTS_COMMAND: &'static str = $defaults_command;
             fn problems(&self) -> Vec<Problem> {
                 self.validate()
             }
@@ -95,10 +92,10 @@ macro_rules! server_config {
         }
     };
 }
-server_config!(ManagerConfig, "manager", "`understudy config default`");
-server_config!(NodeConfig, "node", "`understudy config default`");
-server_config!(AgentConfig, "agent", "`understudy config default agent`");
-server_config!(RelayConfig, "relay", "`understudy config default relay`");
+server_config!(ManagerConfig, "manager");
+server_config!(NodeConfig, "node");
+server_config!(AgentConfig, "agent");
+server_config!(RelayConfig, "relay");
 
 /// The settings that managers and nodes have in common.
 trait RoleConfig: ServerConfig + Advertised {
