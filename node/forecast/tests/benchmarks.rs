@@ -1,8 +1,10 @@
-//! Compares forecasts with the default costs with the measurements in docs/internals/benchmarks.md.
+//! Compares forecasts with the default costs with the measurements in the manual.
 
 use understudy_forecast::{Forecast, Scenario};
 
-const PAGE: &str = include_str!("../../../docs/internals/benchmarks.md");
+const BENCHMARKS: &str = include_str!("../../../docs/internals/benchmarks.md");
+/// Has the throughput of the machine that the default costs describe.
+const FORECASTS: &str = include_str!("../../../docs/operate/forecast.md");
 const ERROR_MAX: f64 = 0.25;
 
 /// Forecasts a benchmark: three servers and the clients on one machine with two processors.
@@ -21,8 +23,8 @@ fn forecast(algorithm: &str, clients: u64, reads: u64) -> Forecast {
 }
 
 /// Returns the number in the cell after `cell`, which is the first such cell from the text `after` on.
-fn measured(after: &str, cell: &str) -> f64 {
-    let (_, rest) = PAGE.split_once(after).expect(after);
+fn measured(page: &str, after: &str, cell: &str) -> f64 {
+    let (_, rest) = page.split_once(after).expect(after);
     let (_, rest) = rest.split_once(&format!("| {cell} |")).expect(cell);
     let number = rest.split_whitespace().next().expect(cell);
     number.replace(',', "").parse().expect(number)
@@ -30,30 +32,22 @@ fn measured(after: &str, cell: &str) -> f64 {
 
 #[test]
 fn the_default_costs_reproduce_the_throughput_of_the_benchmarks() {
-    let (lazy, in_sync) = ("Understudy, `lazy`", "Understudy, `in_sync`");
     let rows = [
-        ("| 5 | puts, one client", lazy, ("lazy", 1, 0)),
-        ("| 5 | puts, one client", in_sync, ("in_sync", 1, 0)),
-        ("| 1 | puts, 64 clients", lazy, ("lazy", 64, 0)),
-        (
-            "| 3 | replicated puts, 64 clients",
-            in_sync,
-            ("in_sync", 64, 0),
-        ),
-        (
-            "| 4 | reads, 64 clients",
-            "Understudy, at the primary",
-            ("lazy", 64, 1),
-        ),
+        ("`lazy` puts, one client", "lazy", 1, 0),
+        ("`in_sync` puts, one client", "in_sync", 1, 0),
+        ("`lazy` puts, 64 clients", "lazy", 64, 0),
+        ("`in_sync` puts, 64 clients", "in_sync", 64, 0),
+        ("reads, 64 clients", "lazy", 64, 1),
     ];
     let mut report = String::new();
     let mut fits = true;
-    for (row, system, (algorithm, clients, reads)) in rows {
+    for (row, algorithm, clients, reads) in rows {
         let forecast = forecast(algorithm, clients, reads);
-        assert_eq!(forecast.overloaded, None, "{row} | {system}");
-        let (forecast, measured) = (forecast.transactions_per_s, measured(row, system));
+        assert_eq!(forecast.overloaded, None, "{row}");
+        let forecast = forecast.transactions_per_s;
+        let measured = measured(FORECASTS, "## The default costs", row);
         fits &= (forecast - measured).abs() <= ERROR_MAX * measured;
-        report += &format!("{row} | {system} | measured {measured}, forecast {forecast:.0}\n");
+        report += &format!("{row} | measured {measured}, forecast {forecast:.0}\n");
     }
     assert!(
         fits,
@@ -66,7 +60,7 @@ fn a_put_sends_as_many_bytes_as_in_the_benchmarks() {
     let forecast = forecast("lazy", 64, 0);
     let per_replica =
         forecast.traffic.between_servers.bytes_per_s / forecast.transactions_per_s / 2.0;
-    let measured = measured("bytes are sent and written per put", "sent");
+    let measured = measured(BENCHMARKS, "bytes are sent and written per put", "sent");
     assert!(
         (per_replica - measured).abs() <= ERROR_MAX * measured,
         "{per_replica} instead of {measured}"

@@ -214,7 +214,7 @@ fn server(table: Section<'_, '_>) -> ServerSpec {
     server
 }
 
-/// The defaults reproduce docs/internals/benchmarks.md, which `tests/benchmarks.rs` checks. docs/operate/forecast.md says how they were derived.
+/// docs/operate/forecast.md says how the defaults were derived, and `tests/benchmarks.rs` checks them against the measurements.
 fn costs(table: Section<'_, '_>) -> Costs {
     let us = 0.0..=1_000_000.0;
     let ms = 0.0..=60_000.0;
