@@ -164,7 +164,8 @@ reasons! {
     /// - What to do: Remove the cause that the message names. If the response was too large, read the objects instead
     ///   of writing again.
     NotAllowed = "NOT_ALLOWED", FailedPrecondition, Stop;
-    /// This node is not the shard's primary, and the client has asked it not to forward the request.
+    /// This node is not the shard's primary, and the client has asked it not to forward the request. A scan or backup
+    /// of one chosen replica also gets this error, and so may an item of `ExecuteStream` while its shard is moving.
     ///
     /// - Applied: no
     /// - Metadata: `shard` and its `epoch` (the primary's term). If the node knows the primary, `primary` is its node
@@ -241,9 +242,10 @@ reasons! {
     /// - What to do: Start managers until a majority runs. Until then `understudy cluster status --stale` shows what one manager
     ///   knows.
     NoManager = "NO_MANAGER", Unavailable, TryElsewhere;
-    /// The shard has no primary at the moment, usually because a failover is in progress.
+    /// The shard has no primary at the moment, usually because a failover is in progress. The error also occurs if
+    /// the primary changes during a call, or if the node has forwarded the request to a former primary.
     ///
-    /// - Applied: no
+    /// - Applied: no or unknown
     /// - What to do: If the error persists, no running replica is eligible to become primary. See [a shard without a
     ///   primary](../operate/repair/shards.md#a-shard-without-a-primary).
     NoPrimary = "NO_PRIMARY", Unavailable, TryElsewhere;

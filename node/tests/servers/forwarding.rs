@@ -1,13 +1,15 @@
-//! Tests requests that share the streams between nodes, with several data threads on each node.
+//! Tests requests that one node forwards to another.
 
-use crate::nodes::{client, create, policy, run_configured};
+use crate::nodes::{client, create, policy, run, run_configured, wait_until_routed};
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::future::join_all;
+use futures::{FutureExt, TryStreamExt};
 use tonic::transport::Channel;
+use tonic::{Code, Request, Status, Streaming};
 use understudy_devcluster::local_cluster::ready::{START_TIMEOUT, wait_healthy};
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::v1::objects_client::ObjectsClient;
+use understudy_proto::v1::request_log_client::RequestLogClient;
 use understudy_proto::v1::{self, op};
 
 type Node = ObjectsClient<Channel>;
@@ -110,4 +112,45 @@ async fn concurrent_requests_get_their_own_responses_while_others_wait_or_fail()
         waiting.iter().for_each(|write| write.abort());
     };
     Box::pin(run_configured(dir.path(), configure, test)).await;
+}
+
+/// Follows the log at a node, with a call that has already been forwarded `hops` times.
+async fn follow(address: &str, hops: u32) -> Result<Streaming<v1::FollowResponse>, Status> {
+    let channel = Channel::from_shared(format!("http://{address}")).unwrap();
+    let mut request = Request::new(v1::FollowRequest {
+        namespace: "shop".to_string(),
+        follow: true,
+        ..Default::default()
+    });
+    request
+        .metadata_mut()
+        .insert("understudy-hops", hops.into());
+    let mut log = RequestLogClient::new(channel.connect().await.unwrap());
+    Ok(log.follow(request).await?.into_inner())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn following_the_log_ends_with_a_retryable_status_at_the_hop_limit_and_at_a_hand_over() {
+    run(async |addresses, _| {
+        let client = client(addresses).await;
+        let shop = create(&client, "shop", policy(1, 3), false).await;
+        wait_healthy(&client, 3, START_TIMEOUT).await.unwrap();
+        shop.put("a", "1").copies(3).await.unwrap();
+        wait_until_routed(&addresses[1..], "shop").await;
+        let (mut streams, mut errors) = (Vec::new(), Vec::new());
+        for address in &addresses[1..] {
+            streams.push(follow(address, 0).await.unwrap());
+            errors.extend(follow(address, 3).await.err());
+        }
+        assert_eq!(errors.len(), 2, "only the primary serves the last hop");
+
+        client.cluster().transfer("shop", 0, None).await.unwrap();
+        for stream in streams {
+            errors.push(stream.try_collect::<Vec<_>>().await.unwrap_err());
+        }
+        for error in errors {
+            assert_eq!(error.code(), Code::Unavailable, "{error}");
+        }
+    })
+    .await;
 }

@@ -7,6 +7,8 @@ use tokio::net::{TcpStream, ToSocketAddrs};
 use understudy_client::v1::NamespacePolicy;
 use understudy_client::{Client, Namespace, Settings};
 use understudy_managers::manager;
+use understudy_proto::v1::ReadRequest;
+use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_runtime::admin::Admin;
 use understudy_runtime::config::{Listen, ManagerConfig, NodeConfig};
 use understudy_runtime::listening::{ConnectionLimits, Listener};
@@ -167,6 +169,24 @@ pub async fn create(
     let created = cluster.create_namespace(name, policy, if_not_exists);
     created.await.unwrap();
     client.namespace(name)
+}
+
+/// Waits until each node has started and knows the primary of a namespace with one shard.
+pub async fn wait_until_routed(nodes: &[String], namespace: &str) {
+    let request = ReadRequest {
+        namespace: namespace.to_string(),
+        keys: vec!["any".into()],
+        ..Default::default()
+    };
+    for address in nodes {
+        let mut node = ObjectsClient::connect(format!("http://{address}"))
+            .await
+            .unwrap();
+        while let Err(error) = node.read(request.clone()).await {
+            assert_eq!(error.code(), tonic::Code::Unavailable, "{error}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
 }
 
 /// Sends a raw HTTP request, and returns the whole response.

@@ -1,6 +1,6 @@
 //! Tests the streams that a node serves without generated services, with generated clients as in released programs.
 
-use crate::nodes::{client, create, policy, run};
+use crate::nodes::{client, create, policy, run, wait_until_routed};
 use bytes::Bytes;
 use futures::{TryStreamExt, stream};
 use tonic::transport::{Channel, Endpoint};
@@ -77,6 +77,39 @@ async fn each_item_of_a_closed_stream_gets_its_own_response_from_any_node() {
             let invalid = (0..count).map(|tag| read(tag, Bytes::new()));
             let responses = exchange(&node, invalid.collect()).await;
             assert!(responses.iter().map(|it| it.tag).eq(0..count));
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_replica_forwards_reads_of_every_level() {
+    use v1::ReadLevel::{Any, Bounded, Primary, Session};
+    run(async |addresses, _| {
+        let client = client(addresses).await;
+        let shop = create(&client, "shop", policy(1, 1), false).await;
+        shop.put("a", "1").await.unwrap();
+        wait_until_routed(&addresses[1..], "shop").await;
+        let reads = [Primary, Session, Bounded, Any].map(|level| {
+            let request = v1::ReadRequest {
+                namespace: "shop".into(),
+                keys: vec!["a".into()],
+                level: level.into(),
+                staleness_ms: 60_000,
+                deadline_ms: 60_000,
+                ..Default::default()
+            };
+            message(level as u64, stream_item::Kind::Read(request))
+        });
+        for address in &addresses[1..] {
+            let responses = exchange(&connect(address).await, reads.to_vec()).await;
+            assert_eq!(responses.len(), reads.len());
+            for response in responses {
+                let Some(ResponseKind::Read(found)) = response.kind else {
+                    panic!("{response:?}");
+                };
+                assert!(found.objects[0].object.is_some());
+            }
         }
     })
     .await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tonic::{Response, Status};
-use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::no_answer::{cause, never_connected};
 use understudy_protocol::shard::forwarding::after_retry;
 
@@ -49,11 +49,21 @@ pub enum ForwardError {
     TimedOut,
 }
 
+impl From<Status> for ForwardError {
+    fn from(status: Status) -> ForwardError {
+        match Failure::from_status(&status) {
+            Some(failure) => ForwardError::Refused(failure),
+            None if never_connected(&status) => ForwardError::NeverConnected(cause(&status)),
+            None => ForwardError::Broke(cause(&status)),
+        }
+    }
+}
+
 impl ForwardError {
     pub(in crate::data_node) fn failure(self) -> Failure {
         let not_reached = |why| format!("the primary was not reached: {why}");
         match self {
-            ForwardError::Refused(failure) => failure,
+            ForwardError::Refused(failure) => without_redirect(failure),
             ForwardError::NeverConnected(why) => {
                 Failure::no(Reason::PeerUnreachable, not_reached(why))
             }
@@ -63,6 +73,30 @@ impl ForwardError {
             }
         }
     }
+}
+
+/// Converts a redirect into an error that asks for a retry. A caller that relies on forwarding does not follow
+/// redirects, and gRPC's retry policies treat their status code as final.
+///
+/// `applied` stays the same, and both reasons ask for a retry under the same id, which deduplication makes safe.
+pub(in crate::data_node) fn without_redirect(refusal: Failure) -> Failure {
+    match refusal.reason {
+        Reason::NotPrimary => Failure {
+            reason: Reason::NoPrimary,
+            message: "the shard's primary or replicas are changing; retry".to_string(),
+            ..refusal
+        },
+        _ => refusal,
+    }
+}
+
+/// Converts the error with which a forwarded stream failed to open.
+pub(in crate::data_node) fn stream_not_opened(status: Status) -> Status {
+    let failure = Failure {
+        applied: Applied::No,
+        ..ForwardError::from(status).failure()
+    };
+    failure.into()
 }
 
 /// Returns the failure of a forwarded write that was abandoned, because the tables name another primary.
@@ -77,11 +111,7 @@ async fn await_response<T>(
 ) -> Result<T, ForwardError> {
     match timeout(limit, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(match Failure::from_status(&status) {
-            Some(failure) => ForwardError::Refused(failure),
-            None if never_connected(&status) => ForwardError::NeverConnected(cause(&status)),
-            None => ForwardError::Broke(cause(&status)),
-        }),
+        Ok(Err(status)) => Err(status.into()),
         Err(_) => Err(ForwardError::TimedOut),
     }
 }
@@ -90,8 +120,7 @@ async fn await_response<T>(
 mod tests {
     use super::*;
     use std::cell::RefCell;
-    use tonic::ConnectError;
-    use understudy_proto::failure::Applied;
+    use tonic::{Code, ConnectError};
 
     const LIMIT: Duration = Duration::from_secs(5);
 
@@ -131,6 +160,20 @@ mod tests {
             assert_eq!(actual, (Reason::PeerUnreachable, Applied::Unknown));
             let (response, _) = calls(vec![refused()]).await;
             assert_eq!(response.unwrap_err().reason, reason);
+        }
+    }
+
+    #[tokio::test]
+    async fn redirect_of_a_former_primary_becomes_a_retryable_status() {
+        let redirect = Failure::no(Reason::NotPrimary, "x");
+        let (of_call, _) = calls(vec![Err(redirect.clone().into())]).await;
+        let of_link = ForwardError::Refused(redirect.clone()).failure();
+        let of_stream = stream_not_opened(redirect.into());
+        for status in [of_call.unwrap_err().into(), of_link.into(), of_stream] {
+            assert_eq!(status.code(), Code::Unavailable);
+            let failure = Failure::from_status(&status).unwrap();
+            let actual = (failure.reason, failure.applied);
+            assert_eq!(actual, (Reason::NoPrimary, Applied::No));
         }
     }
 

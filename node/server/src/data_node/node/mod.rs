@@ -10,7 +10,10 @@ mod forwarding;
 mod other_nodes;
 mod store;
 
-pub(super) use forwarding::{ForwardError, forwarded, forwarded_with_retry, primary_replaced};
+pub(super) use forwarding::{
+    ForwardError, forwarded, forwarded_with_retry, primary_replaced, stream_not_opened,
+    without_redirect,
+};
 pub(super) use other_nodes::{distribution_client, request_log_client};
 pub(super) use store::store_failure;
 

@@ -1,6 +1,6 @@
 //! Finds a shard's primary, and provides the connections and clients for calls to other nodes.
 
-use super::Node;
+use super::{Node, without_redirect};
 use understudy_proto::failure::{Advice, Applied, Failure, Reason};
 use understudy_proto::limits::{INTERNAL_MESSAGE_BYTES_MAX, REQUEST_LOG_RESPONSE_BYTES_MAX};
 use understudy_proto::v1::distribution_client::DistributionClient;
@@ -34,6 +34,21 @@ impl Node {
         let ran_nowhere = failure.applied == Applied::No;
         self.other_primary(shard)
             .filter(|_| may_help && ran_nowhere && failure.reason != Reason::DeadlinePassed)
+    }
+
+    /// Returns the error for a call that failed here and is not forwarded. Only a caller that has refused forwarding
+    /// gets a redirect.
+    pub(in crate::data_node) fn local_refusal(
+        &self,
+        shard: ShardId,
+        failure: Failure,
+        may_forward: bool,
+    ) -> Failure {
+        let failure = self.with_primary(shard, failure);
+        match may_forward {
+            true => without_redirect(failure),
+            false => failure,
+        }
     }
 
     /// Adds the primary and its address to a `NotPrimary` failure, if they are known.

@@ -13,7 +13,7 @@ mod list;
 mod reading;
 mod tell;
 
-use crate::data_node::node::{Node, distribution_client};
+use crate::data_node::node::{Node, distribution_client, stream_not_opened};
 use crate::distribution::{Role, SubscribeOut, SubscriberState, SubscriberStream, begin};
 use follow::Feeds;
 use futures::future::pending;
@@ -115,7 +115,8 @@ impl DistributionServer {
         let incoming = stream::iter([first]).chain(rest);
         let stream = client
             .subscribe(caller.forwarded(incoming))
-            .await?
+            .await
+            .map_err(stream_not_opened)?
             .into_inner();
         // The closure owns `dedicated`, so that the connection counts as in use for as long as the stream lives.
         Ok(Box::pin(stream.inspect(move |_| {

@@ -50,6 +50,8 @@ pub(super) async fn run(
         });
         return forward_to(node, primary, request, limit).await;
     }
+    let may_forward = !request.refuse_forwarding;
+    let refusal = |failure| node.local_refusal(shard, failure, may_forward);
     let messages = request.words.into_iter().map(wire::to_subscriber_request);
     let mut messages: Vec<Checked> = messages.collect();
     let namespace = namespace.name.as_str();
@@ -58,7 +60,7 @@ pub(super) async fn run(
         prefix: b"",
     };
     if !caller.is_server() && !caller.rights()?.covers(Right::Admin, all) {
-        let report = node.host.distribution(shard).await?;
+        let report = node.host.distribution(shard).await.map_err(refusal)?;
         for message in &mut messages {
             if let Ok(parsed) = message
                 && let Err(failure) = authorize(caller, namespace, parsed, &report)
@@ -67,7 +69,9 @@ pub(super) async fn run(
             }
         }
     }
-    let replies = handle_locally(node, shard, messages, limit).await?;
+    let replies = handle_locally(node, shard, messages, limit)
+        .await
+        .map_err(refusal)?;
     Ok(TellResponse { replies })
 }
 

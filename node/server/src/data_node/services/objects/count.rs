@@ -189,7 +189,7 @@ async fn count_part(
     };
     let forward = range::is_for_primary(&failure) && !request.refuse_forwarding;
     let Some(primary) = node.other_primary(shard).filter(|_| forward) else {
-        return Err(node.with_primary(shard, failure));
+        return Err(node.local_refusal(shard, failure, !request.refuse_forwarding));
     };
     let wait = until.saturating_duration_since(Instant::now());
     let onward = v1::CountRequest {

@@ -27,6 +27,8 @@ pub(super) struct CheckedRead {
     pub at_primary: bool,
     /// The shard's primary, if the read needs the primary and that is another node.
     pub primary: Option<NodeId>,
+    /// Whether only another node can serve the read: that node is the primary, or this node has no replica.
+    pub is_remote: bool,
 }
 
 /// Validates a read in `namespace`. Its deadline counts from `now`.
@@ -77,6 +79,7 @@ pub(super) fn check(
         mode,
         at_primary,
         primary,
+        is_remote,
     })
 }
 
@@ -107,6 +110,7 @@ pub(super) async fn run(
         mode,
         at_primary,
         primary,
+        ..
     } = check(node, &namespace, request, now)?;
     let primary = match primary.filter(|_| !request.refuse_forwarding) {
         Some(primary) => primary,
@@ -131,7 +135,7 @@ pub(super) async fn run(
             let may_forward =
                 !request.refuse_forwarding && (at_primary || failure.reason == Reason::NotPrimary);
             let primary = node.forward_target(shard, &failure).filter(|_| may_forward);
-            primary.ok_or_else(|| node.with_primary(shard, failure))?
+            primary.ok_or_else(|| node.local_refusal(shard, failure, !request.refuse_forwarding))?
         }
     };
     let response = forward::read(node, caller, primary, request, now).await;

@@ -408,7 +408,7 @@ impl Session {
                 return self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
         };
-        if read.primary.is_some() && !request.refuse_forwarding {
+        if read.is_remote && !request.refuse_forwarding {
             return self.read_in_task(ticket, take(request));
         }
         let slot = StreamSlot {

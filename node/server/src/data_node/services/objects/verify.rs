@@ -44,7 +44,7 @@ pub(crate) async fn run(
             Err(failure) => {
                 let primary = node.forward_target(shard, &failure);
                 let Some(primary) = primary.filter(|_| !request.refuse_forwarding) else {
-                    return Err(node.with_primary(shard, failure));
+                    return Err(node.local_refusal(shard, failure, !request.refuse_forwarding));
                 };
                 let timeout = Duration::from_millis(deadline_ms(request.deadline_ms));
                 let mut client = node.objects_client(primary)?;

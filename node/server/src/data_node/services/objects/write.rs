@@ -352,7 +352,7 @@ async fn attempt(
             },
             Step::Failed(failure) => match node.forward_target(shard, &failure) {
                 Some(primary) if may_forward => break primary,
-                _ => return Err(node.with_primary(shard, failure)),
+                _ => return Err(node.local_refusal(shard, failure, may_forward)),
             },
             Step::Forward(primary) => break primary,
         };

@@ -14,7 +14,7 @@ mod scout;
 pub(super) use records::{LogCursor, with_acked_end};
 pub(super) use scout::add_waiter;
 
-use crate::data_node::node::{Node, request_log_client};
+use crate::data_node::node::{Node, request_log_client, stream_not_opened, without_redirect};
 use follow::{Filter, follow};
 use futures::StreamExt;
 use records::RecordReader;
@@ -26,6 +26,15 @@ use understudy_proto::v1::request_log_server::RequestLog;
 use understudy_proto::{Version, v1};
 use understudy_runtime::access::principal_of;
 use understudy_wire as wire;
+
+/// The header that counts how often a `Follow` call has been forwarded.
+const HOPS: &str = "understudy-hops";
+/// During a hand-over, two nodes can each take the other for the primary. This limit ends the resulting loop.
+const HOPS_MAX: u32 = 3;
+
+fn hops_of<T>(request: &Request<T>) -> Option<u32> {
+    request.metadata().get(HOPS)?.to_str().ok()?.parse().ok()
+}
 
 /// The service on a node's public port.
 #[derive(Clone, Debug)]
@@ -50,6 +59,7 @@ impl RequestLog for RequestLogServer {
         request: Request<v1::FollowRequest>,
     ) -> Result<Response<FollowOut>, Status> {
         let caller = principal_of(&request)?;
+        let hops = hops_of(&request).unwrap_or(0);
         let request = request.into_inner();
         caller.check_while_open(request.clone())?;
         let namespace = self.node.resolve_namespace(&request.namespace).await?;
@@ -79,20 +89,24 @@ impl RequestLog for RequestLogServer {
                 tokio::spawn(async move {
                     let errors = out.clone();
                     if let Err(failure) = follow(reader, filter, request, out).await {
-                        let _ = errors.send(Err(failure.into())).await;
+                        let _ = errors.send(Err(without_redirect(failure).into())).await;
                     }
                 });
                 Ok(Response::new(stream))
             }
             Err(failure) if failure.reason == Reason::NotPrimary => {
-                let Some(primary) = self.node.other_primary(shard) else {
-                    return Err(self.node.with_primary(shard, failure).into());
+                let Some(primary) = self.node.other_primary(shard).filter(|_| hops < HOPS_MAX)
+                else {
+                    return Err(without_redirect(self.node.with_primary(shard, failure)).into());
                 };
+                let mut request = caller.forwarded(request);
+                request.metadata_mut().insert(HOPS, (hops + 1).into());
                 let dedicated = self.node.channels.dedicated();
                 let channel = self.node.own_channel(&dedicated, primary)?;
                 let stream = request_log_client(channel)
-                    .follow(caller.forwarded(request))
-                    .await?
+                    .follow(request)
+                    .await
+                    .map_err(stream_not_opened)?
                     .into_inner();
                 // The closure owns `dedicated`, so that the connection counts as in use for as long as the stream
                 // lives.

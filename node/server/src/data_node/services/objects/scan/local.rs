@@ -105,7 +105,10 @@ impl Selection<'_> {
                 {
                     self.refused.push(shard)
                 }
-                Err(failure) => return Err(self.scan.node.with_primary(shard.1, failure)),
+                Err(failure) => {
+                    let scan = self.scan;
+                    return Err(scan.node.local_refusal(shard.1, failure, scan.may_forward));
+                }
             }
         }
         Ok(())

@@ -64,7 +64,7 @@ pub(crate) async fn get(
                     ..node.with_address(primary, failure)
                 })
         }
-        None => Err(node.with_primary(shard, local_failure)),
+        None => Err(node.local_refusal(shard, local_failure, !query.refuse_forwarding)),
     }
 }
 
