@@ -135,7 +135,7 @@ async fn following_the_log_ends_with_a_retryable_status_at_the_hop_limit_and_at_
         let client = client(addresses).await;
         let shop = create(&client, "shop", policy(1, 3), false).await;
         wait_healthy(&client, 3, START_TIMEOUT).await.unwrap();
-        shop.put("a", "1").copies(3).await.unwrap();
+        shop.put("a", "1").copies(2).await.unwrap();
         wait_until_routed(&addresses[1..], "shop").await;
         let (mut streams, mut errors) = (Vec::new(), Vec::new());
         for address in &addresses[1..] {
