@@ -4,7 +4,7 @@ use super::keys::Family;
 use super::options::{MIB, Options};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode,
-    WriteBufferManager,
+    LruCacheOptions, WriteBufferManager,
 };
 
 /// RocksDB's own name for the family that every store has.
@@ -12,6 +12,11 @@ pub(super) const DEFAULT_FAMILY: &str = "default";
 
 /// Smaller runs of the log stay in SST files. They come from quiet shards, which would keep a blob file for long.
 const BLOB_BYTES_MIN: u64 = 4 * 1024;
+
+/// The size of the write buffer, divided by the size of the files that a compaction writes.
+const FILES_PER_WRITE_BUFFER: usize = 4;
+/// A large cache shrinks to about a quarter under memory pressure, and its partitions must then still hold an index.
+const CACHE_PARTITIONS_MAX: usize = 8;
 
 /// The memory that all families share, with one limit for cached blocks and memtables.
 pub(super) struct Memory {
@@ -22,7 +27,10 @@ pub(super) struct Memory {
 
 impl Memory {
     pub fn new(options: &Options) -> Memory {
-        let cache = Cache::new_lru_cache(options.cache_bytes);
+        let mut cache = LruCacheOptions::default();
+        cache.set_capacity(options.cache_bytes);
+        cache.set_num_shard_bits(cache_partitions(options).ilog2() as i32);
+        let cache = Cache::new_lru_cache_opts(&cache);
         // No stalls: a lagging flush only enlarges the memtables briefly, but a stalled writer would cost the node its
         // leases.
         let write_buffers = WriteBufferManager::new_write_buffer_manager_with_cache(
@@ -36,6 +44,17 @@ impl Memory {
             write_buffers,
         }
     }
+}
+
+/// Returns how many partitions, each with its own lock, the cache may have.
+///
+/// A partition cannot keep a block that exceeds its size, so every lookup would read that block again. The largest block
+/// is a file's index, which with long keys is about as large as the file. By default, memtables take up to half of
+/// each partition.
+fn cache_partitions(options: &Options) -> usize {
+    let flushed_bytes = Profile::of(Family::Objects).memtable_bytes;
+    let file_bytes = flushed_bytes.max(options.write_buffer_bytes / FILES_PER_WRITE_BUFFER);
+    (options.cache_bytes / (2 * file_bytes)).clamp(1, CACHE_PARTITIONS_MAX)
 }
 
 pub(super) fn db_options(options: &Options, memory: &Memory) -> rocksdb::Options {
@@ -182,7 +201,9 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
     if family == Family::Objects {
         // With each block's first and last key in the index, an ascending scan reads no block outside its range. A page of a
         // scan seeks in every shard, and a block with a large value would otherwise cost a megabyte each time.
-        let index = "block_based_table_factory={index_type=kBinarySearchWithFirstKey;index_shortening=kNoShortening}";
+        // The uncompressed index counts towards a file's size, so that it fits into the cache even if the keys compress well.
+        let index = "block_based_table_factory={index_type=kBinarySearchWithFirstKey;index_shortening=kNoShortening};\
+                     target_file_size_is_upper_bound=true";
         let indexed = options.get_options_from_string(index);
         options = indexed.expect("RocksDB has these options");
     }
@@ -206,8 +227,49 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
     options.set_compression_per_level(&compression);
     // A compaction uses space before it frees any. With these sizes one compaction fits into the reserve.
     let step = memory.write_buffer_bytes;
-    options.set_target_file_size_base(step / 4);
+    options.set_target_file_size_base(step / FILES_PER_WRITE_BUFFER as u64);
     options.set_max_bytes_for_level_base(step);
     options.set_max_compaction_bytes(2 * step);
     options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+    use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
+
+    /// Stores objects with long, compressible keys. Returns how many bytes the second lookup of a key reads from disk.
+    fn bytes_read_again(cache_bytes: usize, objects: usize) -> u64 {
+        let memory = Memory::new(&Options {
+            cache_bytes,
+            write_buffer_bytes: cache_bytes / 2,
+            ..Options::default()
+        });
+        let mut options = family_options(Family::Objects, &memory);
+        options.create_if_missing(true);
+        let directory = tempfile::tempdir().unwrap();
+        let db = DB::open(&options, directory.path()).unwrap();
+        let key = |number: usize| format!("{number:04000}");
+        for number in 0..objects {
+            db.put(key(number), [7; 4_100]).unwrap();
+        }
+        let mut rewrite = CompactOptions::default();
+        rewrite.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &rewrite);
+
+        assert!(db.get(key(0)).unwrap().is_some());
+        set_perf_stats(PerfStatsLevel::EnableCount);
+        let mut counters = PerfContext::default();
+        counters.reset();
+        assert!(db.get(key(0)).unwrap().is_some());
+        counters.metric(PerfMetric::BlockReadByte)
+    }
+
+    #[test]
+    fn the_index_of_long_keys_stays_in_the_cache() {
+        let cases = [(128, 1_000), (128, 10_000), (48, 10_000)];
+        let read = cases.map(|(cache_mib, objects)| bytes_read_again(cache_mib * MIB, objects));
+        assert_eq!(read, [0; 3]);
+    }
 }
