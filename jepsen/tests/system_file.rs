@@ -330,7 +330,7 @@ fn the_final_reads_tell_a_replica_that_lags_from_one_that_has_lost_data() {
     // One server stands for two replicas. The client with INDEX 1 reads the state that was current `seconds` ago.
     let replica = |seconds: &str| {
         let delayed = format!(
-            "past = [(0.0, {{}})]\n\n\ndef old(command):\n    global data\n    \
+            "past, first_read = [(0.0, {{}})], {{}}\n\n\ndef old(command):\n    global data\n    \
              now, data = data, next(it for at, it in reversed(past) if at <= max(0, time.time() - {seconds}))\n    \
              result, data = execute(command), now\n    return result\n\n\nclass Handler"
         );
@@ -355,9 +355,12 @@ fn the_final_reads_tell_a_replica_that_lags_from_one_that_has_lost_data() {
                 &format!("json.dumps(['old', command] if {is_read} else command)"),
             )
     };
+    // This replica catches up only after a read has found it stale, however late that read comes.
+    let until_read =
+        "(1e12 if time.time() < first_read.setdefault(len(past), time.time()) + 2 else 0)";
     let cases = [
         ("9", "set", None),
-        ("9", "set --fresh-reads", Some("stale")),
+        (until_read, "set --fresh-reads", Some("stale")),
         ("9", "counter --stale-reads", None),
         ("9", "register --stale-reads", None),
         ("1e12", "set", Some("lost")),
@@ -375,10 +378,14 @@ fn the_final_reads_tell_a_replica_that_lags_from_one_that_has_lost_data() {
         let example = replica(seconds);
         let output = example.test(&flags, finding.is_some().into());
         assert_eq!(findings(&output), Vec::from_iter(finding), "{output}");
-        assert_eq!(output.contains("at client 1"), seconds != "9", "{output}");
+        assert_eq!(
+            output.contains("at client 1"),
+            seconds == "1e12",
+            "{output}"
+        );
         assert_eq!(
             output.contains("client 1 differ"),
-            seconds != "9",
+            seconds == "1e12",
             "{output}"
         );
     });
