@@ -92,7 +92,7 @@ mutants! {
     /// The retry of a write that is in a conflict or was discarded is reported as applied (I8).
     ConflictCountsAsApplied = "conflict-counts-as-applied";
 
-    // ---- Faults that clients of real processes must detect (`.ci/run black_box`).
+    // ---- Faults that clients must detect (`make black_box`), except for the wrong undo, which the node repairs.
     /// A primary acknowledges a write before its record is durable (I7).
     AnswerBeforePersisting = "answer-before-persisting";
     /// An open cut closes before its stores have returned their orphans (I7).
