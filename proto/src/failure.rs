@@ -165,7 +165,7 @@ reasons! {
     ///   of writing again.
     NotAllowed = "NOT_ALLOWED", FailedPrecondition, Stop;
     /// This node is not the shard's primary, and the client has asked it not to forward the request. A scan or backup
-    /// of one chosen replica also gets this error, and so may an item of `ExecuteStream` while its shard is moving.
+    /// of one chosen replica also gets this error. An item of `ExecuteStream` can get it while the shard is moving.
     ///
     /// - Applied: no
     /// - Metadata: `shard` and its `epoch` (the primary's term). If the node knows the primary, `primary` is its node
