@@ -92,7 +92,7 @@ async fn measure_load(
     let (started, first) = (Instant::now(), done.load(Relaxed));
     let (servers, client) = (procfs::cpu_time(&pids)?, procfs::cpu_time(&own)?);
     tokio::select! {
-        () = sleep(duration) => {}
+        () = wait_for_progress(duration, &done, first) => {}
         Some(joined) = workers.join_next() => {
             // A worker returns only on an error.
             joined??;
@@ -100,8 +100,8 @@ async fn measure_load(
     }
     let (servers_now, client_now) = (procfs::cpu_time(&pids)?, procfs::cpu_time(&own)?);
     let count = done.load(Relaxed) - first;
-    anyhow::ensure!(count > 0, "no transaction of the load '{load}' completed");
     let took = started.elapsed();
+    let idle = idle.mul_f64(took.div_duration_f64(duration));
     let mean_us = |used: Duration| used.as_secs_f64() * 1e6 / count as f64;
     Ok(Measured {
         load,
@@ -109,6 +109,15 @@ async fn measure_load(
         cpu_us: mean_us((servers_now.saturating_sub(servers)).saturating_sub(idle)),
         client_us: mean_us(client_now.saturating_sub(client)),
     })
+}
+
+/// Waits for `duration`, and again while the count `done` stays at `first`, because a disk can stall for longer than a
+/// short measurement. A lasting stall ends the measurement through the workers' [`DEADLINE`].
+async fn wait_for_progress(duration: Duration, done: &AtomicU64, first: u64) {
+    sleep(duration).await;
+    while done.load(Relaxed) == first {
+        sleep(duration).await;
+    }
 }
 
 /// A client with one transaction in flight.
@@ -139,4 +148,19 @@ impl Worker {
 
 fn key(group: u64, index: u64) -> Bytes {
     format!("{{{group}}}{index}").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::timeout;
+
+    #[tokio::test]
+    async fn a_measurement_continues_until_a_transaction_completes() {
+        let (duration, done) = (Duration::from_millis(1), AtomicU64::new(7));
+        let mut measurement = std::pin::pin!(wait_for_progress(duration, &done, 7));
+        assert!(timeout(50 * duration, &mut measurement).await.is_err());
+        done.fetch_add(1, Relaxed);
+        measurement.await;
+    }
 }
