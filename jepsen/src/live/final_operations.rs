@@ -142,6 +142,11 @@ impl FinalOperations<'_> {
             if done.kind == Type::Ok {
                 return Ok(Ok(done));
             }
+            anyhow::ensure!(
+                !done.is_trimmed,
+                "the final state cannot be checked, because {}",
+                done.note
+            );
             if Instant::now() >= until {
                 let (f, why) = (op.f, done.note);
                 return Ok(Err(format!("the last {f} does not succeed: {why}")));

@@ -40,6 +40,8 @@ enum Bug {
     SlowHolders,
     /// All writes fail.
     ReadOnly,
+    /// All reads need records that the system has trimmed.
+    Trims,
     /// The system states a failover time, but its primary never changes.
     NoFailover,
     /// The system states a failover time, and reports no primaries.
@@ -62,6 +64,7 @@ struct Toy {
 struct ToyClient {
     forgets: bool,
     reads_only: bool,
+    trims: bool,
     reads: u64,
     load_marker: PathBuf,
     registers: Arc<Mutex<BTreeMap<Value, Value>>>,
@@ -75,6 +78,7 @@ impl Client for ToyClient {
             let now = registers.get(&key).cloned().unwrap_or_default();
             match (op.f, op.value.pair()) {
                 ("write" | "cas", _) if self.reads_only => Completion::fail(op, "no writes"),
+                ("read", _) if self.trims => Completion::trimmed(op, "the log is short"),
                 ("read", _) => {
                     self.reads += 1;
                     if self.reads == 10 {
@@ -172,6 +176,7 @@ impl System for Toy {
         let client: Box<dyn Client> = Box::new(ToyClient {
             reads_only: matches!(self.bug, Bug::ReadOnly | Bug::NoWrites),
             forgets: self.bug == Bug::Forgets,
+            trims: self.bug == Bug::Trims,
             reads: 0,
             load_marker: self.load_marker.clone(),
             registers: self.registers.clone(),
@@ -410,6 +415,13 @@ async fn verdict_depends_on_history_exits_and_installed_faults() {
     assert!(mentions(&read_only.1, "the last write") && read_only.1.exit_code() == 1);
     assert!(mentions(&short.1, "lasted only") && short.1.exit_code() == 4);
     assert!(mentions(&flapping.1, "became epoch") && flapping.1.exit_code() == 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trimmed_log_is_not_a_violation() {
+    let (_, conclusion) = run(Bug::Trims, LINEARIZABLE, "none").await;
+    assert_eq!(conclusion.exit_code(), 4);
+    assert!(conclusion.reasons()[0].contains("cannot be checked, because the log is short"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,6 +3,7 @@
 //! committed.
 
 use super::clients::check_written;
+use super::logs::{ReadError, for_each_record};
 use super::{NAMESPACE, POLL_INTERVAL, START_TIMEOUT, Understudy};
 use super::{RELAYS, SUBSCRIBERS};
 use crate::checker::history::Value;
@@ -17,7 +18,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use understudy_client::v1::{ObjectChange, log_record, value};
-use understudy_client::{LogEvent, LogPosition, Namespace, Outcome};
+use understudy_client::{LogPosition, Namespace, Outcome};
 
 const RELAY_COUNT: usize = 2;
 const SUBSCRIBER_COUNT: usize = workload::SUBSCRIBERS as usize;
@@ -177,7 +178,7 @@ impl Client for Publisher {
                 "publish" | "consent" | "willing" => self.publish(op).await,
                 "log" => match self.log().await {
                     Ok(log) => Completion::ok(log),
-                    Err(why) => Completion::fail(op, why),
+                    Err(error) => error.completion(op),
                 },
                 "shown" => self.read_subscriber(op).await,
                 _ => Completion::fail(op, "this client has no such function"),
@@ -222,21 +223,13 @@ impl Publisher {
     }
 
     /// Returns the committed updates in log order.
-    async fn log(&self) -> Result<Value, String> {
-        let mut log = self.namespace.request_log(0);
+    async fn log(&self) -> Result<Value, ReadError> {
         let (mut records, mut end) = (Vec::new(), LogPosition::ZERO);
-        while let Some(event) = log.next().await.map_err(|error| error.to_string())? {
-            let record = match event {
-                LogEvent::Record(record) => record,
-                LogEvent::Gap { first_version } => {
-                    return Err(format!("the log begins only at version {first_version}"));
-                }
-                LogEvent::Progress { .. } => continue,
-            };
+        for_each_record(&self.namespace, |record| {
             let outcome = record.outcome.clone().map(Outcome::try_from);
             let applied = matches!(outcome, Some(Ok(Outcome::Applied(_))));
             if record.kind() != log_record::Kind::Request || !applied {
-                continue;
+                return;
             }
             let position = understudy_client::object::pair(record.pair);
             let changes: Vec<_> = record.changes.iter().filter_map(parse_change).collect();
@@ -244,7 +237,8 @@ impl Publisher {
                 end = position;
                 records.push(Value::List(vec![version(position), Value::map(changes)]));
             }
-        }
+        })
+        .await?;
         *self
             .subscriber_logs
             .end

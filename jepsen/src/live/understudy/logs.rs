@@ -34,8 +34,8 @@ struct Follower {
     ends: Vec<LogPosition>,
     /// The position up to which the follower has read.
     at: LogPosition,
-    /// The number of gaps: ranges of records that were dropped before the follower read them.
-    gaps: u64,
+    /// The first version after the latest gap: a range of records that were dropped before the follower read them.
+    after_gap: Option<u64>,
 }
 
 impl Logs {
@@ -86,28 +86,60 @@ impl Logs {
         };
         match result {
             Ok(ids) => Completion::ok(Value::List(ids.into_iter().map(Value::Int).collect())),
-            Err(why) => Completion::fail(op, why),
+            Err(error) => error.completion(op),
         }
     }
 
-    async fn read_all(&self, namespace: &Namespace) -> Result<Vec<i64>, String> {
-        let mut log = namespace.request_log(SHARD);
+    async fn read_all(&self, namespace: &Namespace) -> Result<Vec<i64>, ReadError> {
         let mut ids = Vec::new();
-        loop {
-            match log.next().await.map_err(|error| error.to_string())? {
-                Some(LogEvent::Record(record)) => ids.extend(self.number(&record)),
-                Some(LogEvent::Gap { first_version }) => {
-                    return Err(format!("the log begins only at version {first_version}"));
-                }
-                Some(LogEvent::Progress { .. }) => {}
-                // When its disk is nearly full, a node keeps only the records that its replicas need.
-                None if log.first_version() > 1 => {
-                    let first = log.first_version();
-                    return Err(format!("the log begins only at version {first}"));
-                }
-                None => return Ok(ids),
-            }
+        for_each_record(namespace, |record| ids.extend(self.number(record))).await?;
+        Ok(ids)
+    }
+}
+
+pub enum ReadError {
+    /// Records before this version are gone. A rebuilt replica lacks them, and a node drops them when its disk is nearly
+    /// full.
+    Trimmed {
+        first_version: u64,
+    },
+    Failed(String),
+}
+
+impl From<String> for ReadError {
+    fn from(why: String) -> ReadError {
+        ReadError::Failed(why)
+    }
+}
+
+impl ReadError {
+    pub fn completion(self, op: &Op) -> Completion {
+        match self {
+            ReadError::Trimmed { first_version } => Completion::trimmed(
+                op,
+                format!("the log begins only at version {first_version}"),
+            ),
+            ReadError::Failed(why) => Completion::fail(op, why),
         }
+    }
+}
+
+/// Visits the records of the log in order. Fails unless the log is complete.
+pub async fn for_each_record(
+    namespace: &Namespace,
+    mut visit: impl FnMut(&LogRecord),
+) -> Result<(), ReadError> {
+    let mut log = namespace.request_log(SHARD);
+    while let Some(event) = log.next().await.map_err(|error| error.to_string())? {
+        match event {
+            LogEvent::Record(record) => visit(&record),
+            LogEvent::Gap { first_version } => return Err(ReadError::Trimmed { first_version }),
+            LogEvent::Progress { .. } => {}
+        }
+    }
+    match log.first_version() {
+        0 | 1 => Ok(()),
+        first_version => Err(ReadError::Trimmed { first_version }),
     }
 }
 
@@ -119,7 +151,11 @@ async fn end_of_log(namespace: &Namespace) -> Result<LogPosition, String> {
 }
 
 impl Follower {
-    async fn catch_up(&mut self, logs: &Logs, namespace: &Namespace) -> Result<Vec<i64>, String> {
+    async fn catch_up(
+        &mut self,
+        logs: &Logs,
+        namespace: &Namespace,
+    ) -> Result<Vec<i64>, ReadError> {
         let until = Instant::now() + CATCH_UP_TIMEOUT;
         let target = end_of_log(namespace).await?;
         while self.at < target {
@@ -128,22 +164,20 @@ impl Follower {
                 .get_or_insert_with(|| namespace.request_log(SHARD).follow());
             // Cancelling is safe: the follower keeps what it has read.
             let Ok(next) = timeout_at(until, follow.next()).await else {
-                return Err(format!(
-                    "the follower is at {} and the log at {target}",
-                    self.at
-                ));
+                let why = format!("the follower is at {} and the log at {target}", self.at);
+                return Err(why.into());
             };
             match next {
                 Ok(Some(LogEvent::Record(record))) => self.on_record(logs, &record),
-                Ok(Some(LogEvent::Gap { .. })) => self.gaps += 1,
+                Ok(Some(LogEvent::Gap { first_version })) => self.after_gap = Some(first_version),
                 Ok(Some(LogEvent::Progress { through })) => self.at = through,
-                Ok(None) => return Err("the followed log ended".to_string()),
+                Ok(None) => return Err("the followed log ended".to_string().into()),
                 Err(error) => self.on_error(&error)?,
             }
         }
-        match self.gaps {
-            0 => Ok(self.requests.iter().map(|(_, number)| *number).collect()),
-            gaps => Err(format!("{gaps} gaps")),
+        match self.after_gap {
+            None => Ok(self.requests.iter().map(|(_, number)| *number).collect()),
+            Some(first_version) => Err(ReadError::Trimmed { first_version }),
         }
     }
 
