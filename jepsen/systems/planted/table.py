@@ -47,7 +47,7 @@ BUGS = [
     Case("lost-replica", "append", "kill-one", "lost-append", "--consistency serializable"),
     Case("false-failure", "append", "partition-primary", "G1a"),
     Case("lost-update", "bank", "partition-primary", "wrong-total"),
-    Case("write-skew", "append", "delay", "G2-item", "--consistency serializable --time 16s"),
+    Case("write-skew", "append", "delay", "G2-item", "--consistency serializable --time 30s"),
     Case("stale-leader", "set", "partition-primary", "lost"),
     Case("split-brain", "register", "partition-primary", "not linearizable"),
     Case("crash-loop", "register", "none", CRASH),
