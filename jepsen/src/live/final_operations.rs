@@ -22,6 +22,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 pub const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const TRIMMED: &str = "the log begins only at version";
+
+/// Returns the note of a read that needs trimmed log records. Such a final read makes the run invalid, and is not a
+/// violation: a rebuilt replica lacks the first records, and a node drops them when its disk is nearly full.
+pub(super) fn trimmed_note(first_version: u64) -> String {
+    format!("{TRIMMED} {first_version}")
+}
 
 pub struct FinalOperations<'a> {
     pub system: &'a dyn System,
@@ -143,7 +150,7 @@ impl FinalOperations<'_> {
                 return Ok(Ok(done));
             }
             anyhow::ensure!(
-                !done.is_trimmed,
+                !done.note.starts_with(TRIMMED),
                 "the final state cannot be checked, because {}",
                 done.note
             );

@@ -237,8 +237,6 @@ pub struct Completion {
     pub value: Value,
     /// A remark for readers of the history, such as the error or the responding node.
     pub note: String,
-    /// Whether a read failed because the system has trimmed its log, as it may. Such a failure is not a violation.
-    pub is_trimmed: bool,
 }
 
 impl Completion {
@@ -247,7 +245,6 @@ impl Completion {
             kind: Type::Ok,
             value,
             note: String::new(),
-            is_trimmed: false,
         }
     }
 
@@ -257,15 +254,6 @@ impl Completion {
             kind: Type::Fail,
             value: op.value.clone(),
             note: why.into(),
-            is_trimmed: false,
-        }
-    }
-
-    /// The read needs log records that the system no longer keeps.
-    pub fn trimmed(op: &Op, why: impl Into<String>) -> Completion {
-        Completion {
-            is_trimmed: true,
-            ..Completion::fail(op, why)
         }
     }
 
@@ -275,7 +263,6 @@ impl Completion {
             kind: Type::Info,
             value: op.value.clone(),
             note: why.into(),
-            is_trimmed: false,
         }
     }
 }

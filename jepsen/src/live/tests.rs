@@ -4,6 +4,7 @@
 
 use super::check::check_history;
 use super::faults::{self, AppliedFault, FaultKind, FaultOutcome, Partition};
+use super::final_operations::trimmed_note;
 use super::machines::Isolation;
 use super::process::Start;
 use super::recorder::record;
@@ -78,7 +79,7 @@ impl Client for ToyClient {
             let now = registers.get(&key).cloned().unwrap_or_default();
             match (op.f, op.value.pair()) {
                 ("write" | "cas", _) if self.reads_only => Completion::fail(op, "no writes"),
-                ("read", _) if self.trims => Completion::trimmed(op, "the log is short"),
+                ("read", _) if self.trims => Completion::fail(op, trimmed_note(7)),
                 ("read", _) => {
                     self.reads += 1;
                     if self.reads == 10 {
@@ -421,7 +422,7 @@ async fn verdict_depends_on_history_exits_and_installed_faults() {
 async fn a_trimmed_log_is_not_a_violation() {
     let (_, conclusion) = run(Bug::Trims, LINEARIZABLE, "none").await;
     assert_eq!(conclusion.exit_code(), 4);
-    assert!(conclusion.reasons()[0].contains("cannot be checked, because the log is short"));
+    assert!(conclusion.reasons()[0].contains("cannot be checked, because the log begins"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

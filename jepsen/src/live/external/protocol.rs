@@ -161,12 +161,7 @@ impl Protocol {
         let remarks = [field("node"), field("error")].into_iter().flatten();
         let remarks: Vec<String> = remarks.map(Value::to_plain_string).collect();
         let note = excerpt(&remarks.join(": "));
-        Ok(Completion {
-            kind,
-            value,
-            note,
-            is_trimmed: false,
-        })
+        Ok(Completion { kind, value, note })
     }
 
     /// Returns the value that the history records for an `ok` response.

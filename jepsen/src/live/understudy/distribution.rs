@@ -3,7 +3,7 @@
 //! committed.
 
 use super::clients::check_written;
-use super::logs::{ReadError, for_each_record};
+use super::logs::for_each_record;
 use super::{NAMESPACE, POLL_INTERVAL, START_TIMEOUT, Understudy};
 use super::{RELAYS, SUBSCRIBERS};
 use crate::checker::history::Value;
@@ -178,7 +178,7 @@ impl Client for Publisher {
                 "publish" | "consent" | "willing" => self.publish(op).await,
                 "log" => match self.log().await {
                     Ok(log) => Completion::ok(log),
-                    Err(error) => error.completion(op),
+                    Err(why) => Completion::fail(op, why),
                 },
                 "shown" => self.read_subscriber(op).await,
                 _ => Completion::fail(op, "this client has no such function"),
@@ -223,7 +223,7 @@ impl Publisher {
     }
 
     /// Returns the committed updates in log order.
-    async fn log(&self) -> Result<Value, ReadError> {
+    async fn log(&self) -> Result<Value, String> {
         let (mut records, mut end) = (Vec::new(), LogPosition::ZERO);
         for_each_record(&self.namespace, |record| {
             let outcome = record.outcome.clone().map(Outcome::try_from);

@@ -4,6 +4,7 @@
 //! Followers are shared by all clients, so that the final client can read each one.
 
 use crate::checker::history::Value;
+use crate::live::final_operations::trimmed_note;
 use crate::live::system::{Completion, Op};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -86,41 +87,14 @@ impl Logs {
         };
         match result {
             Ok(ids) => Completion::ok(Value::List(ids.into_iter().map(Value::Int).collect())),
-            Err(error) => error.completion(op),
+            Err(why) => Completion::fail(op, why),
         }
     }
 
-    async fn read_all(&self, namespace: &Namespace) -> Result<Vec<i64>, ReadError> {
+    async fn read_all(&self, namespace: &Namespace) -> Result<Vec<i64>, String> {
         let mut ids = Vec::new();
         for_each_record(namespace, |record| ids.extend(self.number(record))).await?;
         Ok(ids)
-    }
-}
-
-pub enum ReadError {
-    /// Records before this version are gone. A rebuilt replica lacks them, and a node drops them when its disk is nearly
-    /// full.
-    Trimmed {
-        first_version: u64,
-    },
-    Failed(String),
-}
-
-impl From<String> for ReadError {
-    fn from(why: String) -> ReadError {
-        ReadError::Failed(why)
-    }
-}
-
-impl ReadError {
-    pub fn completion(self, op: &Op) -> Completion {
-        match self {
-            ReadError::Trimmed { first_version } => Completion::trimmed(
-                op,
-                format!("the log begins only at version {first_version}"),
-            ),
-            ReadError::Failed(why) => Completion::fail(op, why),
-        }
     }
 }
 
@@ -128,18 +102,18 @@ impl ReadError {
 pub async fn for_each_record(
     namespace: &Namespace,
     mut visit: impl FnMut(&LogRecord),
-) -> Result<(), ReadError> {
+) -> Result<(), String> {
     let mut log = namespace.request_log(SHARD);
     while let Some(event) = log.next().await.map_err(|error| error.to_string())? {
         match event {
             LogEvent::Record(record) => visit(&record),
-            LogEvent::Gap { first_version } => return Err(ReadError::Trimmed { first_version }),
+            LogEvent::Gap { first_version } => return Err(trimmed_note(first_version)),
             LogEvent::Progress { .. } => {}
         }
     }
     match log.first_version() {
         0 | 1 => Ok(()),
-        first_version => Err(ReadError::Trimmed { first_version }),
+        first_version => Err(trimmed_note(first_version)),
     }
 }
 
@@ -151,11 +125,7 @@ async fn end_of_log(namespace: &Namespace) -> Result<LogPosition, String> {
 }
 
 impl Follower {
-    async fn catch_up(
-        &mut self,
-        logs: &Logs,
-        namespace: &Namespace,
-    ) -> Result<Vec<i64>, ReadError> {
+    async fn catch_up(&mut self, logs: &Logs, namespace: &Namespace) -> Result<Vec<i64>, String> {
         let until = Instant::now() + CATCH_UP_TIMEOUT;
         let target = end_of_log(namespace).await?;
         while self.at < target {
@@ -164,20 +134,22 @@ impl Follower {
                 .get_or_insert_with(|| namespace.request_log(SHARD).follow());
             // Cancelling is safe: the follower keeps what it has read.
             let Ok(next) = timeout_at(until, follow.next()).await else {
-                let why = format!("the follower is at {} and the log at {target}", self.at);
-                return Err(why.into());
+                return Err(format!(
+                    "the follower is at {} and the log at {target}",
+                    self.at
+                ));
             };
             match next {
                 Ok(Some(LogEvent::Record(record))) => self.on_record(logs, &record),
                 Ok(Some(LogEvent::Gap { first_version })) => self.after_gap = Some(first_version),
                 Ok(Some(LogEvent::Progress { through })) => self.at = through,
-                Ok(None) => return Err("the followed log ended".to_string().into()),
+                Ok(None) => return Err("the followed log ended".to_string()),
                 Err(error) => self.on_error(&error)?,
             }
         }
         match self.after_gap {
             None => Ok(self.requests.iter().map(|(_, number)| *number).collect()),
-            Some(first_version) => Err(ReadError::Trimmed { first_version }),
+            Some(first_version) => Err(trimmed_note(first_version)),
         }
     }
 
