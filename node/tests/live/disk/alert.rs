@@ -24,6 +24,12 @@ pub async fn writes_fail(cluster: &LocalCluster, node: &str) -> bool {
     }
 }
 
+pub async fn has_failed_write(cluster: &LocalCluster, node: &str) -> bool {
+    let port = cluster.member(node).unwrap().ports.admin;
+    let (_, metrics) = http_get(port, "/metrics").await.unwrap_or_default();
+    is_above_zero(&metrics, FAILURES)
+}
+
 /// The rule has the form `function(metric[time]) > 0 unless function(metric[time]) > 0`.
 fn is_raised(metrics: &str) -> bool {
     let (_, rule) = RULES.split_once(ALERT).expect("there is such an alert");

@@ -2,7 +2,7 @@
 //! without a failed write, and its replicas keep serving reads. With free space, or restarted on a healthy disk, the
 //! node recovers fully.
 
-use super::alert::writes_fail;
+use super::alert::{has_failed_write, writes_fail};
 use crate::load::Load;
 use crate::polling::{Polling, pause};
 use crate::small_disk::{Disk, done, until_it_waits_for_space};
@@ -173,11 +173,19 @@ async fn node_with_a_full_disk_hands_over_its_primaries_and_recovers_with_free_s
     load.wait_for_writes(500).await;
     assert_serves_reads(&cluster, node).await;
     // With no free space, even the promise to a new primary fails. That must not raise the alert for a broken disk.
-    disk.fill_to(0);
-    // Transfer the shard to each of the other nodes, so that at least one new epoch begins.
-    for other in (1..=u64::from(NODES)).filter(|other| *other != node) {
-        let moved = client.cluster().transfer(NAMESPACE, 0, Some(other)).await;
-        assert_eq!(moved.unwrap().primary, other);
+    // The node can free space by deleting files, so one attempt may not be enough.
+    let polling = Polling::every_ms(200, TIMEOUT);
+    loop {
+        disk.fill_to(0);
+        // Transfer the shard to each of the other nodes, so that at least one new epoch begins.
+        for other in (1..=u64::from(NODES)).filter(|other| *other != node) {
+            let moved = client.cluster().transfer(NAMESPACE, 0, Some(other)).await;
+            assert_eq!(moved.unwrap().primary, other);
+        }
+        if has_failed_write(&cluster, VICTIM).await {
+            break;
+        }
+        pause!(polling, "no write fails on the full disk");
     }
     assert!(!writes_fail(&cluster, VICTIM).await, "its disk is sound");
 
