@@ -13,10 +13,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Waits until a write of the node has failed, and returns whether the alert would fire. Treats all counts as new since
 /// the last scrape.
 pub async fn writes_fail(cluster: &LocalCluster, node: &str) -> bool {
-    let port = cluster.member(node).unwrap().ports.admin;
     let polling = Polling::every_ms(50, TIMEOUT);
     loop {
-        let (_, metrics) = http_get(port, "/metrics").await.unwrap_or_default();
+        let metrics = scrape(cluster, node).await;
         if is_above_zero(&metrics, FAILURES) {
             return is_raised(&metrics);
         }
@@ -25,9 +24,13 @@ pub async fn writes_fail(cluster: &LocalCluster, node: &str) -> bool {
 }
 
 pub async fn has_failed_write(cluster: &LocalCluster, node: &str) -> bool {
+    is_above_zero(&scrape(cluster, node).await, FAILURES)
+}
+
+async fn scrape(cluster: &LocalCluster, node: &str) -> String {
     let port = cluster.member(node).unwrap().ports.admin;
     let (_, metrics) = http_get(port, "/metrics").await.unwrap_or_default();
-    is_above_zero(&metrics, FAILURES)
+    metrics
 }
 
 /// The rule has the form `function(metric[time]) > 0 unless function(metric[time]) > 0`.
