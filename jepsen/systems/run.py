@@ -19,6 +19,8 @@ class Case:
     flags: str = ""
     # The finding that the run must have. Without one, the run must pass.
     finding: str | None = None
+    # A C file in the system's directory, which is compiled and preloaded into the servers.
+    preload: str | None = None
 
 
 REPEATABLE_READ = "--env 'ISOLATION=repeatable read'"
@@ -26,6 +28,8 @@ LIKE_REDIS = "--workload set --nemesis partition-primary --failover 30s --client
 POWER = "--nemesis power-all,power-primary,power-one"
 POWER_OF_ALL = "--nemesis power-all --failover 3s"
 REDIS_LOG = "--env 'OPTIONS=--appendonly yes --appendfsync {}'"
+# Depending on the lost sectors, a node lacks acknowledged writes or reports a corrupt store.
+ANY_VIOLATION = "any violation"
 CASES = [
     Case("redis", "Redis with Sentinel, default settings", finding="lost"),
     Case("understudy", "Understudy, in_sync, under the same faults", "--fresh-reads"),
@@ -51,6 +55,13 @@ CASES = [
     ),
     Case("understudy", "power loss: Understudy, in_sync", f"{POWER} --failover 3s --fresh-reads"),
     Case("understudy", "power loss: Understudy, lazy", f"{POWER} --failover 3s --env MODE=lazy"),
+    Case(
+        "understudy",
+        "power loss: Understudy without journal syncs",
+        POWER_OF_ALL,
+        ANY_VIOLATION,
+        preload="skip_journal_syncs.c",
+    ),
 ]
 
 
@@ -60,13 +71,21 @@ def run(case: Case, seed: int, store: Path) -> tuple[bool, str]:
     directory.chmod(0o755)
     file = os.path.relpath(Path(__file__).parent / case.system / f"{case.system}.toml")
     command = ["understudy-jepsen", "test", "--system", file, "--seed", str(seed), "--store", str(directory)]
-    command += shlex.split(case.flags) + (["--expect", "violation"] if case.finding else [])
+    command += shlex.split(case.flags)
+    if case.finding not in (None, ANY_VIOLATION):
+        command += ["--expect", "violation"]
+    if case.preload:
+        library = directory.resolve() / "preload.so"
+        subprocess.check_call(["cc", "-shared", "-fPIC", "-o", library, Path(file).with_name(case.preload)])
+        command = ["env", f"LD_PRELOAD={library}", *command]
     print(f"\n$ {shlex.join(command)}", flush=True)
     status = subprocess.call(command)
     written = next(directory.glob("*/results.json"), None)
     if written is None:
         return False, f"The harness exited with status {status} and wrote no results."
     results = json.loads(written.read_bytes())
+    if case.finding == ANY_VIOLATION:
+        return status == 1, results["summary"]
     found = {finding.get("name") for checker in results["checkers"] for finding in checker["findings"]}
     return status == 0 and (case.finding is None or case.finding in found), results["summary"]
 

@@ -3,8 +3,11 @@
 //!
 //! The mounts are private to this run and disappear with it ([`super::kernel::own_mounts`]).
 
+mod cache;
 mod device;
+mod fuse;
 
+pub use cache::CacheLoss;
 pub use device::Device;
 
 use crate::rng::SeededRng;
@@ -41,9 +44,11 @@ impl Disk {
     /// Creates a file system and mounts it at `dir`.
     pub fn mount(dir: &Path) -> anyhow::Result<Disk> {
         let image = dir.with_extension("image");
-        File::create(&image)?.set_len(DISK_BYTES)?;
-        let mounted = run_tool("mkfs.ext4", &["-q", "-F", "-m", "0"], &[&image])
-            .and_then(|_| Device::mount(&image, dir));
+        File::create_new(&image)?.set_len(DISK_BYTES)?;
+        // A power loss causes I/O errors, for which the machine's default may be a kernel panic.
+        let flags = ["-q", "-F", "-m", "0", "-e", "continue"];
+        let mounted =
+            run_tool("mkfs.ext4", &flags, &[&image]).and_then(|_| Device::mount(&image, dir));
         // The device keeps the unlinked image alive, so the image is freed however the run ends.
         std::fs::remove_file(&image)?;
         Ok(Disk {
@@ -218,19 +223,19 @@ mod tests {
         assert!(damage(dir.path(), &mut rng).is_err());
     }
 
-    /// Needs root for a private mount namespace. Without root, prints a notice and passes.
+    /// Needs root for a private mount namespace.
     #[test]
     fn disk_fills_freezes_and_recovers() {
         let tried = std::thread::spawn(|| {
             if let Err(why) = crate::live::kernel::own_mounts() {
-                return eprintln!("not tested: {why}");
+                return eprintln!("skipped: {why}");
             }
             let dir = tempfile::tempdir().unwrap();
             let mount_point = dir.path().join("disk");
             std::fs::create_dir(&mount_point).unwrap();
             let disk = match Disk::mount(&mount_point) {
                 Ok(disk) => disk,
-                Err(why) => return eprintln!("not tested: {why:#}"),
+                Err(why) => return eprintln!("skipped: {why:#}"),
             };
             let write = || std::fs::write(mount_point.join("file"), vec![1; 100_000]);
             write().unwrap();

@@ -1,9 +1,9 @@
-//! The system calls that have no safe wrapper: entering namespaces, opening a TUN device, shutting down a file system,
-//! and reading the action of a signal.
+//! The system calls that have no safe wrapper: entering namespaces, separating a file table, opening a TUN device, shutting
+//! down a file system, and reading the action of a signal.
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 
 /// Moves this thread, and the threads and processes that it starts, into a new network namespace. That has only a
@@ -25,6 +25,49 @@ pub fn own_mounts() -> io::Result<()> {
     // Without this, mounts would still propagate to the host.
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
     Ok(mount_change("/", private)?)
+}
+
+/// Moves this thread into the mount namespace of the process's main thread.
+#[allow(unsafe_code)] // as above
+pub fn leave_own_mounts() -> io::Result<()> {
+    use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
+    let namespace = File::open("/proc/self/ns/mnt")?;
+    // SAFETY: a separate working directory changes no memory and no file descriptor of this process.
+    unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FS) }?;
+    move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
+    Ok(())
+}
+
+/// Runs `work` on a thread with a file table of its own, which starts with only the standard streams. Needs Linux 5.9.
+///
+/// # Safety
+/// `work` must not use a descriptor of another thread, nor pass one to a thread that it did not start.
+#[allow(unsafe_code)] // no dependency wraps `close_range`
+pub unsafe fn spawn_with_own_files(
+    name: &str,
+    work: impl FnOnce() + Send + 'static,
+) -> io::Result<()> {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::Builder::new()
+        .name(name.into())
+        .spawn(move || {
+            // SAFETY: the call closes only this thread's copies of the descriptors, which `work` does not use.
+            match unsafe {
+                libc::syscall(
+                    libc::SYS_close_range,
+                    3,
+                    u32::MAX,
+                    libc::CLOSE_RANGE_UNSHARE,
+                )
+            } {
+                0 => {
+                    let _ = sender.send(Ok(()));
+                    work();
+                }
+                _ => drop(sender.send(Err(io::Error::last_os_error()))),
+            }
+        })?;
+    receiver.recv().map_err(io::Error::other)?
 }
 
 /// Gives this thread, and the processes that it starts, System V IPC objects that disappear with their last user.

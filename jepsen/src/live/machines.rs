@@ -183,6 +183,17 @@ impl Machines {
             .collect()
     }
 
+    /// Returns a warning if the disks have no cache that a power loss could discard.
+    pub(super) fn missing_cache(&self) -> Option<String> {
+        self.disks.iter().flatten().find_map(|disk| {
+            Some(format!(
+                "warning: the disks had no volatile cache ({}), so the power losses could not detect errors with torn \
+                 writes, or a missing sync after direct I/O or after the kernel's writeback",
+                disk.device().why_no_cache()?
+            ))
+        })
+    }
+
     /// Runs the commands that prepare the members for their first start.
     pub(super) async fn initialize(&self, system: &dyn System) -> anyhow::Result<()> {
         for (number, member) in self.members.iter().enumerate() {

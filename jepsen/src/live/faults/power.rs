@@ -2,7 +2,9 @@
 
 use super::apply::{FaultInjector, RUN_OVER, StartedFault, TARGET_BUSY, Undo};
 use super::{FaultOutcome, Target};
-use crate::rng::SeededRng;
+use crate::rng::{Purpose, SeededRng};
+use futures::future::join_all;
+use std::sync::{Arc, Barrier};
 
 impl FaultInjector {
     pub(super) async fn cut_power(
@@ -33,13 +35,22 @@ impl FaultInjector {
             let why = format!("{names} stores nothing in its data directory");
             return Ok(StartedFault::skipped(why));
         }
-        // Stop all targets first, so that none syncs its data in reaction to the loss of another.
-        for member in &targets {
-            self.machines.process(*member).pause().await?;
+        let together = Arc::new(Barrier::new(targets.len()));
+        let mut cuts = Vec::new();
+        for (member, (device, _)) in targets.iter().zip(&disks) {
+            let rng = SeededRng::new(rng.next_u64(), Purpose::LiveFaults, 0);
+            let process = self.machines.process(*member);
+            cuts.push(process.cut_power(device.clone(), together.clone(), rng));
         }
-        let mut started = StartedFault::installed(names, Vec::new());
-        for (member, (device, _disk_lock)) in targets.iter().zip(disks) {
-            let loss = self.machines.process(*member).cut_power(device).await?;
+        let losses: Vec<_> = join_all(cuts).await.into_iter().collect::<Result<_, _>>()?;
+        let unflushed: usize = losses.iter().map(|loss| loss.cache.unflushed).sum();
+        let lost: usize = losses.iter().map(|loss| loss.cache.lost).sum();
+        let what = match unflushed {
+            0 => names,
+            _ => format!("{names}: {lost} of {unflushed} unflushed sectors lost"),
+        };
+        let mut started = StartedFault::installed(what, Vec::new());
+        for (member, loss) in targets.iter().zip(losses) {
             if loss.was_running {
                 started.undo.push(Undo::Restart(*member));
             } else {

@@ -10,13 +10,14 @@ mod tree;
 
 pub use tree::{Lifetime, ProcessTree};
 
-use super::disk::Device;
+use super::disk::{CacheLoss, Device};
 use super::sandbox::Sandbox;
+use crate::rng::SeededRng;
 use anyhow::{Context, bail};
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Barrier, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tree::Listener;
 
@@ -46,6 +47,7 @@ impl Start {
 pub(super) struct PowerLoss {
     pub was_running: bool,
     pub lost_unsynced_write: bool,
+    pub cache: CacheLoss,
 }
 
 #[derive(Debug)]
@@ -140,18 +142,35 @@ impl Process {
         self.sandbox.run(work).await?
     }
 
-    /// Kills the process, and discards the unsynced writes on its disk. No start can interleave.
-    pub(super) async fn cut_power(&self, disk: Arc<Device>) -> anyhow::Result<PowerLoss> {
+    /// Kills the process, and discards unsynced writes on its disk. No start can interleave.
+    ///
+    /// All targets of a power loss meet at `together`, so that none syncs its data in reaction to the loss of another.
+    pub(super) async fn cut_power(
+        &self,
+        disk: Arc<Device>,
+        together: Arc<Barrier>,
+        mut rng: SeededRng,
+    ) -> anyhow::Result<PowerLoss> {
         let state = self.state.clone();
         let work = move || {
-            let mut child = take_running(&state)?;
-            // The process must not see the disk fail. The kill comes later, because closing a file can flush it.
-            child.as_mut().map(ProcessTree::pause).transpose()?;
-            disk.power_off()?;
+            // A disk without a cache cannot block flushes, so its process is paused instead. That process is killed only
+            // afterwards, because closing a file can flush it.
+            let has_cache = disk.why_no_cache().is_none();
+            let child = take_running(&state).and_then(|mut child| {
+                let to_pause = child.as_mut().filter(|_| !has_cache);
+                to_pause.map_or(Ok(()), ProcessTree::pause)?;
+                Ok(child)
+            });
+            together.wait();
+            let mut child = child?;
+            let running = child.as_mut().filter(|_| has_cache);
+            let cache =
+                disk.power_off(&mut rng, || running.map_or(Ok(()), ProcessTree::send_kill))?;
             child.as_mut().map(ProcessTree::kill).transpose()?;
             Ok(PowerLoss {
                 was_running: child.is_some(),
                 lost_unsynced_write: disk.power_on()?,
+                cache,
             })
         };
         self.sandbox.run(work).await?

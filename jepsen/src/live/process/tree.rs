@@ -68,11 +68,16 @@ impl ProcessTree {
 
     /// Kills all processes as a crash of their machine would, and waits until they are gone.
     pub fn kill(&mut self) -> anyhow::Result<()> {
+        self.send_kill()?;
+        self.end()
+    }
+
+    /// Kills all processes without waiting. A thread that waits for a disk never returns from its system call.
+    pub(super) fn send_kill(&mut self) -> anyhow::Result<()> {
         // Stop all first, so that none can react to the death of another, for example by saving its data.
         let processes = self.processes()?;
         signal(processes.iter(), Signal::STOP)?;
-        signal(processes.iter().rev(), Signal::KILL)?;
-        self.end()
+        signal(processes.iter().rev(), Signal::KILL)
     }
 
     /// Sends SIGTERM to all processes. Returns the exit status if they are gone within `timeout`.

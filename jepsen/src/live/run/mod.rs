@@ -154,6 +154,9 @@ async fn run_phases(
     let (crashes, restarts) = supervisor.end().await;
     result.crashes = crashes;
     result.failovers.remarks.extend(restarts);
+    if selections.iter().any(|it| faults::cuts_power(&it.name)) {
+        result.failovers.remarks.extend(machines.missing_cache());
+    }
     if let Some(network) = machines.network() {
         result.traffic = Some(network.traffic());
         result.broken.extend(network.broken());
