@@ -16,6 +16,8 @@ const SETTLE_US: u64 = 5_000_000;
 const POLL_US: u64 = 50_000;
 /// The share of idle phases that last a day.
 const DAY_PERMILLE: u32 = 10;
+/// The share of the other idle phases that have a day's slow heartbeats, and last long enough for rebalancing.
+const SLOW_HEARTBEATS_PERMILLE: u32 = 250;
 /// The tolerance for the tables' clock: the allowed drift, and the size of the steps in which it advances.
 const CLOCK_PERMILLE: u64 = 30;
 const CLOCK_STEP_MS: u64 = 2_500;
@@ -64,10 +66,17 @@ impl Rest {
             return Rest::a_day();
         }
         let lease = *rng.pick(&[None, Some(4_000), Some(15_000), Some(60_000)]);
+        let lasts_us = *rng.pick(&[20_000_000, 20_000_000, 120_000_000]);
+        if rng.permille(SLOW_HEARTBEATS_PERMILLE) {
+            return Rest {
+                lasts_us: 300_000_000,
+                ..Rest::a_day()
+            };
+        }
         Rest {
             interval: None,
             lease: lease.map(Duration::from_millis),
-            lasts_us: *rng.pick(&[20_000_000, 20_000_000, 120_000_000]),
+            lasts_us,
             ticks: 1,
         }
     }

@@ -204,10 +204,6 @@ impl World {
             rest: enabled(Part::Rest).map(|mut rng| Rest::draw(&mut rng)),
             cluster,
         };
-        if let Some(interval) = world.rest.as_ref().and_then(|rest| rest.interval) {
-            // After a hand-over, a secondary may need one interval to subscribe. A shorter retention would demote it.
-            world.cluster.log_age = world.cluster.log_age.max(interval.scale(2, 1));
-        }
         if Upgrade::is_enabled(seed) && transactions.is_none() {
             world.upgrade = Upgrade::draw(&mut rng(Part::Upgrade), &world);
         }

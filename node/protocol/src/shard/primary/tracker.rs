@@ -40,9 +40,9 @@ struct Progress {
     revision: Option<Revision>,
     /// The highest position that the follower has acknowledged in this epoch.
     furthest: LogPosition,
-    /// Whether the follower has sent any acknowledgement in this epoch, even of an empty log. Until then it may be
-    /// undoing records.
-    acknowledged: bool,
+    /// The time of the follower's first acknowledgement in this epoch, even of an empty log. Until then it may be undoing
+    /// records.
+    first_ack_at: Option<Instant>,
     /// Whether the follower has subscribed to this log.
     subscribed: bool,
     /// If the follower is staging a transfer, the position after which that transfer needs the log.
@@ -162,7 +162,7 @@ impl Tracker {
             progress.stalled_since = None;
             progress.resubscribed = false;
         }
-        progress.acknowledged = true;
+        progress.first_ack_at.get_or_insert(now);
         progress.revision = progress.revision.max(ack.revision);
         (progress.durable, progress.staged) = (ack.position, None);
         progress.rebuilding = false;
@@ -370,6 +370,12 @@ impl Tracker {
         progress_at.is_some_and(|at| now.since(at) <= intervals(local, RECENT_INTERVALS))
     }
 
+    /// Whether the follower has only just begun to follow this primary, and has had no time to store what it missed before.
+    pub fn is_new(&self, local: &LocalReplica, replica: ReplicaId, now: Instant) -> bool {
+        let first_ack_at = self.copies.get(&replica).and_then(|it| it.first_ack_at);
+        first_ack_at.is_some_and(|at| now.since(at) <= intervals(local, RECENT_INTERVALS))
+    }
+
     /// Whether the follower has been silent, or lagging without progress, for too long to be waited for.
     pub fn is_stuck(&self, local: &LocalReplica, replica: ReplicaId, now: Instant) -> bool {
         let since = self.copies.get(&replica).and_then(|it| it.stalled_since);
@@ -380,7 +386,10 @@ impl Tracker {
     /// acknowledges nothing, but responds to beacons. A follower that has acknowledged is on this branch, so if it is
     /// stuck, its disk may stay full for a long time.
     pub fn is_left_behind(&self, local: &LocalReplica, replica: ReplicaId, now: Instant) -> bool {
-        let acknowledged = self.copies.get(&replica).is_some_and(|it| it.acknowledged);
+        let acknowledged = self
+            .copies
+            .get(&replica)
+            .is_some_and(|it| it.first_ack_at.is_some());
         let undoes = !acknowledged && self.is_responsive(local, replica, now);
         !undoes && self.is_stuck(local, replica, now)
     }

@@ -5,6 +5,12 @@
 //! The primary decides. Followers trim to the primary's base, which they learn from its heartbeats (pulses). So the log is
 //! also kept short while a follower's disk is nearly full. That only raises the target of a trim, as a smaller retention would.
 //!
+//! # After a change of primary
+//!
+//! A healthy secondary may need a heartbeat interval to subscribe, and lacks all that the new primary has logged by then.
+//! So its lag counts only from a few intervals after its first acknowledgement. That only delays a request to demote it. The
+//! log that it requires is retained meanwhile (I7), and the delay occurs once in an epoch (I13).
+//!
 //! # The namespace's budget
 //!
 //! Unless a log size is configured, a shard of a namespace with many shards retains only its share of the namespace's
@@ -158,7 +164,7 @@ fn trim_target(
     // A secondary that has not reported its position yet is given time to do so. Like every secondary, it has the
     // trimmed records.
     let lags_too_far = |replica| match tracker.furthest(replica) {
-        Some(furthest) => is_over(furthest, 2),
+        Some(furthest) => !tracker.is_new(local, replica, context.now) && is_over(furthest, 2),
         None => tracker.is_stuck(local, replica, context.now) && is_over(local.base(), 2),
     };
     for replica in assignment
