@@ -12,7 +12,8 @@ import traceback
 from collections.abc import Sequence
 from pathlib import Path
 
-from .checks import CHECKS, LOST_RESPONSE, Check
+from .checks import CHECKS, LOST_RESPONSE, WORKERS, Check
+from .checks.worker import UNPROVOKED_NO_MANAGER
 from .driver import Client
 from .expect import HANG_SECONDS, Violation
 from .trial import Group, Trial
@@ -86,15 +87,22 @@ async def run_check(
 
 
 async def self_test(binary: Path, directory: Path) -> bool:
-    """Returns whether the first check detects a client that runs a write twice."""
-    wrong = Client("wrong", [sys.executable, str(DRIVERS / "new_key_each_attempt.py")], speaks_http=True)
-    verdict, why = (await run_check(LOST_RESPONSE, [wrong], binary, directory / "self-test"))[wrong.name]
-    is_detected = verdict == FAILED and why.startswith("the number of effects: got 2")
-    summary = "fails" if is_detected else "DOES NOT FAIL AS IT SHOULD in"
-    print(
-        f"self-test: a client with a new key for each attempt {summary} check {LOST_RESPONSE.label} ({why})"
+    """Returns whether the checks detect the deliberately wrong drivers."""
+
+    async def is_detected(driver: str, check: Check, finding: str) -> bool:
+        command = [sys.executable, str(DRIVERS / f"{driver}.py")]
+        wrong = Client(driver, command, speaks_http=check is LOST_RESPONSE)
+        verdict, why = (await run_check(check, [wrong], binary, directory / driver))[driver]
+        fails = verdict == FAILED and why.startswith(finding)
+        summary = "fails" if fails else "DOES NOT FAIL AS IT SHOULD in"
+        print(f"self-test: the driver {driver} {summary} check {check.label} ({why})")
+        return fails
+
+    detected = await asyncio.gather(
+        is_detected("new_key_each_attempt", LOST_RESPONSE, "the number of effects: got 2"),
+        is_detected("never_registered", WORKERS, UNPROVOKED_NO_MANAGER),
     )
-    return is_detected
+    return all(detected)
 
 
 def print_table(clients: Sequence[Client], rows: dict[Check, Results]) -> None:

@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import signal
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -36,11 +37,14 @@ class Call(asyncio.Future[Json]):
     """A command that a driver is running. Awaiting it returns the response."""
 
     id: int
+    started_at: float
 
 
 class Driver:
     def __init__(self, process: asyncio.subprocess.Process, namespace: str) -> None:
         self.namespace = namespace
+        self.no_manager_calls: list[Call] = []
+        """The calls that have ended with NO_MANAGER."""
         self._process = process
         self._ids = itertools.count(1)
         self._calls: dict[int, Call] = {}
@@ -81,7 +85,7 @@ class Driver:
         if self._reader.done():
             raise Violation("the driver has exited")
         call = Call()
-        call.id = next(self._ids)
+        call.id, call.started_at = next(self._ids), time.monotonic()
         self._calls[call.id] = call
         line = {"id": call.id, "command": command, "namespace": self.namespace, **fields}
         assert self._process.stdin is not None
@@ -127,6 +131,8 @@ class Driver:
             while line := await self._process.stdout.readline():
                 response = json.loads(line)
                 call = self._calls.pop(response["id"])
+                if b"NO_MANAGER" in line:
+                    self.no_manager_calls.append(call)
                 if call.done():
                     continue
                 if "error" in response:

@@ -148,7 +148,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let clock = match Clock::new(dir.path().join("clock")) {
             Ok(clock) => clock,
-            Err(why) => return eprintln!("not tested: {why:#}"),
+            Err(why) => return eprintln!("skipped: {why:#}"),
         };
         let time = || {
             let mut date = Command::new("date");

@@ -10,6 +10,7 @@ use super::check::read_history;
 use super::lane::Lane;
 use super::recorder::Recorder;
 use super::system::{Client, Completion, Durability, Op, System};
+use super::trimmed_log::{TrimCauses, first_version_in};
 use super::workload::{CheckerReport, VISIBLE_WITHIN, Workload, durability};
 use crate::checker::history::Value;
 use crate::checker::history::event::Type;
@@ -22,13 +23,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 pub const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-const TRIMMED: &str = "the log begins only at version";
-
-/// Returns the note of a read that needs trimmed log records. Such a final read makes the run invalid, and is not a
-/// violation: a rebuilt replica lacks the first records, and a node drops them when its disk is nearly full.
-pub(super) fn trimmed_note(first_version: u64) -> String {
-    format!("{TRIMMED} {first_version}")
-}
 
 pub struct FinalOperations<'a> {
     pub system: &'a dyn System,
@@ -37,6 +31,7 @@ pub struct FinalOperations<'a> {
     pub recorder: &'a Recorder,
     /// The recorder's file.
     pub history: PathBuf,
+    pub(super) trim_causes: TrimCauses,
 }
 
 pub struct FinalState {
@@ -149,11 +144,15 @@ impl FinalOperations<'_> {
             if done.kind == Type::Ok {
                 return Ok(Ok(done));
             }
-            anyhow::ensure!(
-                !done.note.starts_with(TRIMMED),
-                "the final state cannot be checked, because {}",
-                done.note
-            );
+            if let Some(first_version) = first_version_in(&done.note) {
+                let trimmed = done.note;
+                if let Some(cause) = self.trim_causes.justify(first_version) {
+                    anyhow::bail!("the final state cannot be checked, because {trimmed}: {cause}");
+                }
+                return Ok(Err(format!(
+                    "{trimmed}, although no fault or limit required a trim"
+                )));
+            }
             if Instant::now() >= until {
                 let (f, why) = (op.f, done.note);
                 return Ok(Err(format!("the last {f} does not succeed: {why}")));

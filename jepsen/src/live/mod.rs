@@ -35,6 +35,7 @@ pub mod sandbox;
 mod shell;
 mod supervisor;
 pub mod system;
+mod trimmed_log;
 pub mod understudy;
 mod worker;
 pub mod workload;

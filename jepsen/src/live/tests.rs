@@ -4,7 +4,6 @@
 
 use super::check::check_history;
 use super::faults::{self, AppliedFault, FaultKind, FaultOutcome, Partition};
-use super::final_operations::trimmed_note;
 use super::machines::Isolation;
 use super::process::Start;
 use super::recorder::record;
@@ -14,6 +13,7 @@ use super::system::{
     Change, ChangeError, Client, Completion, Durability, Guarantees, Host, Member, Op,
     ReadGuarantee, Role, System,
 };
+use super::trimmed_log::trimmed_note;
 use super::worker::Load;
 use super::workload::{self, CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::history::{InputError, Operations, Value};
@@ -79,7 +79,7 @@ impl Client for ToyClient {
             let now = registers.get(&key).cloned().unwrap_or_default();
             match (op.f, op.value.pair()) {
                 ("write" | "cas", _) if self.reads_only => Completion::fail(op, "no writes"),
-                ("read", _) if self.trims => Completion::fail(op, trimmed_note(7)),
+                ("read", _) if self.trims => Completion::fail(op, trimmed_note(20_000)),
                 ("read", _) => {
                     self.reads += 1;
                     if self.reads == 10 {
@@ -419,8 +419,13 @@ async fn verdict_depends_on_history_exits_and_installed_faults() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_trimmed_log_is_not_a_violation() {
-    let (_, conclusion) = run(Bug::Trims, LINEARIZABLE, "none").await;
+async fn a_trimmed_log_is_a_violation_unless_the_run_gave_a_reason() {
+    let ((_, unprovoked), (_, conclusion)) = tokio::join!(
+        run(Bug::Trims, LINEARIZABLE, "none"),
+        run(Bug::Trims, LINEARIZABLE, "kill-one")
+    );
+    assert_eq!(unprovoked.exit_code(), 1);
+    assert!(unprovoked.reasons()[0].contains("no fault or limit required a trim"));
     assert_eq!(conclusion.exit_code(), 4);
     assert!(conclusion.reasons()[0].contains("cannot be checked, because the log begins"));
 }

@@ -105,6 +105,8 @@ mutants! {
     SessionIgnoresToken = "session-ignores-token";
     /// A primary serves without checking its lease (I2).
     SkipLeaseCheck = "skip-lease-check";
+    /// A primary trims records that are within the log's retention.
+    IgnoreRetention = "ignore-retention";
     /// A returning replica undoes its unreplicated tail from the first record to the last (I3, I12).
     UndoInWrongOrder = "undo-in-wrong-order";
     /// A read in an in_sync namespace sees uncommitted writes (I5).
@@ -117,6 +119,8 @@ mutants! {
     SkipCompareAndSet = "skip-compare-and-set";
     /// A new leader promotes before the leases that its predecessor may have granted have expired (I2).
     NewLeaderDoesNotWait = "new-leader-does-not-wait";
+    /// A primary serves under the grant of one witness, although the lease needs all of them (I2).
+    OneWitnessSuffices = "one-witness-suffices";
     /// A replica accepts messages of an epoch below its promise (I4, I14).
     SkipEpochCheck = "skip-epoch-check";
     /// A secondary applies records without checking their order (I4, I12).
@@ -211,6 +215,8 @@ impl Mutant {
         // No replica becomes a secondary before all others have the records that its log no longer holds.
         Mutant::SkipWhatIsTrimmed,
         Mutant::KeepAsking,
+        // No invariant depends on the retention.
+        Mutant::IgnoreRetention,
         // Simulated clients retry under the same id, so the request still executes only once.
         Mutant::RunAfterDeadline,
         // A participant refuses a delayed `Prepare`, unless the dedup entry of its part has expired.

@@ -68,6 +68,7 @@ def _without_silence_limit(client: Client) -> str | None:
 
 
 LOST_RESPONSE = Check("1a", "a lost or late response", lost_responses.retried_by_the_client)
+WORKERS = Check("20", "a lock and a queue under kills and partitions", workers.under_faults, _without_library)
 
 CHECKS = [
     LOST_RESPONSE,
@@ -104,5 +105,5 @@ CHECKS = [
     Check("18", "creating and deleting namespaces", namespaces.created_and_deleted, _without_library),
     Check("19a", "a lock excludes, renews, and does not poll", locks.held, _without_library),
     Check("19b", "a lock expires, and its holder notices", locks.lost, _without_library),
-    Check("20", "a lock and a queue under kills and partitions", workers.under_faults, _without_library),
+    WORKERS,
 ]

@@ -5,6 +5,7 @@ The queue takes the steps of its recipe in docs/guide/recipes/work-queues.md.
 """
 
 import asyncio
+import math
 import random
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -26,6 +27,7 @@ TTL_MS = 1500
 WORK_SECONDS = 0.1
 LOCK_PAUSE_SECONDS = 1.5
 ENQUEUE_PAUSE_SECONDS = 2.0
+UNPROVOKED_NO_MANAGER = "a call has ended with NO_MANAGER, although no server was partitioned"
 
 Activity = Literal["lock", "job"]
 
@@ -37,6 +39,8 @@ class History:
     entries: list[bytes] = field(default_factory=list)
     enqueued: set[bytes] = field(default_factory=set)
     finished: list[bytes] = field(default_factory=list)
+    partitioned_until: float = -math.inf
+    """The time at which the cluster had recovered from the last partition. Infinite during a partition."""
 
 
 class _Killed(Exception):
@@ -70,7 +74,13 @@ class Worker:
                 # As in the recipe, the worker then restarts.
                 if not all("NO_MANAGER" in str(error) for error in errors.exceptions):
                     raise errors.exceptions[0] from None
+            self._check_refusals(driver)
             await driver.close()
+
+    def _check_refusals(self, driver: Driver) -> None:
+        """Requires that each call that ended with NO_MANAGER overlapped a partition."""
+        for call in driver.no_manager_calls:
+            expect(call.started_at < self._history.partitioned_until, UNPROVOKED_NO_MANAGER)
 
     async def _contend(self, driver: Driver) -> None:
         while True:

@@ -2,7 +2,9 @@
 
 import asyncio
 import itertools
+import math
 import sys
+import time
 from collections.abc import Callable
 
 from understudy_client._sharding import shard_of
@@ -47,6 +49,7 @@ async def under_faults(trial: Trial) -> None:
         )
 
     try:
+        await wait_until("the workers have started", lambda: bool(history.enqueued))
         for _ in range(trial.group.rounds):
             frozen.faults.extend(("lock", "job"))
             killed.faults.extend(("job", "lock"))
@@ -87,11 +90,13 @@ async def _disturb_servers(cluster: Cluster, history: History) -> None:
 
     await wait_for_work("before a partition")
     primary = await cluster.wait_for_primary(NAMESPACE, shard=shard)
+    history.partitioned_until = math.inf
     cluster.network.isolate(primary.internal, primary.pid)
     await cluster.wait_for_primary(NAMESPACE, other_than=primary, shard=shard)
     await wait_for_work("during a partition")
     cluster.network.heal()
     await cluster.wait_until_healthy()
+    history.partitioned_until = time.monotonic()
 
 
 async def _verify(cluster: Cluster, history: History, rounds: int) -> None:

@@ -7,6 +7,7 @@ use crate::live::lane::Lane;
 use crate::live::machines::Machines;
 use crate::live::recorder::Recorder;
 use crate::live::system::System;
+use crate::live::trimmed_log::TrimCauses;
 use crate::live::workload::Workload;
 use crate::note;
 use anyhow::Context;
@@ -93,6 +94,7 @@ impl FinalPhase<'_> {
             lane,
             recorder,
             history: self.history.clone(),
+            trim_causes: TrimCauses::of(result, machines.hosts()),
         };
         let state = operations.run(self.recovery.write_timeout).await;
         let inspected = self.system.inspect().await.context("the final inspection");

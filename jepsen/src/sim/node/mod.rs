@@ -5,6 +5,7 @@ mod calls;
 mod damage;
 mod disk;
 mod follow;
+mod grants;
 mod host;
 mod leave;
 mod links;

@@ -162,7 +162,7 @@ impl Process {
         let epoch = running.copies.claim(shard)?;
         let process = running.id;
         running
-            .has_lease(shard, epoch, now)
+            .claims_lease(shard, epoch, now)
             .then_some(Holder { process, epoch })
     }
 

@@ -4,6 +4,7 @@
 
 use super::calls::PendingCall;
 use super::damage::Damage;
+use super::grants::WitnessGrants;
 use super::leave::Shutdown;
 use super::links::Links;
 use super::platform::Platform;
@@ -44,6 +45,7 @@ pub struct Running {
     pub last_caller: u64,
     /// The epoch in which the last stepped replica served, and whether it held a lease.
     pub served_as: (Option<Epoch>, bool),
+    pub(super) grants: WitnessGrants,
     pub failed: bool,
     pub began_us: u64,
     pub(super) scrubs: Scrubs,
@@ -79,6 +81,7 @@ impl Running {
             pending_calls: BTreeMap::new(),
             last_caller: 0,
             served_as: (None, false),
+            grants: WitnessGrants::default(),
             failed: false,
             began_us: env.now_us(),
             scrubs: Scrubs::new(env.seed),
@@ -91,6 +94,14 @@ impl Running {
 
     /// Returns whether the process holds a lease, from the managers or from the witnesses.
     pub fn has_lease(&self, shard: ShardId, epoch: Epoch, now: Instant) -> bool {
+        let is_witnessed = |replica| self.grants.form_lease(shard, replica, epoch, now);
+        let leased = self.control.holds(shard, epoch, now)
+            || self.copies.get(shard).is_some_and(is_witnessed);
+        leased && !self.control.is_retired()
+    }
+
+    /// Returns whether the process believes that it holds a lease.
+    pub fn claims_lease(&self, shard: ShardId, epoch: Epoch, now: Instant) -> bool {
         let replica = self.copies.get(shard);
         let witnessed = replica
             .is_some_and(|it| it.primary_epoch() == Some(epoch) && it.has_witness_lease(now));

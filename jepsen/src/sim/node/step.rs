@@ -37,12 +37,15 @@ impl Running {
             let next_tick = self.copies.get(shard).and_then(Replica::next_tick);
             next_tick.is_none_or(|at| at > now)
         };
+        // An acknowledgement can both renew the lease and complete a hand-over, so its grant counts from before the step.
+        if let Input::Message {
+            message: Message::Ack(ack),
+            ..
+        } = &input
+        {
+            self.grants.on_ack(shard, ack);
+        }
         let held_epoch = old_claim.filter(|epoch| self.has_lease(shard, *epoch, now));
-        let grants_lease = matches!(
-            &input,
-            Input::Message { message: Message::Ack(ack), .. }
-                if ack.beacon.is_some_and(|response| now < response.sent + response.lease)
-        );
         platform
             .disk
             .store
@@ -72,12 +75,8 @@ impl Running {
         self.check_commit(shard, old_claim.or(new_claim), committed, platform);
         let served = serving.or(old_serving);
         // The lease may hold before or after the step, because the step itself can end the primary role.
-        // A witness's acknowledgement can both renew the lease and complete a hand-over, and the lease then holds only in between.
-        let held_in_between = grants_lease && old_serving.is_some() && serving.is_none();
-        let has_lease = held_in_between
-            || served.is_some_and(|epoch| {
-                held_epoch == Some(epoch) || self.has_lease(shard, epoch, now)
-            });
+        let has_lease = served
+            .is_some_and(|epoch| held_epoch == Some(epoch) || self.has_lease(shard, epoch, now));
         self.served_as = (served, has_lease);
         self.notify_control(out.notices, platform);
         if serving != self.serving.get(&shard).map(|(epoch, _)| *epoch) {

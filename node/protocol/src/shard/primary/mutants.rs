@@ -22,6 +22,16 @@ pub fn is_leased(is_leased: bool) -> bool {
     is_leased || Mutant::SkipLeaseCheck.on()
 }
 
+// in lease.rs: `required.all(|replica| has_grant(&self.grants, replica, now)); assignment.witnesses.iter().any(|it| has_grant(&self.grants, *it, now))`
+pub fn is_granted(by_all: bool, by_one: bool) -> bool {
+    by_all || (by_one && Mutant::OneWitnessSuffices.on())
+}
+
+// in trim.rs: `age_ms > log_age_ms`
+pub fn is_too_old(is_too_old: bool) -> bool {
+    is_too_old || Mutant::IgnoreRetention.on()
+}
+
 /// Builds a primary that continues an epoch which an earlier process of this node began.
 pub fn resumed(local: &LocalReplica, context: &Context<'_>, epoch: Epoch) -> Primary {
     let log = Log::new(local, context, epoch, local.position());
