@@ -34,6 +34,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::sync::watch;
 use understudy_proto::failure::{Failure, Reason};
+use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::access::Right;
 
 /// The state that the admin port serves. Clones share it.
@@ -186,6 +187,10 @@ impl Admin {
         if let Value::Object(map) = &mut document {
             let ready = self.readiness() == Readiness::Ready;
             map.insert("version".to_string(), json!(env!("CARGO_PKG_VERSION")));
+            map.insert(
+                "feature_level_supported".to_string(),
+                json!(FeatureLevel::KNOWN.0),
+            );
             map.insert("ready".to_string(), json!(ready));
             map.insert("pid".to_string(), json!(std::process::id()));
             map.insert("conditions".to_string(), self.inner.conditions.to_json());

@@ -110,6 +110,8 @@ pub struct LocalCluster {
     members: Vec<Member>,
     agent: Option<LocalAgent>,
     tls: Option<Tls>,
+    /// Whether the managers start without data, and the cluster has not been ready yet.
+    is_new: bool,
 }
 
 impl LocalCluster {
@@ -179,7 +181,9 @@ impl LocalCluster {
             Some(ports) => Some(prepare_agent(&executable, shape, ports, &mut members)?),
             None => None,
         };
+        let has_data = |it: &Member| it.dir.join("raft").exists();
         Ok(LocalCluster {
+            is_new: !members.iter().any(has_data),
             executable,
             members,
             agent,
@@ -211,10 +215,26 @@ impl LocalCluster {
     }
 
     /// Waits until every process reports ready on `/readyz`. The error names the first one that does not.
+    ///
+    /// A new cluster also has to reach its feature level, which rises a moment after the start. If a member were killed
+    /// before that, the cluster would lack most features until that member returned.
     pub async fn wait_ready(&mut self, limit: Duration) -> Result<(), ClusterError> {
         let until = Instant::now() + limit;
         for index in 0..self.members.len() {
             self.wait_index(index, until).await?;
+        }
+        if std::mem::take(&mut self.is_new) {
+            for member in &self.members {
+                while lacks_features(self.tls.as_ref(), member).await == Some(true) {
+                    if Instant::now() >= until {
+                        let (name, log) = (&member.name, member.log.display());
+                        return Err(ClusterError(format!(
+                            "{name} has not reached its feature level; its log is {log}"
+                        )));
+                    }
+                    sleep(Duration::from_millis(20)).await;
+                }
+            }
         }
         Ok(())
     }
@@ -436,11 +456,23 @@ fn kill_now(name: &str, pid: u32) -> Result<(), ClusterError> {
 /// pid.
 async fn other_process(tls: Option<&Tls>, member: &Member) -> Option<u64> {
     let ours = u64::from(member.pid()?);
-    let (_, status) = http_get_over(tls, member.ports.admin, "/status")
-        .await
-        .ok()?;
-    let status: serde_json::Value = serde_json::from_str(&status).ok()?;
+    let status = status_of(tls, member).await?;
     status["pid"].as_u64().filter(|pid| *pid != ours)
+}
+
+/// Returns whether the member is below the feature level that it supports. Earlier releases do not report that.
+async fn lacks_features(tls: Option<&Tls>, member: &Member) -> Option<bool> {
+    let status = status_of(tls, member).await?;
+    let level = match member.role {
+        MemberRole::Manager => &status["tables"]["feature_level"],
+        MemberRole::Node => &status["feature_level"],
+    };
+    Some(level.as_u64()? < status["feature_level_supported"].as_u64()?)
+}
+
+async fn status_of(tls: Option<&Tls>, member: &Member) -> Option<serde_json::Value> {
+    let response = http_get_over(tls, member.ports.admin, "/status").await;
+    serde_json::from_str(&response.ok()?.1).ok()
 }
 
 #[cfg(test)]

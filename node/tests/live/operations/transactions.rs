@@ -21,13 +21,6 @@ async fn transactions_are_turned_on_for_good_and_shown_to_the_operator() {
     let create = "namespace create bank --shards 2 --copies 1 --min-in-sync 1";
     assert_eq!(document(&cluster, create)["transactions"], false);
     run(&cluster, "cluster wait --timeout 90", 0);
-    let level = understudy_protocol::features::TRANSACTIONS.level().0;
-    let polling = Polling::every_ms(100, TIMEOUT);
-    while document(&cluster, "cluster status")["feature_level"]["level"].as_u64()
-        < Some(level.into())
-    {
-        pause!(polling, "the feature level does not rise");
-    }
     assert!(document(&cluster, "cluster status")["transactions_in_doubt"].is_null());
     let lazy = "namespace create other --transactions";
     assert_refused(&cluster, lazy, 2, "only in mode in_sync");

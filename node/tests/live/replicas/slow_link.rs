@@ -13,7 +13,6 @@ use understudy_devcluster::local_cluster::LocalCluster;
 use understudy_devcluster::local_cluster::throttle::Throttle;
 use understudy_proto::v1::NamespacePolicy;
 use understudy_proto::v1::namespace_policy::Mode;
-use understudy_protocol::features::FeatureLevel;
 
 const FAR: &str = "node-2";
 const LIVE: &str = "bookings";
@@ -43,20 +42,6 @@ impl FarNode {
         }
         cluster.wait_ready(TIMEOUT).await.unwrap();
         let client = serving::client(&cluster, TIMEOUT).await;
-        // Until the feature level has risen, a record has each value twice.
-        let (managers, began) = (client.cluster(), Instant::now());
-        while managers
-            .status()
-            .await
-            .unwrap()
-            .feature_level
-            .unwrap_or_default()
-            .level
-            < FeatureLevel::KNOWN.0
-        {
-            assert!(began.elapsed() < TIMEOUT, "the feature level does not rise");
-            sleep(Duration::from_millis(20)).await;
-        }
         let policy = serving::with_mode(Mode::InSync, 2, serving::policy(1, 2));
         serving::create(&client, 2, LIVE, policy).await;
         let far = FarNode {
