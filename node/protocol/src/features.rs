@@ -118,6 +118,7 @@ impl FeatureLevel {
         FeatureLevel(8),
         FeatureLevel(10),
         FeatureLevel(15),
+        FeatureLevel(16),
     ];
 
     /// Decodes a level from a message. Senders that report no level send 0.
