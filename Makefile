@@ -5,8 +5,9 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
 .PHONY: test quick everything build demo setup counts check-counts bench-peers FORCE
 
+# Example: make test FLAGS=--keep-going
 test:
-	@bash .ci/run
+	@bash .ci/run $(FLAGS)
 
 # Checks only the packages that a change touches. Example: make quick SINCE=origin/main
 quick:

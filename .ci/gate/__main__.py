@@ -48,6 +48,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--jobs", type=int, default=1, metavar="N", help="the number of concurrent test suites (default: 1)"
     )
+    parser.add_argument("--keep-going", action="store_true", help="run the other parts after a failure")
     args = parser.parse_args()
     if args.jobs < 1:
         parser.error("--jobs must be at least 1")
@@ -114,10 +115,11 @@ def run(
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:  # as under `nohup`
             signal.signal(number, runner.interrupt)
-    runner.run(parts, keep_going=args.names == ["everything"])
+    runner.run(parts, keep_going=args.keep_going or args.names == ["everything"])
 
     print(f"\nThe run took {(time.monotonic() - started) / 60:.1f} minutes.\n")
-    print(results.table(ended, sources))
+    passed = [logs / f"{name}.log" for name, result in ended.items() if result.verdict == "passed"]
+    print(results.slowest_tests(passed) + results.table(ended, sources))
     failed = [name for name, result in ended.items() if result.verdict == "failed"]
     if failed and args.names != ["quick"]:
         print(f"\nTo repeat the failed parts: bash .ci/run {' '.join(failed)}")

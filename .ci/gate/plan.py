@@ -31,7 +31,6 @@ GATE = [
     Part("scripts", Lane.TESTS),
     Part("library_api", Lane.TESTS),
     Part("build_program", Lane.BACKGROUND),
-    Part("clippy", Lane.BACKGROUND),
     Part("build_tools", Lane.BACKGROUND),
     Part("build_tests", Lane.BACKGROUND),
     Part("unit", Lane.TESTS, "build_tests"),
@@ -44,6 +43,8 @@ GATE = [
     Part("count_cluster", Lane.TESTS, "build_program"),
     Part("demo_run", Lane.TESTS, "build_program"),
     Part("network_faults", Lane.TESTS, "build_tools"),
+    # No test waits for the following parts, so they fill the time in which the tests wait.
+    Part("clippy", Lane.BACKGROUND),
     Part("count_core", Lane.BACKGROUND),
     Part("doc", Lane.BACKGROUND),
     Part("rust_api", Lane.BACKGROUND),

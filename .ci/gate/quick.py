@@ -8,12 +8,12 @@ from pathlib import Path
 
 from plan import Lane, Part, select
 
-# The test programs that compare the pages with the code. They run after every change.
-DOCS_TESTS = ["docs", "fields_doc", "links_doc", "made_pages", "forecast_manual"]
+# The tests that compare the pages with the code, by test program. They run after every change.
+DOCS_TESTS = {"docs": "binary(docs)", "proto": "binary(proto)", "forecast": "test(/^forecast_manual::/)"}
 # The test of the pages in the program `understudy-jepsen`.
 HARNESS_TEST = "every_command_in_the_documents_is_accepted"
 # A test of the pages that simulates clusters, and so runs only if its page has changed.
-FORECAST_PAGE, FORECAST_TEST = "docs/operate/forecast.md", "forecast_examples"
+FORECAST_PAGE, FORECAST_TEST = "docs/operate/forecast.md", "test(/^forecast_examples::/)"
 # Files that affect every Rust package.
 WORKSPACE_FILES = ["Cargo.toml", "Cargo.lock", ".config/nextest.toml", "node/patches/*"]
 # The parts that check files other than Rust code and pages. The first matching pattern applies.
@@ -24,7 +24,7 @@ OTHER_FILES = {
     "client/examples/shop/*": ["shop"],
     "node/packaging/prometheus/*": ["alerts"],
     "node/tests/released/*": ["released"],
-    ".github/*": ["workflows"],
+    ".github/*": ["workflows", "scripts"],
     ".config/deny.toml": ["dependencies"],
     ".ci/*": ["scripts"],
     "Makefile": ["scripts"],
@@ -67,15 +67,15 @@ def parts_for(files: list[str], packages: list[Package]) -> list[Part]:
             others += checks
         elif around := [package for package in packages if Path(file).is_relative_to(package.directory)]:
             touched.add(max(around, key=lambda package: len(package.directory.parts)))
-    docs_tests = DOCS_TESTS + ([FORECAST_TEST] if FORECAST_PAGE in files else [])
+    docs_tests = [*DOCS_TESTS.values()] + ([FORECAST_TEST] if FORECAST_PAGE in files else [])
     return _rust_parts([package for package in packages if package in touched], docs_tests) + select(others)
 
 
 def _rust_parts(touched: list[Package], docs_tests: list[str]) -> list[Part]:
     """Selects targets instead of packages, because `--package` would change the features of dependencies."""
     targets = {flag for package in touched for flag in package.tested_targets}
-    targets |= {f"--test={name}" for name in docs_tests} | {"--bin=understudy-jepsen"}
-    tests = [f"package({package.name})" for package in touched] + [f"binary({name})" for name in docs_tests]
+    targets |= {f"--test={name}" for name in DOCS_TESTS} | {"--bin=understudy-jepsen"}
+    tests = [f"package({package.name})" for package in touched] + docs_tests
     tests.append(f"test({HARNESS_TEST})")
     test = Part("test_changed", Lane.ALONE, arguments=(*sorted(targets), "--filterset", " + ".join(tests)))
     if not touched:

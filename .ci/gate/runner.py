@@ -1,6 +1,7 @@
 """Runs parts in their lanes, and shows the output of each part in one piece."""
 
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -28,8 +29,9 @@ class Job:
         self.log = logs / f"{part.name}.log"
         self._started = time.monotonic()
         self._shown_bytes = 0
-        command = ["nice", "-n", "19"] if part.lane is Lane.BACKGROUND else []
-        command += ["timeout", "-k", str(STOP_SECONDS), f"{minutes_max}m"]
+        command = ["timeout", "-k", str(STOP_SECONDS), f"{minutes_max}m"]
+        command += [sys.executable, "-I", "-S", str(Path(__file__).with_name("subreaper.py"))]
+        command += ["nice", "-n", "19"] if part.lane is Lane.BACKGROUND else []
         command += ["bash", ".ci/parts", part.name, *part.arguments]
         # A suite that calls make must not inherit the FLAGS of `make everything`.
         env = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "FLAGS")}
@@ -42,18 +44,19 @@ class Job:
 
     def result(self) -> Result | None:
         """Returns the result if the part has ended."""
+        cpu_before = _cpu_seconds_of_ended_children()
         status = self._process.poll()
         if status is None:
             return None
-        seconds = time.monotonic() - self._started
+        times = time.monotonic() - self._started, _cpu_seconds_of_ended_children() - cpu_before
         lines = self.log.read_text(errors="replace").splitlines()
         skips = [line.removeprefix(SKIPPED_PREFIX) for line in lines if line.startswith(SKIPPED_PREFIX)]
         if status == 0:
-            return Result("passed", seconds, [f"skipped: {reason}" for reason in skips])
+            return Result("passed", *times, [f"skipped: {reason}" for reason in skips])
         if status == SKIPPED_STATUS and skips:
-            return Result("skipped", seconds, skips)
+            return Result("skipped", *times, skips)
         cause = "timed out" if status == TIMEOUT_STATUS else f"exit status {status}"
-        return Result("failed", seconds, [f"{cause}; see {self.log}"])
+        return Result("failed", *times, [f"{cause}; see {self.log}"])
 
     def show_new_output(self) -> None:
         with self.log.open("rb") as log:
@@ -71,6 +74,11 @@ class Job:
                 os.killpg(self._process.pid, 0)
                 time.sleep(POLL_SECONDS)
             os.killpg(self._process.pid, signal.SIGKILL)
+
+
+def _cpu_seconds_of_ended_children() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 class Runner:

@@ -23,6 +23,13 @@ class Plan(unittest.TestCase):
         names = {part.name for part in plan.EVERYTHING}
         self.assertEqual(set(" ".join(rules).split()) - others, names | set(plan.GROUPS))
 
+    def test_the_hosted_jobs_together_run_the_gate(self):
+        jobs = re.findall(r" parts: (.*)", (ROOT / ".github/workflows/gate.yml").read_text())
+        self.assertEqual(plan.select(" ".join(jobs).split()), plan.GATE)
+
+    def test_no_test_is_retried(self):
+        self.assertEqual(re.findall(r"retries = (.*)", (ROOT / ".config/nextest.toml").read_text()), ["0"])
+
     def test_references_name_existing_parts(self):
         for names in [*plan.GROUPS.values(), *quick.OTHER_FILES.values()]:
             self.assertEqual([name for name in names if not plan.select([name])], [])
@@ -64,4 +71,14 @@ class Quick(unittest.TestCase):
 
     def test_the_tests_of_the_docs_exist(self):
         targets = {flag for package in self.packages for flag in package.tested_targets}
-        self.assertLess({f"--test={name}" for name in [*quick.DOCS_TESTS, quick.FORECAST_TEST]}, targets)
+        self.assertLess({f"--test={name}" for name in quick.DOCS_TESTS}, targets)
+        for name in re.findall(r"\^(\w+)::", quick.DOCS_TESTS["forecast"] + quick.FORECAST_TEST):
+            self.assertTrue((ROOT / f"node/forecast/tests/{name}.rs").exists(), name)
+
+    def test_each_file_of_tests_is_in_its_test_program(self):
+        mains = [main for it in self.packages for main in (ROOT / it.directory).glob("tests/**/main.rs")]
+        self.assertGreater(len(mains), 5)
+        for main in mains:
+            modules = {path.stem for path in main.parent.glob("*.rs")} - {"main"}
+            modules |= {path.parent.name for path in main.parent.glob("*/mod.rs")}
+            self.assertLessEqual(modules, set(re.findall(r"mod (\w+);", main.read_text())), main)

@@ -69,6 +69,16 @@ class Runs(unittest.TestCase):
         build, unit = "sleep 0.3; touch target/a", "test -e target/a && sleep 0.3 && touch target/b"
         self.gate(0, "installers", "unit", build_tests=build, unit=unit, installers="test -e target/b")
 
+    def test_the_cpu_time_of_a_part_includes_its_orphans(self):
+        spin = "(ulimit -t 1; while :; do :; done)"
+        orphan = f"({spin} & echo $! >target/pid); while [[ -e /proc/$(<target/pid) ]]; do sleep 0.2; done"
+        self.assertRegex(self.gate(0, "fmt", fmt=orphan), r"fmt +passed +[\d.]+ +[1-9]\n")
+
+    def test_the_20_slowest_tests_are_listed(self):
+        unit = 'for n in {1..30}; do echo "   PASS [  $n.000s] ( $n/30) crate test_$n"; done'
+        listed = re.findall(r" s  crate test_(\d+)", self.gate(0, "unit", unit=unit))
+        self.assertEqual(listed, [str(number) for number in range(30, 10, -1)])
+
     def test_jobs_limits_the_concurrent_suites(self):
         fmt = "touch target/a; await b; sleep 0.3; touch target/ended"
         alerts, scripts = "touch target/b; await ended", "test -e target/ended"
@@ -80,6 +90,9 @@ class Runs(unittest.TestCase):
         self.assertRegex(output, "clippy +failed .* exit status 3")
         self.assertNotIn("alerts", self.started())
         self.assert_child_has_ended()
+
+    def test_keep_going_runs_the_other_parts_and_still_fails(self):
+        self.assertRegex(self.gate(1, "fmt", "alerts", "--keep-going", fmt="exit 1"), "alerts +passed")
 
     def test_a_part_that_hangs_fails(self):
         self.assertRegex(self.gate(1, "fmt", "--part-minutes=0.01", fmt=HANG), "fmt +failed .* timed out")

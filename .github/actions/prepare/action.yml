@@ -1,5 +1,9 @@
 name: Prepare
 description: Adds Node.js and the caches to a container of the Rust image. .ci/setup installs the other tools.
+inputs:
+  cache-name:
+    description: Separates the caches of the jobs of a matrix.
+    default: all
 runs:
   using: composite
   steps:
@@ -16,8 +20,8 @@ runs:
           /usr/local/cargo/bin/cargo-deb
           /usr/local/cargo/bin/cargo-nextest
           /usr/local/cargo/registry/cache
-        key: ${{ github.job }}-${{ hashFiles('Cargo.lock', '.ci/*', '**/requirements*.txt') }}
-        restore-keys: ${{ github.job }}-
+        key: ${{ github.job }}-${{ inputs.cache-name }}-${{ hashFiles('Cargo.lock', '.ci/*', '**/requirements*.txt') }}
+        restore-keys: ${{ github.job }}-${{ inputs.cache-name }}-
     - shell: bash
       run: |
         # The checkout belongs to the runner's user, and the container runs as root.

@@ -1,6 +1,6 @@
 //! Tests that the client leaves a broken node that still responds: behind a load balancer, and on streams.
 
-use crate::fake::{Fake, Reply, StreamEnd, applied, route};
+use crate::scripted::fake::{Fake, Reply, StreamEnd, applied, route};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
@@ -132,7 +132,7 @@ async fn a_silent_watch_resumes_on_a_new_stream() {
 #[tokio::test]
 async fn a_route_watch_that_has_missed_a_failover_is_replaced() {
     let (old, new) = (Fake::start().await, Fake::start().await);
-    let shop = crate::fake::shop(&[&old, &new], Settings::default()).await;
+    let shop = crate::scripted::fake::shop(&[&old, &new], Settings::default()).await;
     let watches = async |count| {
         while old.seen(|it| it.route_watches) + new.seen(|it| it.route_watches) < count {
             sleep(Duration::from_millis(20)).await;

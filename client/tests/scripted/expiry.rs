@@ -1,6 +1,6 @@
 //! Tests times to live, reads across shards, counts and reverse scans against a scripted server.
 
-use crate::fake::{Fake, Reply, applied, route, shop};
+use crate::scripted::fake::{Fake, Reply, applied, route, shop};
 use std::time::Duration;
 use understudy_client::proto::shard_of_key::shard_index;
 use understudy_client::v1::{self, op, stream_answer, stream_item};

@@ -1,7 +1,7 @@
 //! Tests writes against scripted servers: which server gets each attempt, with which request id, and what the caller
 //! gets.
 
-use crate::fake::{Fake, Reply, applied, route};
+use crate::scripted::fake::{Fake, Reply, applied, route};
 use futures::future::join_all;
 use std::net::TcpListener;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Tests writes with an idempotency key, and bounds on counters, against a scripted server.
 
-use crate::fake::{Fake, Reply, applied, shop};
+use crate::scripted::fake::{Fake, Reply, applied, shop};
 use understudy_client::object::wire_request_id;
 use understudy_client::proto::failure::{Failure, Reason};
 use understudy_client::v1::precondition::{CounterBound, Kind};

@@ -1,6 +1,6 @@
 //! Tests a lock whose responses are lost, late or refusals.
 
-use crate::fake::{self, Fake, Reply, StreamEnd, shop};
+use crate::scripted::fake::{self, Fake, Reply, StreamEnd, shop};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use understudy_client::proto::failure::{Failure, Reason};

@@ -1,6 +1,6 @@
 //! Tests how a client that was given only nodes finds the managers.
 
-use crate::fake::{Fake, route};
+use crate::scripted::fake::{Fake, route};
 use std::time::Duration;
 use understudy_client::proto::failure::{Failure, Reason};
 use understudy_client::{BindWhen, Client, Error};

@@ -1,6 +1,6 @@
 //! Tests a mirror against scripted forks, trimmed logs and namespaces that are created again.
 
-use crate::fake::{Fake, StreamEnd, route, shop};
+use crate::scripted::fake::{Fake, StreamEnd, route, shop};
 use std::time::Duration;
 use understudy_client::proto::failure::{Failure, Reason};
 use understudy_client::v1::{self, log_record::Kind, watch_response};

@@ -1,6 +1,6 @@
 //! Endpoints that no server advertises: other names of managers and nodes, load balancers, and tunnels.
 
-use crate::fake::{Fake, Reply, applied, route};
+use crate::scripted::fake::{Fake, Reply, applied, route};
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;

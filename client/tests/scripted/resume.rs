@@ -1,6 +1,6 @@
 //! Tests watches, logs, scans and naming calls across broken connections: no duplicates and no unreported gaps.
 
-use crate::fake::{Fake, Reply, route};
+use crate::scripted::fake::{Fake, Reply, route};
 use futures::StreamExt;
 use std::time::Duration;
 use tonic::Status;
@@ -327,7 +327,7 @@ async fn a_binding_follows_the_leader_and_keeps_its_id_after_a_lost_response() {
 async fn reads_send_their_level_and_the_session_its_token() {
     let (server, shop) = start_shop(1).await;
     server.script(|request| match request {
-        stream_item::Kind::Execute(_) => Reply::Response(crate::fake::applied(9)),
+        stream_item::Kind::Execute(_) => Reply::Response(crate::scripted::fake::applied(9)),
         stream_item::Kind::Read(request) => {
             Reply::Response(stream_answer::Kind::Read(v1::ReadResponse {
                 objects: vec![v1::ObjectOrAbsent::default(); request.keys.len()],

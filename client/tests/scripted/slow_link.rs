@@ -1,6 +1,6 @@
 //! Tests timeouts on a link so slow that one transfer takes several timeouts. Only progress keeps an attempt alive.
 
-use crate::fake::{Fake, Reply, applied, shop};
+use crate::scripted::fake::{Fake, Reply, applied, shop};
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -1,7 +1,7 @@
 //! Tests the request stream to a node: early end, a server that does not read, large loads, and use from several
 //! runtimes.
 
-use crate::fake::{Fake, Reply, applied, route, shop};
+use crate::scripted::fake::{Fake, Reply, applied, route, shop};
 use futures::future::{FutureExt, join_all};
 use std::sync::mpsc;
 use std::time::Duration;

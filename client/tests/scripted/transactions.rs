@@ -1,6 +1,6 @@
 //! Tests where the client sends transactions and reads across shards, and which tokens it keeps.
 
-use crate::fake::{Fake, Reply, Seen, applied, route};
+use crate::scripted::fake::{Fake, Reply, Seen, applied, route};
 use std::time::Duration;
 use understudy_client::proto::failure::{Applied, Failure, Reason};
 use understudy_client::proto::shard_of_key::shard_index;

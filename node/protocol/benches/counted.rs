@@ -60,8 +60,8 @@ fn main() -> ExitCode {
         (work.run)();
         return ExitCode::SUCCESS;
     }
-    // The expected counts are for the CI build, which has overflow checks and assertions.
-    let compares = cfg!(debug_assertions) && cfg!(target_arch = "x86_64");
+    // The expected counts are for the CI build, which has overflow checks.
+    let compares = env!("OUT_DIR").contains("/ci/build/") && cfg!(target_arch = "x86_64");
     let mut too_many = false;
     for work in &WORKS {
         let counted = match count(work.name) {

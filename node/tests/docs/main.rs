@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_macros, clippy::disallowed_methods)] // Tests may print, and inspect the machine.
 
 mod advice;
+mod boundaries;
 mod calls;
 mod cli_pages;
 mod commands;

@@ -5,10 +5,10 @@ use crate::calls::pages;
 use crate::generated::{assert_up_to_date, row};
 use crate::run_cli::{ask, command};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
+use understudy_devcluster::local_cluster::free_ports;
 use understudy_devcluster::local_cluster::{LocalCluster, MemberRole, Shape, http_get_over};
 use understudy_runtime::tls::{Authority, CertificateRequest, Files, Role, Tls};
 
@@ -104,9 +104,7 @@ struct Relay {
 
 impl Relay {
     fn start(endpoints: &str, dir: &Path, certificate: &str) -> Relay {
-        let free = TcpListener::bind("127.0.0.1:0").unwrap();
-        let admin = free.local_addr().unwrap().port();
-        drop(free);
+        let admin = free_ports(1).unwrap()[0].admin;
         let listen = format!("127.0.0.1:{admin}");
         let what = ["relay", "--namespace", "short", "--follow", endpoints];
         let dir = ["--data-dir", dir.to_str().unwrap()];

@@ -291,7 +291,7 @@ fn promtool_accepts(rules: &Path) {
             String::from_utf8_lossy(&output.stderr)
         ),
         Err(error) => eprintln!(
-            "promtool does not check {}, for it cannot be started: {error}",
+            "skipped: promtool does not check {}, because it cannot be started: {error}",
             rules.display()
         ),
     }

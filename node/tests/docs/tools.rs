@@ -135,7 +135,12 @@ impl Tools {
                         dir.join(&name).join("main.rs"),
                     ]
                 });
-                (!files.any(|file| file.exists()))
+                // A package with one test program names it after the package's directory.
+                let is_only_program = |package: &String| {
+                    let package = &self.packages[package];
+                    package.ends_with(&name) && package.join(dir).join("main.rs").exists()
+                };
+                (!files.any(|file| file.exists()) && !packages.iter().any(is_only_program))
                     .then(|| format!("none of {packages:?} has {flag} {name}"))
             })
         })

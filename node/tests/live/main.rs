@@ -19,6 +19,7 @@ mod distribution;
 mod etcd_copy;
 mod etcd_tls;
 mod failover;
+mod failure_states;
 mod large_files;
 mod load;
 mod managers;

@@ -10,6 +10,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
+use understudy_devcluster::local_cluster::free_ports;
 use understudy_devcluster::local_cluster::http_get;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,9 +31,7 @@ async fn ends_after_a_panic_of(thread: &str) -> String {
     let (cluster, _cluster_dir) = cluster::cluster(1, 0, &[]).await;
     let dir = tempfile::tempdir().unwrap();
     let (log, fail) = (dir.path().join("log"), dir.path().join("fail"));
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let admin = free.local_addr().unwrap();
-    drop(free);
+    let admin = std::net::SocketAddr::from(([127, 0, 0, 1], free_ports(1).unwrap()[0].admin));
     let manager = format!("127.0.0.1:{}", cluster.members()[0].ports.internal);
     let mut node = plain::understudy(&["node", "--name", "n", "--shard-threads", "2"]);
     node.args(["--managers", &manager])

@@ -6,9 +6,9 @@ use crate::run_cli::{ask, command};
 use crate::running::Running;
 use crate::subscribing::Subscribing;
 use serde_json::Value;
-use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
+use understudy_devcluster::local_cluster::free_ports;
 use understudy_devcluster::local_cluster::http_get;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -42,11 +42,10 @@ impl Relay {
     }
 }
 
-/// Returns two ports that are free at this moment.
+/// Reserves two ports.
 fn ports() -> (u16, u16) {
-    let ports = [0; 2].map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
-    let ports = ports.map(|port| port.local_addr().unwrap().port());
-    (ports[0], ports[1])
+    let ports = free_ports(1).unwrap()[0];
+    (ports.public, ports.admin)
 }
 
 #[tokio::test(flavor = "multi_thread")]

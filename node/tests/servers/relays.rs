@@ -15,6 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use understudy_client::{Subscriber, Subscription};
+use understudy_devcluster::local_cluster::free_ports;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::large_file::{FileHash, LargeFile};
 use understudy_proto::scope::Scope;
@@ -471,9 +472,7 @@ async fn relay_chain_forwards_states_and_consent_and_serves_alone() {
 async fn relay_refuses_to_follow_in_a_cycle() {
     let test = async {
         let (dir, origin, serving) = set_up().await;
-        let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let second = free.local_addr().unwrap().port();
-        drop(free);
+        let second = free_ports(1).unwrap()[0].public;
         let one = Relay::start(dir.path(), "one", 0, &[serving.port, second]).await;
         let other = Relay::start(dir.path(), "other", second, &[one.port]).await;
         let _web = subscribed(other.port, "web", "one").await;

@@ -1,7 +1,7 @@
 //! Generates each entry of `docs/reference/errors.md` from the comment, gRPC code and advice of a reason in
 //! `failure.rs`.
 
-use crate::{comment, compare, wrapped};
+use crate::made_pages::{comment, compare, wrapped};
 use std::collections::BTreeMap;
 use understudy_proto::failure::{Advice, Code, Reason};
 

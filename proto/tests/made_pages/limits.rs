@@ -2,8 +2,8 @@
 //! same title, and the table of common limits in `docs/guide/data-model.md`. The text before and after a table is not
 //! generated.
 
-use crate::units::readable;
-use crate::{comment, compare};
+use crate::made_pages::units::readable;
+use crate::made_pages::{comment, compare};
 use std::collections::BTreeMap;
 
 const CODE: &str = include_str!("../../src/limits.rs");

@@ -1,7 +1,7 @@
 //! Generates the history of a store that sometimes uses a stale state or loses an update, in the ways in which clients
 //! record arguments and results.
 
-use crate::oracle::{Object, Op, State, outcomes};
+use crate::against_brute_force::oracle::{Object, Op, State, outcomes};
 use ModelKind::*;
 use Object::{Bag, BuiltIn};
 use understudy_checker::history::Value::{self, Bool, Int, List, Nil};

@@ -1,6 +1,6 @@
 //! A pass that a broken system can get says what it leaves unchecked.
 
-use crate::{check, sequential, text_and_page};
+use crate::models::{check, sequential, text_and_page};
 use serde_json::json;
 
 #[test]

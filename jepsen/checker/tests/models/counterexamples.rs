@@ -1,6 +1,6 @@
 //! The text and the page show the operations that matter, and blame none that may be correct.
 
-use crate::{check, event, sequential, text_and_page};
+use crate::models::{check, event, sequential, text_and_page};
 
 #[test]
 fn a_long_counterexample_shows_its_last_completions() {

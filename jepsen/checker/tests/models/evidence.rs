@@ -1,6 +1,6 @@
 //! A pass needs a successful operation that observes the state.
 
-use crate::{check, sequential};
+use crate::models::{check, sequential};
 use clap::ValueEnum;
 use understudy_checker::Verdict;
 use understudy_checker::cli::{ModelChoice, ModelName, parse_value};

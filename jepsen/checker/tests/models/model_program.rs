@@ -1,6 +1,6 @@
 //! `--model-command`: verdicts, keys, and programs that break the protocol or hang.
 
-use crate::{Run, check, sequential};
+use crate::models::{Run, check, sequential};
 
 /// A register whose `flip` stores 0 or 1 without returning it. It fails if it gets a request twice.
 const COIN: &str = r#"python3 -c '
@@ -85,9 +85,9 @@ fn a_hanging_program_is_killed_with_its_children() {
 fn only_an_extra_line_during_minimization_withdraws_a_violation() {
     // Only the minimization sends a request with an unknown outcome, for `b`.
     let history = [
-        crate::event(1, "invoke", "b", 1),
+        crate::models::event(1, "invoke", "b", 1),
         sequential("a 1 -> 1"),
-        crate::event(1, "ok", "b", 1),
+        crate::models::event(1, "ok", "b", 1),
     ];
     let extra = r"while read l; do case $l in *true*) printf '[]\n[]\n';; *) echo [];; esac; done";
     let run = check(&history.concat(), &["--model-command", extra]);

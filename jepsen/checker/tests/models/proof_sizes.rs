@@ -1,6 +1,6 @@
 //! One violation in a long history has a short proof. `against_brute_force` checks that proofs are correct.
 
-use crate::{Run, check, event, sequential};
+use crate::models::{Run, check, event, sequential};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 

@@ -1,6 +1,6 @@
 //! A long history of a queue with distinct values needs no search, and its violations have short explanations.
 
-use crate::{check, event, sequential};
+use crate::models::{check, event, sequential};
 
 /// Returns 10,000 operations that leave the queue empty: pairs of concurrent enqueues, and then their dequeues.
 fn backlog() -> String {

@@ -1,6 +1,6 @@
 //! Uses the released names that nothing else in this repository calls.
 
-use crate::sequential;
+use crate::models::sequential;
 use understudy_checker::cli::ModelName;
 use understudy_checker::history::jepsen_log::{JepsenLog, LOGGER};
 use understudy_checker::history::{Operations, edn::EdnEvents, json_lines::JsonLines};

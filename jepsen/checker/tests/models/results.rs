@@ -1,6 +1,6 @@
 //! Arguments, results and initial values count, are refused with their line, or are reported.
 
-use crate::{check, sequential};
+use crate::models::{check, sequential};
 
 #[test]
 fn results_decide_the_verdict() {

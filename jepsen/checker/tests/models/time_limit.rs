@@ -1,6 +1,6 @@
 //! `--time-limit` ends every kind of check with status 3, unless a violation was found.
 
-use crate::{check, event, sequential};
+use crate::models::{check, event, sequential};
 
 /// Returns 40 concurrent appends and an impossible read. The search would have to try every order.
 fn intractable() -> String {

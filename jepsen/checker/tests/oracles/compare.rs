@@ -1,6 +1,6 @@
 //! Runs a checker against a search, or against written cases.
 
-use crate::histories::{Call, Recorder, operations};
+use crate::oracles::histories::{Call, Recorder, operations};
 use std::io::Cursor;
 use understudy_checker::history::{Format, InputError, Operations, read::read_from};
 use understudy_checker::{CheckResult, Verdict};

@@ -1,7 +1,7 @@
 //! The search tries every common content, and for each replica every read from which on it has that content.
 
-use crate::compare::{Unknown, assert_cases, compare};
-use crate::histories::{Call, Recorder, list};
+use crate::oracles::compare::{Unknown, assert_cases, compare};
+use crate::oracles::histories::{Call, Recorder, list};
 use understudy_checker::convergence;
 use understudy_checker::history::Value;
 

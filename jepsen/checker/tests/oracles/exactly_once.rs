@@ -1,7 +1,7 @@
 //! The search tries every log: every order of every subset of the requested ids.
 
-use crate::compare::{Unknown, any_sequence, assert_cases, compare};
-use crate::histories::{Call, Recorder, items, list};
+use crate::oracles::compare::{Unknown, any_sequence, assert_cases, compare};
+use crate::oracles::histories::{Call, Recorder, items, list};
 use understudy_checker::exactly_once;
 use understudy_checker::history::Value;
 

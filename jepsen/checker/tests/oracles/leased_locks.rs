@@ -1,7 +1,7 @@
 //! The search runs a lock through every order of the calls. Between calls, the lease may end and the lock become free.
 
-use crate::compare::{Unknown, assert_cases, compare};
-use crate::histories::{Call, Recorder, STEP_MS, int, items, list, operations};
+use crate::oracles::compare::{Unknown, assert_cases, compare};
+use crate::oracles::histories::{Call, Recorder, STEP_MS, int, items, list, operations};
 use rustc_hash::FxHashSet;
 use understudy_checker::history::Value;
 use understudy_checker::history::event::Type;

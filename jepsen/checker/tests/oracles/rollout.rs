@@ -1,8 +1,8 @@
 //! The search executes every order of every subset of the updates, and replays the notes against the resulting states.
 //! Updates that no read of the log covers may get any later version.
 
-use crate::compare::{Unknown, any_sequence, assert_cases, compare};
-use crate::histories::{Call, Recorder, items, list};
+use crate::oracles::compare::{Unknown, any_sequence, assert_cases, compare};
+use crate::oracles::histories::{Call, Recorder, items, list};
 use std::collections::BTreeMap;
 use understudy_checker::history::Value;
 use understudy_checker::rollout;

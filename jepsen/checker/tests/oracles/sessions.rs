@@ -1,7 +1,7 @@
 //! The search tries every order of the writes to a key. No session may move backwards in that order.
 
-use crate::compare::{Unknown, any_sequence, assert_cases, compare};
-use crate::histories::{Call, Recorder, int, items, list};
+use crate::oracles::compare::{Unknown, any_sequence, assert_cases, compare};
+use crate::oracles::histories::{Call, Recorder, int, items, list};
 use understudy_checker::history::Value;
 use understudy_checker::sessions;
 

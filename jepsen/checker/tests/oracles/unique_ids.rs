@@ -1,7 +1,7 @@
 //! The search draws ids from a pool without replacement. A call with an unknown outcome may draw any id, or none.
 
-use crate::compare::{Unknown, assert_cases, compare};
-use crate::histories::{Call, Recorder};
+use crate::oracles::compare::{Unknown, assert_cases, compare};
+use crate::oracles::histories::{Call, Recorder};
 use understudy_checker::history::Value;
 use understudy_checker::unique_ids;
 

@@ -1,7 +1,7 @@
 //! The search builds the log revision by revision. Each revision goes to any remaining change, or stays unused.
 
-use crate::compare::{Unknown, assert_cases, compare};
-use crate::histories::{Call, Recorder, int, items};
+use crate::oracles::compare::{Unknown, assert_cases, compare};
+use crate::oracles::histories::{Call, Recorder, int, items};
 use understudy_checker::history::Value;
 use understudy_checker::watches;
 

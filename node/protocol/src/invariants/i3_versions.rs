@@ -78,7 +78,7 @@ pub(super) fn check_epoch_starts(
             expected.push(*position);
         }
     }
-    debug_assert!(expected.iter().all(|p| branches.get(shard, *p).is_some()));
+    assert!(expected.iter().all(|p| branches.get(shard, *p).is_some()));
     if meta.live.epoch_starts != expected {
         let have = &meta.live.epoch_starts;
         return violation(format!(

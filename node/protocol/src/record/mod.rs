@@ -19,7 +19,7 @@
 //! | expiry times and their index | [`crate::ttl`] |
 //! | the data that is stored beside the log | [`crate::store`] |
 //!
-//! `tests/record_format.rs` pins the bytes. A change of any byte needs a new format number, and a reader for the old
+//! `tests/record_format/mod.rs` pins the bytes. A change of any byte needs a new format number, and a reader for the old
 //! one.
 
 mod abridge;

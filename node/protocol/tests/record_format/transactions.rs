@@ -1,6 +1,6 @@
 //! Tests the formats of intents, decisions and the messages between shards.
 
-use crate::{hex, id, op, outcome, pair, precondition};
+use crate::record_format::{hex, id, op, outcome, pair, precondition};
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;

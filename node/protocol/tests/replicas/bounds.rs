@@ -1,6 +1,6 @@
 //! Tests the resource bounds for the replicas of one process: bytes in flight, delta scans, and idle ticks.
 
-use crate::process::{Process, SHARD, assignment, process, put};
+use crate::replicas::process::{Process, SHARD, assignment, process, put};
 use understudy_proto::{Epoch, LogPosition, ReplicaId, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::policy::ReplicationFormat;

@@ -1,6 +1,6 @@
 //! Tests flow control: replicas catch up over ordered connections with low bandwidth or high latency.
 
-use crate::process::{Process, SHARD, assignment, process, put, settings};
+use crate::replicas::process::{Process, SHARD, assignment, process, put, settings};
 use std::collections::VecDeque;
 use understudy_proto::{NodeId, ReplicaId, ShardId};
 use understudy_protocol::record::replication_format::SentRecord;

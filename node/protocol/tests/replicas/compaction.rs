@@ -1,6 +1,6 @@
 //! Tests that a compaction trims the log of every replica, and removes nothing that a replica or a client still needs.
 
-use crate::process::{Process, SHARD, assignment, process, put};
+use crate::replicas::process::{Process, SHARD, assignment, process, put};
 use understudy_proto::{ClientId, NodeId, RequestId, Sequence};
 use understudy_protocol::policy::CompactionRule;
 use understudy_protocol::request::Op;

@@ -4,7 +4,7 @@
 mod failover;
 mod oracle;
 
-use crate::process::SHARD;
+use crate::replicas::process::SHARD;
 use failover::{Failover, send};
 use oracle::Act::{self, *};
 use oracle::Model;

@@ -1,6 +1,6 @@
 //! Tests that small writes to large objects take a limited amount of memory, at primaries and at followers.
 
-use crate::process::{Process, SHARD, assignment, process, settings};
+use crate::replicas::process::{Process, SHARD, assignment, process, settings};
 use understudy_proto::failure::{Applied, Reason};
 use understudy_proto::{
     ClientId, Epoch, LogPosition, NamespaceId, NodeId, RequestId, Sequence, ShardId,

@@ -1,6 +1,6 @@
 //! Tests that the shards of a namespace share one log budget, and that the budget does not affect lagging replicas.
 
-use crate::process::{Process, SHARD, assignment, process, put, settings};
+use crate::replicas::process::{Process, SHARD, assignment, process, put, settings};
 use understudy_proto::limits::{LOG_BYTES_MIN, SHARDS_PER_NAMESPACE_MAX};
 use understudy_proto::{NamespaceId, NodeId, Revision};
 use understudy_protocol::control::message::AssignmentRequest;

@@ -1,6 +1,6 @@
 //! Tests that a mass expiry proceeds in small steps, at a limited rate, and in all shards at once.
 
-use crate::process::{Process, SHARD, assignment, process};
+use crate::replicas::process::{Process, SHARD, assignment, process};
 use understudy_proto::ShardId;
 use understudy_proto::failure::Reason;
 use understudy_protocol::request::Op;

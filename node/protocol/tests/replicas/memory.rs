@@ -1,6 +1,6 @@
 //! Tests that a primary frees memory and disk space that it does not need.
 
-use crate::process::{Process, SHARD, assignment, process, put};
+use crate::replicas::process::{Process, SHARD, assignment, process, put};
 
 /// The last record is a trim point of its own, but a log cannot be trimmed up to its end.
 #[test]

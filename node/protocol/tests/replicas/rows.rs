@@ -1,7 +1,7 @@
 //! Tests the lease claims, assignment requests and reports that a process makes for its replicas, and which replica a
 //! hand-over applies to.
 
-use crate::process::{Process, SHARD, assignment, process, put};
+use crate::replicas::process::{Process, SHARD, assignment, process, put};
 use understudy_proto::{
     ClientId, Epoch, LogPosition, NamespaceId, ProcessId, RequestId, Revision, Sequence,
 };

@@ -1,9 +1,9 @@
 //! Tests catch-ups and large records on a link with limited bandwidth. The tests use the real send queue and window, in
 //! simulated time.
 //!
-//! To see the measurements: `cargo test -p understudy-protocol --test replicas slow_links -- --nocapture`.
+//! To see the measurements: `cargo test -p understudy-protocol --test protocol slow_links -- --nocapture`.
 
-use crate::process::{Process, assignment, process, settings};
+use crate::replicas::process::{Process, assignment, process, settings};
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::assignment::{Assignment, InSyncSet};
 use understudy_protocol::control::message::AssignmentRequest;

@@ -139,7 +139,7 @@ fn mismatch(command: &Command, actual: &[String], violation: Option<&str>) -> St
 fn rewrite_hint(path: &Path) -> String {
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
     format!("to accept the actual output: UNDERSTUDY_REWRITE=1 SCENARIO={name} ")
-        + "cargo nextest run --cargo-profile ci -p understudy-protocol --test scenarios files_\n"
+        + "cargo nextest run --cargo-profile ci -p understudy-protocol --test protocol scenarios::files_\n"
 }
 
 /// Returns a line diff by longest common subsequence, with each line marked ` `, `-` or `+`.

@@ -29,6 +29,10 @@ on_each_machine! {
 }
 
 fn crash_at_any_stage_leaves_only_complete_batches() {
+    if let Ok(instructions) = std::env::var(CHILD) {
+        return run_child(&instructions);
+    }
+    let this_test = std::thread::current();
     let levels = [FeatureLevel::RELEASED, UNPACKED, FeatureLevel::KNOWN];
     for (level, round) in levels
         .into_iter()
@@ -42,7 +46,7 @@ fn crash_at_any_stage_leaves_only_complete_batches() {
                 dir.path().display()
             );
             let child = Command::new(std::env::current_exe().unwrap())
-                .args(["--exact", "crash::child", "--nocapture"])
+                .args(["--exact", this_test.name().unwrap(), "--nocapture"])
                 .env(CHILD, instructions)
                 .output()
                 .unwrap();
@@ -57,12 +61,8 @@ fn crash_at_any_stage_leaves_only_complete_batches() {
     }
 }
 
-/// Not a test: the entry point of the child process that aborts.
-#[test]
-fn child() {
-    let Ok(instructions) = std::env::var(CHILD) else {
-        return;
-    };
+/// Runs in the child process, and aborts it.
+fn run_child(instructions: &str) {
     let mut instructions = instructions.splitn(5, ' ');
     let mut next = || instructions.next().unwrap();
     let stage = STAGES[next().parse::<usize>().unwrap()];

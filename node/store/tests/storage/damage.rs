@@ -273,9 +273,7 @@ fn a_damaged_block_is_an_error_for_every_read_that_needs_it() {
         bytes[20] ^= 0xff;
         std::fs::write(&file, bytes).unwrap();
     }
-    let Ok(database) = Database::open(dir.path(), &small()) else {
-        return;
-    };
+    let database = Database::open(dir.path(), &small()).unwrap();
     let errors = [
         database.object(SHARD, 0, b"k3").map(drop),
         database.objects_after(SHARD, 0, None, usize::MAX).map(drop),

@@ -23,7 +23,7 @@ impl SmallDisk {
             .output()
             .is_ok_and(|output| output.status.success());
         if !mounted {
-            eprintln!("left out: no right to mount a file system here");
+            eprintln!("skipped: no right to mount a file system here");
         }
         mounted.then_some(SmallDisk(dir))
     }

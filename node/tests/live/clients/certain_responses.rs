@@ -72,12 +72,23 @@ async fn request_that_was_not_found_never_runs() {
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }
 
-/// More shards than a sequential lookup can visit in time.
-const MANY_SHARDS: u32 = 3_000;
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_new_local_cluster_is_ready_only_with_all_features() {
+    let (mut cluster, _dir) = cluster::cluster(3, 1, &[]).await;
+    // The level could not rise without this manager.
+    cluster.kill("manager-3").await.unwrap();
+    let client = serving::client(&cluster, TIMEOUT).await;
+    let status = client.cluster().status().await.unwrap();
+    let known = understudy_protocol::features::FeatureLevel::KNOWN;
+    assert_eq!(status.feature_level.unwrap().level, known.0);
+}
+
+const MANY_SHARDS: u32 = understudy_proto::limits::OUTCOME_SHARDS_MAX as u32 + 44;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn outcome_lookup_covers_thousands_of_shards() {
+async fn outcome_lookup_covers_more_shards_than_a_node_searches_at_once() {
     let (cluster, _dir, client) = serving::cluster(1, 2, NAMESPACE, MANY_SHARDS).await;
     let notes = client.namespace(NAMESPACE);
     let ran = notes.put("ran", "1").await.unwrap();

@@ -3,10 +3,10 @@
 use super::fixtures::{Store, TIMEOUT};
 use crate::polling::{Polling, pause};
 use crate::run_cli;
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::Stdio;
 use tokio::process::{Child, Command};
+use understudy_devcluster::local_cluster::free_ports;
 
 fn certify(dir: &Path, args: &str) {
     let args: Vec<&str> = ["cert"].into_iter().chain(args.split(' ')).collect();
@@ -16,8 +16,8 @@ fn certify(dir: &Path, args: &str) {
 
 /// Starts etcd and returns it with its address, or `None` if it is not installed.
 fn start_etcd(dir: &Path) -> Option<(Child, String)> {
-    let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let [clients, peers] = ports.map(|port| port.local_addr().unwrap());
+    let ports = free_ports(1).unwrap()[0];
+    let [clients, peers] = [ports.public, ports.internal].map(|port| format!("127.0.0.1:{port}"));
     let args = format!(
         "--listen-client-urls=https://{clients} --advertise-client-urls=https://{clients} --listen-peer-urls=http://{peers} \
          --initial-advertise-peer-urls=http://{peers} --initial-cluster=default=http://{peers} --cert-file=certs/etcd.crt \
@@ -40,7 +40,7 @@ async fn an_etcd_is_copied_over_tls_and_with_a_password() {
     certify(dir, "create-client mover");
     let has_etcdctl = Command::new("etcdctl").arg("version").output().await;
     let Some((_etcd, url)) = has_etcdctl.ok().and_then(|_| start_etcd(dir)) else {
-        println!("there are no programs `etcd` and `etcdctl` here, so nothing is copied");
+        println!("skipped: `etcd` or `etcdctl` is not in PATH");
         return;
     };
     let etcdctl = async |args: &str| {

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+use understudy_devcluster::local_cluster::free_ports;
 use understudy_devcluster::local_cluster::http_get;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -58,9 +59,7 @@ async fn start_without_enough_descriptors_fails_temporarily_and_corrupts_nothing
     }
     assert!(failed > 5, "{failed} starts met the limit");
 
-    let admin = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = admin.local_addr().unwrap().port();
-    drop(admin);
+    let port = free_ports(1).unwrap()[0].admin;
     let mut process = start("1024", &data, port).spawn().unwrap();
     let began = Instant::now();
     while !matches!(http_get(port, "/readyz").await, Ok((200, _))) {

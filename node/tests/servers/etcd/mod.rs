@@ -111,16 +111,13 @@ async fn make(client: &Client, policy: NamespacePolicy) {
 async fn assert_matches_etcd(file: &str, calls: impl AsyncFn(&str, &[String]) -> String) {
     let file = Path::new("tests/servers/etcd").join(file);
     let mut expected = std::fs::read_to_string(&file).unwrap();
-    match real::Etcd::start().await {
-        None => println!("there is no etcd 3.5 here, so only the recorded answers are compared"),
-        Some(etcd) => {
-            let actual = calls(&expected, std::slice::from_ref(&etcd.address)).await;
-            if std::env::var_os("UNDERSTUDY_REWRITE").is_some() {
-                std::fs::write(&file, &actual).unwrap();
-                expected.clone_from(&actual);
-            }
-            compare("etcd", &expected, &actual);
+    if let Some(etcd) = real::Etcd::start().await {
+        let actual = calls(&expected, std::slice::from_ref(&etcd.address)).await;
+        if std::env::var_os("UNDERSTUDY_REWRITE").is_some() {
+            std::fs::write(&file, &actual).unwrap();
+            expected.clone_from(&actual);
         }
+        compare("etcd", &expected, &actual);
     }
     run_enabled(async |addresses| {
         compare(

@@ -133,7 +133,7 @@ async fn primary_and_other(nodes: &[String]) -> [&String; 2] {
 #[tokio::test(flavor = "multi_thread")]
 async fn random_calls_are_answered_as_by_etcd() {
     let Some(etcd) = real::Etcd::start().await else {
-        return println!("there is no etcd 3.5 here, so no random calls are compared");
+        return;
     };
     let seeds: Vec<u64> = match std::env::var("UNDERSTUDY_SEED") {
         Ok(seed) => vec![seed.parse().expect("a number")],

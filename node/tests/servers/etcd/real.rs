@@ -1,10 +1,10 @@
 //! Starts a real etcd for comparison, if one is installed.
 
-use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
+use understudy_devcluster::local_cluster::free_ports;
 
 pub struct Etcd {
     pub address: String,
@@ -13,18 +13,17 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Returns `None` if etcd is not installed, or is not version 3.5, which Understudy implements.
+    /// Reports a skip and returns `None` if etcd is not installed, or is not version 3.5, which Understudy implements.
     pub async fn start() -> Option<Etcd> {
-        let version = Command::new("etcd").arg("--version").output().ok()?;
-        if !version.stdout.starts_with(b"etcd Version: 3.5.") {
+        let version = Command::new("etcd").arg("--version").output();
+        if !version.is_ok_and(|it| it.stdout.starts_with(b"etcd Version: 3.5.")) {
+            println!("skipped: the comparison with a real etcd needs etcd 3.5 in PATH");
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
-        let free = || TcpListener::bind("127.0.0.1:0").unwrap();
-        let (clients, peers) = (free(), free());
-        let address = clients.local_addr().unwrap().to_string();
-        let urls = [&clients, &peers].map(|port| format!("http://{}", port.local_addr().unwrap()));
-        drop((clients, peers));
+        let ports = free_ports(1).unwrap()[0];
+        let address = format!("127.0.0.1:{}", ports.public);
+        let urls = [ports.public, ports.internal].map(|port| format!("http://127.0.0.1:{port}"));
         let process = Command::new("etcd")
             .arg("--data-dir")
             .arg(dir.path().join("data"))
@@ -45,7 +44,7 @@ impl Etcd {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .ok()?;
+            .unwrap();
         while TcpStream::connect(&address).await.is_err() {
             sleep(Duration::from_millis(20)).await;
         }

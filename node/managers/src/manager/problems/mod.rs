@@ -1,7 +1,7 @@
 //! Describes the cluster's current problems, each with its remedy.
 //!
 //! The status, the admin page and the leader's health conditions all show this one list, so they agree. Every advised
-//! command is complete, and one that can lose data only shows a preview. The tests in `node/tests/failure_states`
+//! command is complete, and one that can lose data only shows a preview. The tests in `node/tests/live/failure_states`
 //! run the commands as printed.
 
 mod clocks;

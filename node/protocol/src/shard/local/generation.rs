@@ -314,7 +314,7 @@ impl GenerationState {
             self.applied,
             self.position
         );
-        debug_assert!(
+        assert!(
             !(rebuilding && self.uncommitted.has_states()),
             "a staged generation runs no requests"
         );

@@ -2,7 +2,7 @@
 //! leader.
 
 use super::rules::{LeaderHarness, S1};
-use crate::builders::force_promotion;
+use crate::cluster_control::builders::force_promotion;
 use understudy_proto::ids::*;
 use understudy_protocol::control::message::*;
 use understudy_protocol::control::{Action, Awaited, Input};

@@ -5,7 +5,7 @@
 
 use super::walk::heal;
 use super::world::{Node, World};
-use crate::builders::force_promotion;
+use crate::cluster_control::builders::force_promotion;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;
 

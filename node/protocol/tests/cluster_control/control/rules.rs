@@ -1,6 +1,6 @@
 //! Tests of the leader's rules, and their harness: one controller whose proposals are applied at once.
 
-use crate::builders::create_namespace;
+use crate::cluster_control::builders::create_namespace;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::*;
 use understudy_protocol::control::message::*;
@@ -73,7 +73,7 @@ impl LeaderHarness {
 
     /// Without nodes, and without a leader.
     fn empty(control: ControlSettings, knows: FeatureLevel) -> LeaderHarness {
-        crate::choose_mutant();
+        crate::cluster_control::choose_mutant();
         let mut harness = LeaderHarness {
             now: Instant::ZERO + Duration::from_millis(10_000),
             tables: Tables::default(),

@@ -3,7 +3,7 @@
 
 use super::operators::{operate, settle, take_all_back};
 use super::world::World;
-use crate::builders::lease_change;
+use crate::cluster_control::builders::lease_change;
 use understudy_proto::ids::NodeId;
 use understudy_protocol::control::Input;
 use understudy_protocol::control::message::{AssignmentRequest, Condition};

@@ -7,7 +7,7 @@
 //! after each change of a rule.
 
 use super::former::FormerManagers;
-use crate::builders::complete_request;
+use crate::cluster_control::builders::complete_request;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::*;
 use understudy_protocol::control::message::*;
@@ -111,7 +111,7 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64, managers: usize) -> World {
-        crate::choose_mutant();
+        crate::cluster_control::choose_mutant();
         let manager = || Manager {
             controller: Controller::new(ControlSettings::default()),
             tables: Tables::default(),

@@ -2,7 +2,7 @@
 //! managers.
 
 use super::{TablesHarness, registration};
-use crate::builders::{bind_command, first_request};
+use crate::cluster_control::builders::{bind_command, first_request};
 use understudy_proto::ids::*;
 use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::policy::ConflictPolicy;

@@ -1,7 +1,7 @@
 //! Tests forced promotions in the tables: when they are refused, what they record, and what they survive.
 
 use super::TablesHarness;
-use crate::builders::{force_promotion, promotion, with_mode};
+use crate::cluster_control::builders::{force_promotion, promotion, with_mode};
 use std::collections::BTreeSet;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;

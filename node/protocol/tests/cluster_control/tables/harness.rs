@@ -1,6 +1,8 @@
 //! A test harness that applies commands to the tables one after another.
 
-use crate::builders::{bind_command, create_namespace, placement, promotion, raise_clock};
+use crate::cluster_control::builders::{
+    bind_command, create_namespace, placement, promotion, raise_clock,
+};
 use understudy_proto::ids::*;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::command::*;
@@ -33,7 +35,7 @@ impl TablesHarness {
     }
 
     pub fn run(&mut self, command: Command) -> Result<CommandResponse, Refusal> {
-        crate::choose_mutant();
+        crate::cluster_control::choose_mutant();
         self.index += 1;
         let client = ClientId::from_parts(1, 0);
         let sequence = Sequence(self.index);

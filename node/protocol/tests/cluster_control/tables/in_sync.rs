@@ -2,7 +2,7 @@
 //! eligible.
 
 use super::TablesHarness;
-use crate::builders::{alter_namespace, in_sync_with_minimum, promotion};
+use crate::cluster_control::builders::{alter_namespace, in_sync_with_minimum, promotion};
 use std::collections::BTreeSet;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;

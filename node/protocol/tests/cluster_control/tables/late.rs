@@ -2,7 +2,7 @@
 
 use super::harness::{TablesHarness, registration};
 use super::placed;
-use crate::builders::{bind_command, first_request};
+use crate::cluster_control::builders::{bind_command, first_request};
 use understudy_proto::ids::*;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::*;

@@ -3,7 +3,7 @@
 
 use super::recovery::{self, MANAGERS, NOW, runs};
 use super::{TablesHarness, placed};
-use crate::builders::with_mode;
+use crate::cluster_control::builders::with_mode;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::recover;
 use understudy_protocol::tables::*;

@@ -1,6 +1,8 @@
 //! The tables: one test for each rule, and random commands on two managers.
 
-use crate::builders::{first_request, lease_change, placement, promotion, raise_clock};
+use crate::cluster_control::builders::{
+    first_request, lease_change, placement, promotion, raise_clock,
+};
 use understudy_proto::failure::{Applied as WasApplied, Failure, Reason};
 use understudy_proto::ids::*;
 use understudy_proto::limits;

@@ -1,7 +1,7 @@
 //! Tests that namespace changes preserve concurrent changes of other settings, and never reuse log positions.
 
 use super::placed;
-use crate::builders::{first_request, placement};
+use crate::cluster_control::builders::{first_request, placement};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;
 

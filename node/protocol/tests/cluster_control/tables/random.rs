@@ -1,7 +1,7 @@
 //! Random commands on two managers.
 
 use super::harness::registration;
-use crate::builders::{bind_command, force_promotion, lease_change, raise_clock};
+use crate::cluster_control::builders::{bind_command, force_promotion, lease_change, raise_clock};
 use proptest::prelude::*;
 use understudy_proto::ids::*;
 use understudy_protocol::control::message;

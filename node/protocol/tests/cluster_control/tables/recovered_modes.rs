@@ -1,7 +1,7 @@
 //! Tests a recovery from tables that are older than a change of mode.
 
 use super::recovery::{holds, placed, recovered};
-use crate::builders::{placement, with_mode};
+use crate::cluster_control::builders::{placement, with_mode};
 use understudy_protocol::tables::ReplicationMode::{self, InSync, Lazy};
 
 /// Recovers tables of epoch 1 in mode `old`, from replicas with these last epochs and modes. Returns the modes of the

@@ -1,7 +1,7 @@
 //! Tests the shards' rows after a recovery, in races that the random model lacks or rarely reaches.
 
 use super::recovery::{MANAGERS, NOW, create, holds, place, placed, recovered, runs};
-use crate::builders::promotion;
+use crate::cluster_control::builders::promotion;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;

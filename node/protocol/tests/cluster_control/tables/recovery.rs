@@ -2,7 +2,7 @@
 //! the helpers of the `recovered_*` tests.
 
 use super::{TablesHarness, registration};
-use crate::builders::{placement, with_mode};
+use crate::cluster_control::builders::{placement, with_mode};
 use understudy_proto::ids::*;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::recovery::*;

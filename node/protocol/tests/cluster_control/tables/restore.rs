@@ -1,7 +1,7 @@
 //! Tests how the tables of a new cluster are restored from the tables in a backup.
 
 use super::{DAY, TablesHarness};
-use crate::builders::{bind_command, placement, raise_clock, with_mode};
+use crate::cluster_control::builders::{bind_command, placement, raise_clock, with_mode};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::*;
 use understudy_protocol::features::FeatureLevel;

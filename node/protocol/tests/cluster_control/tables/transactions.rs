@@ -3,7 +3,7 @@
 use super::recovery::{holds, placed, recovered};
 use super::restore::{backup, begin, empty, run};
 use super::*;
-use crate::builders::with_mode;
+use crate::cluster_control::builders::with_mode;
 use ReplicationMode::{InSync, Lazy};
 use understudy_protocol::control::message;
 use understudy_protocol::features::TRANSACTIONS;
@@ -79,7 +79,7 @@ fn transactions_stay_on_and_the_namespace_stays_in_sync() {
 #[test]
 fn the_setting_is_encoded_only_when_used_and_then_needs_its_level() {
     let is_named = |bytes: &[u8]| bytes.windows(12).any(|it| it == b"transactions");
-    let create = |settings| crate::builders::create_namespace("main", 2, settings);
+    let create = |settings| crate::cluster_control::builders::create_namespace("main", 2, settings);
     for command in [create(with_mode(InSync)), change(Some(InSync), None)] {
         assert!(!is_named(&message::encode(&command)));
         assert!(command.required_level() < TRANSACTIONS.level());

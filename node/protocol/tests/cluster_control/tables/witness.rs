@@ -2,7 +2,7 @@
 //! witness. A witness is a replica that renews the primary's lease.
 
 use super::TablesHarness;
-use crate::builders::lease_change;
+use crate::cluster_control::builders::lease_change;
 use std::collections::BTreeSet;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;

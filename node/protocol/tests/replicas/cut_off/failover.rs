@@ -1,7 +1,7 @@
 //! Two replicas, between which a failover cuts off writes to one key.
 
 use super::oracle::{Act, Model};
-use crate::process::{Process, SHARD, assignment, process};
+use crate::replicas::process::{Process, SHARD, assignment, process};
 use bytes::Bytes;
 use understudy_proto::failure::Failure;
 use understudy_proto::{ClientId, Epoch, LogPosition, NamespaceId, NodeId, RequestId, Sequence};

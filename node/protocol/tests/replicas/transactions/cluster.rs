@@ -5,7 +5,7 @@
 
 use super::node::{LAYOUT, Node, State};
 use super::requests::{add, at_least, id, key, request, shard_of};
-use crate::process::assignment;
+use crate::replicas::process::assignment;
 use std::collections::BTreeMap;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;

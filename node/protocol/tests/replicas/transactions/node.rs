@@ -1,6 +1,6 @@
 //! Test fixture: a process with one replica, its disk, its lease and its clocks.
 
-use crate::process::{process, settings};
+use crate::replicas::process::{process, settings};
 use std::collections::VecDeque;
 use understudy_proto::limits::RECORD_BYTES_MAX;
 use understudy_proto::{Epoch, ProcessId, ShardId};

@@ -2,7 +2,7 @@
 //! failover.
 
 use super::*;
-use crate::builders::{complete_request, drop_request, in_sync_with_minimum};
+use crate::cluster_control::builders::{complete_request, drop_request, in_sync_with_minimum};
 
 pub(super) const IN_SYNC: ShardId = ShardId(3);
 

@@ -2,7 +2,7 @@
 //! reducing redundancy.
 
 use super::*;
-use crate::builders::complete_request;
+use crate::cluster_control::builders::complete_request;
 
 const ALL: [u64; 4] = [1, 2, 3, 4];
 /// The quiet period before rebalancing starts, in milliseconds.

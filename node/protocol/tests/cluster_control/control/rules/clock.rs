@@ -1,7 +1,7 @@
 //! Tests the cluster time of a leader and three nodes whose wall clocks are wrong.
 
 use super::*;
-use crate::builders::raise_clock;
+use crate::cluster_control::builders::raise_clock;
 use understudy_protocol::control::NodeControl;
 use understudy_protocol::tables::clock::request_reset;
 

@@ -2,7 +2,7 @@
 
 use super::assignment_requests::{IN_SYNC, drop_in_sync};
 use super::*;
-use crate::builders::complete_request;
+use crate::cluster_control::builders::complete_request;
 
 impl LeaderHarness {
     /// Sends a node's report on its replica of the first shard.

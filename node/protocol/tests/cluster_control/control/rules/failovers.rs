@@ -1,7 +1,7 @@
 //! Tests when a failover begins, which replica it promotes, and what happens to the others.
 
 use super::*;
-use crate::builders::claim_of;
+use crate::cluster_control::builders::claim_of;
 
 #[test]
 fn an_exit_report_ends_the_wait_for_that_process_only() {

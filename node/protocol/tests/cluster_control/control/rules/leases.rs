@@ -1,7 +1,7 @@
 //! Tests when a leader grants leases, and how long it waits for those that may still be valid.
 
 use super::*;
-use crate::builders::{claim_of, lease_change};
+use crate::cluster_control::builders::{claim_of, lease_change};
 
 fn all() -> Grants {
     let except = Vec::new();

@@ -2,7 +2,7 @@
 //! replaced.
 
 use super::*;
-use crate::builders::{complete_request, drop_request, lease_change, with_mode};
+use crate::cluster_control::builders::{complete_request, drop_request, lease_change, with_mode};
 use understudy_protocol::control::DegradationCause::{self, LinkBroken, NoProgress};
 use understudy_protocol::policy::ConflictPolicy;
 

@@ -1,7 +1,7 @@
 //! Tests a live node whose store was declared lost: it blocks nothing, is notified, and can be readmitted.
 
 use super::*;
-use crate::builders::force_promotion;
+use crate::cluster_control::builders::force_promotion;
 
 impl LeaderHarness {
     /// Partitions the node that has no primary, declares its store lost, and heals the partition.

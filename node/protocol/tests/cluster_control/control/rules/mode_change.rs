@@ -1,7 +1,7 @@
 //! Tests how the leader and the tables change a namespace between `lazy` and `in_sync`.
 
 use super::*;
-use crate::builders::{alter_namespace, in_sync_with_minimum, with_mode};
+use crate::cluster_control::builders::{alter_namespace, in_sync_with_minimum, with_mode};
 use ReplicationMode::{InSync, Lazy};
 
 const ALL: [u64; 3] = [1, 2, 3];

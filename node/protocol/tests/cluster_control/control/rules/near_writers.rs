@@ -2,7 +2,7 @@
 //! lowest priority.
 
 use super::*;
-use crate::builders::{alter_namespace, drop_request, in_sync_with_minimum};
+use crate::cluster_control::builders::{alter_namespace, drop_request, in_sync_with_minimum};
 use understudy_protocol::writers::WriterShares;
 
 const ALL: [u64; 4] = [1, 2, 3, 4];

@@ -1,7 +1,7 @@
 //! Tests replicas that were replaced while their nodes were away. They are kept until their replacements are complete.
 
 use super::*;
-use crate::builders::complete_request;
+use crate::cluster_control::builders::complete_request;
 use understudy_protocol::tables::recovery::recover;
 
 /// A node was away for so long that a fourth node is joining in its place. Now the node is back and has reported its

@@ -1,7 +1,7 @@
 //! Tests placement: replicas go to the sites that their namespace lists, with the primary at the first.
 
 use super::*;
-use crate::builders::complete_request;
+use crate::cluster_control::builders::complete_request;
 
 #[test]
 fn each_namespace_has_its_primary_at_its_first_site_and_replicas_only_at_its_own() {

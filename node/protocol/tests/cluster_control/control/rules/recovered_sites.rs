@@ -1,7 +1,7 @@
 //! Tests sites whose managers were recovered independently and that meet again. The later recovery wins.
 
 use super::*;
-use crate::builders::create_namespace;
+use crate::cluster_control::builders::create_namespace;
 use understudy_protocol::tables::recovery::{HeldReplica, Inventory, recover};
 
 const NOW: u64 = 1_795_365_000_000;

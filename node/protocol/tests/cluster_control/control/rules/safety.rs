@@ -1,7 +1,7 @@
 //! Tests when the leader confirms that the next node may be taken down.
 
 use super::*;
-use crate::builders::{alter_namespace, in_sync_with_minimum};
+use crate::cluster_control::builders::{alter_namespace, in_sync_with_minimum};
 use understudy_protocol::control::SafetyScope::{Cluster, Established, Resuming, Returning};
 use understudy_protocol::control::{SafetyQuery, SafetyScope};
 
@@ -104,7 +104,7 @@ fn an_empty_node_waits_for_the_rebuild_wherever_it_happens() {
     assert!(!passes(&mut harness, Returning(empty), LONG_MS));
     let mut request = harness.heartbeat(1);
     let revision = harness.row(S1).revision;
-    request.asks = vec![crate::builders::complete_request(
+    request.asks = vec![crate::cluster_control::builders::complete_request(
         S1,
         Epoch(1),
         revision,
@@ -143,7 +143,7 @@ fn a_replica_outside_the_in_sync_set_fails_its_own_node() {
     let mut harness = replicated(3, in_sync_with_minimum(2));
     let (revision, replica) = (harness.row(S1).revision, harness.process(3).copy());
     let mut request = harness.heartbeat(1);
-    request.asks = vec![crate::builders::drop_request(
+    request.asks = vec![crate::cluster_control::builders::drop_request(
         S1,
         Epoch(1),
         revision,

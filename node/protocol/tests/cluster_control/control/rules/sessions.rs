@@ -1,7 +1,7 @@
 //! Tests that sessions expire as fast as they are created.
 
 use super::*;
-use crate::builders::raise_clock;
+use crate::cluster_control::builders::raise_clock;
 use understudy_proto::limits::SESSION_HORIZON_MS as DAY;
 
 /// A hundred one-shot programs a second, such as commands in scripts, create 6,000 client ids a minute.

@@ -1,7 +1,7 @@
 //! Tests stalled in_sync shards: if nothing commits although enough replicas are healthy, another replica takes over.
 
 use super::*;
-use crate::builders::{drop_request, with_mode};
+use crate::cluster_control::builders::{drop_request, with_mode};
 
 const S3: ShardId = ShardId(3);
 

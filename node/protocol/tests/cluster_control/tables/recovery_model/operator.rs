@@ -3,7 +3,7 @@
 use super::machines::SITES;
 use super::store::{Store, index};
 use super::world::World;
-use crate::builders::{create_namespace, force_promotion};
+use crate::cluster_control::builders::{create_namespace, force_promotion};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;
 

@@ -5,7 +5,7 @@ use super::super::TablesHarness;
 use super::super::recovery::{NOW, known};
 use super::invariants::Truth;
 use super::store::{Life, Store, View, index};
-use crate::control::Rng;
+use crate::cluster_control::control::Rng;
 use std::collections::BTreeSet;
 use std::fmt::Arguments;
 use std::rc::Rc;

@@ -13,6 +13,7 @@ use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded, store_failure
 use crate::request_ids;
 use crate::shard::{ClientWrite, DedupLookup, Responder};
 use futures::StreamExt;
+use futures::stream::{Buffered, Iter};
 use std::ops::Range;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -259,7 +260,7 @@ async fn at_this_node(
             query,
         )
     });
-    let mut lookups = futures::stream::iter(lookups).buffered(OUTCOME_SHARDS_MAX);
+    let mut lookups = in_shards(lookups);
     while let Some(lookup) = lookups.next().await {
         let result = lookup?;
         response.found.extend(result.found);
@@ -282,7 +283,7 @@ async fn at_this_node(
         let fencing = to_fence
             .into_iter()
             .map(|(index, shard)| fence_shard(node, index, shard, query.id, deadline));
-        let mut fencing = futures::stream::iter(fencing).buffered(OUTCOME_SHARDS_MAX);
+        let mut fencing = in_shards(fencing);
         while let Some((index, fenced)) = fencing.next().await {
             match fenced {
                 Ok(()) => response.fenced_shards.push(index),
@@ -294,6 +295,11 @@ async fn at_this_node(
         }
     }
     Ok(response)
+}
+
+/// Runs one step for each shard, several at a time, and yields the results in order.
+fn in_shards<I: Iterator<Item: Future>>(steps: I) -> Buffered<Iter<I>> {
+    futures::stream::iter(steps).buffered(OUTCOME_SHARDS_MAX)
 }
 
 /// The result of searching one shard on this node.
@@ -441,6 +447,20 @@ mod tests {
         assert_eq!(ms(4_096, LONG), 10_192);
         assert_eq!(ms(4_096, Duration::from_secs(5)), 4_500);
         assert_eq!(ms(4_096, Duration::ZERO), 0);
+    }
+
+    #[test]
+    fn slow_shards_do_not_wait_for_each_other() {
+        let started = std::cell::Cell::new(0);
+        let fences = (0..4_096).map(|_| async {
+            started.set(started.get() + 1);
+            std::future::pending::<()>().await;
+        });
+        assert_eq!(
+            futures::FutureExt::now_or_never(in_shards(fences).next()),
+            None
+        );
+        assert_eq!(started.get(), OUTCOME_SHARDS_MAX);
     }
 
     #[test]

@@ -12,7 +12,7 @@
 //! actual behaviour into the files. Use it after a protocol change too, and review the result before you keep it.
 //!
 //! ```text
-//! UNDERSTUDY_REWRITE=1 cargo nextest run --cargo-profile ci -p understudy-protocol --test scenarios
+//! UNDERSTUDY_REWRITE=1 cargo nextest run --cargo-profile ci -p understudy-protocol --test protocol scenarios::
 //! ```
 //!
 //! | command | effect |
@@ -54,22 +54,20 @@
 
 #![allow(clippy::disallowed_methods)] // Tests may do I/O.
 
-mod scenarios {
-    pub mod command;
-    pub mod earlier_levels;
-    pub mod machine;
-    pub mod machine_commands;
-    pub mod managers;
-    pub mod network;
-    pub mod script;
-    pub mod show;
-    pub mod subscribers;
-    pub mod trace;
-    pub mod walk;
-    pub mod world;
-}
+mod command;
+mod earlier_levels;
+mod machine;
+mod machine_commands;
+mod managers;
+mod network;
+mod script;
+mod show;
+mod subscribers;
+mod trace;
+mod walk;
+mod world;
 
-use scenarios::{earlier_levels, script::Script, walk::Load, walk::Walk, world::World};
+use self::{script::Script, walk::Load, walk::Walk, world::World};
 use std::panic::catch_unwind;
 use std::path::{Path, PathBuf};
 use understudy_proto::{LogPosition, NodeId};

@@ -3,7 +3,6 @@
 //! If a golden test fails, the format has changed. That needs a new format number and a reader for the old format, not
 //! new golden bytes.
 
-#[path = "record_format/transactions.rs"]
 mod transactions;
 
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! A cluster, and an operator who breaks it, reads its status and pastes the advised commands into a shell.
 
+use super::reports;
 use crate::polling::{Polling, pause};
-use crate::reports;
 use serde_json::Value;
 use std::path::Path;
 use std::process::{Command, Output};

@@ -1,6 +1,6 @@
 //! The failure states of disks, nodes and managers.
 
-use crate::operator::{BINARY, Operator, TIMEOUT, first_command};
+use super::operator::{BINARY, Operator, TIMEOUT, first_command};
 use crate::polling::{Polling, pause};
 use crate::small_disk::Disk;
 use rustix::process::Signal;

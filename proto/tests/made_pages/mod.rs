@@ -2,7 +2,7 @@
 //! copied unchanged, so their links are relative to `docs/reference/`. This command regenerates the pages:
 //!
 //! ```text
-//! UNDERSTUDY_REWRITE=1 cargo test -p understudy-proto --test made_pages
+//! UNDERSTUDY_REWRITE=1 cargo test -p understudy-proto --test proto made_pages
 //! ```
 
 mod errors;
@@ -41,7 +41,7 @@ fn compare(page: &str, generate: impl Fn(&str, &str) -> String) {
     let differs = text.lines().zip(new.lines()).find(|(old, new)| old != new);
     panic!(
         "docs/{page} differs from the program. It has, and should have:\n{differs:#?}\nRegenerate it: \
-         UNDERSTUDY_REWRITE=1 cargo test -p understudy-proto --test made_pages"
+         UNDERSTUDY_REWRITE=1 cargo test -p understudy-proto --test proto made_pages"
     );
 }
 

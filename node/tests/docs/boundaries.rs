@@ -217,3 +217,33 @@ fn every_patch_is_in_use() {
     let lock = std::fs::read_to_string("../Cargo.lock").unwrap();
     assert!(!lock.contains("[[patch.unused]]"));
 }
+
+#[test]
+fn no_package_has_debug_assertions_that_its_tests_would_not_run() {
+    fn check(path: &Path) {
+        if path.is_dir() {
+            return path
+                .read_dir()
+                .unwrap()
+                .for_each(|it| check(&it.unwrap().path()));
+        }
+        let code = std::fs::read_to_string(path).unwrap_or_default();
+        assert!(!code.contains("debug_assert"), "{}", path.display());
+    }
+    let manifest = |dir: &Path| -> toml::Table {
+        std::fs::read_to_string(dir.join("Cargo.toml"))
+            .unwrap()
+            .parse()
+            .unwrap()
+    };
+    let workspace = manifest(Path::new(".."));
+    for member in workspace["workspace"]["members"].as_array().unwrap() {
+        let dir = Path::new("..").join(member.as_str().unwrap());
+        let package = manifest(&dir);
+        let profile =
+            workspace["profile"]["ci"]["package"].get(package["package"]["name"].as_str().unwrap());
+        if profile.is_none_or(|it| it.get("debug-assertions").is_none()) {
+            check(&dir.join("src"));
+        }
+    }
+}

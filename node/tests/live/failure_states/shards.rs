@@ -1,6 +1,6 @@
 //! The failure states of shards and their data.
 
-use crate::operator::{Operator, first_command};
+use super::operator::{Operator, first_command};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by make failure_states"]

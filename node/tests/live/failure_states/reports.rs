@@ -1,7 +1,7 @@
 //! Checks that all the ways in which a cluster reports its health agree.
 
-use crate::alerts::{self, Scrape};
-use crate::operator::Operator;
+use super::alerts::{self, Scrape};
+use super::operator::Operator;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::process::Command;

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::process::Command;
 
-const RULES: &str = include_str!("../../packaging/prometheus/understudy.rules.yml");
+const RULES: &str = include_str!("../../../packaging/prometheus/understudy.rules.yml");
 /// The time for which the scraped values are assumed to last. It exceeds the `for` of the alerts in question.
 const MINUTES: u32 = 20;
 

@@ -1,0 +1,10 @@
+//! The package's integration tests. They form one program, because each further one compiles the same generic code again.
+
+mod algorithms;
+mod benchmarks;
+mod forecast_examples;
+mod forecast_manual;
+mod formulas;
+mod namespace;
+mod run_length;
+mod scenario_files;
