@@ -60,8 +60,8 @@ async fn forward_responses(
 }
 
 /// Sends one payment, without a retry. Returns the raw HTTP response.
-async fn pay(node: &str) -> String {
-    let body = r#"{"ops": [{"op": "add", "key": "sum", "delta": 1}]}"#;
+async fn pay(node: &str, account: usize) -> String {
+    let body = format!(r#"{{"ops": [{{"op": "add", "key": "{account}", "delta": 1}}]}}"#);
     let length = body.len();
     let request = format!(
         "POST /v1/pay/transactions?deadline_ms=60000 HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\
@@ -70,8 +70,8 @@ async fn pay(node: &str) -> String {
     exchange(node, &request).await
 }
 
-async fn sum(pay: &Namespace) -> i64 {
-    let object = pay.get("sum").await.unwrap();
+async fn balance(pay: &Namespace, account: usize) -> i64 {
+    let object = pay.get(account.to_string()).await.unwrap();
     object.map_or(0, |object| object.counter("").unwrap())
 }
 
@@ -82,7 +82,7 @@ async fn test(addresses: &[String; 3], links: &[Link; 2]) {
         ..policy(1, 2)
     };
     let pay_into = create(&client, "pay", policy, true).await;
-    pay_into.add("sum", "", 0).await.unwrap();
+    pay_into.add("first", "", 0).await.unwrap();
     let route = pay_into.route().await.unwrap();
     let primary = route.shards[0].primary.expect("it wrote");
     let at = links.iter().position(|link| {
@@ -91,22 +91,24 @@ async fn test(addresses: &[String; 3], links: &[Link; 2]) {
     });
     let at = at.expect("a node");
     let far = &addresses[1 + (1 - at)];
-    assert!(pay(far).await.starts_with("HTTP/1.1 200"));
+    assert!(pay(far, PAYMENTS).await.starts_with("HTTP/1.1 200"));
     // The payments run, but no response comes back.
     links[at].forgotten.send_modify(|times| *times += 1);
-    let paying = (0..PAYMENTS).map(|_| pay(far));
+    let paying = (0..PAYMENTS).map(|account| pay(far, account));
     let responses = futures::future::join_all(paying).await;
-    let paid = responses
-        .iter()
-        .filter(|response| response.starts_with("HTTP/1.1 200"));
-    let paid = paid.count();
-    let unsure = responses
-        .iter()
-        .filter(|it| it.contains(r#""applied":"unknown""#));
-    let unsure = unsure.count();
-    assert!(unsure > 0, "the link did not fail: {responses:?}");
-    assert_eq!(paid + unsure, PAYMENTS, "{responses:?}");
-    assert_eq!(sum(&pay_into).await, 1 + PAYMENTS as i64);
+    let mut ran_unanswered = 0;
+    for (account, response) in responses.iter().enumerate() {
+        let runs = balance(&pay_into, account).await;
+        if response.starts_with("HTTP/1.1 200") {
+            assert_eq!(runs, 1, "{response}");
+        } else {
+            // The lost response may also have been a refusal, such as for a late lease.
+            assert!(response.contains(r#""applied":"unknown""#), "{response}");
+            assert!(runs <= 1, "{runs} runs: {response}");
+            ran_unanswered += runs;
+        }
+    }
+    assert!(ran_unanswered > 0, "the link did not fail: {responses:?}");
 }
 
 #[tokio::test]

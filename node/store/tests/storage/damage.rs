@@ -261,30 +261,48 @@ fn an_orphan_of_another_shard_is_damage() {
 
 #[test]
 fn a_damaged_block_is_an_error_for_every_read_that_needs_it() {
-    let dir = filled();
-    raw(dir.path(), |db| {
-        for family in Family::ALL {
-            db.flush_cf(db.cf_handle(family.name()).unwrap()).unwrap();
+    for family in Family::ALL {
+        let dir = filled();
+        damage_first_blocks(dir.path(), family);
+        let database = match (family, Database::open(dir.path(), &small())) {
+            // Opening reads all metadata.
+            (Family::Meta, Err(OpenError::Damaged(_))) => continue,
+            (_, opened) => opened.unwrap(),
+        };
+        let reads = match family {
+            Family::Objects => vec![
+                database.object(SHARD, 0, b"k3").map(drop),
+                database.objects_after(SHARD, 0, None, usize::MAX).map(drop),
+            ],
+            Family::Log => vec![database.records(SHARD, 0, Version(1), usize::MAX).map(drop)],
+            Family::Dedup => vec![database.dedup_after(SHARD, 0, None, usize::MAX).map(drop)],
+            Family::Orphans => vec![database.orphans(SHARD, None, usize::MAX).map(drop)],
+            Family::Meta => panic!("a store with corrupt metadata was opened"),
+        };
+        for read in reads {
+            assert!(
+                matches!(read, Err(StoreError::Corrupt(_))),
+                "{}: {read:?}",
+                family.name()
+            );
         }
-    });
-    for file in tables(dir.path()) {
-        let mut bytes = std::fs::read(&file).unwrap();
-        // The first block: the data.
-        bytes[20] ^= 0xff;
-        std::fs::write(&file, bytes).unwrap();
     }
-    let database = Database::open(dir.path(), &small()).unwrap();
-    let errors = [
-        database.object(SHARD, 0, b"k3").map(drop),
-        database.objects_after(SHARD, 0, None, usize::MAX).map(drop),
-        database.records(SHARD, 0, Version(1), usize::MAX).map(drop),
-        database.dedup_after(SHARD, 0, None, usize::MAX).map(drop),
-        database.orphans(SHARD, None, usize::MAX).map(drop),
-        database.open_shard(SHARD).map(drop),
-        database.shards().map(drop),
-    ];
-    for error in errors {
-        assert!(matches!(error, Err(StoreError::Corrupt(_))), "{error:?}");
+}
+
+/// Corrupts the first data block in each of the family's files.
+fn damage_first_blocks(dir: &Path, family: Family) {
+    let mut files = Vec::new();
+    raw(dir, |db| {
+        db.flush_cf(db.cf_handle(family.name()).unwrap()).unwrap();
+        files = db.live_files().unwrap();
+    });
+    files.retain(|file| file.column_family_name == family.name());
+    assert!(!files.is_empty(), "{} has no file", family.name());
+    for file in files {
+        let path = dir.join("store").join(file.name.trim_start_matches('/'));
+        let mut bytes = std::fs::read(&path).unwrap();
+        bytes[20] ^= 0xff;
+        std::fs::write(&path, bytes).unwrap();
     }
 }
 

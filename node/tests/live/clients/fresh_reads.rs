@@ -94,6 +94,8 @@ async fn scans_of_an_in_sync_shard_are_answered_while_others_write() {
     };
     serving::create(&client, NODES, "strict", policy).await;
     let strict = client.namespace("strict");
+    // The managers report a new shard as healthy before its nodes have opened it. A commit needs all of them.
+    strict.put("k", "v0").await.unwrap();
     let writing = tokio::spawn({
         let strict = strict.clone();
         async move {
