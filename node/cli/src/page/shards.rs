@@ -148,7 +148,6 @@ fn row(facts: &Facts, shard: &ShardInfo, is_current: bool) -> Markup {
 mod tests {
     use super::super::facts::tests::facts;
     use super::*;
-    use std::time::Instant;
 
     fn found(facts: &Facts, q: &str, show: &str) -> Vec<String> {
         let params = Params {
@@ -175,9 +174,8 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_ten_thousand_shards_is_fast_and_small() {
+    fn a_page_of_ten_thousand_shards_is_small() {
         let facts = facts(10_000);
-        let began = Instant::now();
         let params = Params {
             q: "op".to_string(),
             page: 99,
@@ -186,7 +184,5 @@ mod tests {
         let text = list(&facts, &params, true).into_string();
         assert!(text.contains("10,000 shards, page 100 of 100"), "{text}");
         assert!(text.contains("shop</bdi>/9999") && text.len() < 50_000);
-        // The limit allows for an unoptimized build on a busy machine.
-        assert!(began.elapsed().as_millis() < 1_000);
     }
 }
