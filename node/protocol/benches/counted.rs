@@ -20,12 +20,12 @@ struct Work {
 const WORKS: [Work; 2] = [
     Work {
         name: "puts",
-        expected: 57_000_000,
+        expected: 44_100_000,
         run: puts,
     },
     Work {
         name: "records",
-        expected: 64_800_000,
+        expected: 37_000_000,
         run: records,
     },
 ];
