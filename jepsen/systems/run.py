@@ -28,7 +28,7 @@ LIKE_REDIS = "--workload set --nemesis partition-primary --failover 30s --client
 POWER = "--nemesis power-all,power-primary,power-one"
 POWER_OF_ALL = "--nemesis power-all --failover 3s"
 REDIS_LOG = "--env 'OPTIONS=--appendonly yes --appendfsync {}'"
-# Depending on the lost sectors, a node lacks acknowledged writes or reports a corrupt store.
+# Also matches a system that does not recover, for which no checker reports a finding.
 ANY_VIOLATION = "any violation"
 CASES = [
     Case("redis", "Redis with Sentinel, default settings", finding="lost"),
