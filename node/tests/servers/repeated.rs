@@ -2,7 +2,9 @@
 
 use crate::nodes::{client, create, exchange, manager_config, policy, process};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::{copy, sink};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -17,6 +19,7 @@ use understudy_server::data_node;
 const PAYMENTS: usize = 60;
 /// Fewer than there are payments, so that most outcomes expire before any retry.
 const OUTCOMES_KEPT: u32 = 20;
+const BREAKS_MAX: usize = 5;
 
 /// A proxy in front of a node.
 struct Link {
@@ -91,14 +94,35 @@ async fn test(addresses: &[String; 3], links: &[Link; 2]) {
     });
     let at = at.expect("a node");
     let far = &addresses[1 + (1 - at)];
-    assert!(pay(far, PAYMENTS).await.starts_with("HTTP/1.1 200"));
-    // The payments run, but no response comes back.
-    links[at].forgotten.send_modify(|times| *times += 1);
-    let paying = (0..PAYMENTS).map(|account| pay(far, account));
-    let responses = futures::future::join_all(paying).await;
+    // A broken connection loses no outcome if the primary expires none before the retries arrive.
+    for round in 0..BREAKS_MAX {
+        let accounts = round * PAYMENTS..(round + 1) * PAYMENTS;
+        if pay_without_responses(far, &links[at], &pay_into, accounts).await > 0 {
+            return;
+        }
+    }
+    panic!("no outcome expired before its retry");
+}
+
+/// Pays into each account while the link drops the responses, and checks that no payment runs twice. Returns the number
+/// of payments that ran although their outcome is unknown.
+async fn pay_without_responses(
+    node: &str,
+    link: &Link,
+    namespace: &Namespace,
+    accounts: Range<usize>,
+) -> i64 {
+    let connected = pay(node, usize::MAX).await;
+    assert!(connected.starts_with("HTTP/1.1 200"), "{connected}");
+    link.forgotten.send_modify(|times| *times += 1);
+    // Only a later write expires an outcome, and only after that outcome is durable.
+    let paying = accounts.zip(0..).map(async |(account, turn)| {
+        tokio::time::sleep(Duration::from_millis(25 * turn)).await;
+        (account, pay(node, account).await)
+    });
     let mut ran_unanswered = 0;
-    for (account, response) in responses.iter().enumerate() {
-        let runs = balance(&pay_into, account).await;
+    for (account, response) in futures::future::join_all(paying).await {
+        let runs = balance(namespace, account).await;
         if response.starts_with("HTTP/1.1 200") {
             assert_eq!(runs, 1, "{response}");
         } else {
@@ -108,7 +132,7 @@ async fn test(addresses: &[String; 3], links: &[Link; 2]) {
             ran_unanswered += runs;
         }
     }
-    assert!(ran_unanswered > 0, "the link did not fail: {responses:?}");
+    ran_unanswered
 }
 
 #[tokio::test]
