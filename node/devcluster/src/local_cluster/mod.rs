@@ -225,7 +225,7 @@ impl LocalCluster {
         }
         if std::mem::take(&mut self.is_new) {
             for member in &self.members {
-                while lacks_features(self.tls.as_ref(), member).await == Some(true) {
+                while may_lack_features(self.tls.as_ref(), member).await {
                     if Instant::now() >= until {
                         let (name, log) = (&member.name, member.log.display());
                         return Err(ClusterError(format!(
@@ -460,19 +460,22 @@ async fn other_process(tls: Option<&Tls>, member: &Member) -> Option<u64> {
     status["pid"].as_u64().filter(|pid| *pid != ours)
 }
 
-/// Returns whether the member is below the feature level that it supports. Earlier releases do not report that.
-async fn lacks_features(tls: Option<&Tls>, member: &Member) -> Option<bool> {
-    let status = status_of(tls, member).await?;
+/// Returns whether the member may be below the feature level that it supports. Earlier releases do not report that.
+async fn may_lack_features(tls: Option<&Tls>, member: &Member) -> bool {
+    let Some(status) = status_of(tls, member).await else {
+        return true;
+    };
     let level = match member.role {
         MemberRole::Manager => &status["tables"]["feature_level"],
         MemberRole::Node => &status["feature_level"],
     };
-    Some(level.as_u64()? < status["feature_level_supported"].as_u64()?)
+    level.as_u64() < status["feature_level_supported"].as_u64()
 }
 
+/// Returns `None` if the member does not respond, and null if its response is no JSON.
 async fn status_of(tls: Option<&Tls>, member: &Member) -> Option<serde_json::Value> {
     let response = http_get_over(tls, member.ports.admin, "/status").await;
-    serde_json::from_str(&response.ok()?.1).ok()
+    Some(serde_json::from_str(&response.ok()?.1).unwrap_or_default())
 }
 
 #[cfg(test)]
