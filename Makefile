@@ -45,6 +45,11 @@ workflows dependencies advisories slow transactions failure_states report-page s
 package crates cargo_install installers build_released build_tuned build_mutants: FORCE
 	@bash .ci/run $@
 
+# Repeats the gate's Rust tests, to find races. Example: REPEAT_RUNS=2 REPEAT_BUSY_RUNS=1 make repeat
+.PHONY: repeat
+repeat: build_tests
+	@bash .ci/parts repeat
+
 # Builds and tests only the packages for pip and npm, in target/packages. Example: make pip-npm BINARY=target/release/understudy
 .PHONY: pip-npm
 pip-npm: $(if $(BINARY),,build)

@@ -394,6 +394,7 @@ fn the_final_reads_tell_a_replica_that_lags_from_one_that_has_lost_data() {
 #[test]
 #[ignore = "starts real processes; `make slow` runs it"]
 fn a_power_loss_finds_a_missing_fsync() {
+    const NO_CACHE: &str = "the disks had no volatile cache";
     let can_mount = Command::new("unshare")
         .args(["--mount", "losetup", "--find"])
         .output();
@@ -412,7 +413,17 @@ fn a_power_loss_finds_a_missing_fsync() {
         let output = example.test("--workload set --nemesis power --time 1s", status);
         assert!(output.contains("installed: power-all"), "{output}");
         assert_eq!(findings(&output).contains(&"lost".to_string()), status == 1);
+        assert_eq!(
+            output.contains(NO_CACHE),
+            fs::File::open("/dev/fuse").is_err(),
+            "{output}"
+        );
     });
+    let example = Example::fixed();
+    let hide_fuse = r#"unshare --mount sh -c 'mount --bind /dev/null /dev/fuse; exec "$@"' sh"#;
+    let flags = "--plain --seed 1 --workload set --nemesis power --time 1s";
+    let output = example.shell(&format!("{hide_fuse} {} {flags}", example.command), 1);
+    assert!(output.contains(NO_CACHE), "{output}");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 
-# Long enough for an unoptimised build on a busy machine. Only a failing check waits this long.
+# Long enough for a development build on a busy machine. Only a failing check waits this long.
 TIMEOUT_S = 240
 
 

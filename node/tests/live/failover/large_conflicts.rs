@@ -87,7 +87,7 @@ async fn cut_off_large_writes(cluster: &mut LocalCluster, client: &Client) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn the_largest_conflicts_are_shown_and_resolved() {
-    // An unoptimised node on a busy machine takes seconds for such records, so the lease is long. A second failover
+    // A node on a busy machine takes seconds for such records, so the lease is long. A second failover
     // would undo other writes.
     let directory = tempfile::tempdir().unwrap();
     let shape = Shape {
