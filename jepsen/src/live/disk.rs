@@ -214,7 +214,7 @@ mod tests {
         std::fs::create_dir(dir.path().join("store")).unwrap();
         let path = dir.path().join("store/1.sst");
         std::fs::write(&path, vec![0; 10_000]).unwrap();
-        let mut rng = SeededRng::new(3, Purpose::LiveFaults, 0);
+        let mut rng = SeededRng::new(3, Purpose::Faults, 0);
         let description = damage(dir.path(), &mut rng).unwrap();
         let bytes = std::fs::read(&path).unwrap();
         assert_eq!(bytes.len(), 10_000);
@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn disk_fills_freezes_and_recovers() {
         let tried = std::thread::spawn(|| {
-            if let Err(why) = crate::live::kernel::own_mounts() {
+            if let Err(why) = crate::kernel::own_mounts() {
                 return eprintln!("skipped: {why}");
             }
             let dir = tempfile::tempdir().unwrap();

@@ -170,7 +170,7 @@ fn changes_until(time_ns: i64, changes: &[PrimaryChange]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::live::faults::{FaultKind, Target};
+    use crate::faults::{FaultKind, Target};
 
     const SECOND_NS: i64 = 1_000_000_000;
 

@@ -79,7 +79,7 @@ impl Machines {
         std::fs::create_dir_all(&data)?;
         allow_traversal(dir)?;
         allow_traversal(&data)?;
-        let mut rng = SeededRng::new(seed, Purpose::LivePackets, 1);
+        let mut rng = SeededRng::new(seed, Purpose::Packets, 1);
         let mut hosts = Vec::new();
         let mut sandboxes = Vec::new();
         let mut ends = Vec::new();
@@ -115,7 +115,7 @@ impl Machines {
             Some(HarnessDevice(device)) => {
                 // Links use member indexes, so the harness comes last.
                 ends.push((address(0), device));
-                let rng = SeededRng::new(seed, Purpose::LivePackets, 0);
+                let rng = SeededRng::new(seed, Purpose::Packets, 0);
                 Some(Network::start(ends, rng)?)
             }
             None => None,
@@ -388,13 +388,8 @@ mod tests {
     #[test]
     fn a_reserved_port_is_free_for_its_server_but_not_for_another_run() {
         let mut reserved = Vec::new();
-        let mut choose = || {
-            free_ports(
-                &mut SeededRng::new(1, Purpose::LivePackets, 1),
-                &mut reserved,
-            )
-            .unwrap()
-        };
+        let mut choose =
+            || free_ports(&mut SeededRng::new(1, Purpose::Packets, 1), &mut reserved).unwrap();
         let port = choose();
         assert_ne!(choose(), port);
         // A process that another test forks can hold the probe's socket for a moment.

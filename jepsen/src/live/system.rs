@@ -9,6 +9,7 @@
 //! them:
 //!
 //! ```
+//! # mod understudy_jepsen { pub use {understudy_checker as checker, understudy_live as live}; }
 //! use futures::future::BoxFuture;
 //! use std::collections::BTreeMap;
 //! use std::sync::{Arc, Mutex};

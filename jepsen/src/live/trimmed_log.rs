@@ -79,7 +79,7 @@ fn is_space_low(host: &Host) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::live::faults::Target;
+    use crate::faults::Target;
 
     #[test]
     fn only_some_faults_and_long_runs_justify_a_trim() {

@@ -136,7 +136,7 @@ impl Workers {
 
 impl Worker {
     async fn work(mut self) -> anyhow::Result<Counts> {
-        let mut rng = SeededRng::new(self.load.seed, Purpose::LiveWorkers, self.number as u64);
+        let mut rng = SeededRng::new(self.load.seed, Purpose::Workers, self.number as u64);
         let began = Instant::now();
         let interval = Duration::from_secs_f64(self.load.workers as f64 / self.load.rate);
         let mut next = began + interval.mul_f64(rng.below(1_000) as f64 / 1_000.0);

@@ -209,7 +209,7 @@ pub const VERSION_SUFFIX: &str = if cfg!(feature = "mutants") {
 
 impl Mutant {
     /// The mutants that the simulator triggers rarely, or never because other rules mask them. The scenario tests
-    /// (`node/protocol/scenarios`), or the tests `cluster_control` or `copies`, must detect these.
+    /// (`node/protocol/scenarios`), or the tests `cluster_control` or `replicas`, must detect these.
     pub const BY_SCENARIO: &'static [Mutant] = &[
         Mutant::ApplyOverDeleted,
         // No replica becomes a secondary before all others have the records that its log no longer holds.

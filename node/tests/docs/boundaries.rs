@@ -15,7 +15,8 @@ const LAYERS: &[(&str, &str, &str)] = &[
     ("protocol", "proto", HEAVY),
     ("forecast", "proto protocol", HEAVY),
     ("client", "proto", HEAVY),
-    ("jepsen", "proto protocol forecast client etcd checker devcluster", HEAVY),
+    ("jepsen", "proto protocol forecast client etcd checker devcluster live", HEAVY),
+    ("live", "proto protocol forecast client etcd checker devcluster", "rocksdb openraft"),
     // The checker judges the histories of any system.
     ("checker", "", HEAVY),
     ("etcd", "proto protocol", "tokio rocksdb openraft"),
@@ -84,6 +85,7 @@ fn is_allowed(package: &str, dependency: &Dependency) -> bool {
                 || (name == "client" && dependency.uses_default_features);
             // `devcluster` always needs the network, and its default feature `bench` needs RocksDB.
             let is_heavy = needs_network
+                || (name == "live" && !dependency.optional)
                 || (name == "devcluster"
                     && (!dependency.optional
                         || dependency.uses_default_features

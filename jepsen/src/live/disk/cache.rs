@@ -135,7 +135,7 @@ mod tests {
     fn disk() -> (Cache, File, SeededRng) {
         let image = tempfile::tempfile().unwrap();
         image.set_len(BYTES as u64).unwrap();
-        let rng = SeededRng::new(1, Purpose::LiveFaults, 0);
+        let rng = SeededRng::new(1, Purpose::Faults, 0);
         (Cache::default(), image, rng)
     }
 

@@ -8,7 +8,7 @@
 use super::cache::{Cache, CacheLoss};
 use super::fuse::FuseMount;
 use super::run_tool;
-use crate::live::kernel::shut_down_file_system;
+use crate::kernel::shut_down_file_system;
 use crate::rng::SeededRng;
 use anyhow::{Context, ensure};
 use std::fs::File;
@@ -134,7 +134,7 @@ mod tests {
     use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
     fn power_off(device: &Device) -> anyhow::Result<CacheLoss> {
-        device.power_off(&mut SeededRng::new(1, Purpose::LiveFaults, 0), || Ok(()))
+        device.power_off(&mut SeededRng::new(1, Purpose::Faults, 0), || Ok(()))
     }
 
     /// Overwrites a synced file of ones with twos, by direct I/O and without a sync. Returns the file after a power loss.
@@ -157,7 +157,7 @@ mod tests {
     /// Runs the test on a thread with private mounts. Without root, prints a notice instead.
     fn with_disks(test: impl FnOnce(&Path, [Disk; 2]) + Send + 'static) {
         let tried = std::thread::spawn(|| {
-            if let Err(why) = crate::live::kernel::own_mounts() {
+            if let Err(why) = crate::kernel::own_mounts() {
                 return eprintln!("skipped: {why}");
             }
             let dir = tempfile::tempdir().unwrap();

@@ -6,7 +6,7 @@
 //! its file table with threads that use the disk, nor their mount namespace, whose last user unmounts the disk.
 
 use super::cache::Cache;
-use crate::live::kernel;
+use crate::kernel;
 use anyhow::Context;
 use fuser::{
     Config, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, INodeNo, LockOwner, OpenFlags,

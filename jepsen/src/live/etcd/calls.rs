@@ -1,7 +1,7 @@
 //! Builds requests and classifies failed calls: `info` if the call may have taken effect, `fail` if it certainly did
 //! not.
 
-use crate::live::system::{Completion, Op};
+use crate::system::{Completion, Op};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Code, ConnectError, Response, Status};

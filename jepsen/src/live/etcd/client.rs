@@ -6,8 +6,8 @@
 use super::calls::{CallError, prefix, put, single_key, unchanged, value_equals, with_timeout};
 use super::watches::Followers;
 use crate::checker::history::Value;
-use crate::live::system::{Client, Completion, Op};
-use crate::live::workload::{ELEMENT_PREFIX, Interface, list_key, register_key};
+use crate::system::{Client, Completion, Op};
+use crate::workload::{ELEMENT_PREFIX, Interface, list_key, register_key};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,8 +4,8 @@
 use super::calls::{CallError, single_key, unchanged, with_timeout};
 use super::client::{EtcdClient, Outcome, parse_number};
 use crate::checker::history::Value;
-use crate::live::system::{Completion, Op};
-use crate::live::workload::{LEASE_SECONDS, lock_key};
+use crate::system::{Completion, Op};
+use crate::workload::{LEASE_SECONDS, lock_key};
 use futures::stream;
 use tonic::{Code, Response, Status};
 use understudy_etcd::messages::etcdserverpb::lease_client::LeaseClient;

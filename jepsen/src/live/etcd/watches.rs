@@ -5,8 +5,8 @@
 use super::calls::{OPERATION_TIMEOUT, prefix, put};
 use super::client::{EtcdClient, Outcome, parse_number};
 use crate::checker::history::Value;
-use crate::live::system::{Completion, Op};
-use crate::live::workload::WATCHED_PREFIX;
+use crate::system::{Completion, Op};
+use crate::workload::WATCHED_PREFIX;
 use futures::{StreamExt, stream};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

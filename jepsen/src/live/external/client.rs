@@ -7,7 +7,7 @@ use super::environment::Environment;
 use super::program::{Failure, Program};
 use super::protocol::{self, Protocol, excerpt};
 use crate::checker::history::event::Type;
-use crate::live::system::{Client, Completion, Op};
+use crate::system::{Client, Completion, Op};
 use anyhow::{anyhow, bail};
 use futures::future::BoxFuture;
 use std::path::PathBuf;

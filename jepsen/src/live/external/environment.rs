@@ -1,7 +1,7 @@
 //! The working directory and the variables of the commands in a system file.
 
-use crate::live::process::Start;
-use crate::live::shell::quote;
+use crate::process::Start;
+use crate::shell::quote;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Command;

@@ -5,10 +5,10 @@
 use super::environment::Environment;
 use super::protocol::{CUSTOM, excerpt, parse_request};
 use crate::checker::history::{InputError, Operations, Value};
-use crate::live::process::{Lifetime, ProcessTree};
-use crate::live::system::{Guarantees, Op};
-use crate::live::workload::{CheckerReport, Expectation, Generator, Interface, Workload};
+use crate::process::{Lifetime, ProcessTree};
 use crate::rng::{Purpose, SeededRng};
+use crate::system::{Guarantees, Op};
+use crate::workload::{CheckerReport, Expectation, Generator, Interface, Workload};
 use anyhow::{Context, anyhow, bail};
 use std::io::{BufRead, BufReader, Read};
 use std::process::{ChildStdout, Stdio};
@@ -142,8 +142,7 @@ struct Requests {
 
 impl Requests {
     fn start(generator: &GeneratorCommand, index: usize) -> anyhow::Result<Requests> {
-        let seed =
-            SeededRng::new(generator.seed, Purpose::LiveWorkers, index as u64).below(1 << 31);
+        let seed = SeededRng::new(generator.seed, Purpose::Workers, index as u64).below(1 << 31);
         let environment = generator.environment.clone().with("WORKLOAD", CUSTOM);
         let environment = environment
             .with("INDEX", index)

@@ -1,7 +1,7 @@
-//! The `init` command: writes the example in `jepsen/systems/starter` to a directory. It never overwrites a file.
+//! The `init` command: writes the example in `starter/` to a directory. It never overwrites a file.
 
-use crate::live::shell::quote;
 use crate::say;
+use crate::shell::quote;
 use anyhow::{Context, ensure};
 use std::fs::{self, File};
 use std::io::Write;
@@ -9,18 +9,9 @@ use std::path::PathBuf;
 
 const SYSTEM_FILE: &str = "system.toml";
 const FILES: [(&str, &str); 3] = [
-    (
-        SYSTEM_FILE,
-        include_str!("../../../systems/starter/system.toml"),
-    ),
-    (
-        "server.py",
-        include_str!("../../../systems/starter/server.py"),
-    ),
-    (
-        "client.py",
-        include_str!("../../../systems/starter/client.py"),
-    ),
+    (SYSTEM_FILE, include_str!("starter/system.toml")),
+    ("server.py", include_str!("starter/server.py")),
+    ("client.py", include_str!("starter/client.py")),
 ];
 
 #[derive(clap::Args, Debug)]

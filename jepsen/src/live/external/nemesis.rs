@@ -1,7 +1,7 @@
 //! Selects the faults for a system file, and refuses impossible ones before any server starts.
 
-use crate::live::faults::{self, DiskFault, FaultKind, FaultSelection, Partition, Target};
-use crate::live::system::Role;
+use crate::faults::{self, DiskFault, FaultKind, FaultSelection, Partition, Target};
+use crate::system::Role;
 use anyhow::bail;
 
 /// The facts that decide which faults are possible.

@@ -4,7 +4,7 @@
 //! pending request is an error.
 
 use super::log;
-use crate::live::process::{Lifetime, ProcessTree};
+use crate::process::{Lifetime, ProcessTree};
 use rustix::io::ioctl_fionread;
 use std::io;
 use std::path::PathBuf;

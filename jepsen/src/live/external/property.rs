@@ -5,12 +5,10 @@ use super::protocol::Protocol;
 use crate::checker::cli::{ModelChoice, ModelName, parse_value};
 use crate::checker::elle::Consistency;
 use crate::checker::history::{InputError, Operations, Value};
-use crate::live::recorder::push_json;
-use crate::live::shell::quote;
-use crate::live::system::{Guarantees, Op, ReadGuarantee};
-use crate::live::workload::{
-    CheckerReport, Expectation, FindLosses, Generator, Interface, Workload,
-};
+use crate::recorder::push_json;
+use crate::shell::quote;
+use crate::system::{Guarantees, Op, ReadGuarantee};
+use crate::workload::{CheckerReport, Expectation, FindLosses, Generator, Interface, Workload};
 use anyhow::ensure;
 use clap::ValueEnum;
 use std::path::Path;

@@ -5,8 +5,8 @@
 
 use crate::checker::history::event::Type;
 use crate::checker::history::{Value, json};
-use crate::live::recorder::push_json;
-use crate::live::system::{Completion, Op};
+use crate::recorder::push_json;
+use crate::system::{Completion, Op};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 

@@ -7,13 +7,11 @@ use super::protocol::Protocol;
 use super::retry::RETRY_INTERVAL;
 use super::status::{Status, StatusClient};
 use super::trial::{self, Trial};
+use crate::Lane;
 use crate::checker::history::event::Type;
-use crate::live::Lane;
-use crate::live::process::Start;
-use crate::live::system::{
-    Client, Durability, Guarantees, Host, Member, ReadGuarantee, Role, System,
-};
-use crate::live::workload::Workload;
+use crate::process::Start;
+use crate::system::{Client, Durability, Guarantees, Host, Member, ReadGuarantee, Role, System};
+use crate::workload::Workload;
 use anyhow::{Context, bail, ensure};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};

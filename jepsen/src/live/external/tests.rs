@@ -10,10 +10,10 @@ use super::status::{Status, StatusClient};
 use super::trial::Trial;
 use crate::checker::history::event::Type;
 use crate::checker::history::{Value, json};
-use crate::live::system::{Client, Completion, Op};
-use crate::live::workload::{self, Register, Workload};
-use crate::live::{Lane, recorder};
 use crate::rng::{Purpose, SeededRng};
+use crate::system::{Client, Completion, Op};
+use crate::workload::{self, Register, Workload};
+use crate::{Lane, recorder};
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -360,7 +360,7 @@ async fn the_trial_tolerates_stale_reads_and_a_server_that_refuses() {
 fn register_rarely_overwrites_a_key_after_an_error() {
     let workload = Register::reading_after_errors();
     let mut generator = workload.generator(0, 1);
-    let mut rng = SeededRng::new(1, Purpose::LiveWorkers, 0);
+    let mut rng = SeededRng::new(1, Purpose::Workers, 0);
     let mut writes = 0;
     for _ in 0..1_000 {
         let op = generator.next(&mut rng);

@@ -6,11 +6,11 @@
 use super::client::ProgramClient;
 use super::protocol::{Protocol, request};
 use super::retry::{RETRY_INTERVAL, Retry};
+use crate::Lane;
 use crate::checker::history::Value;
 use crate::checker::history::event::Type;
-use crate::live::Lane;
-use crate::live::system::{Client, Completion, Op};
-use crate::live::workload::{Interface, VISIBLE_WITHIN, Workload, bank};
+use crate::system::{Client, Completion, Op};
+use crate::workload::{Interface, VISIBLE_WITHIN, Workload, bank};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -10,13 +10,13 @@ use super::{
     AppliedFault, FaultKind, FaultOutcome, FaultSelection, PlannedFault, Target, cuts_power,
     name_in,
 };
-use crate::live::clock::ClockWatch;
-use crate::live::disk::{DiskLock, FrozenDisk};
-use crate::live::machines::Machines;
-use crate::live::pace::Pace;
-use crate::live::recorder::Recorder;
-use crate::live::system::{Change, ChangeError, Role, System};
+use crate::clock::ClockWatch;
+use crate::disk::{DiskLock, FrozenDisk};
+use crate::machines::Machines;
+use crate::pace::Pace;
+use crate::recorder::Recorder;
 use crate::rng::{Purpose, SeededRng};
+use crate::system::{Change, ChangeError, Role, System};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,7 +121,7 @@ impl Nemesis {
     }
 
     /// Like [`Nemesis::start`]. If the system states a failover time, `pace` can postpone the faults.
-    pub(in crate::live) fn start_paced(
+    pub(crate) fn start_paced(
         planned: Vec<PlannedFault>,
         selections: &[FaultSelection],
         machines: Arc<Machines>,
@@ -204,7 +204,7 @@ impl FaultInjector {
     ) -> anyhow::Result<AppliedFault> {
         let mut others = selection.kinds;
         others.retain(|kind| *kind != fault.kind);
-        let mut rng = SeededRng::new(fault.seed, Purpose::LiveFaults, 2);
+        let mut rng = SeededRng::new(fault.seed, Purpose::Faults, 2);
         loop {
             let applied = self.inject(&fault, &selection.name, None).await?;
             if others.is_empty() || !matches!(applied.outcome, FaultOutcome::Skipped(_)) {
@@ -296,7 +296,7 @@ impl FaultInjector {
         fault: &PlannedFault,
         selection: &str,
     ) -> anyhow::Result<StartedFault> {
-        let mut rng = SeededRng::new(fault.seed, Purpose::LiveFaults, 1);
+        let mut rng = SeededRng::new(fault.seed, Purpose::Faults, 1);
         match fault.kind {
             FaultKind::Partition(partition) => self.partition(partition, &mut rng).await,
             FaultKind::Packets(fault) => Ok(self.packets(fault, &mut rng)),

@@ -5,7 +5,7 @@
 
 use super::FaultOutcome;
 use super::apply::{FaultInjector, StartedFault, Undo};
-use crate::live::network::Rule;
+use crate::network::Rule;
 use crate::rng::SeededRng;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -33,7 +33,7 @@ pub fn plan_for_failover(
     if selections.is_empty() {
         return planned;
     }
-    let mut rng = SeededRng::new(seed, Purpose::LiveFaults, 0);
+    let mut rng = SeededRng::new(seed, Purpose::Faults, 0);
     let mut names = Vec::new();
     let mut kinds: Vec<Vec<FaultKind>> = selections
         .iter()

@@ -2,8 +2,8 @@
 
 use super::apply::{FaultInjector, POLL_INTERVAL, RUN_OVER, StartedFault, Undo};
 use super::{FaultOutcome, Target};
-use crate::live::system::{Change, ChangeError, Role};
 use crate::rng::SeededRng;
+use crate::system::{Change, ChangeError, Role};
 use anyhow::Context;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

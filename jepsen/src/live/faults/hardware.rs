@@ -2,9 +2,9 @@
 
 use super::apply::{FaultInjector, RUN_OVER, StartedFault, TARGET_BUSY, Undo};
 use super::{DiskFault, Target};
-use crate::live::disk::damage;
-use crate::live::system::Role;
+use crate::disk::damage;
 use crate::rng::SeededRng;
+use crate::system::Role;
 use std::time::Duration;
 
 /// A nearly full disk has 1/16 free. That is half of Understudy's reserve on a small disk, which is 1/8.

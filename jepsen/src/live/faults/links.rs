@@ -1,7 +1,7 @@
 //! Chooses the links that a partition cuts, and the parameters of packet faults.
 
 use super::{PacketFault, Partition};
-use crate::live::network::{Link, Rule};
+use crate::network::{Link, Rule};
 use crate::rng::SeededRng;
 use std::time::Duration;
 
@@ -146,13 +146,13 @@ mod tests {
 
     fn links(interface: Partition) -> Vec<Link> {
         let groups = [vec![0, 1, 2], vec![3, 4, 5, 6, 7]];
-        let mut rng = SeededRng::new(9, Purpose::LiveFaults, 0);
+        let mut rng = SeededRng::new(9, Purpose::Faults, 0);
         partition(interface, &groups, &[4], &mut rng).unwrap().0
     }
 
     #[test]
     fn a_single_server_cannot_be_partitioned() {
-        let mut rng = SeededRng::new(9, Purpose::LiveFaults, 0);
+        let mut rng = SeededRng::new(9, Purpose::Faults, 0);
         assert!(partition(Partition::Primary, &[vec![0]], &[0], &mut rng).is_err());
     }
 

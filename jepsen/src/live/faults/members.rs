@@ -2,8 +2,8 @@
 
 use super::apply::{DataLoss, FaultInjector, RUN_OVER, StartedFault, TARGET_BUSY, Undo};
 use super::{Replaced, Target};
-use crate::live::system::{Change, ChangeError, Role};
 use crate::rng::SeededRng;
+use crate::system::{Change, ChangeError, Role};
 use anyhow::Context;
 use std::path::Path;
 use tokio::sync::OwnedMutexGuard;

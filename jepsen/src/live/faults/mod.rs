@@ -26,7 +26,7 @@ pub use failover_plan::{plan_for_failover, time_needed};
 pub use plan::CYCLE_MIN_MS as TOO_SHORT_MS;
 pub use plan::{CYCLE_MIN_MS, PlannedFault, plan};
 
-use crate::live::system::Role;
+use crate::system::Role;
 use std::time::Duration;
 
 /// The processes that a kill or a pause affects.

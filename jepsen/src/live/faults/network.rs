@@ -3,9 +3,9 @@
 use super::apply::{FaultInjector, RUN_OVER, StartedFault, Undo};
 use super::links;
 use super::{FaultOutcome, PacketFault, Partition};
-use crate::live::network::Rule;
-use crate::live::system::Role;
+use crate::network::Rule;
 use crate::rng::SeededRng;
+use crate::system::Role;
 use tokio::time::Instant;
 
 impl FaultInjector {

@@ -30,7 +30,7 @@ pub struct PlannedFault {
 /// Plans the faults so that every selection occurs once before any repeats. Returns no faults if `time` is too short
 /// for all.
 pub fn plan(selections: &[FaultSelection], time: Duration, seed: u64) -> Vec<PlannedFault> {
-    let mut rng = SeededRng::new(seed, Purpose::LiveFaults, 0);
+    let mut rng = SeededRng::new(seed, Purpose::Faults, 0);
     let available_ms = (time.as_millis() as u64).saturating_sub(2 * CALM_MS);
     let count_min = selections.len() as u64;
     if count_min == 0 || available_ms / count_min < CYCLE_MIN_MS {

@@ -38,7 +38,7 @@ impl FaultInjector {
         let together = Arc::new(Barrier::new(targets.len()));
         let mut cuts = Vec::new();
         for (member, (device, _)) in targets.iter().zip(&disks) {
-            let rng = SeededRng::new(rng.next_u64(), Purpose::LiveFaults, 0);
+            let rng = SeededRng::new(rng.next_u64(), Purpose::Faults, 0);
             let process = self.machines.process(*member);
             cuts.push(process.cut_power(device.clone(), together.clone(), rng));
         }

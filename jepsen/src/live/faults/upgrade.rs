@@ -2,7 +2,7 @@
 
 use super::FaultOutcome;
 use super::apply::{FaultInjector, RUN_OVER, StartedFault};
-use crate::live::system::{Change, ChangeError};
+use crate::system::{Change, ChangeError};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -3,8 +3,8 @@
 
 use super::cluster::{Cluster, SITES};
 use super::load::{Clients, Pace};
-use crate::live::understudy::Mode;
 use crate::say;
+use crate::understudy::Mode;
 use anyhow::{Context, bail};
 use serde_json::Value;
 use std::path::Path;

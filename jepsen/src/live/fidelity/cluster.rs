@@ -1,12 +1,12 @@
 //! The measured cluster: three nodes at three sites with delay between them. The managers have no delay to any site,
 //! and the clients are at the first site.
 
-use crate::live::machines::{HarnessDevice, Isolation, Machines};
-use crate::live::network::{Link, Rule};
-use crate::live::process::Start;
-use crate::live::system::{Client as Worker, Guarantees, Host, Member, Role, System};
-use crate::live::understudy::{ClusterPlan, Mode, Understudy};
-use crate::live::workload::Interface;
+use crate::machines::{HarnessDevice, Isolation, Machines};
+use crate::network::{Link, Rule};
+use crate::process::Start;
+use crate::system::{Client as Worker, Guarantees, Host, Member, Role, System};
+use crate::understudy::{ClusterPlan, Mode, Understudy};
+use crate::workload::Interface;
 use anyhow::{Context, bail};
 use futures::future::BoxFuture;
 use std::path::Path;

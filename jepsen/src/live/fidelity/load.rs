@@ -92,7 +92,7 @@ impl Clients {
             .zip(&self.namespaces)
             .map(|(number, namespace)| Worker {
                 namespace: namespace.clone(),
-                rng: SeededRng::new(seed, Purpose::LiveWorkers, number),
+                rng: SeededRng::new(seed, Purpose::Workers, number),
                 times: times.clone(),
                 window,
             });

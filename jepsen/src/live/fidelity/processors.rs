@@ -1,6 +1,6 @@
 //! Reads CPU time from `/proc`: for the servers, for the harness's network thread, and for the rest of this process.
 
-use crate::live::network::THREAD;
+use crate::network::THREAD;
 use std::time::Duration;
 use understudy_devcluster::measure::procfs;
 

@@ -1,16 +1,16 @@
 //! Executes a validated run in its own namespaces until it ends or a signal arrives, and keeps the logs and the report in
 //! the run's directory.
 
-use crate::live::faults::{self, FaultKind, FaultSelection};
-use crate::live::kernel;
-use crate::live::machines::{HarnessDevice, Isolation, enter_network};
-use crate::live::report::{self, RunDescription};
-use crate::live::run::{self, Conclusion};
-use crate::live::sandbox::why_not_isolated;
-use crate::live::system::System;
-use crate::live::worker::Load;
-use crate::live::workload::{CheckerReport, Workload};
+use crate::faults::{self, FaultKind, FaultSelection};
+use crate::kernel;
+use crate::machines::{HarnessDevice, Isolation, enter_network};
 use crate::note;
+use crate::report::{self, RunDescription};
+use crate::run::{self, Conclusion};
+use crate::sandbox::why_not_isolated;
+use crate::system::System;
+use crate::worker::Load;
+use crate::workload::{CheckerReport, Workload};
 use anyhow::Context;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -328,7 +328,7 @@ pub(super) fn list_faults(is_listed: fn(FaultKind) -> bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::live::system::ReadGuarantee;
+    use crate::system::ReadGuarantee;
 
     fn chosen(workload: &str, nemesis: &str, seconds: u64) -> Result<Chosen, String> {
         let options = Options {

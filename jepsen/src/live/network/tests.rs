@@ -1,8 +1,8 @@
 //! Tests of the network's rules, both as pure calculations and between two real sandboxes.
 
 use super::*;
-use crate::live::sandbox::{Sandbox, why_not_isolated};
 use crate::rng::Purpose;
+use crate::sandbox::{Sandbox, why_not_isolated};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
@@ -28,7 +28,7 @@ fn cut_rule() -> Rule {
 #[test]
 fn rules_add_up_and_count_affected_packets() {
     let mut rules = Rules::default();
-    let mut rng = SeededRng::new(1, Purpose::LivePackets, 0);
+    let mut rng = SeededRng::new(1, Purpose::Packets, 0);
     let now = Instant::now();
     let late_twice = Rule {
         delay: Duration::from_millis(5),
@@ -69,7 +69,7 @@ fn two_sandboxes() -> Option<(Sandbox, Sandbox, Network)> {
     let (one, device_of_one) = Sandbox::isolated("one", ONE).unwrap();
     let (other, device_of_other) = Sandbox::isolated("other", OTHER).unwrap();
     let ends = vec![(ONE, device_of_one), (OTHER, device_of_other)];
-    let network = Network::start(ends, SeededRng::new(1, Purpose::LivePackets, 0)).unwrap();
+    let network = Network::start(ends, SeededRng::new(1, Purpose::Packets, 0)).unwrap();
     Some((one, other, network))
 }
 
@@ -150,7 +150,7 @@ fn a_shared_uplink_queues_all_packets_of_one_sender() {
         ..Rule::default()
     };
     add_rule(&mut rules, vec![(0, 1), (0, 2), (1, 2)], shared, now);
-    let mut rng = SeededRng::new(1, Purpose::LivePackets, 0);
+    let mut rng = SeededRng::new(1, Purpose::Packets, 0);
     let delays = [(0, 1), (0, 2), (1, 2)]
         .map(|link| (rules.arrivals(link, 100, now, &mut rng)[0] - now).as_millis());
     assert_eq!(delays, [100, 200, 100]);

@@ -4,9 +4,9 @@ use super::{RunDescription, verdict_words};
 use crate::checker::history::{History, ReadOptions};
 use crate::checker::page::{Checked, Effect, Fault, Page, Run, Status, sentence};
 use crate::checker::{CheckResult, Verdict};
-use crate::live::faults::{AppliedFault, FaultOutcome};
-use crate::live::run::{Conclusion, RunResult};
-use crate::live::workload::CheckerReport;
+use crate::faults::{AppliedFault, FaultOutcome};
+use crate::run::{Conclusion, RunResult};
+use crate::workload::CheckerReport;
 use std::path::Path;
 
 /// Returns the verdict sentence and the HTML. The run has `workers` clients, and one more for the final operations.

@@ -3,9 +3,9 @@
 use super::*;
 use crate::checker::history::{Operations, Value as Datum, read};
 use crate::checker::set_full;
-use crate::live::recorder::record;
-use crate::live::system::{Completion, Op};
-use crate::live::workload::Expectation;
+use crate::recorder::record;
+use crate::system::{Completion, Op};
+use crate::workload::Expectation;
 
 /// Records a run that loses 29 of 30 elements. The checker does not get the first operation, as in the `log` workload.
 fn lossy_run(store: &Path, expectation: Expectation) -> RunResult {

@@ -1,15 +1,15 @@
 //! The end of a run: heals the machines, waits until the system has recovered, and runs the final operations.
 
 use super::{POLL_INTERVAL, RunResult};
-use crate::live::faults::{self, AppliedFault, FaultOutcome};
-use crate::live::final_operations::{FINAL_WRITE_TIMEOUT, FinalOperations};
-use crate::live::lane::Lane;
-use crate::live::machines::Machines;
-use crate::live::recorder::Recorder;
-use crate::live::system::System;
-use crate::live::trimmed_log::TrimCauses;
-use crate::live::workload::Workload;
+use crate::faults::{self, AppliedFault, FaultOutcome};
+use crate::final_operations::{FINAL_WRITE_TIMEOUT, FinalOperations};
+use crate::lane::Lane;
+use crate::machines::Machines;
 use crate::note;
+use crate::recorder::Recorder;
+use crate::system::System;
+use crate::trimmed_log::TrimCauses;
+use crate::workload::Workload;
 use anyhow::Context;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub(super) struct FinalPhase<'a> {
 }
 
 /// The times of the final phase.
-pub(in crate::live) struct Recovery {
+pub(crate) struct Recovery {
     pub timeout: Duration,
     /// The system must be healthy and unchanged for this long before the final operations.
     pub settle: Duration,

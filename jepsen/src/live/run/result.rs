@@ -1,11 +1,11 @@
 //! The observations of a run, and the verdict that follows from them.
 
 use crate::checker::Verdict;
-use crate::live::failovers::{Failovers, PrimaryChange};
-use crate::live::faults::{self, AppliedFault, FaultOutcome, FaultSelection};
-use crate::live::network::Traffic;
-use crate::live::worker::Counts;
-use crate::live::workload::{CheckerReport, Expectation, durability};
+use crate::failovers::{Failovers, PrimaryChange};
+use crate::faults::{self, AppliedFault, FaultOutcome, FaultSelection};
+use crate::network::Traffic;
+use crate::worker::Counts;
+use crate::workload::{CheckerReport, Expectation, durability};
 use std::time::Duration;
 
 /// A run with fewer successful operations is invalid.
@@ -115,7 +115,7 @@ impl RunResult {
     }
 
     /// Whether the report's findings are violations. Weaker reads never excuse a lost write.
-    pub(in crate::live) fn is_binding(&self, report: &CheckerReport) -> bool {
+    pub(crate) fn is_binding(&self, report: &CheckerReport) -> bool {
         self.expectation() == Expectation::Holds || report.checker == durability::CHECKER
     }
 

@@ -4,9 +4,9 @@
 
 use super::{POLL_INTERVAL, Understudy, clients};
 use crate::checker::history::Value;
-use crate::live::run::HEAL_TIMEOUT;
-use crate::live::workload::bank::{ACCOUNTS, BALANCE};
 use crate::note;
+use crate::run::HEAL_TIMEOUT;
+use crate::workload::bank::{ACCOUNTS, BALANCE};
 use anyhow::{Context, bail, ensure};
 use std::path::Path;
 use std::process::Stdio;

@@ -2,7 +2,7 @@
 //! manager.
 
 use super::{Understudy, internal_address_of};
-use crate::live::system::ChangeError;
+use crate::system::ChangeError;
 use std::collections::BTreeSet;
 use std::sync::{MutexGuard, PoisonError};
 use understudy_client::proto::failure::Applied;

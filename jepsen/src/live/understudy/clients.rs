@@ -6,8 +6,8 @@
 use super::expiry;
 use super::logs::Logs;
 use crate::checker::history::Value;
-use crate::live::system::{Client, Completion, Op};
-use crate::live::workload::{
+use crate::system::{Client, Completion, Op};
+use crate::workload::{
     ELEMENT_PREFIX, Interface, KEYED_COUNTER, account_key, list_key, object_key, register_key,
 };
 use bytes::Bytes;

@@ -2,7 +2,7 @@
 
 use super::clients::check_written;
 use crate::checker::history::Value;
-use crate::live::system::{Completion, Op};
+use crate::system::{Completion, Op};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use understudy_client::{Error, Namespace, ObjectWithExpiry, OpResult, ReadLevel};

@@ -1,7 +1,7 @@
 //! Decides whether the cluster is healthy: every shard has its replicas, and all managers follow the same leader.
 
 use super::{ADMIN_TIMEOUT, Understudy};
-use crate::live::system::Host;
+use crate::system::Host;
 use tokio::time::timeout;
 use understudy_client::tls::Tls;
 use understudy_client::v1::StatusRequest;

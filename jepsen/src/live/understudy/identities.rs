@@ -5,7 +5,7 @@
 //! application.
 
 use super::{NAMESPACE, POLL_INTERVAL, RELAYS, START_TIMEOUT, SUBSCRIBERS};
-use crate::live::system::{Host, Member};
+use crate::system::{Host, Member};
 use anyhow::bail;
 use std::path::{Path, PathBuf};
 use std::process::Command;

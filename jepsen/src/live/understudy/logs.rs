@@ -4,8 +4,8 @@
 //! Followers are shared by all clients, so that the final client can read each one.
 
 use crate::checker::history::Value;
-use crate::live::system::{Completion, Op};
-use crate::live::trimmed_log::trimmed_note;
+use crate::system::{Completion, Op};
+use crate::trimmed_log::trimmed_note;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Queries the processes' `/readyz` endpoints, to explain why a cluster did not become ready.
 
-use crate::live::system::Host;
+use crate::system::Host;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

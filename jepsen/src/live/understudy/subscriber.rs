@@ -5,8 +5,8 @@
 //! receives is in the log, however the process ends.
 
 use super::distribution::{LogLine, position_numbers};
-use crate::live::workload::refuses;
 use crate::note;
+use crate::workload::refuses;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};

@@ -6,8 +6,8 @@ use super::{CheckerReport, Expectation, FindLosses, Generator, Interface, Worklo
 use crate::checker::bank::{Rules, bank, bank_with_fresh_reads};
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::linearizable::Checker;
-use crate::live::system::{Guarantees, Op};
 use crate::rng::SeededRng;
+use crate::system::{Guarantees, Op};
 use std::time::Instant;
 
 pub const ACCOUNTS: i64 = 8;

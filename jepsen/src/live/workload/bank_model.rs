@@ -68,7 +68,7 @@ mod tests {
     use crate::checker::Verdict;
     use crate::checker::history::Operations;
     use crate::checker::history::read::read_from;
-    use crate::live::system::{Durability, Guarantees, ReadGuarantee};
+    use crate::system::{Durability, Guarantees, ReadGuarantee};
     use serde_json::{Map, Value, json};
     use std::io::Cursor;
 

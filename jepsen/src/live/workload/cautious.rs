@@ -3,8 +3,8 @@
 
 use super::Generator;
 use crate::checker::history::event::Type;
-use crate::live::system::{Completion, Op};
 use crate::rng::SeededRng;
+use crate::system::{Completion, Op};
 
 const READS_MAX: u32 = 16;
 
@@ -52,14 +52,14 @@ impl<G: Generator> Generator for Cautious<G> {
 #[cfg(test)]
 mod tests {
     use super::super::named;
-    use crate::live::system::Completion;
     use crate::rng::{Purpose, SeededRng};
+    use crate::system::Completion;
 
     #[test]
     fn an_outage_leaves_few_updates_unknown() {
         for (name, serves_reads) in [("counter", false), ("bank", false), ("counter", true)] {
             let mut generator = named(name).unwrap().generator(0, 1);
-            let mut rng = SeededRng::new(1, Purpose::LiveWorkers, 0);
+            let mut rng = SeededRng::new(1, Purpose::Workers, 0);
             let mut updates = 0;
             for _ in 0..100 {
                 let op = generator.next(&mut rng);

@@ -5,8 +5,8 @@ use super::cautious::Cautious;
 use super::{CheckerReport, Expectation, FindLosses, Generator, Interface, Workload, durability};
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::{counter_bounds, counter_bounds_with_stale_reads};
-use crate::live::system::{Guarantees, Op};
 use crate::rng::SeededRng;
+use crate::system::{Guarantees, Op};
 
 const LAST_READS: usize = 3;
 

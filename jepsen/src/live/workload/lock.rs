@@ -8,8 +8,8 @@ use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::history::event::Type;
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::leased_locks;
-use crate::live::system::{Completion, Guarantees, Op};
 use crate::rng::SeededRng;
+use crate::system::{Completion, Guarantees, Op};
 
 /// The lease duration: longer than a failover, and shorter than most faults.
 pub const LEASE_SECONDS: i64 = 3;

@@ -6,8 +6,8 @@
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::exactly_once;
 use crate::checker::history::{InputError, NEVER, Operations, Value};
-use crate::live::system::{Durability, Guarantees, Op};
 use crate::rng::SeededRng;
+use crate::system::{Durability, Guarantees, Op};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 

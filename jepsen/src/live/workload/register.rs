@@ -12,8 +12,8 @@ use super::{
 use crate::checker::history::event::Type;
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::linearizable::ModelKind;
-use crate::live::system::{Completion, Guarantees, Op};
 use crate::rng::SeededRng;
+use crate::system::{Completion, Guarantees, Op};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -138,7 +138,7 @@ impl CheckerReport {
         CheckerReport::search(checker, operations, search.deadline(deadline))
     }
 
-    pub(in crate::live) fn search_settings() -> linearizable::Settings {
+    pub(crate) fn search_settings() -> linearizable::Settings {
         linearizable::Settings {
             threads: std::thread::available_parallelism().map_or(1, usize::from),
             memory_bytes: MEMORY_BYTES,

@@ -9,8 +9,8 @@ use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::history::event::Type;
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::rollout;
-use crate::live::system::{Completion, Durability, Guarantees, Op};
 use crate::rng::SeededRng;
+use crate::system::{Completion, Durability, Guarantees, Op};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -212,7 +212,7 @@ mod tests {
     fn refused_values_are_in_the_refusers_scope_and_are_soon_replaced() {
         let workload = Rollout::default();
         let mut generator = workload.generator(0, 1);
-        let mut rng = SeededRng::new(3, Purpose::LiveWorkers, 0);
+        let mut rng = SeededRng::new(3, Purpose::Workers, 0);
         let (mut seen, mut refused) = (BTreeSet::new(), 0);
         for _ in 0..2_000 {
             let op = generator.next(&mut rng);

@@ -7,8 +7,8 @@
 use super::{CheckerReport, Expectation, FindLosses, Generator, Interface, Workload, durability};
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::sessions;
-use crate::live::system::{Guarantees, Op, ReadGuarantee};
 use crate::rng::SeededRng;
+use crate::system::{Guarantees, Op, ReadGuarantee};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 

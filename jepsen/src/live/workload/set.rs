@@ -4,8 +4,8 @@
 use super::{CheckerReport, Expectation, FindLosses, Generator, Interface, Workload, durability};
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::set_full;
-use crate::live::system::{Durability, Guarantees, Op, ReadGuarantee};
 use crate::rng::SeededRng;
+use crate::system::{Durability, Guarantees, Op, ReadGuarantee};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 

@@ -35,6 +35,8 @@ def main() -> None:
             # Workloads use this one type of an internal crate.
             forecast = Api(workspace.describe("understudy-forecast"), set(), names)
             facts |= forecast.reexport("forecast::dice::SeededRng", "jepsen::dice::SeededRng")
+            live = Api(workspace.describe("understudy-live"), record.read(file), names, at="jepsen::live")
+            facts |= live.facts()
         facts |= Api(workspace.describe(package), record.read(file), names).facts()
         problems += record.check(file, facts, recording=bool(os.environ.get("UNDERSTUDY_RECORD")))
     if problems:

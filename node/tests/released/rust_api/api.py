@@ -34,15 +34,20 @@ def kind_of(item: Json) -> tuple[str, Json]:
 
 
 class Api:
-    def __init__(self, crate: Json, recorded: set[Fact], names: dict[Definition, str]) -> None:
-        """`names` has the public names of the items of this crate's dependencies, and gains this crate's."""
+    def __init__(self, crate: Json, recorded: set[Fact], names: dict[Definition, str], at: str = "") -> None:
+        """`names` has the public names of the items of this crate's dependencies, and gains this crate's.
+
+        `at` is the crate's path, if programs use it as a module of another crate.
+        """
         self.items = {int(id): item for id, item in crate["index"].items() if item["crate_id"] == 0}
         self.definitions = {int(id): (it["kind"], *it["path"]) for id, it in crate["paths"].items()}
         self.names = names
         self.syntax = Syntax(self.name_of)
-        self.root = self.items[crate["root"]]["name"].removeprefix("understudy_")
+        self.root = at.partition("::")[0] or self.items[crate["root"]]["name"].removeprefix("understudy_")
         self.paths: dict[int, list[str]] = defaultdict(list)
-        self.find_paths(self.root, crate["root"])
+        if at:
+            self.paths[crate["root"]].append(at)
+        self.find_paths(at or self.root, crate["root"])
         self.pending = [id for id in self.paths if id in self.items]
         # An item keeps its recorded name, so that a new alias changes no signature.
         known = {path for path, text in recorded if not text.startswith("use ")}

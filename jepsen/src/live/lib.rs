@@ -30,6 +30,7 @@ pub mod process;
 pub mod recorder;
 mod released;
 pub mod report;
+mod rng;
 pub mod run;
 pub mod sandbox;
 mod shell;
@@ -39,6 +40,8 @@ mod trimmed_log;
 pub mod understudy;
 mod worker;
 pub mod workload;
+
+use understudy_checker::{self as checker, duration, note, say};
 
 pub use lane::Lane;
 pub use worker::Load;
