@@ -20,6 +20,8 @@ class Plan(unittest.TestCase):
         others = {"test", "quick", "everything", "build", "demo", "counts", "bench-peers", "bench-shards"}
         # The part `installers` includes this target's test.
         others.add("pip-npm")
+        # This target only runs other parts again.
+        others.add("repeat")
         names = {part.name for part in plan.EVERYTHING}
         self.assertEqual(set(" ".join(rules).split()) - others, names | set(plan.GROUPS))
 
