@@ -16,6 +16,7 @@
 mod agent;
 pub mod bulk_load;
 pub mod faults;
+mod feature_level;
 mod http;
 pub mod load_monitor;
 mod member;
@@ -110,8 +111,7 @@ pub struct LocalCluster {
     members: Vec<Member>,
     agent: Option<LocalAgent>,
     tls: Option<Tls>,
-    /// Whether the managers start without data, and the cluster has not been ready yet.
-    is_new: bool,
+    was_ready: bool,
 }
 
 impl LocalCluster {
@@ -181,9 +181,8 @@ impl LocalCluster {
             Some(ports) => Some(prepare_agent(&executable, shape, ports, &mut members)?),
             None => None,
         };
-        let has_data = |it: &Member| it.dir.join("raft").exists();
         Ok(LocalCluster {
-            is_new: !members.iter().any(has_data),
+            was_ready: false,
             executable,
             members,
             agent,
@@ -215,26 +214,14 @@ impl LocalCluster {
     }
 
     /// Waits until every process reports ready on `/readyz`. The error names the first one that does not.
-    ///
-    /// A new cluster also has to reach its feature level, which rises a moment after the start. If a member were killed
-    /// before that, the cluster would lack most features until that member returned.
+    /// The first call also waits for the feature level of a new cluster.
     pub async fn wait_ready(&mut self, limit: Duration) -> Result<(), ClusterError> {
         let until = Instant::now() + limit;
         for index in 0..self.members.len() {
             self.wait_index(index, until).await?;
         }
-        if std::mem::take(&mut self.is_new) {
-            for member in &self.members {
-                while may_lack_features(self.tls.as_ref(), member).await {
-                    if Instant::now() >= until {
-                        let (name, log) = (&member.name, member.log.display());
-                        return Err(ClusterError(format!(
-                            "{name} has not reached its feature level; its log is {log}"
-                        )));
-                    }
-                    sleep(Duration::from_millis(20)).await;
-                }
-            }
+        if !std::mem::replace(&mut self.was_ready, true) {
+            self.wait_for_features(feature_level::RISE_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -252,13 +239,7 @@ impl LocalCluster {
         let tls = self.tls.clone();
         loop {
             let member = &mut self.members[index];
-            if let Some(status) = member.exited() {
-                return Err(ClusterError(format!(
-                    "{} ended ({status}): {}",
-                    member.name,
-                    member.last_line()
-                )));
-            }
+            ensure_running(member)?;
             let response = http_get_over(tls.as_ref(), member.ports.admin, "/readyz").await;
             let reason = match response {
                 Ok((200, _)) => match other_process(tls.as_ref(), member).await {
@@ -460,16 +441,14 @@ async fn other_process(tls: Option<&Tls>, member: &Member) -> Option<u64> {
     status["pid"].as_u64().filter(|pid| *pid != ours)
 }
 
-/// Returns whether the member may be below the feature level that it supports. Earlier releases do not report that.
-async fn may_lack_features(tls: Option<&Tls>, member: &Member) -> bool {
-    let Some(status) = status_of(tls, member).await else {
-        return true;
+fn ensure_running(member: &mut Member) -> Result<(), ClusterError> {
+    let Some(status) = member.exited() else {
+        return Ok(());
     };
-    let level = match member.role {
-        MemberRole::Manager => &status["tables"]["feature_level"],
-        MemberRole::Node => &status["feature_level"],
-    };
-    level.as_u64() < status["feature_level_supported"].as_u64()
+    let (name, last_line) = (&member.name, member.last_line());
+    Err(ClusterError(format!(
+        "{name} ended ({status}): {last_line}"
+    )))
 }
 
 /// Returns `None` if the member does not respond, and null if its response is no JSON.
