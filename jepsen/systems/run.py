@@ -28,8 +28,9 @@ LIKE_REDIS = "--workload set --nemesis partition-primary --failover 30s --client
 POWER = "--nemesis power-all,power-primary,power-one"
 POWER_OF_ALL = "--nemesis power-all --failover 3s"
 REDIS_LOG = "--env 'OPTIONS=--appendonly yes --appendfsync {}'"
-# Also matches a system that does not recover, for which no checker reports a finding.
-ANY_VIOLATION = "any violation"
+# Depending on the lost sectors, the nodes lack acknowledged writes or refuse their journals.
+LOST_OR_CORRUPT = "lost, or a corrupt journal"
+CORRUPT_JOURNAL = b"its journal was durable up to frame"
 CASES = [
     Case("redis", "Redis with Sentinel, default settings", finding="lost"),
     Case("understudy", "Understudy, in_sync, under the same faults", "--fresh-reads"),
@@ -59,7 +60,7 @@ CASES = [
         "understudy",
         "power loss: Understudy without journal syncs",
         POWER_OF_ALL,
-        ANY_VIOLATION,
+        LOST_OR_CORRUPT,
         preload="skip_journal_syncs.c",
     ),
 ]
@@ -72,7 +73,7 @@ def run(case: Case, seed: int, store: Path) -> tuple[bool, str]:
     file = os.path.relpath(Path(__file__).parent / case.system / f"{case.system}.toml")
     command = ["understudy-jepsen", "test", "--system", file, "--seed", str(seed), "--store", str(directory)]
     command += shlex.split(case.flags)
-    if case.finding not in (None, ANY_VIOLATION):
+    if case.finding not in (None, LOST_OR_CORRUPT):
         command += ["--expect", "violation"]
     if case.preload:
         library = directory.resolve() / "preload.so"
@@ -84,9 +85,10 @@ def run(case: Case, seed: int, store: Path) -> tuple[bool, str]:
     if written is None:
         return False, f"The harness exited with status {status} and wrote no results."
     results = json.loads(written.read_bytes())
-    if case.finding == ANY_VIOLATION:
-        return status == 1, results["summary"]
     found = {finding.get("name") for checker in results["checkers"] for finding in checker["findings"]}
+    if case.finding == LOST_OR_CORRUPT:
+        is_corrupt = any(CORRUPT_JOURNAL in log.read_bytes() for log in written.parent.glob("*.log"))
+        return status == 1 and ("lost" in found or is_corrupt), results["summary"]
     return status == 0 and (case.finding is None or case.finding in found), results["summary"]
 
 

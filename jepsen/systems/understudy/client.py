@@ -25,7 +25,8 @@ def status() -> dict[str, Any]:
     [shard] = cluster("shards")
     primaries = [node["name"] for node in cluster("nodes") if node["id"] == shard["primary"]]
     copies = len(primaries) + len(shard["secondaries"])
-    return {"type": "ok", "healthy": copies == len(NODES), "primaries": primaries}
+    is_healthy = copies == len(NODES) and not shard["without_primary"]
+    return {"type": "ok", "healthy": is_healthy, "primaries": primaries}
 
 
 def execute(f: str, key: int | None = None, value: Any = None) -> dict[str, Any]:
