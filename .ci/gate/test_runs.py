@@ -22,6 +22,15 @@ echo "$1" >>target/started
 HANG = "sleep 600 & echo $! >target/pid; touch target/hanging; echo hanging; wait"
 
 
+class Skips(unittest.TestCase):
+    def test_a_skip_is_listed_wherever_the_output_of_its_test_begins(self):
+        for start in ["", "running 1 test\n", "running 1 test\ntest a::b ... "]:
+            report = f'<testcase name="a::b">\n  <system-out>{start}skipped: no etcd\nnot skipped: this\n'
+            command = ["bash", GATE.parent / "parts", "list_skips", "-"]
+            listed = subprocess.check_output(command, input=report, text=True)
+            self.assertEqual(listed, "SKIPPED: a::b: no etcd\n")
+
+
 class Runs(unittest.TestCase):
     def setUp(self):
         directory = tempfile.TemporaryDirectory()

@@ -146,10 +146,10 @@ mod tests {
     #[test]
     fn process_sees_a_shifted_wall_clock() {
         let dir = tempfile::tempdir().unwrap();
-        let clock = match Clock::new(dir.path().join("clock")) {
-            Ok(clock) => clock,
-            Err(why) => return eprintln!("skipped: {why:#}"),
-        };
+        if find_library().is_none() {
+            return eprintln!("skipped: libfaketime is not installed");
+        }
+        let clock = Clock::new(dir.path().join("clock")).unwrap();
         let time = || {
             let mut date = Command::new("date");
             let output = date.arg("+%s").envs(clock.environment()).output().unwrap();

@@ -223,20 +223,23 @@ mod tests {
         assert!(damage(dir.path(), &mut rng).is_err());
     }
 
-    /// Needs root for a private mount namespace.
+    /// Gives the thread private mounts. Fails without root or loop devices.
+    pub(super) fn prepare_for_disks() -> anyhow::Result<()> {
+        crate::kernel::own_mounts()?;
+        let device = run_tool("losetup", &["--find"], &[])?;
+        File::open(&device).context(device).map(drop)
+    }
+
     #[test]
     fn disk_fills_freezes_and_recovers() {
         let tried = std::thread::spawn(|| {
-            if let Err(why) = crate::kernel::own_mounts() {
-                return eprintln!("skipped: {why}");
+            if let Err(why) = prepare_for_disks() {
+                return eprintln!("skipped: {why:#}");
             }
             let dir = tempfile::tempdir().unwrap();
             let mount_point = dir.path().join("disk");
             std::fs::create_dir(&mount_point).unwrap();
-            let disk = match Disk::mount(&mount_point) {
-                Ok(disk) => disk,
-                Err(why) => return eprintln!("skipped: {why:#}"),
-            };
+            let disk = Disk::mount(&mount_point).unwrap();
             let write = || std::fs::write(mount_point.join("file"), vec![1; 100_000]);
             write().unwrap();
             for _ in 0..2 {

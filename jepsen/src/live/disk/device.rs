@@ -157,18 +157,15 @@ mod tests {
     /// Runs the test on a thread with private mounts. Without root, prints a notice instead.
     fn with_disks(test: impl FnOnce(&Path, [Disk; 2]) + Send + 'static) {
         let tried = std::thread::spawn(|| {
-            if let Err(why) = crate::kernel::own_mounts() {
-                return eprintln!("skipped: {why}");
+            if let Err(why) = super::super::tests::prepare_for_disks() {
+                return eprintln!("skipped: {why:#}");
             }
             let dir = tempfile::tempdir().unwrap();
             let disks = ["one", "other"].map(|name| {
                 std::fs::create_dir(dir.path().join(name))?;
                 Disk::mount(&dir.path().join(name))
             });
-            match disks {
-                [Ok(one), Ok(other)] => test(dir.path(), [one, other]),
-                [Err(why), _] | [_, Err(why)] => eprintln!("skipped: {why:#}"),
-            }
+            test(dir.path(), disks.map(Result::unwrap));
         });
         tried.join().unwrap();
     }

@@ -103,6 +103,8 @@ fn start_scripts() -> Vec<String> {
     if rustix::process::geteuid().is_root() {
         scripts.push(format!("exec setpriv --reuid 65534 setsid {SERVER}"));
         scripts.push(format!("PATH=$PATH:/sbin runuser -u nobody -- {SERVER}"));
+    } else {
+        eprintln!("skipped: only root can start a server as another user");
     }
     scripts
 }
