@@ -29,7 +29,7 @@ POWER = "--nemesis power-all,power-primary,power-one"
 POWER_OF_ALL = "--nemesis power-all --failover 3s"
 REDIS_LOG = "--env 'OPTIONS=--appendonly yes --appendfsync {}'"
 # Depending on the lost sectors, the nodes lack acknowledged writes or refuse their journals.
-LOST_OR_CORRUPT = "lost, or a corrupt journal"
+LOST_OR_CORRUPT = "lost or corrupt"
 CORRUPT_JOURNAL = b"its journal was durable up to frame"
 CASES = [
     Case("redis", "Redis with Sentinel, default settings", finding="lost"),
