@@ -148,7 +148,8 @@ impl Reconfigurer {
         }
         self.bind_dir(id, dir).await?;
         let learner = self.member.raft.add_learner(id, node.clone(), false);
-        learner.await.map_err(to_failure)?;
+        let written = learner.await.map_err(to_failure)?;
+        self.wait_until_visible(written.log_id.index).await;
         self.promote_learner(id).await
     }
 
@@ -194,8 +195,8 @@ impl Reconfigurer {
             let cancelled = self.take_cancelled(id);
             if cancelled || since.elapsed() > stall_timeout {
                 let gone = ChangeMembers::RemoveNodes(BTreeSet::from([id]));
-                self.change_membership(gone).await?;
                 let (at, last) = (self.address_of(id), state.last);
+                self.change_membership(gone).await?;
                 let has = state
                     .matched
                     .map_or("nothing".to_string(), |index| format!("{index}"));
@@ -213,7 +214,7 @@ impl Reconfigurer {
         self.change_membership(voter).await
     }
 
-    /// Probes the manager at its current address. openraft may show a new member only a moment after the change was written.
+    /// Probes the manager at its current address.
     pub(super) async fn responds(&self, id: u64) -> bool {
         let members = self.member.membership();
         let Some(node) = members.membership().get_node(&id) else {
@@ -417,13 +418,32 @@ impl Reconfigurer {
         }
     }
 
-    /// Proposes the membership change and waits until it is committed.
+    /// Proposes the membership change and waits until it is committed and visible.
     pub(super) async fn change_membership(
         &self,
         change: ChangeMembers<u64, ManagerNode>,
     ) -> Result<(), Failure> {
         let result = self.member.raft.change_membership(change, false).await;
-        result.map(drop).map_err(to_failure)
+        let written = result.map_err(to_failure)?;
+        self.wait_until_visible(written.log_id.index).await;
+        Ok(())
+    }
+
+    /// Waits until openraft's metrics show the membership entry at `index`. The next step and the list of managers read
+    /// those metrics, which openraft may update only after its response.
+    async fn wait_until_visible(&self, index: u64) {
+        let wait = self.member.raft.wait(Some(QUORUM_TIMEOUT));
+        let visible = wait.metrics(
+            |metrics| {
+                metrics
+                    .membership_config
+                    .log_id()
+                    .is_some_and(|id| id.index >= index)
+            },
+            "a committed membership",
+        );
+        // The change is committed even if this manager stops first.
+        let _ = visible.await;
     }
 }
 

@@ -77,6 +77,7 @@ async fn a_manager_that_does_not_catch_up_never_votes_and_may_try_again() {
     set_timeout(&cluster, Duration::from_millis(300));
     let why = add_refused(&cluster, 2, node.clone()).await;
     assert!(why.contains("removed again"), "{why}");
+    assert!(why.contains(&node.internal_address), "{why}");
     assert_eq!(cluster.group(1).managers().len(), 1);
     cluster.put(1, 1).await;
 
