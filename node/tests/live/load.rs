@@ -32,7 +32,9 @@ impl Load {
                 while !stop.load(Ordering::Relaxed) {
                     let key = format!("{number}/{written}");
                     let done = namespace.put(key.clone(), key).send().await;
-                    done.map_err(|failure| format!("write {written}: {failure}"))?;
+                    // A test that waits for more writes fails before it collects this error.
+                    done.map_err(|failure| format!("write {written}: {failure}"))
+                        .inspect_err(|error| eprintln!("client {number}: {error}"))?;
                     written += 1;
                     count.fetch_add(1, Ordering::Relaxed);
                 }
