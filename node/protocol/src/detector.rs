@@ -34,6 +34,13 @@ impl<K: Ord + Copy> Detector<K> {
         *last = (*last).max(now);
     }
 
+    /// Excludes a period that has just ended from the silence of every key, because no heartbeat could arrive in it.
+    pub fn exclude(&mut self, from: Instant, until: Instant) {
+        for last in self.last_seen.values_mut() {
+            *last = *last + until.since(from.max(*last));
+        }
+    }
+
     pub fn forget(&mut self, key: K) {
         self.last_seen.remove(&key);
     }

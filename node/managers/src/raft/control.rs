@@ -135,8 +135,7 @@ impl Worker {
                     self.on_events(std::mem::take(&mut events)).await;
                 }
                 () = sleep_until(tick) => {
-                    self.step(vec![Input::Tick { wall_ms: clock::unix_ms() }]);
-                    self.retry_founding();
+                    self.on_tick().await;
                     let leads = self.leader_state.leading.is_some();
                     tick = Instant::now() + if leads { TICK } else { FOLLOWER_TICK };
                 }
@@ -145,6 +144,20 @@ impl Worker {
                 _ = revisions.changed() => self.step(vec![Input::TablesChanged]),
             }
         }
+    }
+
+    async fn on_tick(&mut self) {
+        let mut inputs = Vec::new();
+        // Heartbeats normally renew the confirmation by a quorum, but the controller needs it also if all nodes are silent.
+        let soon = clock::now() + in_micros(TICK * 2);
+        let (controller, view) = (&self.controller, &self.group.view);
+        if controller.is_active() && !view.with(|tables| controller.may_grant(soon, tables)) {
+            self.check_may_respond(&mut inputs).await;
+        }
+        let wall_ms = clock::unix_ms();
+        inputs.push(Input::Tick { wall_ms });
+        self.step(inputs);
+        self.retry_founding();
     }
 
     async fn on_events(&mut self, events: Vec<Event>) {

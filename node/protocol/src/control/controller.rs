@@ -123,7 +123,8 @@ pub enum Input {
     OwnTermApplied {
         term: u64,
     },
-    /// A quorum acknowledged an append that this leader sent at `sent`. A single voter passes the current time.
+    /// A quorum acknowledged an append that this leader sent at `sent`. A single voter passes the current time. The leader
+    /// detects failures only while it gets this input at least once per election timeout.
     QuorumAcked {
         sent: Instant,
     },

@@ -32,6 +32,8 @@ pub(super) struct Leader {
     own_term_applied: bool,
     /// The send time of the latest Raft message that a quorum acknowledged.
     quorum_sent: Option<Instant>,
+    /// The end of the last period that `exclude_own_outage` has excluded.
+    excluded_until: Instant,
     transferring: bool,
     pub(super) index: ShardIndex,
     pub(super) nodes: Nodes,
@@ -61,6 +63,7 @@ impl Leader {
             elected_at: now,
             own_term_applied: false,
             quorum_sent: None,
+            excluded_until: now,
             transferring: false,
             index: ShardIndex::default(),
             nodes: Nodes::default(),
@@ -89,11 +92,13 @@ impl Leader {
             Input::OwnTermApplied { term } if *term == self.term => self.own_term_applied = true,
             Input::QuorumAcked { sent } => {
                 let sent = (*sent).min(ctx.now);
+                self.exclude_own_outage(ctx, sent);
                 self.quorum_sent = self.quorum_sent.max(Some(sent));
             }
             Input::TransferringLeadership => self.transferring = true,
             _ => {}
         }
+        self.exclude_own_outage(ctx, ctx.now);
         self.catch_up(ctx);
         if let Input::Heartbeat(request) = input {
             // Heartbeats have their own conditions for a response, in `may_grant`.
@@ -127,12 +132,28 @@ impl Leader {
 
     /// Returns whether the leader may grant leases. A quorum must have confirmed it within the last election timeout.
     pub(super) fn may_grant(&self, now: Instant, tables: &Tables, own: &ControlSettings) -> bool {
+        self.is_active() && now < self.confirmed_until(tables, own)
+    }
+
+    /// Returns the time at which the last confirmation by a quorum expires.
+    fn confirmed_until(&self, tables: &Tables, own: &ControlSettings) -> Instant {
         let window = tables
             .settings()
             .election_timeout_max
             .min(own.election_timeout_max);
-        let fresh = self.quorum_sent.is_some_and(|s| now.since(s) < window);
-        self.own_term_applied && fresh && !self.transferring
+        self.quorum_sent.map_or(Instant::ZERO, |sent| sent + window)
+    }
+
+    /// A leader that is paused or has no quorum accepts no heartbeats, so that time does not count as the nodes' silence.
+    /// Otherwise the leader would fail over every shard when it resumes. This can only delay a failover, and the waits for
+    /// leases do not use the failure detector, so no invariant is affected.
+    fn exclude_own_outage(&mut self, ctx: &StepContext, until: Instant) {
+        let confirmed_until = self.confirmed_until(ctx.tables, ctx.settings);
+        let from = confirmed_until.max(self.excluded_until);
+        if from < until {
+            self.nodes.on_leader_unavailable(from, until);
+            self.excluded_until = until;
+        }
     }
 
     /// Processes the changes of the tables. Must run before any decision.

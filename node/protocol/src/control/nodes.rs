@@ -85,6 +85,11 @@ impl Nodes {
         change
     }
 
+    /// Records a period in which the leader accepted no heartbeats.
+    pub(super) fn on_leader_unavailable(&mut self, from: Instant, until: Instant) {
+        self.detector.exclude(from, until);
+    }
+
     pub(super) fn status(&self, node: NodeId) -> Option<&ProcessStatus> {
         self.by_id.get(&node)?.status.as_ref()
     }

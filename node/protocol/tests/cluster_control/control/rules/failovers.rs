@@ -189,3 +189,32 @@ fn unassigned_replica_resubmits_its_orphans_before_it_is_deleted() {
         [S1]
     );
 }
+
+#[test]
+fn an_outage_of_the_leader_does_not_count_as_silence_of_the_nodes() {
+    // A paused leader gets no ticks, and a leader without a quorum gets them all.
+    for tick_ms in [5_000, 20] {
+        let mut harness = LeaderHarness::new();
+        harness.run(100, &[1, 2, 3]);
+        for _ in 0..5_000 / tick_ms {
+            harness.now = harness.now + Duration::from_millis(tick_ms);
+            harness.step(Input::Tick { wall_ms: 0 });
+        }
+        let alive = harness.secondaries(S1);
+        harness.run(600, &alive);
+        assert_eq!(harness.controller.latched(), []);
+        harness.run(200, &alive);
+        assert_eq!(harness.controller.latched(), [S1]);
+    }
+}
+
+#[test]
+fn a_leader_that_keeps_losing_its_quorum_still_detects_a_failure() {
+    let mut harness = LeaderHarness::new();
+    let alive = harness.secondaries(S1);
+    for _ in 0..4 {
+        harness.now = harness.now + Duration::from_millis(2_000);
+        harness.run(10, &alive);
+    }
+    assert_eq!(harness.controller.latched(), [S1]);
+}
