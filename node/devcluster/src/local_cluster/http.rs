@@ -8,6 +8,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use understudy_runtime::tls::Tls;
 
+const TIMEOUT: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Returns the status code and the body.
 pub async fn http_get(port: u16, path: &str) -> io::Result<(u16, String)> {
     http_get_over(None, port, path).await
@@ -15,7 +18,21 @@ pub async fn http_get(port: u16, path: &str) -> io::Result<(u16, String)> {
 
 /// Like `http_get`, over TLS if `tls` is given.
 pub async fn http_get_over(tls: Option<&Tls>, port: u16, path: &str) -> io::Result<(u16, String)> {
-    let response = timeout(Duration::from_secs(1), async {
+    get_within(TIMEOUT, tls, port, path).await
+}
+
+/// Like `http_get_over`, but gives up soon on a process that is frozen or still starting.
+pub(super) async fn probe(tls: Option<&Tls>, port: u16, path: &str) -> io::Result<(u16, String)> {
+    get_within(PROBE_TIMEOUT, tls, port, path).await
+}
+
+async fn get_within(
+    limit: Duration,
+    tls: Option<&Tls>,
+    port: u16,
+    path: &str,
+) -> io::Result<(u16, String)> {
+    let response = timeout(limit, async {
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
         match tls {
             None => get(stream, path).await,

@@ -240,7 +240,7 @@ impl LocalCluster {
         loop {
             let member = &mut self.members[index];
             ensure_running(member)?;
-            let response = http_get_over(tls.as_ref(), member.ports.admin, "/readyz").await;
+            let response = http::probe(tls.as_ref(), member.ports.admin, "/readyz").await;
             let reason = match response {
                 Ok((200, _)) => match other_process(tls.as_ref(), member).await {
                     None => return Ok(()),
@@ -453,7 +453,7 @@ fn ensure_running(member: &mut Member) -> Result<(), ClusterError> {
 
 /// Returns `None` if the member does not respond, and null if its response is no JSON.
 async fn status_of(tls: Option<&Tls>, member: &Member) -> Option<serde_json::Value> {
-    let response = http_get_over(tls, member.ports.admin, "/status").await;
+    let response = http::probe(tls, member.ports.admin, "/status").await;
     Some(serde_json::from_str(&response.ok()?.1).unwrap_or_default())
 }
 

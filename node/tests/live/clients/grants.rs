@@ -31,7 +31,7 @@ async fn can_read_agent_status(world: &mut World, name: &str) -> bool {
     let tls = Tls::load(Files::beside(world.certificate(name))).unwrap();
     let port = world.agent_admin_port();
     let answered = http_get_over(Some(&tls), port, "/status").await;
-    matches!(answered, Ok((200, status)) if status.contains("processes"))
+    matches!(answered.unwrap(), (200, status) if status.contains("processes"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -49,10 +49,12 @@ async fn agent_status_needs_the_right_to_read_the_cluster() {
             document(&world.ask("alice", &grant));
         }
         let polling = Polling::every_ms(200, TIMEOUT);
-        while can_read_agent_status(&mut world, "bob").await != is_granted {
-            pause!(polling, "bob can read the status: {}", !is_granted);
+        // An agent that has not fetched the grants yet refuses both.
+        while !can_read_agent_status(&mut world, "alice").await
+            || can_read_agent_status(&mut world, "bob").await != is_granted
+        {
+            pause!(polling, "alice must have access, and bob: {is_granted}");
         }
-        assert!(can_read_agent_status(&mut world, "alice").await);
     }
 }
 

@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 use understudy_client::Client;
 use understudy_devcluster::local_cluster::ready::{START_TIMEOUT, control_client};
 use understudy_devcluster::local_cluster::{LocalCluster, MemberRole, Ports};
+use understudy_proto::failure::Reason;
 use understudy_proto::v1::namespace_policy::Mode;
+use understudy_server::data_node::inventory::load_tables;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_understudy");
 const NODES: u16 = 3;
@@ -232,9 +234,14 @@ impl Lost {
 
     async fn write(&mut self, namespace: &str, prefix: &str) {
         let objects = self.client.namespace(namespace);
+        let polling = Polling::every_ms(100, START_TIMEOUT);
         for number in 0..KEYS {
             let key = format!("{prefix}/{number}");
-            objects.put(key.clone(), key.clone()).send().await.unwrap();
+            // A node refuses new clients at once until it has found the new manager.
+            while let Err(error) = objects.put(key.clone(), key.clone()).send().await {
+                assert_eq!(error.reason(), Some(Reason::NoManager), "{error}");
+                pause!(polling, "{error}");
+            }
             self.acknowledged.push((namespace.to_string(), key));
         }
     }

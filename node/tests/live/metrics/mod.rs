@@ -19,15 +19,8 @@ impl Scrape {
     async fn of(cluster: &LocalCluster) -> Scrape {
         let mut samples = Vec::new();
         for member in cluster.members() {
-            let polling = Polling::every_ms(50, TIMEOUT);
-            let text = loop {
-                match http_get(member.ports.admin, "/metrics").await {
-                    Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {
-                        pause!(polling, "{error}")
-                    }
-                    response => break response.unwrap_or_default().1,
-                }
-            };
+            let response = http_get(member.ports.admin, "/metrics").await;
+            let text = response.unwrap_or_default().1;
             for line in text
                 .lines()
                 .filter_map(|line| line.strip_prefix("understudy_"))
