@@ -73,6 +73,8 @@ mutants! {
     FreshBeforeItsDisk = "fresh-before-its-disk";
     /// New replicas are placed on a store that the operator has declared lost (I13).
     PlaceOnLostStores = "place-on-lost-stores";
+    /// A shard whose replicas were rebuilt in other sites never gets its missing site back (I13).
+    IgnoreMissingSites = "ignore-missing-sites";
     /// A shard starts at epoch 1, although an earlier namespace of the same name has used that epoch (I3).
     BeginEpochsAnew = "begin-epochs-anew";
     /// An expired client whose clock ran ahead causes all clients with earlier ids to be refused (I11).

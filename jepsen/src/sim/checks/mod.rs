@@ -16,7 +16,7 @@ use understudy_protocol::object::{Object, Value};
 use understudy_protocol::record::conflict::is_reserved;
 use understudy_protocol::shard::effect::Report;
 use understudy_protocol::store::Stored;
-use understudy_protocol::tables::ShardRow;
+use understudy_protocol::tables::{NodeState, ShardRow};
 use values::values_are_explained;
 
 impl Simulation {
@@ -90,6 +90,7 @@ impl Simulation {
                     .shard_reports(shard)
                     .and_then(|reports| unconverged(&reports))
                     .or_else(|| self.unassigned_replica(shard, row))
+                    .or_else(|| self.uneven_sites(shard, row))
                     .or_else(|| self.stuck_open_cut(shard, row))
                     .or_else(|| self.orphans_left(shard))
                     .or_else(|| self.damaged_copy(shard, row))
@@ -99,6 +100,18 @@ impl Simulation {
         reason
             .or_else(|| self.distribution_lag())
             .or_else(|| self.unfinished_upgrade())
+    }
+
+    /// Reports a site that has a free node, and two replicas fewer than another site.
+    fn uneven_sites(&self, shard: ShardId, row: &ShardRow) -> Option<String> {
+        let nodes = self.managers.tables().nodes();
+        let nodes = nodes.filter(|node| node.state == NodeState::Up);
+        let (holders, free): (Vec<_>, Vec<_>) =
+            nodes.partition(|node| row.has_replica(node.copy()));
+        let count = |site: &str| holders.iter().filter(|node| node.site == site).count();
+        let most = holders.iter().map(|node| count(&node.site)).max()?;
+        let node = free.iter().find(|node| count(&node.site) + 2 <= most)?;
+        Some(format!("s{shard} lacks a copy at {}", node.site))
     }
 
     /// Reports an update that waits for consent, or a subscriber that lags behind.

@@ -1,40 +1,29 @@
 //! Rebalances replicas and primaries after failovers, and after nodes return or join, once the cluster has been stable
 //! for a while. It works in *rounds*, each of which may start several replica moves and several hand-overs.
 //!
-//! To move a replica, an extra one joins. When that is complete, the replica on the source node is removed.
-//!
-//! # The cost
-//!
-//! The leader does not know the sizes of shards, so it limits the data in transfer by the time that moves take. It begins
-//! with one move at a time. Each quick move allows one more concurrent move, up to `joins_max`, and a slow move resets the
-//! limit to one. If several transfers turn out to be long, only the oldest continues. So small shards move in parallel, and
-//! large shards one at a time. A hand-over delays the requests of its shard, so a round hands over only a small fraction of
-//! the shards.
+//! A round evens out each namespace first, and then the totals of the nodes. `moves` limits the replicas in transfer. A
+//! hand-over delays the requests of its shard, so a round hands over only a small fraction of the shards.
 //!
 //! # Why the invariants hold
 //!
 //! Rebalancing only chooses among changes that are safe at any time. It adds a joining replica, which has no duties, or it
 //! requests an ordinary hand-over. The invariants concern single shards, and a shard has at most one move or hand-over at
 //! a time, so concurrent moves add no new state of a shard. `remove_surplus` alone removes replicas, and only while enough
-//! complete ones remain. A move only tells it which surplus replica to prefer. A new leader does not know the moves, and
-//! removes their extra replicas as surplus.
+//! complete ones remain. A move only tells it which surplus replica to prefer.
 //!
-//! Rebalancing ends because a node's load includes the moves in progress, and each move makes two loads more even.
+//! Rebalancing ends because a node's load includes the moves in progress. Each move makes a namespace more even, or makes
+//! the totals more even and leaves the namespace as even as before.
 
 use super::leader::Leader;
+use super::load::{Counts, Role, Scope, share};
 use super::step_context::StepContext;
-use crate::tables::{NodeRow, NodeState, RowOp, ShardRow};
+use crate::tables::sites::Spread;
+use crate::tables::{Namespace, NodeRow, NodeState, ShardRow};
 use crate::time::{Duration, Instant};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Unbounded};
-use understudy_proto::ids::{NodeId, ReplicaId, ShardId};
+use std::ops::RangeInclusive;
+use understudy_proto::ids::{NamespaceId, NodeId, ShardId};
 
-/// A replica that joins for rebalancing is removed again if it is not complete within this time.
-const JOIN_TIMEOUT: Duration = Duration::from_millis(30 * 60_000);
-/// A replica move that takes this long is slow.
-const SLOW_MOVE: Duration = Duration::from_millis(2_000);
-/// Only one replica may join for longer than this. Several would share one link, and occupy the slots that repairs need.
-const LONG_JOIN: Duration = Duration::from_millis(10_000);
 /// A round starts one hand-over for this many shards in the cluster, rounded up.
 const SHARDS_PER_HAND_OVER: usize = 64;
 /// The maximum number of hand-overs that one round starts.
@@ -57,62 +46,44 @@ pub(super) struct Balance {
     no_hand_over_before: Instant,
     /// True if the last round could start nothing, and no shard row, node or move has changed since.
     exhausted: bool,
-    /// The shards after which the next searches for a replica and for a primary start.
-    replica_cursor: ShardId,
-    primary_cursor: ShardId,
-    /// The replica moves in progress.
-    moves: BTreeMap<ShardId, Move>,
-    /// The number of quick moves since the last slow one.
-    quick_moves: usize,
+    /// The namespaces in which nothing can move, until one of their rows, a node or a move changes.
+    even: BTreeSet<(Role, NamespaceId)>,
+    /// The shard after which the next search starts.
+    cursors: BTreeMap<(Role, Scope), ShardId>,
 }
 
 impl Balance {
-    pub(super) fn row_changed(&mut self) {
+    pub(super) fn row_changed(&mut self, row: Option<&ShardRow>) {
         self.exhausted = false;
+        let Some(row) = row else {
+            // Forget the deleted namespace.
+            self.cursors.clear();
+            return self.search_again();
+        };
+        for role in [Role::Copy, Role::Primary] {
+            self.even.remove(&(role, row.namespace));
+        }
     }
 
     /// Restarts the wait for a stable cluster.
     pub(super) fn node_changed(&mut self) {
-        self.exhausted = false;
         self.stable_since = None;
-        self.quick_moves = 0;
+        self.search_again();
     }
 
-    /// Returns whether a move in progress is meant to replace `replica`.
-    pub(super) fn is_move_source(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        self.moves
-            .get(&shard)
-            .is_some_and(|it| it.source == replica)
-    }
-
-    /// Returns whether `replica` is the extra replica of a move in progress.
-    pub(super) fn is_move_target(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        self.moves
-            .get(&shard)
-            .is_some_and(|it| it.target == replica)
-    }
-
-    fn cursor(&mut self, role: Role) -> &mut ShardId {
-        match role {
-            Role::Copy => &mut self.replica_cursor,
-            Role::Primary => &mut self.primary_cursor,
-        }
+    pub(super) fn search_again(&mut self) {
+        self.exhausted = false;
+        self.even.clear();
     }
 }
 
-/// A replica move. It lasts from the proposal of the extra replica until the shard has no surplus replica.
-#[derive(Clone, Copy, Debug)]
-struct Move {
-    source: ReplicaId,
-    target: ReplicaId,
-    since: Instant,
-}
-
-/// The role whose number per node a search evens out.
-#[derive(Clone, Copy)]
-enum Role {
-    Copy,
-    Primary,
+/// The state of one round for one role.
+struct Round {
+    role: Role,
+    /// The number of moves or hand-overs that may still start.
+    room: usize,
+    /// The changes that are in progress, and that the tables do not show yet.
+    changes: Counts,
 }
 
 impl Leader {
@@ -121,7 +92,6 @@ impl Leader {
         if after == Duration::ZERO {
             return;
         }
-        self.end_moves(ctx);
         if !self.is_stable(ctx) {
             self.balance.stable_since = None;
             return;
@@ -138,14 +108,13 @@ impl Leader {
         if !is_due || self.balance.exhausted || self.has_other_joins() {
             return;
         }
-        let moves_max = ctx.settings.joins_max.min(self.balance.quick_moves + 1);
-        let moves = moves_max.saturating_sub(self.balance.moves.len());
+        let moves = self.moves.room(ctx.settings.joins_max);
         let hand_overs = self.hand_overs_allowed(ctx);
         // If hand-overs have to wait, a later round must search for them.
         self.balance.exhausted = hand_overs > 0;
         self.even_out(ctx, Role::Copy, moves);
         self.even_out(ctx, Role::Primary, hand_overs);
-        let is_idle = self.balance.moves.is_empty() && !self.is_changing_primaries();
+        let is_idle = self.moves.is_empty() && !self.is_changing_primaries();
         let factor = if is_idle { IDLE_PAUSE_FACTOR } else { 1 };
         self.balance.next_round = ctx.now + pause.scale(factor, 1);
     }
@@ -165,53 +134,6 @@ impl Leader {
         self.shards.handing_over().next().is_some() || self.shards.failing_over().next().is_some()
     }
 
-    /// Forgets the moves that have finished or failed, and adjusts the limit on concurrent moves.
-    fn end_moves(&mut self, ctx: &StepContext) {
-        self.cancel_long_joins(ctx);
-        for (shard, it) in self.balance.moves.clone() {
-            let age = ctx.now.since(it.since);
-            let row = ctx.tables.shard(shard);
-            let row = row.filter(|row| row.has_replica(it.target));
-            let is_finished = row.is_some_and(|row| !has_surplus(ctx, row));
-            let has_failed = match row {
-                Some(_) => age >= JOIN_TIMEOUT || !self.is_usable(ctx, it.target.node),
-                // A replica that is not in the row may only be proposed so far, so wait before forgetting it.
-                None => age >= ctx.settings.proposal_retry.scale(4, 1),
-            };
-            if age >= SLOW_MOVE {
-                self.balance.quick_moves = 0;
-            } else if is_finished {
-                self.balance.quick_moves += 1;
-            }
-            if is_finished || has_failed {
-                self.balance.moves.remove(&shard);
-                self.balance.exhausted = false;
-            }
-            if has_failed && row.is_some() {
-                // Planning removes the extra replica.
-                self.dirty.insert(shard);
-                self.balance.stable_since = None;
-            }
-        }
-    }
-
-    /// Cancels all but the oldest of the moves whose replicas have been joining for `LONG_JOIN`.
-    fn cancel_long_joins(&mut self, ctx: &StepContext) {
-        let moves = self.balance.moves.iter();
-        let long = moves.filter(|(shard, it)| {
-            let is_joining = |row: &ShardRow| row.joining.contains(&it.target);
-            ctx.now.since(it.since) >= LONG_JOIN
-                && ctx.tables.shard(**shard).is_some_and(is_joining)
-        });
-        let long = BTreeSet::from_iter(long.map(|(shard, it)| (it.since, *shard)));
-        for (_, shard) in long.into_iter().skip(1) {
-            self.balance.moves.remove(&shard);
-            self.balance.exhausted = false;
-            // Planning removes the extra replica.
-            self.dirty.insert(shard);
-        }
-    }
-
     fn is_stable(&self, ctx: &StepContext) -> bool {
         let healthy = |node: &NodeRow| match node.state {
             NodeState::Removed => true,
@@ -226,95 +148,129 @@ impl Leader {
     /// Returns whether a replica is joining or leaving for another reason than rebalancing. Repairs take priority.
     fn has_other_joins(&self) -> bool {
         let mut shards = self.index.joining.values().flatten();
-        shards.any(|shard| !self.balance.moves.contains_key(shard))
+        shards.any(|shard| !self.moves.contains(*shard))
     }
 
-    /// Starts up to `limit` replica moves or hand-overs. Clears `exhausted` if a further round may find more.
-    fn even_out(&mut self, ctx: &mut StepContext, role: Role, limit: usize) {
-        let mut counts = self.counts(ctx, role);
-        // The pairs of nodes for which this round has found no shard.
-        let mut tried = BTreeSet::new();
-        for _ in 0..limit {
-            let Some((shard, source, target)) = self.search(ctx, role, &counts, &mut tried) else {
+    /// Starts up to `room` replica moves or hand-overs. Clears `exhausted` if a further round may find more.
+    fn even_out(&mut self, ctx: &mut StepContext, role: Role, room: usize) {
+        let changes = self.moves.remaining(ctx.tables);
+        let mut round = Round {
+            role,
+            room,
+            changes,
+        };
+        let mut are_even = true;
+        for namespace in ctx.tables.namespaces() {
+            if round.room == 0 {
                 return;
-            };
-            match role {
-                Role::Copy => self.start_move(ctx, shard, source, target),
-                Role::Primary => self.start_hand_over(ctx, shard, target),
             }
-            counts
-                .entry(source.node)
-                .and_modify(|n| *n = n.saturating_sub(1));
-            counts.entry(target.node).and_modify(|n| *n += 1);
-            self.balance.exhausted = false;
+            if namespace.shards == 1 || self.balance.even.contains(&(role, namespace.id)) {
+                continue;
+            }
+            let room = round.room;
+            if self.even_out_scope(ctx, &mut round, Some(namespace)) {
+                self.balance.even.insert((role, namespace.id));
+            }
+            are_even &= round.room == room && self.may_start(role, namespace.id);
+        }
+        if are_even {
+            self.even_out_scope(ctx, &mut round, None);
         }
     }
 
-    fn start_move(
+    /// Evens out one namespace, or the totals. Returns true if a complete search found nothing to move.
+    fn even_out_scope(
         &mut self,
         ctx: &mut StepContext,
-        shard: ShardId,
-        source: ReplicaId,
-        target: ReplicaId,
-    ) {
-        let Some(row) = ctx.tables.shard(shard) else {
-            return;
-        };
-        let since = ctx.now;
-        self.balance.moves.insert(
-            shard,
-            Move {
-                source,
-                target,
-                since,
-            },
-        );
-        let (replica, leaving) = (target, false);
-        self.propose_change(
-            ctx,
-            shard,
-            row,
-            RowOp::AddJoining {
-                copy: replica,
-                leaving,
-            },
-        );
+        round: &mut Round,
+        namespace: Option<&Namespace>,
+    ) -> bool {
+        let (role, scope) = (round.role, namespace.map(|it| it.id));
+        // The pairs of nodes for which this round has found no shard.
+        let mut tried = BTreeSet::new();
+        let mut is_even = true;
+        while round.room > 0 && scope.is_none_or(|id| self.may_start(role, id)) {
+            let mut last = None;
+            let found = self.search(ctx, round, namespace, &mut tried, &mut last);
+            if let Some(cursor) = found.map(|(shard, ..)| shard).or(last) {
+                self.balance.cursors.insert((role, scope), cursor);
+                (self.balance.exhausted, is_even) = (false, false);
+            }
+            let Some((shard, source, target)) = found else {
+                return is_even;
+            };
+            match role {
+                Role::Copy => self.start_move(ctx, shard, source.copy(), target.copy()),
+                Role::Primary => self.start_hand_over(ctx, shard, target.copy()),
+            }
+            let namespace = ctx.tables.shards()[&shard].namespace;
+            round.changes.add(role, namespace, source.id, -1);
+            round.changes.add(role, namespace, target.id, 1);
+            round.room -= 1;
+        }
+        false
     }
 
-    /// Returns the number of replicas or primaries that each usable node will have after the moves in progress.
-    fn counts(&self, ctx: &StepContext, role: Role) -> BTreeMap<NodeId, usize> {
-        let copies = |node: NodeId| {
-            let shards = self.index.copies.get(&node);
-            let mut count = self.index.replicas_at(node);
-            for (shard, it) in &self.balance.moves {
-                match shards.is_some_and(|shards| shards.contains(shard)) {
-                    true => count -= usize::from(it.source.node == node),
-                    false => count += usize::from(it.target.node == node),
+    fn may_start(&self, role: Role, namespace: NamespaceId) -> bool {
+        role == Role::Primary || self.moves.has_room_in(namespace)
+    }
+
+    /// Returns the node's weighted load after the changes in progress, and after `change` more.
+    fn load_after(&self, round: &Round, scope: Scope, node: &NodeRow, change: isize) -> isize {
+        let count = self.index.counts.get(round.role, scope, node.id);
+        share(
+            node,
+            count + round.changes.get(round.role, scope, node.id) + change,
+        )
+    }
+
+    /// Returns pairs of an overloaded and an underloaded node, most uneven first. Nodes of equal capacity may differ by
+    /// one within a namespace, and by two in their totals.
+    fn uneven_pairs<'t>(
+        &self,
+        ctx: &StepContext<'t>,
+        round: &Round,
+        namespace: Option<&Namespace>,
+    ) -> Vec<(&'t NodeRow, &'t NodeRow)> {
+        let scope = namespace.map(|it| it.id);
+        let is_allowed =
+            |node: &NodeRow| namespace.is_none_or(|it| it.settings.allows_site(&node.site));
+        let nodes = ctx.tables.nodes();
+        let mut nodes =
+            Vec::from_iter(nodes.filter(|n| self.is_usable(ctx, n.id) && is_allowed(n)));
+        nodes
+            .sort_by_cached_key(|node| [scope, None].map(|it| self.load_after(round, it, node, 0)));
+        let tolerance = isize::from(scope.is_none());
+        let mut pairs = Vec::new();
+        for source in nodes.iter().rev() {
+            let most = self.load_after(round, scope, source, -1);
+            for target in &nodes {
+                if most <= self.load_after(round, scope, target, tolerance)
+                    || pairs.len() == PAIRS_MAX
+                {
+                    break;
                 }
+                pairs.push((*source, *target));
             }
-            count
-        };
-        let nodes = ctx.tables.nodes().map(|node| node.id);
-        let usable = nodes.filter(|node| self.is_usable(ctx, *node));
-        let counts = usable.map(|node| match role {
-            Role::Copy => (node, copies(node)),
-            Role::Primary => (node, self.index.primaries_at(node)),
-        });
-        counts.collect()
+        }
+        pairs
     }
 
     /// Returns the next shard to move, with its source and its target. Skips the pairs of nodes in `tried`, and adds those
-    /// for which it finds no shard.
-    fn search(
-        &mut self,
-        ctx: &StepContext,
-        role: Role,
-        counts: &BTreeMap<NodeId, usize>,
+    /// for which it finds no shard. `last` is set as by `find_shard`.
+    fn search<'t>(
+        &self,
+        ctx: &StepContext<'t>,
+        round: &Round,
+        namespace: Option<&Namespace>,
         tried: &mut BTreeSet<(NodeId, NodeId)>,
-    ) -> Option<(ShardId, ReplicaId, ReplicaId)> {
-        let cursor = *self.balance.cursor(role);
-        let mut last = None;
-        for (source, target) in uneven_pairs(ctx, counts) {
+        last: &mut Option<ShardId>,
+    ) -> Option<(ShardId, &'t NodeRow, &'t NodeRow)> {
+        let role = round.role;
+        let range = namespace.map_or(ShardId::ZERO..=ShardId(u64::MAX), Namespace::shard_range);
+        let cursor = self.balance.cursors.get(&(role, namespace.map(|it| it.id)));
+        let cursor = *cursor.unwrap_or(range.end());
+        for (source, target) in self.uneven_pairs(ctx, round, namespace) {
             if tried.contains(&(source.id, target.id)) {
                 continue;
             }
@@ -327,23 +283,22 @@ impl Leader {
                     .map(|of| &of.shards),
             };
             let fits = |shard| {
-                let is_busy =
-                    self.balance.moves.contains_key(&shard) || self.shards.of(shard).is_changing();
-                !is_busy
+                let id = ctx.tables.shards()[&shard].namespace;
+                let keeps_even = self.load_after(round, Some(id), source, -1)
+                    >= self.load_after(round, Some(id), target, 0);
+                let is_busy = self.moves.contains(shard) || self.shards.of(shard).is_changing();
+                keeps_even
+                    && !is_busy
+                    && self.may_start(role, id)
                     && match role {
                         Role::Copy => self.may_move(ctx, shard, source, target),
                         Role::Primary => self.may_lead(ctx, shard, source, target),
                     }
             };
-            if let Some(shard) = find_shard(shards, cursor, &mut last, fits) {
-                *self.balance.cursor(role) = shard;
-                return Some((shard, source.copy(), target.copy()));
+            if let Some(shard) = find_shard(shards, &range, cursor, last, fits) {
+                return Some((shard, source, target));
             }
             tried.insert((source.id, target.id));
-        }
-        if let Some(last) = last {
-            *self.balance.cursor(role) = last;
-            self.balance.exhausted = false;
         }
         None
     }
@@ -369,10 +324,9 @@ impl Leader {
         };
         let settings = &namespace.settings;
         let rest = row.copies().filter(|replica| *replica != source.copy());
-        let rest: Vec<&NodeRow> = rest.filter_map(|c| ctx.tables.node(c.node)).collect();
-        let in_site = |site: &str| rest.iter().filter(|node| node.site == site).count();
+        let rest = Spread::of(ctx.tables, rest);
         settings.allows_site(&target.site)
-            && in_site(&target.site) <= in_site(&source.site)
+            && rest.count(&target.site) <= rest.count(&source.site)
             && settings.site_rank(&target.site) <= settings.site_rank(&source.site)
     }
 
@@ -401,58 +355,30 @@ impl Leader {
     }
 }
 
-/// Returns the first shard after `cursor` that satisfies `fits`. If the scan stops at its limit, `last` is set to the last
+/// Returns the first shard of `range` after `cursor` that satisfies `fits`. If the scan stops at its limit, `last` is set to the last
 /// scanned shard.
 fn find_shard(
     shards: Option<&BTreeSet<ShardId>>,
+    range: &RangeInclusive<ShardId>,
     cursor: ShardId,
     last: &mut Option<ShardId>,
     fits: impl Fn(ShardId) -> bool,
 ) -> Option<ShardId> {
     let shards = shards?;
-    let after = shards.range((Excluded(cursor), Unbounded));
-    let mut scanned = after.chain(shards.range(..=cursor)).take(SCAN_MAX);
-    let mut end = None;
-    let found = scanned.find(|shard| {
-        end = Some(**shard);
-        fits(**shard)
-    });
-    let found = found.copied();
-    if found.is_none() && shards.len() > SCAN_MAX {
-        *last = last.or(end);
-    }
-    found
-}
-
-/// Returns pairs of an overloaded and an underloaded node, relative to capacity, most uneven first. A pair qualifies only
-/// if the first node still has the higher load after one move.
-fn uneven_pairs<'t>(
-    ctx: &StepContext<'t>,
-    counts: &BTreeMap<NodeId, usize>,
-) -> Vec<(&'t NodeRow, &'t NodeRow)> {
-    let share = |node: &NodeRow, count: usize| count * 1_024 / node.capacity.max(1) as usize;
-    let nodes = counts.iter();
-    let nodes = nodes.filter_map(|(node, count)| Some((ctx.tables.node(*node)?, *count)));
-    let mut nodes: Vec<(&NodeRow, usize)> = nodes.collect();
-    nodes.sort_by_key(|(node, count)| (share(node, *count), node.id));
-    let mut pairs = Vec::new();
-    for (source, most) in nodes.iter().rev() {
-        for (target, fewest) in &nodes {
-            let is_even = share(source, most.saturating_sub(1)) <= share(target, fewest + 1);
-            if is_even || pairs.len() == PAIRS_MAX {
-                break;
-            }
-            pairs.push((*source, *target));
+    let after = shards
+        .range(cursor..=*range.end())
+        .filter(|it| **it != cursor);
+    let scanned = after.chain(shards.range(*range.start()..=cursor));
+    for (count, shard) in (1..).zip(scanned.copied()) {
+        if fits(shard) {
+            return Some(shard);
+        }
+        if count == SCAN_MAX {
+            last.get_or_insert(shard);
+            break;
         }
     }
-    pairs
-}
-
-/// Returns whether the shard has a joining or leaving replica, or more replicas than its namespace requires.
-fn has_surplus(ctx: &StepContext, row: &ShardRow) -> bool {
-    let namespace = ctx.tables.namespace(row.namespace);
-    let required = namespace.map_or(0, |it| it.settings.copies as usize);
-    !row.joining.is_empty() || row.copies().count() > required
+    None
 }
 
 /// Returns whether the shard has no failover, no joining replica, and no open cut (a failover whose orphans are still

@@ -7,17 +7,19 @@
 
 use super::failover::PromiseResponse;
 use super::leader::Leader;
+use super::load::Role;
 use super::message::{HandOver, HandOverOutcome, HandOverResponse};
 use super::step_context::StepContext;
 use crate::tables::{NodeState, Tables};
 use crate::time::Instant;
 use std::cmp::Reverse;
-use understudy_proto::ids::{Epoch, NodeId, ProcessId, ReplicaId, ShardId};
+use understudy_proto::ids::{Epoch, NamespaceId, NodeId, ProcessId, ReplicaId, ShardId};
 
 /// A hand-over that was requested and has no response yet.
 #[derive(Debug)]
 pub(super) struct PendingHandOver {
     primary: ProcessId,
+    pub(super) namespace: NamespaceId,
     pub(super) epoch: Epoch,
     /// The replica that must have the whole log before the primary promises.
     pub(super) target: ReplicaId,
@@ -58,6 +60,7 @@ impl Leader {
         }
         let pending = PendingHandOver {
             primary,
+            namespace: row.namespace,
             epoch: row.epoch,
             target,
             successor,
@@ -194,7 +197,7 @@ impl Leader {
             .copied()
             .filter(|c| self.may_take_over(ctx, shard, *c))
             .min_by_key(|c| {
-                let load = self.load(ctx.tables, c.node, 0) + self.hand_overs_to(c.node);
+                let load = self.load(ctx, Role::Primary, row, c.node);
                 (
                     Reverse(near(c)),
                     settings.site_rank(site(c.node)),
@@ -202,11 +205,6 @@ impl Leader {
                     Reverse(position(*c)),
                 )
             })
-    }
-
-    pub(super) fn hand_overs_to(&self, node: NodeId) -> usize {
-        let to = self.shards.handing_over();
-        to.filter(|(_, h)| h.target.node == node).count()
     }
 
     /// Returns whether primaries should move off the node. Its other replicas move only if the operator requested that.

@@ -7,6 +7,7 @@ use super::clock::{Clock, FollowedClock};
 use super::controller::{ControlSettings, Input};
 use super::health::Health;
 use super::mode_change::ModeChanges;
+use super::moves::Moves;
 use super::near_writers::NearWriters;
 use super::nodes::Nodes;
 use super::plan::Dirty;
@@ -49,6 +50,9 @@ pub(super) struct Leader {
     /// The time of the last proposal to lower the election timeout.
     lowered_timeout_at: Instant,
     pub(super) balance: Balance,
+    pub(super) moves: Moves,
+    /// The nodes that were usable at the last tick, in id order. Empty if they are all in one site.
+    pub(super) site_hosts: Vec<NodeId>,
     pub(super) near_writers: NearWriters,
     pub(super) mode_changes: ModeChanges,
     pub(super) health: Health,
@@ -76,6 +80,8 @@ impl Leader {
             lease_wait: None,
             lowered_timeout_at: Instant::ZERO,
             balance: Balance::default(),
+            moves: Moves::default(),
+            site_hosts: Vec::new(),
             near_writers: NearWriters::default(),
             mode_changes: ModeChanges::default(),
             health: Health::default(),
@@ -89,7 +95,10 @@ impl Leader {
 
     pub(super) fn step(&mut self, ctx: &mut StepContext, input: Input) {
         match &input {
-            Input::OwnTermApplied { term } if *term == self.term => self.own_term_applied = true,
+            Input::OwnTermApplied { term } if *term == self.term => {
+                self.own_term_applied = true;
+                self.moves.adopt(ctx);
+            }
             Input::QuorumAcked { sent } => {
                 let sent = (*sent).min(ctx.now);
                 self.exclude_own_outage(ctx, sent);
@@ -172,8 +181,8 @@ impl Leader {
     }
 
     fn on_row(&mut self, ctx: &mut StepContext, shard: ShardId) {
-        self.balance.row_changed();
         let row = ctx.tables.shard(shard);
+        self.balance.row_changed(row);
         self.near_writers.row_changed(shard, row, ctx.now);
         self.mode_changes.on_row(ctx.tables, shard, ctx.now);
         let revision = row.map(|e| e.revision);
@@ -190,7 +199,10 @@ impl Leader {
             return;
         };
         self.nodes.on_row(row, ctx.now);
+        // The node may have come back in another site.
+        self.site_hosts.retain(|host| *host != node);
         self.balance.node_changed();
+        self.moves.slow_down();
         let shards = self.index.copies.get(&node).into_iter().flatten();
         self.dirty.extend(shards.copied());
         // Also replan the node's unassigned replicas.
@@ -212,6 +224,8 @@ impl Leader {
         self.request_restarts(ctx);
         self.mark_due_shards(ctx);
         self.change_modes(ctx);
+        self.update_site_hosts(ctx);
+        self.end_moves(ctx);
         self.balance(ctx);
         self.follow_writers(ctx);
         self.lower_lease(ctx);
@@ -366,7 +380,7 @@ impl Leader {
             return;
         }
         let revision = row.revision;
-        let proposed = Proposed::new(revision, ctx.now, &op);
+        let proposed = Proposed::new(row, ctx.now, &op);
         self.shards.change(shard, |it| it.proposed = Some(proposed));
         ctx.change(shard, revision, op);
     }

@@ -15,7 +15,8 @@
 //! - `health` finds degraded replicas from the traffic that nodes receive (`arrivals`), `outages` remembers broken
 //!   links, and `isolation` replaces a primary that reaches no replica.
 //! - `plan` finds a shard's next change, and `placement` chooses nodes for replicas. `balance` and `near_writers` move
-//!   replicas and primaries to better nodes. `damaged_store` decides when a damaged store may be discarded.
+//!   replicas and primaries to better nodes, by the counts in `load`. `moves` tracks the replicas that are moving.
+//!   `damaged_store` decides when a damaged store may be discarded.
 //! - `agents` requests process restarts, `clock` keeps the cluster time, `sessions` expires client sessions,
 //!   `features` raises the cluster's feature
 //!   level, and `stale_nodes` finds nodes with outdated tables. `safety` decides whether the next node may be taken down.
@@ -40,8 +41,10 @@ mod lag;
 mod latch;
 mod leader;
 mod lease;
+mod load;
 pub mod message;
 mod mode_change;
+mod moves;
 #[cfg(feature = "mutants")]
 mod mutants;
 mod near_writers;

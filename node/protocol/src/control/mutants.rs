@@ -68,3 +68,9 @@ pub(super) fn carried_time(
         None => carried,
     }
 }
+
+/// Returns whether the shard lacks a node's site.
+// in placement.rs: `spread.lacks(&node.site)`
+pub fn lacks_site(lacks_site: bool) -> bool {
+    lacks_site && !Mutant::IgnoreMissingSites.on()
+}

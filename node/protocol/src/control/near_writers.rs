@@ -6,6 +6,7 @@
 //! drains and operator requests take priority.
 
 use super::leader::Leader;
+use super::load::Role;
 use super::message::WRITERS_PER_HEARTBEAT_MAX;
 use super::step_context::StepContext;
 use crate::tables::ShardRow;
@@ -150,7 +151,7 @@ impl Leader {
         writer_sites.retain(|_, (_, at)| now.since(*at) < site_ttl);
         if writer_sites.len() < old_len {
             // Shards that were pinned to a site may now be rebalanced.
-            self.balance.row_changed();
+            self.balance.search_again();
         }
         let reports = &self.near_writers.reports;
         let after = ctx.settings.near_writers_after;
@@ -176,7 +177,9 @@ impl Leader {
         let primary = row.primary?;
         let settings = &ctx.tables.namespace(row.namespace)?.settings;
         let (writer_site, _) = self.near_writers.reports.get(&shard)?.dominant.as_ref()?;
+        // A change of primary would restart the transfer to a joining replica.
         let under_way = row.begun.is_some()
+            || !row.joining.is_subset(&row.leaving)
             || self.is_latched(shard)
             || self.shards.of(shard).hand_over.is_some()
             || self.is_pending(ctx, shard, row);
@@ -197,8 +200,7 @@ impl Leader {
         local
             .filter(|replica| self.may_take_over(ctx, shard, *replica) && follows(replica))
             .min_by_key(|replica| {
-                let load =
-                    self.load(ctx.tables, replica.node, 0) + self.hand_overs_to(replica.node);
+                let load = self.load(ctx, Role::Primary, row, replica.node);
                 let position = self.nodes.report(shard, *replica).map(|report| report.last);
                 (load, Reverse(position), replica.node)
             })

@@ -1,11 +1,17 @@
 //! Chooses nodes for replicas. Replicas are spread over sites, and over nodes by capacity. The least loaded of the
 //! chosen nodes gets the primary.
+//!
+//! A shard that lacks a site gets an extra replica there. Once that replica is complete, `remove_surplus` removes one from the
+//! site that has the most. Both steps are safe at any time, as in rebalancing. Each such repair makes the spread more even,
+//! and rebalancing never makes it less even, so the repairs end.
 
 use super::leader::Leader;
+use super::load::{Role, share};
 use super::message::Condition;
 use super::plan::Placement;
 use super::step_context::StepContext;
 use crate::detector::Liveness;
+use crate::tables::sites::{Spread, are_in_one_site};
 use crate::tables::{NamespaceSettings, NodeRow, NodeState, RowOp, ShardRow};
 use understudy_proto::ids::{NodeId, ProcessId, ReplicaId, ShardId};
 
@@ -49,7 +55,7 @@ impl Leader {
         let Placement {
             primary,
             secondaries,
-        } = self.choose_nodes(ctx, settings, usable)?;
+        } = self.choose_nodes(ctx, row, settings, usable)?;
         Some(RowOp::Place {
             primary,
             secondaries,
@@ -59,6 +65,7 @@ impl Leader {
     fn choose_nodes(
         &self,
         ctx: &StepContext,
+        row: &ShardRow,
         settings: &NamespaceSettings,
         mut usable: Vec<&NodeRow>,
     ) -> Option<Placement> {
@@ -70,7 +77,7 @@ impl Leader {
                     self.health.outages.is_suspect(n.id),
                     in_site(n),
                     settings.site_rank(&n.site),
-                    self.fullness(n),
+                    self.load(ctx, Role::Copy, row, n.id),
                     n.id,
                 )
             })?;
@@ -79,7 +86,12 @@ impl Leader {
         let primary = chosen.iter().min_by_key(|n| {
             let rank = settings.site_rank(&n.site);
             let is_suspect = self.health.outages.is_suspect(n.id);
-            (is_suspect, rank, self.load(ctx.tables, n.id, 0), n.id)
+            (
+                is_suspect,
+                rank,
+                self.load(ctx, Role::Primary, row, n.id),
+                n.id,
+            )
         })?;
         let primary: ProcessId = primary.process();
         let replicas = chosen.iter().map(|n| n.copy());
@@ -88,7 +100,7 @@ impl Leader {
         secondaries.sort_by_key(|c| {
             let node = ctx.tables.node(c.node);
             let rank = node.map(|n| settings.site_rank(&n.site));
-            (rank, self.load(ctx.tables, c.node, 0), c.node)
+            (rank, self.load(ctx, Role::Primary, row, c.node), c.node)
         });
         Some(Placement {
             primary,
@@ -96,35 +108,95 @@ impl Leader {
         })
     }
 
-    /// Chooses a store for one more replica of an existing shard. Returns `None` if no node can take one now.
+    /// Returns the usable nodes that have no replica of the shard.
+    pub(super) fn free_nodes<'t>(&self, ctx: &StepContext<'t>, row: &ShardRow) -> Vec<&'t NodeRow> {
+        let namespace = ctx.tables.namespace(row.namespace);
+        let mut nodes = namespace.map_or_else(Vec::new, |it| self.usable(ctx, &it.settings));
+        nodes.retain(|node| !row.has_replica(node.copy()));
+        nodes
+    }
+
+    /// Returns the usable nodes on which a replica would make the spread more even.
+    pub(super) fn nodes_in_missing_sites<'t>(
+        &self,
+        ctx: &StepContext<'t>,
+        row: &ShardRow,
+        spread: &Spread,
+    ) -> Vec<&'t NodeRow> {
+        let namespace = ctx.tables.namespace(row.namespace);
+        let nodes = self.site_hosts.iter().filter_map(|id| ctx.tables.node(*id));
+        let helps = |node: &&NodeRow| {
+            spread.lacks(&node.site)
+                && namespace.is_some_and(|it| it.settings.allows_site(&node.site))
+                && (!row.has_replica(node.copy()) || row.leaving.contains(&node.copy()))
+                && self.is_usable(ctx, node.id)
+        };
+        nodes.filter(helps).collect()
+    }
+
+    /// Replans all shards when a node becomes usable, because any shard may lack the node's site.
+    pub(super) fn update_site_hosts(&mut self, ctx: &StepContext) {
+        let mut nodes = Vec::from_iter(ctx.tables.nodes().filter(|n| self.is_usable(ctx, n.id)));
+        if are_in_one_site(&nodes) {
+            nodes.clear();
+        }
+        let is_new = |node: &&NodeRow| self.site_hosts.binary_search(&node.id).is_err();
+        if nodes.iter().any(is_new) {
+            self.dirty.extend(ctx.tables.shards().keys().copied());
+        }
+        self.site_hosts = nodes.iter().map(|node| node.id).collect();
+    }
+
+    /// Chooses one of `nodes` for one more replica. `spread` has the replicas that will stay. Returns `None` while the
+    /// nodes of the best sites are busy, because a replica in another site would have to be copied again.
     pub(super) fn place_extra_replica(
         &self,
         ctx: &StepContext,
         row: &ShardRow,
+        spread: &Spread,
+        nodes: Vec<&NodeRow>,
     ) -> Option<ReplicaId> {
         let settings = &ctx.tables.namespace(row.namespace)?.settings;
-        let has_room = |n: &&NodeRow| {
-            let joins = self.index.joining_at(n.id) + self.shards.replicas_planned_at(n.id);
-            !row.has_replica(n.copy()) && joins < ctx.settings.joins_max
+        // Moves do not count, so that they never delay a repair.
+        let is_busy = |n: &NodeRow| {
+            let planned = self.shards.planned().get(Role::Copy, None, n.id);
+            let joins = self.index.joining_at(n.id).saturating_add_signed(planned);
+            !row.has_replica(n.copy())
+                && joins >= ctx.settings.joins_max + self.moves.count_to(n.id)
         };
-        let in_site = |n: &NodeRow| {
-            let site = |c: &ReplicaId| ctx.tables.node(c.node).map(|n| n.site.as_str());
-            let same_site = |c: &ReplicaId| site(c) == Some(n.site.as_str());
-            row.copies().filter(same_site).count()
-        };
-        let usable = self.usable(ctx, settings).into_iter().filter(has_room);
-        let best = usable.min_by_key(|n| {
-            let rank = settings.site_rank(&n.site);
-            let is_unreachable =
-                self.broken_link(row, n.copy()).is_some() || self.health.outages.is_suspect(n.id);
-            (is_unreachable, in_site(n), rank, self.fullness(n), n.id)
+        let best = nodes.into_iter().min_by_key(|n| {
+            (
+                self.broken_link(row, n.copy()).is_some() || self.health.outages.is_suspect(n.id),
+                spread.count(&n.site),
+                // A leaving replica already has data.
+                !row.has_replica(n.copy()),
+                is_busy(n),
+                settings.site_rank(&n.site),
+                self.load(ctx, Role::Copy, row, n.id),
+                n.id,
+            )
         })?;
-        Some(best.copy())
+        (!is_busy(best)).then(|| best.copy())
     }
 
-    /// Returns the node's number of replicas, including planned ones, weighted by its capacity.
-    pub(super) fn fullness(&self, node: &NodeRow) -> usize {
-        let replicas = self.index.replicas_at(node.id) + self.shards.replicas_planned_at(node.id);
-        replicas * 1_024 / node.capacity.max(1) as usize
+    /// Returns the node's load from other shards than `row`: that in the row's namespace, and the total. Both include
+    /// planned changes, and are weighted by the node's capacity.
+    pub(super) fn load(
+        &self,
+        ctx: &StepContext,
+        role: Role,
+        row: &ShardRow,
+        node: NodeId,
+    ) -> [isize; 2] {
+        let has_role = match role {
+            Role::Copy => row.copies().any(|it| it.node == node),
+            Role::Primary => row.primary.is_some_and(|it| it.node == node),
+        };
+        [Some(row.namespace), None].map(|scope| {
+            let count = self.index.counts.get(role, scope, node)
+                + self.shards.planned().get(role, scope, node);
+            let node = ctx.tables.node(node);
+            node.map_or(0, |node| share(node, count - isize::from(has_role)))
+        })
     }
 }

@@ -8,15 +8,17 @@
 //! shard's damaged replicas are rebuilt one at a time.
 
 use super::leader::Leader;
+use super::load::Role;
 use super::message::{Condition, ReplicaReport};
 use super::shards::ShardActivity;
 use super::step_context::StepContext;
 use crate::features::Feature;
+use crate::tables::sites::Spread;
 use crate::tables::{NodeState, RowOp, ShardRow};
 use crate::time::Instant;
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
-use understudy_proto::ids::{Epoch, NodeId, ProcessId, ReplicaId, ShardId};
+use understudy_proto::ids::{Epoch, ProcessId, ReplicaId, ShardId};
 
 /// With this many unreachable replacements a shard gets no further one: the fault is probably at its primary.
 const UNREACHABLE_JOINS_MAX: usize = 3;
@@ -299,21 +301,26 @@ impl Leader {
         Some(RowOp::MarkJoining { copy: replica })
     }
 
-    /// Adds a replica if the shard has too few.
+    /// Adds a replica if the shard has too few, or lacks a site.
     fn add_missing(&mut self, ctx: &StepContext, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
         let required = ctx.tables.namespace(row.namespace)?.settings.copies as usize;
-        let counts = |c: &ReplicaId| {
-            let replica_state = self.replica_state(ctx, row, *c);
-            !row.leaving.contains(c)
-                && matches!(
-                    replica_state,
-                    ReplicaState::Available | ReplicaState::Unavailable
-                )
-                && !self.is_to_be_replaced(shard, row, *c)
-        };
-        if row.copies().filter(counts).count() >= required {
-            self.shards.change(shard, |it| it.short_since = None);
-            return None;
+        let counts = |c: &ReplicaId| self.will_stay(ctx, shard, row, *c);
+        let staying = row.copies().filter(counts).count();
+        let spread = Spread::of(ctx.tables, row.copies().filter(counts));
+        if staying >= required {
+            let is_complete = staying == required && row.joining.is_subset(&row.leaving);
+            let nodes = match is_complete {
+                true => self.nodes_in_missing_sites(ctx, row, &spread),
+                false => Vec::new(),
+            };
+            if nodes.is_empty() {
+                self.shards.change(shard, |it| it.short_since = None);
+                return None;
+            }
+            self.mark_short(shard, ctx.now);
+            let copy = self.place_extra_replica(ctx, row, &spread, nodes)?;
+            let leaving = false;
+            return Some(RowOp::AddJoining { copy, leaving });
         }
         self.mark_short(shard, ctx.now);
         let joins = row.joining.difference(&row.leaving);
@@ -321,13 +328,27 @@ impl Leader {
         if unreachable.count() >= UNREACHABLE_JOINS_MAX {
             return None;
         }
-        let replica = self.place_extra_replica(ctx, row);
+        let replica = self.place_extra_replica(ctx, row, &spread, self.free_nodes(ctx, row));
         let replica = replica.or_else(|| self.reusable_replica(ctx, row))?;
         let leaving = false;
         Some(RowOp::AddJoining {
             copy: replica,
             leaving,
         })
+    }
+
+    /// Returns whether the replica counts towards the shard's number of replicas, and towards their spread over sites.
+    fn will_stay(
+        &self,
+        ctx: &StepContext,
+        shard: ShardId,
+        row: &ShardRow,
+        replica: ReplicaId,
+    ) -> bool {
+        let state = self.replica_state(ctx, row, replica);
+        matches!(state, ReplicaState::Available | ReplicaState::Unavailable)
+            && !row.leaving.contains(&replica)
+            && !self.is_to_be_replaced(shard, row, replica)
     }
 
     /// Returns a leaving replica that can be kept instead. Without it, an in_sync shard might have too few members to
@@ -371,8 +392,15 @@ impl Leader {
         {
             return Some(RowOp::Remove { copy: replica });
         }
-        if let Some(replica) = joins().find(|replica| !self.balance.is_move_target(shard, *replica))
-        {
+        let site = |c: &ReplicaId| ctx.tables.node(c.node).map(|node| node.site.as_str());
+        let stays = |c: &ReplicaId| self.will_stay(ctx, shard, row, *c);
+        let spread = Spread::of(ctx.tables, row.complete_replicas().filter(stays));
+        // A replica for a missing site stays even if its link is broken: only its traffic can show that the link works again.
+        let is_wanted = |c: &ReplicaId| {
+            self.replica_state(ctx, row, *c) != ReplicaState::Unwanted
+                && (self.moves.is_target(shard, *c) || site(c).is_some_and(|it| spread.lacks(it)))
+        };
+        if let Some(replica) = joins().find(|replica| !is_wanted(replica)) {
             return Some(RowOp::MarkLeaving { copy: replica });
         }
         if let Some(replica) = secondaries.find(|c| replica_state(*c) == ReplicaState::Unwanted) {
@@ -385,16 +413,11 @@ impl Leader {
         let present = present.filter(|c| replica_state(*c) == ReplicaState::Available);
         // Remove from the site with the most replicas, then from the least preferred site, then from the source of a
         // rebalancing move, then from the fullest node.
-        let site = |c: &ReplicaId| ctx.tables.node(c.node).map(|node| node.site.as_str());
-        let in_site = |c: &ReplicaId| {
-            row.complete_replicas()
-                .filter(|o| site(o) == site(c))
-                .count()
-        };
+        let in_site = |c: &ReplicaId| site(c).map(|site| spread.count(site));
         let settings = &ctx.tables.namespace(row.namespace)?.settings;
         let rank = |c: &ReplicaId| site(c).map(|site| settings.site_rank(site));
-        let fullness = |c: &ReplicaId| ctx.tables.node(c.node).map(|node| self.fullness(node));
-        let is_source = |c: &ReplicaId| self.balance.is_move_source(shard, *c);
+        let fullness = |c: &ReplicaId| self.load(ctx, Role::Copy, row, c.node);
+        let is_source = |c: &ReplicaId| self.moves.is_source(shard, *c);
         let replica = present.max_by_key(|c| (in_site(c), rank(c), is_source(c), fullness(c)))?;
         Some(RowOp::MarkLeaving { copy: replica })
     }
@@ -437,18 +460,6 @@ impl Leader {
     pub(super) fn mark_short(&mut self, shard: ShardId, now: Instant) -> Instant {
         let mark = |it: &mut ShardActivity| *it.short_since.get_or_insert(now);
         self.shards.change(shard, mark)
-    }
-
-    /// Returns the node's number of primaries, including planned ones and minus `exclude`, weighted by its capacity.
-    pub(super) fn load(
-        &self,
-        tables: &crate::tables::Tables,
-        node: NodeId,
-        exclude: usize,
-    ) -> usize {
-        let count = self.index.primaries_at(node) + self.shards.primaries_planned_at(node);
-        let capacity = tables.node(node).map_or(1, |n| n.capacity.max(1)) as usize;
-        count.saturating_sub(exclude) * 1_024 / capacity
     }
 }
 

@@ -11,6 +11,7 @@
 
 use super::failover::{Failover, PromiseResponse};
 use super::leader::Leader;
+use super::load::Role;
 use super::message::{Awaited, Claim, FailoverProgress, Seal, SealOutcome, SealResponse};
 use super::mode_change::is_mode_change;
 use super::step_context::StepContext;
@@ -295,14 +296,13 @@ impl Leader {
         let rank = |copy: ReplicaId| {
             let node = ctx.tables.node(copy.node);
             let site = node.map_or("", |n| n.site.as_str());
-            let was_primary = usize::from(copy == failover.primary().copy());
             (
                 self.is_sound(shard, copy),
                 failover.preferred() == Some(copy),
                 !self.health.outages.is_suspect(copy.node),
                 !self.is_emptying(ctx.tables, copy.node),
                 Reverse(namespace.settings.site_rank(site)),
-                Reverse(self.load(ctx.tables, copy.node, was_primary)),
+                Reverse(self.load(ctx, Role::Primary, assignment, copy.node)),
                 Reverse(assignment.promotable().position(|c| c == copy)),
             )
         };

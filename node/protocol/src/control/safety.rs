@@ -16,6 +16,7 @@ use super::leader::Leader;
 use super::message::Condition;
 use super::node::POSITION_EVERY;
 use super::step_context::StepContext;
+use crate::tables::sites::SiteHosts;
 use crate::tables::{Namespace, NodeRow, NodeState, ShardRow, Tables};
 use crate::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
@@ -42,7 +43,7 @@ pub struct SafetyQuery {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SafetyScope {
-    /// All nodes serve, and all shards have their configured number of current replicas.
+    /// All nodes serve, and all shards have their configured number of current replicas, spread over the sites.
     Cluster,
     /// For a process that has not passed yet: every shard has as many current replicas as the serving nodes can
     /// hold. Its own replicas would prove nothing, because an empty store has none until the leader assigns them, and
@@ -172,8 +173,15 @@ impl<'a> Check<'a> {
                 self.ctx.tables.describe_node(node.id)
             )
         });
+        let hosts = SiteHosts::new(self.ctx.tables);
         let shards = self.each_shard(|shard, row, namespace| {
-            self.shortage(shard, row, namespace.settings.copies as usize)
+            let shortage = self.shortage(shard, row, namespace.settings.copies as usize);
+            shortage.or_else(|| {
+                Some(format!(
+                    "a copy has yet to move to site {:?}",
+                    hosts.missing_site(row)?
+                ))
+            })
         });
         nodes.chain(shards).take(OBSTACLES_MAX).collect()
     }

@@ -3,10 +3,11 @@
 //! The index is updated from the tables' change log, so it cannot miss a change. It is rebuilt if that log was
 //! compacted.
 
+use super::load::{Counts, Role};
 use super::message::{Claim, ClaimDigest};
 use crate::tables::{Changed, ShardRow, Tables};
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::ids::{NodeId, ProcessId, ReplicaId, Revision, ShardId};
+use understudy_proto::ids::{NamespaceId, NodeId, ProcessId, ReplicaId, Revision, ShardId};
 
 /// The shards whose primary is one process, and the digest of the lease claims that the process should send.
 #[derive(Debug, Default)]
@@ -15,8 +16,9 @@ pub(super) struct ProcessPrimaries {
     pub(super) digest: ClaimDigest,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct IndexedRow {
+    namespace: NamespaceId,
     primary: Option<(ProcessId, Claim)>,
     copies: Vec<ReplicaId>,
     joining: Vec<NodeId>,
@@ -30,6 +32,7 @@ pub(super) struct ShardIndex {
     /// The shards with a replica on each node, regardless of the store.
     pub(super) copies: BTreeMap<NodeId, BTreeSet<ShardId>>,
     pub(super) joining: BTreeMap<NodeId, BTreeSet<ShardId>>,
+    pub(super) counts: Counts,
 }
 
 /// The shards and nodes whose rows changed since the last update.
@@ -89,6 +92,7 @@ impl ShardIndex {
         let Some(assignment) = assignment else { return };
         let epoch = assignment.epoch;
         let new = IndexedRow {
+            namespace: assignment.namespace,
             primary: assignment.primary.map(|p| (p, Claim { shard, epoch })),
             copies: assignment.copies().collect(),
             joining: assignment.joining.iter().map(|c| c.node).collect(),
@@ -104,10 +108,20 @@ impl ShardIndex {
         for node in &new.joining {
             self.joining.entry(*node).or_default().insert(shard);
         }
+        self.count(&new, 1);
         self.rows.insert(shard, new);
     }
 
+    fn count(&mut self, row: &IndexedRow, change: isize) {
+        let copies = row.copies.iter().map(|it| (Role::Copy, it.node));
+        let primary = row.primary.map(|(it, _)| (Role::Primary, it.node));
+        for (role, node) in copies.chain(primary) {
+            self.counts.add(role, row.namespace, node, change);
+        }
+    }
+
     fn unindex(&mut self, shard: ShardId, old: &IndexedRow) {
+        self.count(old, -1);
         if let Some((process, claim)) = old.primary
             && let Some(entry) = self.primaries.get_mut(&process)
         {
@@ -123,13 +137,6 @@ impl ShardIndex {
         for node in &old.joining {
             remove(&mut self.joining, *node, shard);
         }
-    }
-
-    /// Returns the number of shards whose primary is on the node.
-    pub(super) fn primaries_at(&self, node: NodeId) -> usize {
-        let of_node = |p: &&ProcessId| p.node == node;
-        let processes = self.primaries.keys().filter(of_node);
-        processes.map(|p| self.primaries[p].shards.len()).sum()
     }
 
     pub(super) fn replicas_at(&self, node: NodeId) -> usize {

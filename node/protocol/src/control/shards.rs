@@ -6,19 +6,20 @@
 
 use super::failover::Failover;
 use super::hand_over::PendingHandOver;
+use super::load::{Counts, Role};
 use super::stall::Stall;
-use crate::tables::RowOp;
+use crate::tables::{RowOp, ShardRow};
 use crate::time::Instant;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::ids::{NodeId, Revision, ShardId};
+use understudy_proto::ids::{NamespaceId, NodeId, Revision, ShardId};
 
 #[derive(Debug, Default)]
 pub(super) struct Shards {
     entries: BTreeMap<ShardId, ShardActivity>,
     failing_over: BTreeSet<ShardId>,
     handing_over: BTreeSet<ShardId>,
-    /// The numbers of primaries and replicas that pending proposals add to each node.
-    planned: BTreeMap<NodeId, (usize, usize)>,
+    /// The primaries and replicas that pending proposals and hand-overs add to each node.
+    planned: Counts,
 }
 
 /// The activity in progress for one shard.
@@ -54,12 +55,13 @@ const IDLE: &ShardActivity = &ShardActivity {
 pub(super) struct Proposed {
     pub(super) revision: Revision,
     pub(super) at: Instant,
+    namespace: NamespaceId,
     primary: Option<NodeId>,
     copies: Vec<NodeId>,
 }
 
 impl Proposed {
-    pub(super) fn new(revision: Revision, at: Instant, op: &RowOp) -> Proposed {
+    pub(super) fn new(row: &ShardRow, at: Instant, op: &RowOp) -> Proposed {
         let (primary, copies) = match op {
             RowOp::Place {
                 primary,
@@ -73,8 +75,9 @@ impl Proposed {
             _ => (None, Vec::new()),
         };
         Proposed {
-            revision,
+            revision: row.revision,
             at,
+            namespace: row.namespace,
             primary,
             copies,
         }
@@ -96,9 +99,9 @@ impl Shards {
         change: impl FnOnce(&mut ShardActivity) -> T,
     ) -> T {
         let mut entry = self.entries.remove(&shard).unwrap_or_default();
-        self.update_planned(&entry, |count| count.saturating_sub(1));
+        self.update_planned(&entry, -1);
         let result = change(&mut entry);
-        self.update_planned(&entry, |count| count + 1);
+        self.update_planned(&entry, 1);
         set_member(&mut self.failing_over, shard, entry.failover.is_some());
         set_member(&mut self.handing_over, shard, entry.hand_over.is_some());
         if !entry.is_idle() {
@@ -112,17 +115,17 @@ impl Shards {
         self.change(shard, |it| it.failover.as_mut().map(change));
     }
 
-    fn update_planned(&mut self, entry: &ShardActivity, update_planned: impl Fn(usize) -> usize) {
+    fn update_planned(&mut self, entry: &ShardActivity, change: isize) {
+        if let Some(it) = &entry.hand_over {
+            self.planned
+                .add(Role::Primary, it.namespace, it.successor.node, change);
+        }
         let Some(proposed) = &entry.proposed else {
             return;
         };
-        if let Some(node) = &proposed.primary {
-            let (primaries, _) = self.planned.entry(*node).or_default();
-            *primaries = update_planned(*primaries);
-        }
-        for node in &proposed.copies {
-            let (_, replicas) = self.planned.entry(*node).or_default();
-            *replicas = update_planned(*replicas);
+        let copies = proposed.copies.iter().map(|node| (Role::Copy, *node));
+        for (role, node) in copies.chain(proposed.primary.map(|node| (Role::Primary, node))) {
+            self.planned.add(role, proposed.namespace, node, change);
         }
     }
 
@@ -142,16 +145,9 @@ impl Shards {
         short.map(|(shard, _)| shard)
     }
 
-    /// Returns the number of primaries that pending proposals add to the node. Counting them spreads one batch of
-    /// proposals evenly.
-    pub(super) fn primaries_planned_at(&self, node: NodeId) -> usize {
-        self.planned
-            .get(&node)
-            .map_or(0, |(primaries, _)| *primaries)
-    }
-
-    pub(super) fn replicas_planned_at(&self, node: NodeId) -> usize {
-        self.planned.get(&node).map_or(0, |(_, replicas)| *replicas)
+    /// Counting the planned primaries and replicas spreads one batch of changes evenly.
+    pub(super) fn planned(&self) -> &Counts {
+        &self.planned
     }
 }
 

@@ -10,7 +10,8 @@
 //! - `membership` holds the nodes, `naming` the namespaces, `sessions` the clients, `bindings` the service names of
 //!   applications, `settings` and `features` the cluster-wide configuration, and `access` the permissions.
 //! - `row` is one shard's entry, with its in-sync set (`in_sync`), witnesses (`witness`) and forced promotion
-//!   (`forced`). `mode` changes a namespace and its rows between `lazy` and `in_sync`.
+//!   (`forced`). `mode` changes a namespace and its rows between `lazy` and `in_sync`. `sites` measures the spread of
+//!   a row's replicas.
 //! - `watch` keeps the recent changes, `snapshot` serializes the tables, `saved` is their part of a backup, and
 //!   `recovery` rebuilds them after the managers were lost.
 //! - `namespace_restore` holds the namespaces that are being restored beside the others.
@@ -39,6 +40,7 @@ pub mod row;
 pub mod saved;
 pub mod sessions;
 pub mod settings;
+pub mod sites;
 pub mod snapshot;
 mod state;
 pub mod watch;

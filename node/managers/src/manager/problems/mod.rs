@@ -38,7 +38,7 @@ pub struct Observed<'a> {
 type Check = fn(&Observed<'_>) -> Vec<String>;
 
 /// The health conditions with their checks, causes before effects.
-const CHECKS: [(&str, Check); 11] = [
+const CHECKS: [(&str, Check); 12] = [
     ("managers", members::silent_managers),
     ("nodes", members::unusable_nodes),
     ("disks", members::unusable_disks),
@@ -47,6 +47,7 @@ const CHECKS: [(&str, Check); 11] = [
     ("choices", primaries::needed_promotions),
     ("in_sync", replicas::too_few_in_sync),
     ("copies", replicas::missing_replicas),
+    ("sites", replicas::missing_sites),
     ("transactions", transactions::stuck_transactions),
     ("cuts", unreplicated::open_cuts),
     ("conflicts", unreplicated::open_conflicts),

@@ -5,6 +5,7 @@ use super::{Observed, has_live_primary, is_away, is_down, node_names, node_of, n
 use std::collections::BTreeMap;
 use understudy_proto::shell::{namespace_command, quote};
 use understudy_proto::{NodeId, ReplicaId};
+use understudy_protocol::tables::sites::SiteHosts;
 use understudy_protocol::tables::{
     Namespace, NamespaceSettings, NodeRow, NodeState, ReplicationMode, ShardRow, Tables,
 };
@@ -75,6 +76,32 @@ pub(super) fn missing_replicas(observed: &Observed<'_>) -> Vec<String> {
         texts.insert(0, awaited_replicas(tables, &repairable));
     }
     texts
+}
+
+pub(super) fn missing_sites(observed: &Observed<'_>) -> Vec<String> {
+    let tables = observed.tables;
+    let hosts = SiteHosts::new(tables);
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for site in tables
+        .shards()
+        .values()
+        .filter_map(|row| hosts.missing_site(row))
+    {
+        *counts.entry(site).or_default() += 1;
+    }
+    let describe = |(site, count): (&str, usize)| {
+        let nodes = tables.nodes().filter(|node| node.site == site);
+        let away = nodes_to_start(tables, nodes.map(NodeRow::copy));
+        let why = match away.is_empty() {
+            true => "the copies are being moved".to_string(),
+            false => format!("no heartbeat from {}", node_names(tables, &away)),
+        };
+        let (total, site) = (tables.shards().len(), quote(site));
+        format!(
+            "{count} of {total} shards lack a copy at site {site}, and have several at another site: {why}"
+        )
+    };
+    counts.into_iter().map(describe).collect()
 }
 
 fn too_few_nodes(namespace: &Namespace, rows: &[&ShardRow], possible: usize) -> String {

@@ -8,6 +8,7 @@ mod operators;
 mod rebalancing;
 mod recovery;
 mod rules;
+mod sites;
 mod walk;
 mod world;
 

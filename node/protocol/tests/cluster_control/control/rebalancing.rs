@@ -113,14 +113,15 @@ fn slow_moves_run_one_at_a_time() {
 }
 
 #[test]
-fn only_one_of_several_long_transfers_continues() {
+fn long_transfers_are_not_cancelled() {
     let (mut world, new) = with_a_new_node(64);
     run_until(&mut world, |world| moving(world) >= 4);
     world.holds_joins = true;
     world.run(3_000);
-    assert!(moving(&mut world) > 1);
+    let held = moving(&mut world);
+    assert!(held > 1);
     world.run(12_000);
-    assert_eq!(moving(&mut world), 1);
+    assert_eq!(moving(&mut world), held);
     world.holds_joins = false;
     run_until(&mut world, |world| copies(world, new) >= 47);
 }

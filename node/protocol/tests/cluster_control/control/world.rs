@@ -865,8 +865,8 @@ impl World {
         list
     }
 
-    /// Returns a healthy cluster with one namespace.
-    pub fn served(seed: u64, managers: usize, nodes: u64, shards: u32) -> World {
+    /// Returns a cluster without nodes.
+    pub fn founded(seed: u64, managers: usize) -> World {
         let mut world = World::new(seed, managers);
         world
             .command(Command::Found {
@@ -878,6 +878,12 @@ impl World {
         world
             .command(Command::RaiseFeatureLevel { to, membership })
             .unwrap();
+        world
+    }
+
+    /// Returns a healthy cluster with one namespace.
+    pub fn served(seed: u64, managers: usize, nodes: u64, shards: u32) -> World {
+        let mut world = World::founded(seed, managers);
         for n in 0..nodes {
             let rate = 997 + world.rng.below(7);
             world.add_node(&format!("n{n}"), "", rate);

@@ -74,12 +74,31 @@ fn a_new_node_gets_its_share_after_long_calm() {
 }
 
 #[test]
-fn a_move_that_does_not_finish_is_cancelled_by_a_new_leader() {
+fn a_move_is_cancelled_only_when_it_makes_no_progress() {
     let mut harness = LeaderHarness::with_a_new_node();
     harness.run(CALM + 100, &ALL);
     let shard = harness.moving()[0];
-    harness.elect();
-    harness.run(100, &ALL);
+    let revision = harness.row(shard).revision;
+    for transfer_batches in 1..=10 {
+        let mut request = harness.heartbeat(4);
+        request.reports = vec![ReplicaReport {
+            shard,
+            present: true,
+            last: LogPosition::ZERO,
+            promised: Epoch::ZERO,
+            followed: Epoch::ZERO,
+            orphans: 0,
+            damaged: false,
+            transfer_batches,
+        }];
+        harness.send(request);
+        if transfer_batches == 2 {
+            harness.elect();
+        }
+        harness.run(4 * 60_000, &ALL);
+        assert_eq!(harness.row(shard).revision, revision);
+    }
+    harness.run(61_000, &ALL);
     let row = harness.row(shard);
     assert_eq!((row.complete_replicas().count(), row.leaving.len()), (3, 1));
 }

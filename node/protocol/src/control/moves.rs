@@ -1,0 +1,207 @@
+//! Tracks the replica moves of rebalancing. To move a replica, an extra one joins. When that is complete, the replica on
+//! the source node is removed. A move is cancelled only if it makes no progress, however long it takes.
+//!
+//! The leader does not know the sizes of shards, so it limits the data in transfer by the time that moves take. It begins
+//! with one move at a time. Each quick move allows one more concurrent move, up to `joins_max`, and a slow move resets the
+//! limit to one. The limit also applies within each namespace. So small shards move in parallel, and the large shards of a
+//! namespace one at a time.
+
+use super::leader::Leader;
+use super::load::{Counts, Role};
+use super::message::Condition;
+use super::step_context::StepContext;
+use crate::tables::{NodeState, RowOp, ShardRow, Tables};
+use crate::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use understudy_proto::ids::{LogPosition, NamespaceId, NodeId, ReplicaId, ShardId};
+
+/// A move is cancelled after this long without progress.
+const STALL_MAX: Duration = Duration::from_millis(5 * 60_000);
+/// A move that takes this long is slow.
+const SLOW_MOVE: Duration = Duration::from_millis(2_000);
+
+#[derive(Debug, Default)]
+pub(super) struct Moves {
+    by_shard: BTreeMap<ShardId, Move>,
+    /// Each namespace's number of quick moves since the last slow move.
+    quick: BTreeMap<NamespaceId, usize>,
+}
+
+/// A move lasts from the proposal of the extra replica until the shard has no surplus replica.
+#[derive(Clone, Copy, Debug)]
+struct Move {
+    namespace: NamespaceId,
+    /// `None` if an earlier leader began the move.
+    source: Option<ReplicaId>,
+    target: ReplicaId,
+    since: Instant,
+    /// A value that changes whenever the target stores data.
+    progress: Option<(LogPosition, u64)>,
+    progress_at: Instant,
+}
+
+impl Moves {
+    fn insert(
+        &mut self,
+        shard: ShardId,
+        row: &ShardRow,
+        (source, target): (Option<ReplicaId>, ReplicaId),
+        now: Instant,
+    ) {
+        let new = Move {
+            namespace: row.namespace,
+            source,
+            target,
+            since: now,
+            progress: None,
+            progress_at: now,
+        };
+        self.by_shard.entry(shard).or_insert(new);
+    }
+
+    /// Continues the moves of earlier leaders: the replicas that join a shard although enough others are up.
+    pub(super) fn adopt(&mut self, ctx: &StepContext) {
+        let is_up = |replica: &ReplicaId| {
+            let node = ctx.tables.node(replica.node);
+            node.is_some_and(|node| node.state == NodeState::Up && node.copy() == *replica)
+        };
+        for (shard, row) in ctx.tables.shards() {
+            if let Some(target) = row.joining.difference(&row.leaving).copied().find(is_up)
+                && row.complete_replicas().filter(is_up).count() >= required(ctx.tables, row)
+            {
+                self.insert(*shard, row, (None, target), ctx.now);
+            }
+        }
+    }
+
+    pub(super) fn slow_down(&mut self) {
+        self.quick.clear();
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_shard.is_empty()
+    }
+
+    pub(super) fn contains(&self, shard: ShardId) -> bool {
+        self.by_shard.contains_key(&shard)
+    }
+
+    pub(super) fn is_source(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        self.by_shard
+            .get(&shard)
+            .is_some_and(|it| it.source == Some(replica))
+    }
+
+    pub(super) fn is_target(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        self.by_shard
+            .get(&shard)
+            .is_some_and(|it| it.target == replica)
+    }
+
+    pub(super) fn count_to(&self, node: NodeId) -> usize {
+        self.by_shard
+            .values()
+            .filter(|it| it.target.node == node)
+            .count()
+    }
+
+    /// Returns the number of moves that may start now.
+    pub(super) fn room(&self, joins_max: usize) -> usize {
+        let limit = joins_max.min(self.quick.values().sum::<usize>() + 1);
+        limit.saturating_sub(self.by_shard.len())
+    }
+
+    pub(super) fn has_room_in(&self, namespace: NamespaceId) -> bool {
+        let moves = self
+            .by_shard
+            .values()
+            .filter(|it| it.namespace == namespace);
+        moves.count() <= self.quick.get(&namespace).copied().unwrap_or(0)
+    }
+
+    /// Returns the changes that the moves have yet to make to the nodes' numbers of replicas.
+    pub(super) fn remaining(&self, tables: &Tables) -> Counts {
+        let mut changes = Counts::default();
+        for (shard, it) in &self.by_shard {
+            let is_in_row = |replica| {
+                tables
+                    .shard(*shard)
+                    .is_some_and(|row| row.has_replica(replica))
+            };
+            if let Some(source) = it.source.filter(|source| is_in_row(*source)) {
+                changes.add(Role::Copy, it.namespace, source.node, -1);
+            }
+            if !is_in_row(it.target) {
+                changes.add(Role::Copy, it.namespace, it.target.node, 1);
+            }
+        }
+        changes
+    }
+}
+
+impl Leader {
+    pub(super) fn start_move(
+        &mut self,
+        ctx: &mut StepContext,
+        shard: ShardId,
+        source: ReplicaId,
+        target: ReplicaId,
+    ) {
+        let Some(row) = ctx.tables.shard(shard) else {
+            return;
+        };
+        self.moves
+            .insert(shard, row, (Some(source), target), ctx.now);
+        let (copy, leaving) = (target, false);
+        self.propose_change(ctx, shard, row, RowOp::AddJoining { copy, leaving });
+    }
+
+    /// Forgets the moves that have finished or failed, and adjusts the limit on concurrent moves.
+    pub(super) fn end_moves(&mut self, ctx: &StepContext) {
+        for (shard, mut it) in std::mem::take(&mut self.moves.by_shard) {
+            let report = self.nodes.report(shard, it.target);
+            let progress = report.map(|report| (report.last, report.transfer_batches));
+            if progress != it.progress {
+                (it.progress, it.progress_at) = (progress, ctx.now);
+            }
+            let age = ctx.now.since(it.since);
+            let row = ctx.tables.shard(shard);
+            let row = row.filter(|row| row.has_replica(it.target));
+            let is_finished = row.is_some_and(|row| {
+                row.joining.is_empty() && row.copies().count() <= required(ctx.tables, row)
+            });
+            let has_failed = match row {
+                Some(_) => {
+                    ctx.now.since(it.progress_at) >= STALL_MAX || self.is_unwell(it.target.node)
+                }
+                // A replica that is not in the row may only be proposed so far, so wait before forgetting it.
+                None => age >= ctx.settings.proposal_retry.scale(4, 1),
+            };
+            if age >= SLOW_MOVE {
+                self.moves.slow_down();
+            } else if is_finished {
+                *self.moves.quick.entry(it.namespace).or_default() += 1;
+            }
+            if has_failed && row.is_some() {
+                // Planning removes the extra replica.
+                self.dirty.insert(shard);
+                self.balance.node_changed();
+            } else if is_finished || has_failed {
+                self.balance.row_changed(ctx.tables.shard(shard));
+            } else {
+                self.moves.by_shard.insert(shard, it);
+            }
+        }
+    }
+
+    /// Returns whether the node's store is full or damaged.
+    fn is_unwell(&self, node: NodeId) -> bool {
+        let status = self.nodes.status(node);
+        status.is_some_and(|it| it.condition() == Condition::StoreUnwell)
+    }
+}
+
+fn required(tables: &Tables, row: &ShardRow) -> usize {
+    let namespace = tables.namespace(row.namespace);
+    namespace.map_or(0, |it| it.settings.copies as usize)
+}
