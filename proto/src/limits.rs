@@ -138,10 +138,6 @@ pub const DEDUP_ENTRIES_PER_CLIENT: usize = 10_000;
 /// Size of an idempotency key.
 /// If exceeded: The request is refused with `TOO_LARGE` over gRPC, and with `FIELD_INVALID` over HTTP.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
-/// Idempotency keys that one shard remembers.
-/// If exceeded: Writes with new keys get `OVERLOADED` until old keys expire. A new primary enforces the limit only
-/// after it has counted the keys.
-pub const IDEMPOTENCY_KEYS_PER_SHARD_MAX: usize = 50_000_000;
 /// Smallest log size that a namespace can set for each shard (`--log-bytes`).
 /// If exceeded: The setting is refused with `FIELD_INVALID`.
 pub const LOG_BYTES_MIN: u64 = 256 * 1024;
@@ -380,6 +376,8 @@ pub const DAMAGED_STORES_MAX: usize = 3;
 
 // ---- Internal tuning
 
+/// Idempotency keys that one shard of an earlier release remembers. This version has no such limit.
+pub const IDEMPOTENCY_KEYS_PER_SHARD_MAX: usize = 50_000_000;
 /// Size of the managers' log entries in one message. A larger entry is sent alone.
 pub const LOG_READ_BYTES_MAX: usize = 1024 * 1024;
 /// A manager makes a new snapshot when its log has grown by this much, or by the snapshot's size if that is larger.

@@ -91,7 +91,6 @@ impl Cluster {
             keep = DedupRetention {
                 entries: rng.between(3, 12) as u32,
                 age: Duration::from_millis(rng.between(500, 6_000)),
-                ..keep
             };
         }
         let cluster = Cluster {

@@ -246,3 +246,28 @@ tests:
         expr: *firing
         exp_samples:
           - {labels: '{alertname="UnderstudyWrongClock"}', value: 1}
+
+  - name: growth alerts before it reaches a limit
+    interval: 1m
+    input_series:
+      - {series: 'understudy_limit_used{instance="m1",limit="client_ids"}', values: 70x30 80x50}
+      - {series: 'understudy_limit_max{instance="m1",limit="client_ids"}', values: 100x80}
+      - {series: 'understudy_expiry_backlog_objects{instance="n1"}', values: 0+5000x80}
+    promql_expr_test:
+      - {eval_time: 30m, exp_samples: [], expr: *firing }
+      - eval_time: 70m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="UnderstudyLimitNear"}', value: 1}
+          - {labels: '{alertname="UnderstudyExpiryLags"}', value: 1}
+
+  - name: a site is missing
+    interval: 1m
+    input_series:
+      - {series: 'understudy_condition{instance="m1",name="sites"}', values: 1x20 0x5}
+    promql_expr_test:
+      - eval_time: 16m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="UnderstudySitesMissing"}', value: 1}
+      - {eval_time: 22m, exp_samples: [], expr: *firing }

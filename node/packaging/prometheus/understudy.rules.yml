@@ -45,6 +45,16 @@ groups:
           description: "Start the missing node, or another one. `understudy cluster status` prints the alternatives."
           manual: "operate/repair/machines.md: Replacing a machine"
 
+      - alert: UnderstudySitesMissing
+        expr: max by (name) (understudy_condition{name="sites"}) == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Some shards lack a replica at one site, and have several at another"
+          description: "`understudy cluster status` names the site. Start a node there, or remove the site's nodes if they are gone for good."
+          manual: "operate/repair/machines.md: Replacing a machine"
+
       - alert: UnderstudyCopiesDegraded
         expr: max by (name) (understudy_condition{name="replication"}) == 1
         for: 1m
@@ -189,6 +199,16 @@ groups:
           description: "Make room before writes are refused."
           manual: "operate/repair/disks.md: A full disk"
 
+      - alert: UnderstudyExpiryLags
+        expr: understudy_expiry_backlog_objects > 10000
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "Objects expire faster than {{ $labels.instance }} deletes them"
+          description: "Expired objects take disk space until they are deleted. Add nodes or data threads."
+          manual: "operate/monitoring.md: Metrics to watch"
+
       - alert: UnderstudyLeasesMissing
         expr: understudy_condition{name="leases"} == 1
         for: 1m
@@ -295,6 +315,16 @@ groups:
           summary: "{{ $labels.instance }} keeps restarting"
           description: "The last lines of its log say why."
           manual: "operate/repair/README.md: When something is wrong"
+
+      - alert: UnderstudyLimitNear
+        expr: understudy_limit_used / understudy_limit_max > 0.75
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has used three quarters of its limit of {{ $labels.limit }}"
+          description: "The manual says what happens at each limit, and how to avoid it."
+          manual: "operate/monitoring.md: Limits that growth can reach"
 
       - alert: UnderstudyWrongClock
         expr: max by (name) (understudy_condition{name="clocks"}) == 1

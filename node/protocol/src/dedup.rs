@@ -3,7 +3,7 @@
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::Outcome;
 use bytes::{BufMut, Bytes};
-use understudy_proto::LogPosition;
+use understudy_proto::{LogPosition, Version};
 
 /// The dedup entry of one request. It is kept while the request's sequence is above its client's floor, up to which
 /// requests can no longer run.
@@ -89,6 +89,15 @@ impl DedupEntry {
             out.put_u8(self.fate as u8);
         }
         out.into()
+    }
+
+    /// Returns the version of an encoded entry's position, at a fraction of the cost of `decode`.
+    pub fn version_of(encoded: &[u8]) -> Option<Version> {
+        let mut varints = encoded.get(1..)?.split_inclusive(|byte| *byte < 0x80);
+        let digits = varints.nth(1)?.iter().rev();
+        Some(Version(
+            digits.fold(0, |n, byte| n << 7 | u64::from(byte & 0x7f)),
+        ))
     }
 
     pub fn decode(bytes: Bytes) -> Result<DedupEntry, Malformed> {

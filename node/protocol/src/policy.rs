@@ -60,8 +60,6 @@ impl LogRetention {
 pub struct DedupRetention {
     /// The number of entries per client and shard.
     pub entries: u32,
-    /// The number of idempotency keys per shard.
-    pub keys: u64,
     pub age: Duration,
 }
 
@@ -69,7 +67,6 @@ impl Default for DedupRetention {
     fn default() -> DedupRetention {
         DedupRetention {
             entries: limits::DEDUP_ENTRIES_PER_CLIENT as u32,
-            keys: limits::IDEMPOTENCY_KEYS_PER_SHARD_MAX as u64,
             age: Duration::from_millis(limits::DEDUP_AGE_MS),
         }
     }

@@ -7,9 +7,11 @@
 //! ([`Admin::set_pages`]) and do their own access checks.
 
 mod conditions;
+mod limits;
 mod safety;
 
 pub use conditions::Condition;
+pub use limits::LimitUsage;
 pub use safety::{SAFETY_TIMEOUT, Verdict};
 
 use crate::access::{Access, Resource, status_of, with_status_headers};
@@ -46,6 +48,7 @@ pub struct Admin {
 struct Inner {
     registry: Mutex<Registry>,
     conditions: Conditions,
+    limits: limits::Limits,
     status: RwLock<StatusSource>,
     safety: RwLock<Option<SafetyProbe>>,
     pages: RwLock<Router>,
@@ -72,8 +75,11 @@ impl Default for Admin {
     fn default() -> Admin {
         let mut registry = Registry::with_prefix("understudy");
         let starting = Readiness::NotReady("starting".to_string());
+        let limits = limits::Limits::default();
+        registry.register_collector(Box::new(limits.clone()));
         Admin {
             inner: Arc::new(Inner {
+                limits,
                 conditions: Conditions::new(starting, &mut registry),
                 registry: Mutex::new(registry),
                 status: RwLock::new(Box::new(|| json!({}))),
@@ -90,6 +96,11 @@ impl Admin {
     /// prefix `understudy_`.
     pub fn register(&self, register: impl FnOnce(&mut Registry)) {
         register(&mut self.inner.registry.lock());
+    }
+
+    /// Exports the limits that `source` returns at each scrape.
+    pub fn add_limits(&self, source: impl Fn() -> Option<Vec<LimitUsage>> + Send + Sync + 'static) {
+        self.inner.limits.0.lock().push(Box::new(source));
     }
 
     /// Sets the role's life-cycle stage: ready, or waiting for something.

@@ -119,6 +119,15 @@ impl Shares {
         })
     }
 
+    /// Counts the open connections of all clients.
+    pub fn connections(&self) -> usize {
+        let table = self.table.lock();
+        let shares = table.shares.values().filter_map(Weak::upgrade);
+        shares
+            .map(|it| it.open_connections.load(Relaxed) as usize)
+            .sum()
+    }
+
     fn limit(&self, bound: Limit) -> u64 {
         match bound {
             Limit::Connections => self.limits.connections,

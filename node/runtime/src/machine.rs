@@ -12,6 +12,7 @@
 //! | `disk_bytes` | the reserve, the write buffers, and the free space that a start needs. Writes beyond this size do not fail |
 //! | `block_bytes` | whether the journal can use direct writes |
 //! | `memory_bytes` | a node's default memory limit, in place of the cgroup's limit. Allocations beyond this size do not fail |
+//! | `session_horizon_ms` | the time after which an idle client id expires. All managers need the same value, from their first start |
 
 use crate::memory::cgroup;
 use std::io;
@@ -19,8 +20,11 @@ use std::path::Path;
 use std::str::FromStr;
 use std::sync::OnceLock;
 use tokio::runtime::{Builder, Runtime};
+use understudy_proto::limits::SESSION_HORIZON_MS;
 
 pub const VARIABLE: &str = "UNDERSTUDY_MACHINE";
+/// Set for the members of a local cluster. They share the machine, and so do not size their caches by its memory.
+pub const SHARED_VARIABLE: &str = "UNDERSTUDY_LOCAL_CLUSTER_MEMBER";
 /// With more, the default number of data threads would exceed the limit of `shard_threads`.
 const PROCESSORS_MAX: u64 = 2_048;
 
@@ -33,6 +37,7 @@ pub struct Machine {
     memory_bytes: Option<u64>,
     pub disk_bytes: Option<u64>,
     pub block_bytes: Option<u64>,
+    pub session_horizon_ms: Option<u64>,
 }
 
 impl Machine {
@@ -60,6 +65,22 @@ impl Machine {
         static REAL: OnceLock<Option<u64>> = OnceLock::new();
         let real = || *REAL.get_or_init(|| cgroup::memory_limit(Path::new("/")));
         self.memory_bytes.or_else(real)
+    }
+
+    /// The machine's physical memory, or 0 for a member of a local cluster.
+    pub fn own_memory_bytes(&self) -> u64 {
+        #[expect(clippy::disallowed_methods)]
+        let info = rustix::system::sysinfo();
+        match std::env::var_os(SHARED_VARIABLE) {
+            Some(_) => 0,
+            None => info.totalram * u64::from(info.mem_unit),
+        }
+    }
+
+    /// The number of files that the process may open once it has raised its limit.
+    pub fn open_files(&self) -> u64 {
+        let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+        limit.maximum.unwrap_or(u64::MAX)
     }
 
     /// Runs `work` so that its tasks use at most this many threads. Must be called on [`Machine::runtime`].
@@ -105,9 +126,12 @@ impl FromStr for Machine {
                 "memory_bytes" => machine.memory_bytes = Some(number(u64::MAX)?),
                 "disk_bytes" => machine.disk_bytes = Some(number(u64::MAX)?),
                 "block_bytes" => machine.block_bytes = Some(number(u64::MAX)?),
+                "session_horizon_ms" => {
+                    machine.session_horizon_ms = Some(number(SESSION_HORIZON_MS)?)
+                }
                 _ => {
                     return Err(format!(
-                        "unknown key '{key}'; the keys are processors, memory_bytes, disk_bytes and block_bytes"
+                        "unknown key '{key}'; the keys are processors, memory_bytes, disk_bytes, block_bytes and session_horizon_ms"
                     ));
                 }
             }

@@ -19,7 +19,7 @@ use understudy_protocol::record::expiry::SESSIONS_END;
 use understudy_protocol::shard::effect::{ClientSession, Clients};
 use understudy_protocol::tables::features::{FEATURE_LEVEL_MAX, level_cap};
 use understudy_protocol::tables::recovery::{
-    CachedTables, LeaderMark, RECOVERY, TablesVersion, recovery_number,
+    CachedTables, RECOVERY, TablesVersion, recovery_number,
 };
 use understudy_protocol::tables::{
     AccessTable, Binding, Changed, ClusterSettings, Namespace, NodeRow, NodeState, Reservation,
@@ -53,6 +53,15 @@ pub struct Directory {
     site: String,
     /// Signals that a shard has another primary, or that a namespace was deleted.
     route_changes: watch::Sender<()>,
+    /// `None` if everything has to be saved.
+    unsaved: Option<Unsaved>,
+}
+
+/// The changes since the tables were last saved in the data directory.
+#[derive(Debug, Default)]
+pub struct Unsaved {
+    sessions: Vec<ClientId>,
+    has_others: bool,
 }
 
 /// The minimum interval between two sweeps of the sessions, on the tables' clock.
@@ -344,24 +353,56 @@ impl Directory {
 
     /// Exports the cache, for new managers that rebuild their tables. Returns `None` if no tables have arrived yet.
     pub fn export(&self) -> Option<CachedTables> {
-        let manager = |name: &String| name.strip_prefix(MANAGER_BINDINGS)?.parse().ok();
-        let shards = self.shards.iter();
-        (self.revision > Revision::ZERO).then(|| CachedTables {
+        (self.revision > Revision::ZERO).then(|| self.export_with(self.sessions.iter(), true))
+    }
+
+    pub fn take_unsaved(&mut self) -> Option<Unsaved> {
+        self.unsaved.replace(Unsaved::default())
+    }
+
+    /// Exports the sessions that have changed. The other tables and the `settings` are left out unless one has changed.
+    pub fn export_changes(&self, unsaved: &Unsaved) -> CachedTables {
+        const FORGOTTEN: &KnownSession = &KnownSession {
+            open: false,
+            revision: Revision::ZERO,
+            owner: None,
+        };
+        let clients = unsaved.sessions.iter();
+        let sessions = clients.map(|client| (client, self.session(*client).unwrap_or(FORGOTTEN)));
+        self.export_with(sessions, unsaved.has_others)
+    }
+
+    fn export_with<'a>(
+        &self,
+        sessions: impl Iterator<Item = (&'a ClientId, &'a KnownSession)> + Clone,
+        with_others: bool,
+    ) -> CachedTables {
+        let tables = CachedTables {
             recovery: self.recovery,
             revision: self.revision,
-            led: LeaderMark::default(),
+            sessions: sessions.clone().map(|(c, s)| (*c, s.open)).collect(),
+            owners: sessions
+                .filter_map(|(c, s)| Some((*c, s.owner.clone()?)))
+                .collect(),
+            registration_floor_ms: self.registration_floor_ms,
+            ..CachedTables::default()
+        };
+        if !with_others {
+            return tables;
+        }
+        let manager = |name: &String| name.strip_prefix(MANAGER_BINDINGS)?.parse().ok();
+        CachedTables {
             settings: Some(self.settings.clone()),
             nodes: self.nodes.values().cloned().collect(),
             namespaces: self.by_id.values().map(|n| Namespace::clone(n)).collect(),
-            shards: shards.map(|(shard, row)| (*shard, row.clone())).collect(),
-            sessions: self.sessions.iter().map(|(c, s)| (*c, s.open)).collect(),
-            owners: (self.sessions.iter())
-                .filter_map(|(client, session)| Some((*client, session.owner.clone()?)))
+            shards: self
+                .shards()
+                .map(|(shard, row)| (shard, row.clone()))
                 .collect(),
-            registration_floor_ms: self.registration_floor_ms,
             managers: self.managers.keys().filter_map(manager).collect(),
             access: Some(self.access.clone()),
-        })
+            ..tables
+        }
     }
 
     /// Returns the tables that are needed to restore a namespace with this one shard. Any reader of the namespace may
@@ -381,6 +422,7 @@ impl Directory {
 
     /// Replaces the cache with a snapshot of the tables. Returns all shards in the snapshot, and those that it removed.
     pub fn replace(&mut self, tables: &Tables) -> Vec<ShardId> {
+        self.unsaved = None;
         let version = tables.version();
         (self.recovery, self.revision) = (version.recovery, version.revision);
         let namespaces = tables
@@ -421,6 +463,14 @@ impl Directory {
     /// Applies one change. Returns the shard whose row changed, if any.
     pub fn apply(&mut self, change: TableChange) -> Option<ShardId> {
         self.revision = self.revision.max(change.revision);
+        if let Some(unsaved) = &mut self.unsaved {
+            match &change.what {
+                Changed::Session(client, _) => unsaved.sessions.push(*client),
+                Changed::Bound(name, _) | Changed::Unbound(name)
+                    if !name.starts_with(MANAGER_BINDINGS) => {}
+                _ => unsaved.has_others = true,
+            }
+        }
         match change.what {
             Changed::Shard(shard, entry) => {
                 if self.primary(shard) != entry.primary.map(|primary| primary.node) {

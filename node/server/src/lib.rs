@@ -14,6 +14,7 @@ mod request_ids;
 pub mod request_stats;
 pub mod shard;
 pub mod shared_control;
+mod store_reads;
 mod stripes;
 
 // The framing of backups, which the command line shares.

@@ -30,6 +30,7 @@ mod page;
 mod panics;
 mod plain;
 mod polling;
+mod preload;
 mod proxy;
 mod relay;
 mod replicas;

@@ -5,26 +5,14 @@
 
 use crate::polling::{Polling, pause};
 use crate::running::Running;
-use crate::{cluster, plain};
+use crate::{cluster, plain, preload};
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 use understudy_devcluster::local_cluster::free_ports;
 use understudy_devcluster::local_cluster::http_get;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-fn compile_library(dir: &Path) -> PathBuf {
-    let (source, library) = (dir.join("clock.c"), dir.join("clock.so"));
-    fs::write(&source, include_str!("failing_clock.c")).unwrap();
-    let mut cc = Command::new("cc");
-    cc.args(["-shared", "-fPIC", "-o"])
-        .arg(&library)
-        .arg(source);
-    assert!(cc.status().expect("a C compiler").success());
-    library
-}
 
 /// Makes that thread of a node panic once the node is ready, and returns the node's log.
 async fn ends_after_a_panic_of(thread: &str) -> String {
@@ -40,7 +28,10 @@ async fn ends_after_a_panic_of(thread: &str) -> String {
         .args(["--listen-admin", &admin.to_string()])
         .arg("--data-dir")
         .arg(dir.path().join("node"))
-        .env("LD_PRELOAD", compile_library(dir.path()))
+        .env(
+            "LD_PRELOAD",
+            preload::compile(include_str!("failing_clock.c"), dir.path()),
+        )
         .env("FAILING_CLOCK_THREAD", thread)
         .env("FAILING_CLOCK_FILE", &fail)
         .stdout(Stdio::null())

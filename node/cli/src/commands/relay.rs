@@ -48,7 +48,7 @@ async fn start(config: RelayConfig, stop: Stop, log: &Log) -> Result<(), RoleErr
     };
     let stop_admin = ports.serve_admin(admin_port, about).await?;
     let started = Resources {
-        public: ports.listen(public, ports.connections_max.public),
+        public: ports.listen_public(public),
         tls: ports.transport.tls().cloned(),
         bound,
         stop,

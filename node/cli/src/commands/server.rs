@@ -167,8 +167,10 @@ role_config!(
     |config| Some(Budget::new(config, Machine::current())),
     |config| {
         // Each data thread's runtime holds up to four descriptors: 256 on a machine with 128 processors.
-        let threads = Budget::new(config, Machine::current()).data_threads;
-        config.storage.open_files.saturating_add(4 * threads as u32)
+        let budget = Budget::new(config, Machine::current());
+        budget
+            .open_files
+            .saturating_add(4 * budget.data_threads as u32)
     },
     |config| match config.name.as_str() {
         "" => "node".to_string(),
@@ -336,7 +338,7 @@ where
     let about = about(&config, &bound, &ports.transport);
     let stop_admin = ports.serve_admin(listeners.admin, about).await?;
     let connections_max = ports.connections_max;
-    let public = ports.listen(listeners.public, connections_max.public);
+    let public = ports.listen_public(listeners.public);
     let process = Process {
         public: public.with_tokens(),
         internal: ports.listen(listeners.internal, connections_max.internal),

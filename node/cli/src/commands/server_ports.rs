@@ -52,6 +52,16 @@ impl Ports {
         self.transport.listen(port).with_shares(shares)
     }
 
+    /// Like [`Ports::listen`], and exports the number of connections.
+    pub fn listen_public(&self, port: TcpListener) -> Listener {
+        let max = self.connections_max.public;
+        let shares = Shares::new(&self.per_client, max, &self.refusals);
+        let listener = self.transport.listen(port).with_shares(shares.clone());
+        self.admin
+            .add_limits(move || Some(vec![("connections", shares.connections(), max)]));
+        listener
+    }
+
     /// Serves the admin port in the background. Returns the function that stops it.
     pub async fn serve_admin(
         &self,

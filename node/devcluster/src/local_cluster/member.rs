@@ -164,6 +164,7 @@ pub fn in_background(executable: &Path, log: &Path) -> io::Result<Command> {
             command.env_remove(name);
         }
     }
+    command.env(machine::SHARED_VARIABLE, "1");
     Ok(command)
 }
 

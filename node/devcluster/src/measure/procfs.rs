@@ -58,6 +58,11 @@ pub fn written_bytes(pids: &[u32]) -> anyhow::Result<u64> {
     sum(pids, "io", |text| field(text, "write_bytes:"))
 }
 
+/// Returns the bytes that the processes have read from files, whether or not the kernel had them cached.
+pub fn read_bytes(pids: &[u32]) -> anyhow::Result<u64> {
+    sum(pids, "io", |text| field(text, "rchar:"))
+}
+
 fn sum(pids: &[u32], file: &str, parse: fn(&str) -> Option<u64>) -> anyhow::Result<u64> {
     let read = |pid| {
         let path = format!("/proc/{pid}/{file}");

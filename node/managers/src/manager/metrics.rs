@@ -1,4 +1,4 @@
-//! A manager's metrics of failovers, leadership and open cuts. No series names a shard.
+//! A manager's metrics of failovers, leadership, open cuts and limits. No series names a shard.
 
 use super::event_log::HAND_OVER;
 use super::failovers::REASONS;
@@ -75,6 +75,8 @@ pub(super) async fn watch(group: Group, admin: Admin, stop: Stop) {
         registry.register("leader_changes", help, changes.clone());
         registry.register_collector(Box::new(GroupMetrics(Arc::downgrade(&group))));
     });
+    let weak = Arc::downgrade(&group);
+    admin.add_limits(move || Some(weak.upgrade()?.stale().ok()?.with(Tables::limits).to_vec()));
     let mut last_term = None;
     while !stop.is_stopping() {
         let view = group.leader();

@@ -8,6 +8,7 @@ mod degraded;
 mod disk_reserve;
 mod event_log;
 mod failovers;
+mod figures;
 mod health;
 mod metrics;
 mod own_id;
@@ -403,15 +404,15 @@ fn status(group: &Group) -> serde_json::Value {
     let leader = group.leader();
     let tables = group.stale().ok().map(|view| {
         view.with(|tables| {
-            let shards = tables.shards();
+            let figures = figures::Figures::of(tables);
             json!({
                 "cluster": tables.cluster().map(|cluster| cluster.to_string()),
                 "revision": tables.revision().0,
                 "feature_level": tables.feature_level().0,
-                "nodes": tables.nodes().count(),
-                "shards": shards.len(),
-                "shards_without_primary": shards.values().filter(|entry| entry.primary.is_none()).count(),
-                "open_cuts": shards.values().map(|entry| entry.open_cuts.len()).sum::<usize>(),
+                "nodes": figures.nodes,
+                "shards": tables.shards().len(),
+                "shards_without_primary": figures.shards_without_primary,
+                "open_cuts": figures.open_cuts,
             })
         })
     });

@@ -56,6 +56,11 @@ impl EntrySizes {
         last.map_or(0, |last| entries[last].end - entries[0].start)
     }
 
+    pub(super) fn bytes_between(&self, after: Option<u64>, through: Option<u64>) -> u64 {
+        let before = self.bytes_through(after);
+        self.bytes_through(through).saturating_sub(before)
+    }
+
     /// Returns the last entry to purge, so that the remaining entries up to `index` have at most `keep_bytes`.
     fn last_to_purge(&self, index: Option<u64>, keep_bytes: u64) -> Option<u64> {
         let surplus = self.bytes_through(index).saturating_sub(keep_bytes);
@@ -82,8 +87,7 @@ pub(super) async fn limit_log_bytes(
                 now.last_applied.map(|id| id.index),
             )
         };
-        let in_snapshot = sizes.bytes_through(snapshot);
-        let since = sizes.bytes_through(applied).saturating_sub(in_snapshot);
+        let since = sizes.bytes_between(snapshot, applied);
         // Large tables are not rewritten for a log that is smaller than they are.
         let is_due = since > settings.snapshot_every_bytes
             && snapshots.bytes().is_some_and(|bytes| since > bytes);

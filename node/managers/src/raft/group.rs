@@ -156,7 +156,7 @@ impl Group {
         let links = Links::new(identity.clone(), config.connector.clone(), timeout);
         let last_index = log.last_index();
         let sizes = log.sizes();
-        let machine = StateMachine::new(snapshots.clone());
+        let machine = StateMachine::new(snapshots.clone()).with_log(sizes.clone());
         let view = machine.view();
         identity.admission().set_view(view.clone());
         let raft = Raft::new(config.id, raft_config, links.clone(), log, machine)

@@ -4,6 +4,7 @@
 //! the log is purged. Readers use [`TablesView`], which holds a lock only while a closure runs.
 
 use super::codec;
+use super::compaction::EntrySizes;
 use super::snapshot::{self, Header, Snapshots};
 use super::types::{
     LogId, ManagerNode, Membership, Proposal, Reply, Snapshot, SnapshotMeta, TypeConfig,
@@ -21,9 +22,14 @@ use understudy_proto::Revision;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::Tables;
 use understudy_protocol::tables::recovery::{TablesVersion, Terms};
+use understudy_runtime::machine::Machine;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 type Payload = EntryPayload<Proposal, u64, ManagerNode>;
+
+/// A snapshot waits until the log has grown by this much for each client id. So the cost of snapshots for each entry does
+/// not grow with the number of ids.
+const LOG_BYTES_PER_CLIENT: u64 = 16;
 
 /// The state that results from applying the log up to one index.
 #[derive(Clone, Debug, Default)]
@@ -109,22 +115,36 @@ impl TablesView {
 pub(crate) struct StateMachine {
     view: TablesView,
     snapshots: Snapshots,
+    log: EntrySizes,
+    /// The index of the last snapshot that this process began.
+    snapshot_index: Option<u64>,
     _alive: watch::Sender<()>,
 }
 
 impl StateMachine {
     pub(crate) fn new(snapshots: Snapshots) -> StateMachine {
         let (alive, machine) = watch::channel(());
+        let horizon_ms = Machine::current().session_horizon_ms;
+        let state = State {
+            tables: horizon_ms.map_or_else(Tables::default, Tables::with_session_horizon),
+            ..State::default()
+        };
         let view = TablesView {
-            state: Arc::default(),
+            state: Arc::new(RwLock::new(state)),
             revision: watch::Sender::new(Revision::ZERO),
             machine,
         };
         StateMachine {
             view,
             snapshots,
+            log: EntrySizes::default(),
+            snapshot_index: None,
             _alive: alive,
         }
+    }
+
+    pub(super) fn with_log(self, log: EntrySizes) -> StateMachine {
+        StateMachine { log, ..self }
     }
 
     pub(crate) fn view(&self) -> TablesView {
@@ -188,9 +208,22 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
+    /// After a refusal, openraft asks again when `snapshot_every` more entries are committed.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
+        let applied = self.view.applied().map(|id| id.index);
+        let clients = self.view.with(|tables| tables.sessions().len() as u64);
+        if !force
+            && self.log.bytes_between(self.snapshot_index, applied) < clients * LOG_BYTES_PER_CLIENT
+        {
+            return None;
+        }
+        self.snapshot_index = applied;
+        Some(self.get_snapshot_builder().await)
+    }
+
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
-            state: self.view.state.read().clone(),
+            state: Arc::new(self.view.state.read().clone()),
             snapshots: self.snapshots.clone(),
         }
     }
@@ -236,7 +269,7 @@ fn check_known(payload: &Payload) -> io::Result<()> {
 
 /// Holds a copy of the state at one index, so that the state machine continues while the snapshot is encoded and written.
 pub(crate) struct Builder {
-    state: State,
+    state: Arc<State>,
     snapshots: Snapshots,
 }
 
@@ -248,8 +281,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         on_a_thread(move || {
             let header = Header {
                 meta: state.meta(),
-                ever: state.ever,
-                terms: state.terms,
+                ever: state.ever.clone(),
+                terms: state.terms.clone(),
             };
             let bytes = snapshot::encode(&header, &state.tables)?;
             snapshots.save(&header.meta, &bytes)?;
@@ -273,4 +306,43 @@ async fn on_a_thread<T: Send + 'static>(
     result
         .await
         .map_err(|_| io::Error::other("the snapshot's thread has ended"))?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use openraft::testing::log_id;
+    use understudy_proto::{ClientId, RequestId, Sequence};
+    use understudy_protocol::tables::{Command, Envelope};
+
+    #[tokio::test]
+    async fn the_rows_in_snapshots_grow_linearly_with_the_number_of_clients() {
+        const CLIENTS: u64 = 4_000;
+        let (dir, log) = (tempfile::tempdir().unwrap(), EntrySizes::default());
+        let snapshots = Snapshots::open(&dir.path().join("snapshot")).unwrap();
+        let mut machine = StateMachine::new(snapshots).with_log(log.clone());
+        let mut rows = 0;
+        for index in 1..=CLIENTS {
+            let client = ClientId::from_parts(index, 0);
+            let id = RequestId {
+                client,
+                sequence: Sequence(1),
+            };
+            let proposal = Proposal::new(Envelope {
+                id,
+                command: Command::RegisterSession { client },
+            });
+            let payload = EntryPayload::Normal(proposal.unwrap());
+            machine
+                .view
+                .change(|state| state.apply(log_id::<TypeConfig>(1, 1, index), payload));
+            log.push(index, 128);
+            if index % 10 == 0
+                && let Some(builder) = machine.try_create_snapshot_builder(false).await
+            {
+                rows += builder.state.tables.sessions().len() as u64;
+            }
+        }
+        assert!((CLIENTS..10 * CLIENTS).contains(&rows), "{rows}");
+    }
 }

@@ -167,6 +167,12 @@ impl ClientExpiry {
         })
     }
 
+    /// An idempotency key has no state, and deleting one anyway would double the store's tombstones.
+    fn state_id(&self) -> Option<RequestId> {
+        let has_none = self.client.is_keyed() && self.floor.is_none() && self.before.is_none();
+        (!has_none).then(|| client_state_id(self.client))
+    }
+
     fn new_state(&self) -> Option<DedupEntry> {
         let state = |floor| ClientState {
             floor,
@@ -186,7 +192,7 @@ impl ExpiryBody {
         let mut entries = Entries::new();
         for client in &self.clients {
             entries.extend(client.ids().map(|id| (id, None)));
-            entries.push((client_state_id(client.client), client.new_state()));
+            entries.extend(client.state_id().map(|id| (id, client.new_state())));
         }
         if let Some(highest) = self.ended_clients().map(ClientExpiry::highest).max() {
             let before = self
@@ -209,7 +215,7 @@ impl ExpiryBody {
         for client in &self.clients {
             let removed = client.removed.iter().map(|(_, entry)| Some(entry.clone()));
             entries.extend(client.ids().zip(removed));
-            entries.push((client_state_id(client.client), client.before.clone()));
+            entries.extend(client.state_id().map(|id| (id, client.before.clone())));
         }
         if self.ended_clients().next().is_some() {
             entries.push((shard_state_id(), self.before.clone()));

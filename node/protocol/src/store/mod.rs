@@ -38,4 +38,4 @@ pub use crate::staged::Staged;
 pub use batch::{Batch, StoreChange};
 pub use meta::{Contents, Generation, Meta, NO_GENERATION, SnapshotProgress, Staging};
 pub use orphan::Orphan;
-pub use read::{DiskSpace, Page, PageBudget, Saved, StoreError, Stored};
+pub use read::{DiskSpace, OldEntries, Page, PageBudget, Saved, StoreError, Stored};

@@ -48,6 +48,22 @@ pub struct Page<T> {
     pub done: bool,
 }
 
+/// One page of a search for old dedup entries.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct OldEntries {
+    /// In id order.
+    pub items: Vec<(RequestId, DedupEntry)>,
+    /// The number of entries that the search has looked at.
+    pub scanned: usize,
+    /// The id after which the search continues, or `None` at the end.
+    pub next: Option<RequestId>,
+}
+
+impl OldEntries {
+    /// A search may read this multiple of the bytes that it may return.
+    pub const SCAN_FACTOR: usize = 16;
+}
+
 /// The byte budget of one page. The first item always fits.
 #[derive(Debug)]
 pub struct PageBudget {
@@ -88,12 +104,16 @@ pub enum DiskSpace {
 /// Read access to durable state, which may be ahead of the batches reported as persisted, but never behind them.
 ///
 /// A replica receives this with every step and reads synchronously. Writes that are not durable yet are in the
-/// replica's own overlay. So no read is stale, and no driver has to prefetch. The same state gives the same results,
-/// which keeps a step a function of its inputs. The cost is that a cache miss blocks all shards of the thread.
+/// replica's own overlay. So no read is stale. The same state gives the same results, which keeps a step a function of its
+/// inputs. A cache miss blocks all shards of the thread, so a driver with a slow disk loads the cache before the step.
 pub trait Stored {
     /// Returns a recent measurement of the free space, with pending writes counted as used.
     fn disk_space(&self) -> DiskSpace {
         DiskSpace::Enough
+    }
+    /// Estimates the disk space of a replica's objects and dedup entries. The estimate may be too low.
+    fn replica_bytes(&self, _shard: ShardId, _generation: Generation) -> u64 {
+        0
     }
     /// Returns the cluster's feature level that is durable in this store. Data that an older version cannot read is
     /// written or sent only if [`Stored::may_use`] allows it.
@@ -154,6 +174,26 @@ pub trait Stored {
         after: Option<RequestId>,
         bytes_max: usize,
     ) -> Result<Page<(RequestId, DedupEntry)>, StoreError>;
+    /// Searches the dedup entries after an id for those with a version up to `upto`.
+    fn old_dedup(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+        after: RequestId,
+        upto: Version,
+        bytes_max: usize,
+    ) -> Result<OldEntries, StoreError> {
+        let Page { mut items, done } =
+            self.dedup_after(shard, generation, Some(after), bytes_max)?;
+        let next = items.last().filter(|_| !done).map(|(id, _)| *id);
+        let scanned = items.len();
+        items.retain(|(_, entry)| entry.position.version <= upto);
+        Ok(OldEntries {
+            items,
+            scanned,
+            next,
+        })
+    }
     /// Returns a page of one client's dedup entries after a sequence number, in order.
     fn dedup_of_client(
         &self,

@@ -26,6 +26,10 @@ pub(super) struct Bindings {
     pub(super) rows: BTreeMap<String, Binding>,
 }
 
+fn bytes(name: &str, endpoints: &[String]) -> usize {
+    name.len() + endpoints.iter().map(String::len).sum::<usize>()
+}
+
 impl Bindings {
     /// Creates or replaces a binding, which renews its lease. The flag in the result is true if watchers can see a
     /// change.
@@ -67,18 +71,17 @@ impl Bindings {
 
     /// Whether the binding fits into the table's byte limit. Scans the table only if the binding grows.
     pub(super) fn has_space_for(&self, name: &str, endpoints: &[String]) -> bool {
-        let bytes = |name: &str, endpoints: &[String]| {
-            name.len() + endpoints.iter().map(String::len).sum::<usize>()
-        };
         let old = self.rows.get(name);
         let old = old.map_or(0, |old| bytes(name, &old.endpoints));
         let new = bytes(name, endpoints);
-        let all = || {
-            self.rows
-                .iter()
-                .map(|(name, it)| bytes(name, &it.endpoints))
-        };
-        new <= old || all().sum::<usize>() + new - old <= limits::BINDINGS_BYTES_MAX
+        new <= old || self.bytes() + new - old <= limits::BINDINGS_BYTES_MAX
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.rows
+            .iter()
+            .map(|(name, it)| bytes(name, &it.endpoints))
+            .sum()
     }
 
     /// Removes the expired bindings and returns their names.

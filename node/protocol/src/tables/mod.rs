@@ -38,6 +38,7 @@ pub mod refusal;
 mod responses;
 pub mod row;
 pub mod saved;
+mod session_rows;
 pub mod sessions;
 pub mod settings;
 pub mod sites;

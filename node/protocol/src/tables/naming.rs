@@ -136,7 +136,6 @@ impl NamespaceSettings {
         DedupRetention {
             entries: self.dedup_entries_per_client,
             age: Duration(self.dedup_age_ms.saturating_mul(1_000)),
-            ..DedupRetention::default()
         }
     }
 

@@ -6,8 +6,8 @@
 //! table checks the times again.
 
 use super::refusal::Refusal;
+use super::session_rows::SessionRows;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use understudy_proto::ids::{ClientId, Revision};
 use understudy_proto::limits;
 
@@ -41,7 +41,7 @@ pub(super) struct Sessions {
     /// The registration floor: at least the highest value that (clock - horizon) ever had. Never decreases.
     pub(super) floor_ms: u64,
     pub(super) horizon_ms: u64,
-    pub(super) rows: BTreeMap<ClientId, Session>,
+    pub(super) rows: SessionRows,
     /// One range of lost revisions for each recovery of the managers in which stores were missing, oldest first. Only
     /// earlier versions add ranges: they left the sessions open in such a recovery.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -65,7 +65,7 @@ impl Default for Sessions {
             clock_ms: 0,
             floor_ms: 0,
             horizon_ms: limits::SESSION_HORIZON_MS,
-            rows: BTreeMap::new(),
+            rows: SessionRows::default(),
             unremembered: Vec::new(),
         }
     }
@@ -115,10 +115,11 @@ impl Sessions {
     pub(super) fn renew(&mut self, clients: &[ClientId]) -> u64 {
         let mut renewed = 0;
         for client in clients {
-            if let Some(row) = self.rows.get_mut(client)
+            if let Some(mut row) = self.rows.get(client).cloned()
                 && row.state == SessionState::Open
             {
                 row.active_ms = self.clock_ms;
+                self.rows.insert(*client, row);
                 renewed += 1;
             }
         }
@@ -141,7 +142,7 @@ impl Sessions {
     }
 
     /// Whether the session is open and has been idle for longer than the horizon.
-    pub(super) fn is_idle(&self, row: &Session) -> bool {
+    fn is_idle(&self, row: &Session) -> bool {
         row.state == SessionState::Open
             && self.clock_ms.saturating_sub(row.active_ms) > self.horizon_ms
     }
@@ -189,23 +190,23 @@ impl Sessions {
         self.floor_ms = self.floor_ms.max(self.clock_ms).max(recovered_ms);
         self.clock_ms = self.floor_ms + 1;
         let mut closed = Vec::new();
-        for (client, row) in &mut self.rows {
+        self.rows.change_all(|client, row| {
             if row.state == SessionState::Open {
                 (row.state, row.revision) = (SessionState::Closed, revision);
-                closed.push((*client, row.clone()));
+                closed.push((client, row.clone()));
             }
-        }
+        });
         closed
     }
 
     /// Extends all open sessions before the clock is stepped by `by_ms`, because clients could not renew them during
     /// that time.
     pub(super) fn extend_all(&mut self, by_ms: u64) {
-        let open = self
-            .rows
-            .values_mut()
-            .filter(|row| row.state == SessionState::Open);
-        open.for_each(|row| row.active_ms += by_ms);
+        self.rows.change_all(|_, row| {
+            if row.state == SessionState::Open {
+                row.active_ms += by_ms;
+            }
+        });
     }
 
     /// Advances the clock and the floor, and drops the tombstones that the floor covers.
@@ -214,8 +215,6 @@ impl Sessions {
         self.clock_ms = to_ms;
         let floor = to_ms.saturating_sub(self.horizon_ms);
         self.floor_ms = self.floor_ms.max(floor);
-        let floor = self.floor_ms;
-        self.rows
-            .retain(|id, row| row.state == SessionState::Open || id.unix_ms() > floor);
+        self.rows.drop_closed(self.floor_ms);
     }
 }

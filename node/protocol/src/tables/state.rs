@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use understudy_proto::ids::{
     ClientId, ClusterId, NamespaceId, NodeId, ProcessId, ReplicaId, Revision, ShardId,
 };
+use understudy_proto::limits;
 
 /// The manager's replicated tables. `Default` is the state before the first command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +35,13 @@ pub struct Tables {
 }
 
 impl Tables {
+    /// For tests: empty tables in which idle sessions end after this time. All managers must start with the same.
+    pub fn with_session_horizon(horizon_ms: u64) -> Tables {
+        let mut tables = Tables::default();
+        tables.sessions.horizon_ms = horizon_ms;
+        tables
+    }
+
     pub fn revision(&self) -> Revision {
         self.revision
     }
@@ -144,9 +152,39 @@ impl Tables {
 
     /// Returns up to `limit` clients whose sessions have been idle for longer than the horizon.
     pub fn idle_clients(&self, limit: usize) -> Vec<ClientId> {
-        let rows = self.sessions.rows.iter();
-        let idle = rows.filter(|(_, row)| self.sessions.is_idle(row));
-        idle.map(|(client, _)| *client).take(limit).collect()
+        let since_ms = self.clock_ms().saturating_sub(self.sessions.horizon_ms);
+        self.sessions
+            .rows
+            .idle_since(since_ms)
+            .take(limit)
+            .collect()
+    }
+
+    /// Returns the name, the usage and the maximum of each limit at which the tables refuse to grow.
+    pub fn limits(&self) -> [(&'static str, usize, usize); 8] {
+        let naming = &self.naming;
+        let tokens = self
+            .access
+            .tokens()
+            .filter(|it| it.until_ms > self.clock_ms());
+        [
+            ("client_ids", self.sessions.rows.len(), limits::SESSIONS_MAX),
+            (
+                "namespaces",
+                naming.namespaces.len(),
+                limits::NAMESPACES_MAX,
+            ),
+            ("shards", naming.shards.len(), limits::SHARDS_MAX),
+            ("lost_stores", naming.lost.len(), limits::LOST_STORES_MAX),
+            ("bindings", self.bindings.rows.len(), limits::BINDINGS_MAX),
+            (
+                "binding_bytes",
+                self.bindings.bytes(),
+                limits::BINDINGS_BYTES_MAX,
+            ),
+            ("grants", self.access.grants().count(), limits::GRANTS_MAX),
+            ("tokens", tokens.count(), limits::TOKENS_MAX),
+        ]
     }
 
     /// Returns the revision of the last change to the membership.

@@ -85,6 +85,8 @@ pub struct MemoryStore {
     fail_reads: Option<StoreError>,
     /// The free space that the store reports.
     pub disk_space: DiskSpace,
+    /// The size that the store reports for each replica.
+    pub replica_bytes: u64,
     /// Durable as soon as it is set.
     pub feature_level: FeatureLevel,
 }
@@ -307,6 +309,10 @@ impl MemoryStore {
 impl Stored for MemoryStore {
     fn disk_space(&self) -> DiskSpace {
         self.disk_space
+    }
+
+    fn replica_bytes(&self, _shard: ShardId, _generation: Generation) -> u64 {
+        self.replica_bytes
     }
 
     fn feature_level(&self) -> FeatureLevel {

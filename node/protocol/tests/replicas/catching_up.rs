@@ -3,8 +3,12 @@
 use crate::replicas::process::{Process, SHARD, assignment, process, put, settings};
 use std::collections::VecDeque;
 use understudy_proto::{NodeId, ReplicaId, ShardId};
+use understudy_protocol::control::message::AssignmentRequest;
 use understudy_protocol::record::replication_format::SentRecord;
+use understudy_protocol::replicas::Notice;
+use understudy_protocol::request::Op;
 use understudy_protocol::shard::effect::Input;
+
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::{Settings, Steps};
 use understudy_protocol::store::DiskSpace;
@@ -293,4 +297,61 @@ fn a_node_with_a_full_disk_does_not_slow_a_snapshot_to_another_node() {
         ms
     });
     assert!(beside <= 4 * alone, "{beside} ms, not {alone}");
+}
+
+#[test]
+fn a_secondary_may_lag_by_an_eighth_of_a_large_shard() {
+    let is_demoted = |shard_bytes| {
+        let mut nodes = Nodes::new(2, Steps::default(), 0, FAST);
+        nodes.primary.store.replica_bytes = shard_bytes;
+        nodes.fill(SHARD, 0, LARGE);
+        nodes.place(SHARD, 0, None);
+        nodes.pass_ms(2_000);
+        nodes.others.clear();
+        // A record has the old and the new value, so this is 20 MB of log.
+        nodes.write(SHARD, 1_000, LARGE);
+        nodes.pass_ms(5_000);
+        nodes.primary.notices.iter().any(|notice| {
+            matches!(
+                notice,
+                Notice::Request(AssignmentRequest::MarkJoining { .. })
+            )
+        })
+    };
+    assert_eq!([40 << 20, 400 << 20].map(is_demoted), [true, false]);
+}
+
+#[test]
+fn the_log_is_kept_for_a_snapshot_that_pauses() {
+    let keeps_log = |pause_ms| {
+        let mut nodes = Nodes::new(1, Steps::default(), 20, 4_000_000);
+        nodes.fill(SHARD, 0, LARGE);
+        for number in 1..=600 {
+            let (key, value) = (number.to_string().into(), vec![0; LARGE].into());
+            nodes
+                .primary
+                .write(SHARD, number, vec![Op::Put { key, value }]);
+        }
+        nodes.sequence = 600;
+        nodes.pass_ms(2_000);
+        let mut row = assignment(2, 1, process(1, 1), &[]);
+        row.joining.push(replica_of(0));
+        nodes.primary.assign(row.clone());
+        nodes.others[0].0.assign(row);
+        let has_begun = (0..100).any(|_| {
+            nodes.pass_ms(10);
+            let replica = nodes.others[0].0.copies.get(SHARD).unwrap();
+            replica.meta().staging.is_some()
+        });
+        assert!(has_begun);
+        nodes.pass_ms(30);
+        let paused = nodes.others.pop().unwrap();
+        nodes.write(SHARD, 2_000, LARGE);
+        nodes.pass_ms(pause_ms);
+        let keeps_log = nodes.primary.log_bytes(SHARD) > 2_000 * LARGE as u64;
+        nodes.others.push(paused);
+        nodes.ms_to_catch_up();
+        keeps_log
+    };
+    assert_eq!([10_000, 40_000].map(keeps_log), [true, false]);
 }

@@ -4,6 +4,7 @@ mod bounds;
 mod catching_up;
 mod compaction;
 mod cut_off;
+mod idempotency_keys;
 mod large_objects;
 mod log_budget;
 mod mass_expiry;

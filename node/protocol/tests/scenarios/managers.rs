@@ -198,7 +198,6 @@ impl World {
     pub(super) fn set_clients(&mut self, args: &mut Args) -> Parsed<()> {
         let node = args.next_node()?;
         let entries: Option<u32> = args.number_option("keep")?;
-        let keys: Option<u64> = args.number_option("keys")?;
         let age_ms: Option<u64> = args.number_option("age")?;
         let revision: Option<u64> = args.number_option("revision")?;
         let ended: Option<u64> = args.number_option("ended")?;
@@ -241,7 +240,6 @@ impl World {
         known.log_retention.age = log_age_ms
             .map(Duration::from_millis)
             .or(known.log_retention.age);
-        known.dedup_retention.keys = keys.unwrap_or(known.dedup_retention.keys);
         if let Some(entries) = entries {
             known.dedup_retention.entries = entries;
         }

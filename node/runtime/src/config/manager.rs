@@ -31,6 +31,7 @@ section! {
         /// Upper bound of the randomized election timeout. Must be more than raft.election_timeout_min_ms.
         election_timeout_max_ms: u64 = 300,
         /// Number of Raft log entries between two snapshots. A snapshot lets the manager delete older entries.
+        /// With hundreds of thousands of client ids, the manager skips some snapshots.
         snapshot_every: u64 = 10_000 => 100..=u64::MAX,
         /// Number of Raft log entries to keep from before the latest snapshot, so that a slightly lagging manager can
         /// catch up from the log.

@@ -28,13 +28,15 @@ section! {
     /// The resources that the store may use.
     pub struct Storage {
         /// Total memory for RocksDB's block cache, filters, indexes and write buffers. Must be at least
-        /// storage.write_buffer_bytes. 0: a quarter of the memory limit, or 128 MiB without a limit.
+        /// storage.write_buffer_bytes. 0: a quarter of the memory limit. Without a limit, an eighth of the machine's memory
+        /// and at least 128 MiB.
         cache_bytes: u64 = 0,
         /// The part of storage.cache_bytes that write buffers may fill before they are flushed to disk. Must be at
         /// least 1 MiB. 0: half of the cache, but at most 64 MiB.
         write_buffer_bytes: u64 = 0,
-        /// Maximum number of data files that RocksDB keeps open.
-        open_files: u32 = 512 => 64..=u64::MAX,
+        /// Maximum number of data files that RocksDB keeps open, at least 64. 0: derived from the process's limits of open
+        /// files and of memory, and at least 512.
+        open_files: u32 = 0,
         /// Disk space that the node keeps free for its own work, such as compactions. The reserve is capped at an
         /// eighth of the disk. Writes that would use it are refused with STORAGE_FULL.
         reserve_bytes: u64 = 256 * 1024 * 1024,
@@ -205,6 +207,7 @@ impl NodeConfig {
             let message = format!("has to be 0 or at least {min}{why}");
             checks.require(key, bytes == 0 || bytes >= min, &message);
         };
+        at_least("storage.open_files", storage.open_files.into(), 64, "");
         at_least(
             "storage.write_buffer_bytes",
             storage.write_buffer_bytes,

@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 use strsim::damerau_levenshtein;
 
 /// Valid variables that are read outside the settings.
-const OTHERS: [&str; 5] = [
+const OTHERS: [&str; 6] = [
+    crate::machine::SHARED_VARIABLE,
     "UNDERSTUDY_CONFIG",
     "UNDERSTUDY_CLIENT_CONFIG",
     "UNDERSTUDY_MACHINE",

@@ -17,8 +17,15 @@ const MIB: u64 = 1024 * 1024;
 
 /// The lowest limit. The largest record has 16 MiB, and is in memory several times while it is written.
 pub const LIMIT_BYTES_MIN: u64 = 128 * MIB;
-/// The cache of a node without a limit.
-const CACHE_BYTES_DEFAULT: u64 = 128 * MIB;
+/// A node without a limit uses this fraction of the machine's memory as its cache, and at least the minimum.
+const MACHINE_CACHE_DIVISOR: u64 = 8;
+const MACHINE_CACHE_BYTES_MIN: u64 = 128 * MIB;
+/// The store gets the open files that the connections do not need, and at least an eighth.
+const CONNECTION_FILES: u64 = 28_000;
+const OPEN_FILES_MIN: u64 = 512;
+const OPEN_FILES_MAX: u64 = 262_144;
+/// An open file takes a few KiB outside the cache.
+const LIMIT_BYTES_PER_FILE: u64 = 64 * 1024;
 /// Larger write buffers lengthen a restart, and their compactions would not fit into the disk's reserve.
 const WRITE_BUFFER_BYTES_MAX: u64 = 64 * MIB;
 /// Each thread has partly filled pages in both heaps, so a node with little memory uses few processors.
@@ -33,23 +40,46 @@ pub struct Budget {
     pub target: u64,
     pub cache_bytes: u64,
     pub write_buffer_bytes: u64,
+    /// The number of files that the store keeps open.
+    pub open_files: u32,
     /// The number of processors that the node uses.
     pub processors: usize,
     pub data_threads: usize,
 }
 
+/// What the machine offers to the process.
+struct Resources {
+    processors: usize,
+    cgroup: Option<u64>,
+    memory_bytes: u64,
+    files: u64,
+}
+
 impl Budget {
     pub fn new(config: &NodeConfig, machine: Machine) -> Budget {
-        Budget::with_cgroup(config, machine.processors(), machine.memory_bytes())
+        let resources = Resources {
+            processors: machine.processors(),
+            cgroup: machine.memory_bytes(),
+            memory_bytes: machine.own_memory_bytes(),
+            files: machine.open_files(),
+        };
+        Budget::within(config, resources)
     }
 
-    fn with_cgroup(config: &NodeConfig, processors: usize, cgroup: Option<u64>) -> Budget {
+    fn within(config: &NodeConfig, resources: Resources) -> Budget {
+        let Resources {
+            processors,
+            cgroup,
+            memory_bytes,
+            files,
+        } = resources;
         let set = |bytes: u64| (bytes > 0).then_some(bytes);
         let storage = &config.storage;
         // A quarter of the cgroup is left for the program's code, socket buffers and the page cache.
         let limit =
             set(config.memory_bytes).or(cgroup.map(|bytes| LIMIT_BYTES_MIN.max(bytes / 4 * 3)));
-        let default_cache = limit.map_or(CACHE_BYTES_DEFAULT, |limit| limit / 4);
+        let by_machine = MACHINE_CACHE_BYTES_MIN.max(memory_bytes / MACHINE_CACHE_DIVISOR);
+        let default_cache = limit.map_or(by_machine, |limit| limit / 4);
         // With a larger cache, the node would be throttled for good.
         let cache_max = limit.map_or(u64::MAX, |limit| limit / 2);
         let cache_bytes = set(storage.cache_bytes)
@@ -58,8 +88,14 @@ impl Budget {
         let by_cache = set(storage.cache_bytes).map(|it| it.saturating_mul(4).max(LIMIT_BYTES_MIN));
         let affordable = limit.map_or(usize::MAX, |limit| (limit / BYTES_PER_PROCESSOR) as usize);
         let processors = processors.min(affordable);
+        let files = files.saturating_sub(CONNECTION_FILES).max(files / 8);
+        let files = files.min(limit.unwrap_or(u64::MAX) / LIMIT_BYTES_PER_FILE);
         Budget {
             limit,
+            open_files: match storage.open_files {
+                0 => files.clamp(OPEN_FILES_MIN, OPEN_FILES_MAX) as u32,
+                configured => configured,
+            },
             target: limit.into_iter().chain(by_cache).min().unwrap_or(u64::MAX),
             cache_bytes,
             write_buffer_bytes: set(storage.write_buffer_bytes.min(cache_max))
@@ -121,6 +157,29 @@ mod tests {
         config
     }
 
+    fn resources(cgroup_mib: Option<u64>, memory_mib: u64, files: u64) -> Resources {
+        Resources {
+            processors: 64,
+            cgroup: cgroup_mib.map(|it| it * MIB),
+            memory_bytes: memory_mib * MIB,
+            files,
+        }
+    }
+
+    #[test]
+    fn the_cache_and_the_open_files_follow_the_machine() {
+        for (cgroup, memory, files, expected) in [
+            (None, 512, 1_024, (128, 512)),
+            (None, 16_384, 20_000, (2_048, 2_500)),
+            (None, 65_536, 65_536, (8_192, 37_536)),
+            (None, 65_536, u64::MAX, (8_192, 262_144)),
+            (Some(1_024), 65_536, u64::MAX, (192, 12_288)),
+        ] {
+            let budget = Budget::within(&config([0; 3]), resources(cgroup, memory, files));
+            assert_eq!((budget.cache_bytes / MIB, budget.open_files), expected);
+        }
+    }
+
     #[test]
     fn sizes_follow_the_limit_unless_they_are_configured() {
         // The settings and the cgroup's limit; then the limit, cache, write buffer and data threads with 64 processors.
@@ -137,7 +196,7 @@ mod tests {
         ] {
             let config = config(settings);
             assert!(config.validate().is_empty(), "{settings:?}");
-            let budget = Budget::with_cgroup(&config, 64, cgroup.map(|it| it * MIB));
+            let budget = Budget::within(&config, resources(cgroup, 0, 1_024));
             let sizes = (
                 budget.limit.map(|it| it / MIB),
                 budget.cache_bytes / MIB,

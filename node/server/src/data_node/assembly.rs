@@ -10,7 +10,6 @@ use super::sessions::Sessions;
 use super::stall::StallDetector;
 use super::start_check::StartCheck;
 use super::stopping_peers::StoppingPeers;
-use super::store_reads::StoreReads;
 use super::watch_readers::Scouts;
 use super::{etcd, metrics};
 use crate::data_threads::{DataThread, data_threads};
@@ -19,6 +18,7 @@ use crate::peers::Peers;
 use crate::shard::admission::Admission;
 use crate::shard::{Counts, Environment, EtcdLeases, NodePace, ShardHost, condition};
 use crate::shared_control::SharedControl;
+use crate::store_reads::StoreReads;
 use parking_lot::RwLock;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -102,6 +102,7 @@ pub(super) fn start(
             },
         },
         database: database.clone(),
+        cache_loads: Arc::new(StoreReads::new()),
         control: control.clone(),
         wake_heartbeat: urgent.clone(),
         directory: directory.clone(),

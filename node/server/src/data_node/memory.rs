@@ -46,6 +46,7 @@ pub(super) fn prepare(budget: &Budget) {
     tracing::info!(
         limit_bytes = budget.limit,
         cache_bytes = budget.cache_bytes,
+        open_files = budget.open_files,
         data_threads = budget.data_threads,
         "node: memory budget"
     );
@@ -256,6 +257,7 @@ mod tests {
             limit: Some(4_000),
             target: 4_000,
             cache_bytes: 1_000,
+            open_files: 512,
             write_buffer_bytes: 200,
             processors: 2,
             data_threads: 1,

@@ -36,7 +36,7 @@ mod stall;
 pub mod start_check;
 mod status;
 mod stopping_peers;
-mod store_reads;
+mod tables_file;
 mod unary;
 mod watch_readers;
 
@@ -175,7 +175,7 @@ async fn run_node(config: NodeConfig, process: Process) -> Result<(), RoleError>
         &registered,
     )?);
     let (managers, directory) = (node.managers.clone(), node.directory.clone());
-    let persisting = inventory::keep_tables_saved(managers, directory, dir.path().to_path_buf());
+    let persisting = tables_file::keep_saved(managers, directory, dir.path().to_path_buf());
     let persisting = tokio::spawn(persisting);
     let result = serve(config, process, node).await;
     persisting.abort();
@@ -209,7 +209,7 @@ async fn prepare_store(
         cache_bytes: budget.cache_bytes as usize,
         write_buffer_bytes: budget.write_buffer_bytes as usize,
         queue_bytes: budget.queue_bytes(),
-        open_files: config.storage.open_files as i32,
+        open_files: i32::try_from(budget.open_files).unwrap_or(i32::MAX),
         reserve_bytes: config.storage.reserve_bytes,
         processors: budget.processors,
         disk_bytes: machine.disk_bytes,
@@ -262,8 +262,8 @@ async fn serve(
     safety::register(&admin, &node);
     let own = ServerId::node(node.cluster, node.me.node);
     let [public, internal] = [public, internal].map(|it| it.with_own_id(OwnId::new(move || own)));
-    status::register(&admin, &node);
     let budget = Budget::new(&config, Machine::current());
+    status::register(&admin, &node, budget);
     let _memory_watcher = memory::watch(&node, budget, &admin)
         .map_err(|error| RoleError::Failed(format!("cannot start the memory thread: {error}")))?;
     // The servers keep running until the node has handed over its primaries.

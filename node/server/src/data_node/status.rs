@@ -10,11 +10,15 @@ use serde_json::json;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use understudy_protocol::store::Stored;
-use understudy_runtime::admin::Admin;
+use understudy_runtime::admin::{Admin, LimitUsage};
 use understudy_runtime::clock;
+use understudy_runtime::memory::Budget;
 use understudy_store::storage::State;
+use understudy_store::storage::keys::Family;
 
-pub(super) fn register(admin: &Admin, node: &Arc<Node>) {
+pub(super) fn register(admin: &Admin, node: &Arc<Node>, budget: Budget) {
+    let weak = Arc::downgrade(node);
+    admin.add_limits(move || weak.upgrade().map(|node| limits(&node, &budget)));
     let metrics = StoreMetrics(Arc::downgrade(node));
     admin.register(|registry| registry.register_collector(Box::new(metrics)));
     let weak = Arc::downgrade(node);
@@ -182,6 +186,11 @@ impl Collector for StoreMetrics {
                 &node.counts.reads.behind,
             ),
             (
+                "cold_reads",
+                "Requests and messages whose data was loaded from a slow disk in the background",
+                &node.counts.cold_reads,
+            ),
+            (
                 "reads_forked",
                 "Session reads that were refused because writes that the session had seen were missing after a failover",
                 &node.counts.reads.forked,
@@ -269,6 +278,11 @@ impl Collector for StoreMetrics {
                 node.database.memory(),
             ),
             (
+                "store_outcomes",
+                "Estimated number of idempotency keys and request ids whose outcomes the replicas of this node remember",
+                node.database.estimated_keys(Family::Dedup),
+            ),
+            (
                 "start_check_records",
                 "Recent log records that the node compared with its stored objects at startup",
                 node.start.records,
@@ -295,6 +309,27 @@ impl Collector for StoreMetrics {
         }
         Ok(())
     }
+}
+
+fn limits(node: &Node, budget: &Budget) -> Vec<LimitUsage> {
+    let database = &node.database;
+    // RocksDB protects half of its cache for filters and indexes.
+    let filters = (
+        "key_filter_bytes",
+        database.dedup_filter_bytes(),
+        budget.cache_bytes / 2,
+    );
+    let files = (
+        "store_files",
+        database.data_files(),
+        budget.open_files.into(),
+    );
+    let disk = database
+        .disk_usage()
+        .map(|it| ("disk_bytes", it.total.saturating_sub(it.free), it.total));
+    let all = [filters, files].into_iter().chain(disk);
+    all.map(|(name, used, max)| (name, used as usize, max as usize))
+        .collect()
 }
 
 fn clock_skew_ms(node: &Node) -> u64 {

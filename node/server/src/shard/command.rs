@@ -205,7 +205,23 @@ pub(super) enum Command {
     },
     /// A notification from the store: batches became durable, or its state changed.
     StoreReport(StoreReport),
+    /// The cache has the data of a parked input, or the load has timed out.
+    Loaded(Ticket),
     Stop,
+}
+
+/// Identifies a parked input (`driver/cold_reads.rs`).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Ticket {
+    pub lane: Lane,
+    pub number: u64,
+}
+
+/// The parked inputs of one lane keep their order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Lane {
+    Replication(ShardId),
+    Own(u64),
 }
 
 /// The state of a local primary, for metrics.

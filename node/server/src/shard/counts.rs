@@ -17,6 +17,8 @@ pub struct Counts {
     pub mismatches: MismatchCounts,
     pub scrubs: ScrubCounts,
     pub expired: AtomicU64,
+    /// The inputs that waited while their data was loaded in the background.
+    pub cold_reads: AtomicU64,
     pub usage: Usage,
 }
 

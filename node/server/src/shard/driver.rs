@@ -6,6 +6,7 @@
 //! peer are sent together. The thread also serves network connections, which are read between iterations. A long
 //! iteration is therefore divided into time *slices*, and yields after each.
 
+mod cold_reads;
 mod commands;
 mod effects;
 mod reads;
@@ -21,6 +22,7 @@ use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
 use super::tail::Tails;
 use super::traced::TracedWrites;
+use cold_reads::ColdReads;
 use router::Router;
 use rustc_hash::{FxHashMap, FxHashSet};
 use std::collections::BTreeMap;
@@ -105,6 +107,7 @@ pub(super) struct Driver {
     /// The number of restore batches so far, from which each gets its batch number.
     restore_count: u64,
     traced: TracedWrites,
+    cold_reads: ColdReads,
 }
 
 /// Closing the mailbox drops the queued commands, which fails their callers.
@@ -155,6 +158,7 @@ impl Driver {
             restoring: BTreeMap::new(),
             restore_count: 0,
             traced: TracedWrites::default(),
+            cold_reads: ColdReads::default(),
         }
     }
 
@@ -206,9 +210,13 @@ impl Driver {
                 }
                 continue;
             }
+            if let Command::Loaded(ticket) = command {
+                self.on_loaded(ticket).await;
+                continue;
+            }
             stop |= matches!(command, Command::Stop);
             self.has_requests |= matches!(command, Command::Write { .. } | Command::Read { .. });
-            self.handle(command);
+            self.handle_or_park(command);
             if self.is_slice_over() {
                 self.next_slice().await;
             }
@@ -223,7 +231,7 @@ impl Driver {
         messages: &mut impl Iterator<Item = (ShardId, Message)>,
     ) -> bool {
         messages.any(|(shard, message)| {
-            self.on_message(shard, from, message);
+            self.receive_or_park(shard, from, message);
             self.is_slice_over()
         })
     }

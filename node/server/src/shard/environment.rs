@@ -7,6 +7,7 @@ use super::pace::NodePace;
 use crate::directory::Directory;
 use crate::peers::Peers;
 use crate::shared_control::SharedControl;
+use crate::store_reads::StoreReads;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,6 +30,8 @@ pub struct Environment {
     pub me: ProcessId,
     pub settings: Settings,
     pub database: Arc<Database>,
+    /// The threads that load the cache for the data threads. They run no scans, behind which a load would have to wait.
+    pub(crate) cache_loads: Arc<StoreReads>,
     /// The node's state towards the managers: its lease, and the news for its next heartbeat.
     pub control: Arc<SharedControl>,
     /// Wakes the heartbeat task when `control` has news that must not wait for the next heartbeat.

@@ -71,6 +71,6 @@ pub use compaction_requests::CompactionRequests;
 pub use open::{Database, OpenError, Options};
 pub use pace::Backlog;
 pub use progress::Progress;
-pub use reader::{KeyCount, ObjectRange, Scanned, Size, SizePass};
+pub use reader::{KeyCount, Lookup, ObjectRange, Scanned, Size, SizePass};
 pub use subscribed::{CatchUp, Change, Changed, Consent, HeldState, OpenEntry, OpenUpdates};
 pub use writer::{Clock, Hook, Report, Sink, Stage, State, Submitter, WriteFailure, Writer};

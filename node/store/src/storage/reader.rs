@@ -4,12 +4,14 @@
 //! consistent `ReadView`. The steps of a read are in the submodules, and in `saved.rs`, `subscribed.rs` and
 //! `large_files.rs`.
 
+mod cache;
 mod dedup;
 mod scan;
 mod shards;
 mod size;
 mod stored;
 
+pub use cache::Lookup;
 pub use scan::{KeyCount, ObjectRange, Scanned};
 pub(super) use shards::readable_records;
 pub use size::{Size, SizePass};

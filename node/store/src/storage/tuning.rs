@@ -3,8 +3,8 @@
 use super::keys::Family;
 use super::options::{MIB, Options};
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode,
-    LruCacheOptions, WriteBufferManager,
+    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
+    DBRecoveryMode, LruCacheOptions, WriteBufferManager,
 };
 
 /// RocksDB's own name for the family that every store has.
@@ -12,6 +12,9 @@ pub(super) const DEFAULT_FAMILY: &str = "default";
 
 /// Smaller runs of the log stay in SST files. They come from quiet shards, which would keep a blob file for long.
 const BLOB_BYTES_MIN: u64 = 4 * 1024;
+
+/// A filter of this size has 1 % false positives.
+pub(super) const FILTER_BITS_PER_KEY: u64 = 10;
 
 /// The size of the write buffer, divided by the size of the files that a compaction writes.
 const FILES_PER_WRITE_BUFFER: usize = 4;
@@ -49,7 +52,7 @@ impl Memory {
 /// Returns how many partitions, each with its own lock, the cache may have.
 ///
 /// A partition cannot keep a block that exceeds its size, so every lookup would read that block again. The largest block
-/// is a file's index, which with long keys is about as large as the file. By default, memtables take up to half of
+/// is the top level of a file's index, which with long keys is about as large as the file. By default, memtables take up to half of
 /// each partition.
 fn cache_partitions(options: &Options) -> usize {
     let flushed_bytes = Profile::of(Family::Objects).memtable_bytes;
@@ -84,6 +87,8 @@ pub(super) fn db_options(options: &Options, memory: &Memory) -> rocksdb::Options
     // time.
     db.set_max_total_wal_size(2 * options.write_buffer_bytes as u64);
     db.set_max_open_files(options.open_files);
+    // Scrubs, snapshots and sweeps read page after page on a data thread. The kernel detects that, and reads ahead.
+    db.set_advise_random_on_open(false);
     // Flushes and compactions sync incrementally, so that a group commit's sync does not wait for theirs.
     db.set_bytes_per_sync(MIB as u64);
     // RocksDB's info log stays short without the statistics that it would add every ten minutes.
@@ -173,9 +178,13 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     if profile.bloom {
-        // 1 % false positives.
-        table.set_bloom_filter(10.0, false);
+        table.set_bloom_filter(FILTER_BITS_PER_KEY as f64, false);
         table.set_optimize_filters_for_memory(true);
+        // A cache miss reads one partition of 4 KiB, and not a file's whole index or filter. The top level of an index is
+        // not pinned, because long keys make it almost as large as the whole index.
+        table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        table.set_partition_filters(true);
+        table.set_pin_top_level_index_and_filter(false);
     }
     let mut options = rocksdb::Options::default();
     if profile.appended {
@@ -199,13 +208,9 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
     }
     options.set_block_based_table_factory(&table);
     if family == Family::Objects {
-        // With each block's first and last key in the index, an ascending scan reads no block outside its range. A page of a
-        // scan seeks in every shard, and a block with a large value would otherwise cost a megabyte each time.
         // The uncompressed index counts towards a file's size, so that it fits into the cache even if the keys compress well.
-        let index = "block_based_table_factory={index_type=kBinarySearchWithFirstKey;index_shortening=kNoShortening};\
-                     target_file_size_is_upper_bound=true";
-        let indexed = options.get_options_from_string(index);
-        options = indexed.expect("RocksDB has these options");
+        let bounded = options.get_options_from_string("target_file_size_is_upper_bound=true");
+        options = bounded.expect("RocksDB has this option");
     }
     options.set_write_buffer_size(
         profile

@@ -50,6 +50,10 @@ pub fn check(operator: &Operator, expected: &Conditions<'_>) -> Result<(), Strin
     check_metrics(&scrapes, expected)?;
     let managers = || members.iter().filter(|it| it.role == MemberRole::Manager);
     check_conditions(managers().filter_map(|it| fetch(it, "/status")), expected)?;
+    if !expected.contains("majority") {
+        let mut responses = managers().filter_map(|it| fetch(it, "/status"));
+        responses.try_for_each(|text| check_figures(&text, &status))?;
+    }
     let page = managers().find_map(|it| fetch(it, "/"));
     check_page(&page.unwrap_or_default(), &status, expected)?;
 
@@ -121,6 +125,15 @@ fn check_conditions(
     require(
         found == *expected,
         format!("the managers' conditions are {found:?}"),
+    )
+}
+
+fn check_figures(response: &str, status: &Value) -> Result<(), String> {
+    let response: Value = serde_json::from_str(response).unwrap();
+    let agrees = |field: &&str| response["tables"][field] == status[field];
+    require(
+        ["shards_without_primary", "open_cuts"].iter().all(agrees),
+        format!("a manager's figures differ from the status: {response:#}"),
     )
 }
 

@@ -182,7 +182,8 @@ async fn a_returning_node_keeps_tables_with_a_namespace_that_the_recovery_missed
     lost.wait_until_remembered("later").await;
     lost.kill_all().await;
     let dir = lost.dir("node-1");
-    let before = std::fs::read(dir.join("TABLES")).unwrap();
+    let before = load_tables(&dir).unwrap();
+    let restored = tempfile::tempdir().unwrap();
     let _manager = lost.recover_without("node-1,node-2,node-3").await;
     lost.cluster.restart("node-1").unwrap();
     let is_copy = |entry: std::fs::DirEntry| {
@@ -190,7 +191,8 @@ async fn a_returning_node_keeps_tables_with_a_namespace_that_the_recovery_missed
             .file_name()
             .to_string_lossy()
             .starts_with("TABLES.before-")
-            && std::fs::read(entry.path()).unwrap() == before
+            && std::fs::copy(entry.path(), restored.path().join("TABLES")).is_ok()
+            && load_tables(restored.path()).as_ref() == Some(&before)
     };
     let polling = Polling::every_ms(50, START_TIMEOUT);
     while !std::fs::read_dir(&dir).unwrap().flatten().any(is_copy) {
@@ -258,12 +260,9 @@ impl Lost {
     async fn wait_until_remembered(&self, name: &str) {
         let polling = Polling::every_ms(50, START_TIMEOUT);
         for node in self.nodes() {
-            let file = self.dir(&node).join("TABLES");
             let knows = || {
-                let bytes = std::fs::read(&file).unwrap_or_default();
-                bytes
-                    .windows(name.len())
-                    .any(|part| part == name.as_bytes())
+                let tables = load_tables(&self.dir(&node)).unwrap_or_default();
+                tables.namespaces.iter().any(|it| it.name == name)
             };
             while !knows() {
                 pause!(polling, "{node} keeps its tables");

@@ -40,6 +40,8 @@ const SCAN_BYTES: usize = 512 * 1024;
 /// The size of a client's first page, which is small because most clients have few entries, and of later pages.
 const FIRST_PAGE_BYTES: usize = 4 * 1024;
 const PAGE_BYTES: usize = 64 * 1024;
+/// The size of the first page in which a sweep looks for the next client.
+const SWEEP_PAGE_BYTES: usize = 512;
 /// The minimum charge against the scan budget for each client.
 const CLIENT_SCAN_COST: usize = 1024;
 /// A client is due for a scan after it has written and marked 1/`DUE_DIVISOR` of the retained number of entries. That
@@ -149,7 +151,7 @@ impl DedupExpiry {
     /// Invalidates the cached sequence numbers, because orphans of any clients were logged again.
     pub fn on_reconciled(&mut self) {
         self.sequences.clear();
-        self.keys.on_uncounted_entries();
+        self.keys.on_entry();
     }
 
     /// Counts the new entry of an update that waited for consent, or of a transaction across shards. Another primary may
@@ -162,7 +164,7 @@ impl DedupExpiry {
     /// Counts a request of the client that was logged with a new dedup entry.
     pub fn on_entry(&mut self, client: ClientId) {
         match client.is_keyed() {
-            true => self.keys.on_entry(client),
+            true => self.keys.on_entry(),
             false => self.track(client, 1, Sequence(0)),
         }
     }
@@ -300,7 +302,7 @@ impl DedupExpiry {
         let sweeps = !self.swept_last || self.due.is_empty();
         self.swept_last = sweeps;
         let swept = match sweeps {
-            true => self.advance_sweep(local, context)?,
+            true => self.advance_sweep(local, context, budget)?,
             false => None,
         };
         let Some(client) = swept.or_else(|| self.next_due()) else {
@@ -316,31 +318,65 @@ impl DedupExpiry {
         Ok(Some(scan))
     }
 
-    /// Returns the next client of the sweep over all clients.
+    /// Returns the next client of the sweep over all clients that needs a scan, unless the budget runs out first. Most
+    /// clients of a day have exited and left one entry, so one read passes many of them.
     fn advance_sweep(
         &mut self,
         local: &LocalReplica,
         context: &Context<'_>,
+        budget: &mut usize,
     ) -> Result<Option<ClientId>, StoreError> {
-        let Some(after) = self.sweep else {
-            return Ok(None);
-        };
-        let last = RequestId {
-            // The shard's own state sorts before all clients.
-            client: after.unwrap_or(shard_state_id().client),
-            sequence: Sequence(u64::MAX),
-        };
         let (shard, generation) = (local.shard(), local.generation());
-        let page = context
-            .stored
-            .dedup_after(shard, generation, Some(last), 1)?;
-        let next = page.items.first().map(|(id, _)| id.client);
-        let next = next.filter(|client| *client < SESSIONS_END);
-        self.sweep = next.map(Some);
-        if next.is_none() {
-            self.next_sweep = context.now + Duration(self.retention.age.0 / SWEEPS_PER_AGE);
+        let mut bytes = SWEEP_PAGE_BYTES;
+        while let Some(after) = self.sweep {
+            let last = RequestId {
+                // The shard's own state sorts before all clients.
+                client: after.unwrap_or(shard_state_id().client),
+                sequence: Sequence(u64::MAX),
+            };
+            let page = context
+                .stored
+                .dedup_after(shard, generation, Some(last), bytes)?;
+            let mut clients = Vec::from_iter(page.items.chunk_by(|a, b| a.0.client == b.0.client));
+            // The page may lack further entries of its last client.
+            let is_partial = !page.done && clients.len() == 1;
+            clients.pop_if(|_| !page.done && !is_partial);
+            let mut is_done = page.done;
+            for entries in clients {
+                let client = entries[0].0.client;
+                if client >= SESSIONS_END {
+                    is_done = true;
+                    break;
+                }
+                self.sweep = Some(Some(client));
+                if is_partial || self.needs_scan(context, entries) {
+                    return Ok(Some(client));
+                }
+            }
+            if is_done {
+                self.sweep = None;
+                self.next_sweep = context.now + Duration(self.retention.age.0 / SWEEPS_PER_AGE);
+            }
+            *budget = budget.saturating_sub(bytes);
+            if *budget == 0 {
+                break;
+            }
+            bytes = PAGE_BYTES.min(2 * bytes);
         }
-        Ok(next)
+        Ok(None)
+    }
+
+    /// Whether any of these entries may have expired. They are all the entries of one client.
+    fn needs_scan(&self, context: &Context<'_>, entries: &[(RequestId, DedupEntry)]) -> bool {
+        let (client, old) = (entries[0].0.client, self.old_upto(context.now));
+        let activity = self.activity.get(&client);
+        activity.is_some_and(|it| it.mark > Sequence(0) || it.remaining.is_some())
+            || entries.len() > self.retention.entries as usize
+            || entries
+                .iter()
+                .any(|(id, entry)| id.sequence > Sequence(0) && entry.position <= old)
+            || self.compacted.is_some()
+            || context.clients.session(client) == ClientSession::Ended
     }
 
     /// Counts the client's entries, and then collects the expired ones. If the budget runs out, the scan continues next

@@ -1,4 +1,4 @@
-//! Counts and expires the dedup entries of idempotency keys.
+//! Expires the dedup entries of idempotency keys.
 //!
 //! A key is a client with one request, and without a session or a floor. Its entry expires by age alone, and the key may
 //! then run again. So an entry must never expire early (I8), and must still expire if the primary changes every day.
@@ -16,6 +16,13 @@
 //!
 //! A mark is stored as the floor of a pseudo-client ([`time_mark_client`]), and is written and removed by ordinary expiry
 //! records. So marks are replicated, undone, copied and backed up together with the entries that they date.
+//!
+//! # The cost
+//!
+//! Keys are stored by their hash, so a *sweep* passes over all of them. There are `SWEEPS_PER_AGE` sweeps in a key's life,
+//! and none before the oldest mark is old enough. So each removed key costs that many sequential steps in the store, which
+//! read fewer bytes than one lookup through an index by age would. A sweep speeds up with the rate of new keys, so it keeps
+//! up with any rate. Its pace only decides when an entry is examined, and never whether the entry may expire.
 
 use super::dedup_expiry::{SWEEPS_PER_AGE, expirable_upto, shard_entry};
 use crate::dedup::Fate;
@@ -27,11 +34,16 @@ use crate::shard::local::LocalReplica;
 use crate::store::StoreError;
 use crate::time::{Duration, Instant};
 use std::collections::VecDeque;
-use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{ClientId, LogPosition, RequestId, Revision, Sequence, Version};
 
-/// The bytes of entries that a sweep reads per heartbeat interval. The resulting record is not much larger.
-const SWEEP_BYTES: usize = 256 * 1024;
+/// The bytes of entries that one step of a sweep removes at most. The resulting record is not much larger.
+const SWEEP_BYTES: usize = 64 * 1024;
+/// A sweep's *work* is counted in removed keys. Passing this many entries counts as much as removing one.
+const SCANNED_PER_WORK: usize = SWEEPS_PER_AGE as usize;
+/// The work that a sweep owes for each new key. With more than one, a backlog shrinks.
+const WORK_PER_KEY: usize = 2;
+/// With this much work owed, the next step does not wait for the next heartbeat interval.
+const WORK_DUE: usize = 256;
 /// The bytes read per step when the marks are loaded. A shard has about `SWEEPS_PER_AGE` marks.
 const MARKS_BYTES: usize = 2 * 1024;
 /// The longest time between two marks.
@@ -42,14 +54,12 @@ const MARK_INTERVAL_MAX: Duration = Duration::from_millis(60_000);
 pub struct KeyExpiry {
     /// `None` until the marks are loaded from the store.
     clock: Option<ShardClock>,
-    /// The earliest time of the next step. There is at most one step per heartbeat interval.
+    /// The earliest time of the next step.
     next_step: Instant,
     /// The time of the next mark, or `None` while the shard has no keys.
     next_mark: Option<Instant>,
     /// Whether a key may have been logged since the last mark. The store may not show that key yet.
     has_new_keys: bool,
-    /// The number of keys. It is too low until the first sweep has ended. Each sweep corrects it.
-    count: u64,
     sweep: Option<Sweep>,
     /// The version up to which the last sweep removed all entries.
     swept_upto: Version,
@@ -71,46 +81,23 @@ struct TimeMark {
     ms: u64,
 }
 
-/// One pass over all keys in id order, which removes the old ones and counts the others.
+/// One pass over all keys in id order, which removes the old ones.
 #[derive(Debug)]
 struct Sweep {
     after: RequestId,
-    /// The number of remaining keys up to `after`.
-    counted: u64,
+    work_owed: usize,
+    stepped_at: Instant,
 }
 
 impl KeyExpiry {
-    /// Fails if the shard cannot remember another key.
-    pub fn check_capacity(
-        &self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-    ) -> Result<(), Failure> {
-        let limit = context.clients.dedup_retention(local.shard()).keys;
-        if self.count < limit {
-            return Ok(());
-        }
-        let advice = match local.assignment().oldest_open_cut {
-            Some(_) => {
-                "none since a failover can expire until the copy that it left behind is back or declared lost"
-            }
-            None => "retry when old keys have expired",
-        };
-        let why = format!("this shard already remembers {limit} idempotency keys; {advice}");
-        Err(Failure::no(Reason::Overloaded, why))
-    }
-
-    /// Counts a key that was logged.
-    pub fn on_entry(&mut self, client: ClientId) {
-        self.count += 1;
+    /// Notes that a key may have been logged, so that marks resume, and a sweep keeps up.
+    pub fn on_entry(&mut self) {
         if let Some(sweep) = &mut self.sweep {
-            sweep.counted += u64::from(client <= sweep.after.client);
+            sweep.work_owed += WORK_PER_KEY;
+            if sweep.work_owed >= WORK_DUE {
+                self.next_step = self.next_step.min(sweep.stepped_at);
+            }
         }
-        self.on_uncounted_entries();
-    }
-
-    /// Notes that keys may have been logged, so that marks resume. The next sweep counts the keys.
-    pub fn on_uncounted_entries(&mut self) {
         self.has_new_keys = true;
         self.next_mark.get_or_insert(Instant::ZERO);
     }
@@ -139,7 +126,6 @@ impl KeyExpiry {
             let clock = ShardClock::load(local, context)?;
             if has_keys(local, context)? {
                 self.next_mark = Some(context.now);
-                self.start_sweep(Version::ZERO);
             }
             self.clock = Some(clock);
         }
@@ -148,7 +134,10 @@ impl KeyExpiry {
             return Ok(None);
         }
         let before = shard_entry(local, context)?;
-        let needs_mark = is_mark_due && has_keys(local, context)?;
+        // Once a sweep has found keys, `has_keys` might step over all those that were just removed.
+        let start = client_state_id(ClientId::FIRST_KEYED);
+        let found_keys = self.sweep.as_ref().is_some_and(|it| it.after != start);
+        let needs_mark = is_mark_due && (found_keys || has_keys(local, context)?);
         let mut clients = self.continue_sweep(local, context, age)?;
         if is_mark_due {
             // The store shows a new key only after a moment, so the next step checks again.
@@ -161,7 +150,7 @@ impl KeyExpiry {
             clients.extend(clock.mark(local.position().version, context.now, age));
             let upto = self.expired_upto(local, context.now, age);
             if self.sweep.is_none() && upto > self.swept_upto {
-                self.start_sweep(upto);
+                self.start_sweep(upto, context.now);
             }
         }
         clients.sort_by_key(|client| client.client);
@@ -173,11 +162,12 @@ impl KeyExpiry {
         }))
     }
 
-    fn start_sweep(&mut self, upto: Version) {
+    fn start_sweep(&mut self, upto: Version, now: Instant) {
         self.swept_upto = upto;
         self.sweep = Some(Sweep {
             after: client_state_id(ClientId::FIRST_KEYED),
-            counted: 0,
+            work_owed: 0,
+            stepped_at: now,
         });
     }
 
@@ -203,23 +193,26 @@ impl KeyExpiry {
         let (shard, generation) = (local.shard(), local.generation());
         let page = context
             .stored
-            .dedup_after(shard, generation, Some(sweep.after), SWEEP_BYTES)?;
+            .old_dedup(shard, generation, sweep.after, upto, SWEEP_BYTES)?;
+        let work = page
+            .items
+            .len()
+            .max(page.scanned.div_ceil(SCANNED_PER_WORK));
+        sweep.work_owed = sweep.work_owed.saturating_sub(work);
+        sweep.stepped_at = context.now;
+        match page.next {
+            Some(next) => sweep.after = next,
+            None => self.sweep = None,
+        }
         let (mut expired, expirable) = (Vec::new(), expirable_upto(local));
         for (id, entry) in page.items {
-            sweep.after = id;
-            if !id.client.is_keyed() {
+            // The operator may still apply a write that is in conflict, so its retry must not run.
+            let is_decided = |fate| fate != Fate::InConflict;
+            if !id.client.is_keyed() || !local.fate(context, id, &entry).is_ok_and(is_decided) {
                 continue;
             }
-            // The operator may still apply a write that is in conflict, so its retry must not run.
-            if entry.position.version > upto
-                || !local
-                    .fate(context, id, &entry)
-                    .is_ok_and(|it| it != Fate::InConflict)
-            {
-                sweep.counted += 1;
-            } else if entry.position > expirable || local.is_dedup_in_flight(id) {
+            if entry.position > expirable || local.is_dedup_in_flight(id) {
                 // The entry is after a cut of an earlier epoch, or the stored one is outdated. A later sweep decides.
-                sweep.counted += 1;
                 self.swept_upto = Version::ZERO;
             } else {
                 expired.push(ClientExpiry {
@@ -229,12 +222,6 @@ impl KeyExpiry {
                     removed: vec![(id.sequence, entry)],
                 });
             }
-        }
-        let remaining = self.count.saturating_sub(expired.len() as u64);
-        self.count = remaining.max(sweep.counted);
-        if page.done {
-            self.count = sweep.counted;
-            self.sweep = None;
         }
         Ok(expired)
     }

@@ -19,6 +19,8 @@ use understudy_proto::{LogPosition, ReplicaId, Revision};
 
 /// A follower is stuck after this many heartbeat intervals without progress.
 const STUCK_INTERVALS: u64 = 10;
+/// A transfer may pause for this many heartbeat intervals. By default, the managers replace a node that is silent for longer.
+const TRANSFER_PAUSE_INTERVALS: u64 = 300;
 /// A follower is considered live if it made progress within this many heartbeat intervals.
 pub(super) const RECENT_INTERVALS: u64 = 3;
 
@@ -47,6 +49,8 @@ struct Progress {
     subscribed: bool,
     /// If the follower is staging a transfer, the position after which that transfer needs the log.
     staged: Option<LogPosition>,
+    /// Whether the follower has staged a transfer since it last was a secondary.
+    has_staged: bool,
     /// Whether the follower is receiving a snapshot, or was instructed to start one.
     rebuilding: bool,
     /// The position after which the follower's log begins. It cannot undo earlier records.
@@ -106,6 +110,9 @@ impl Tracker {
         self.copies
             .retain(|replica, _| assignment.has_follower(*replica));
         self.completing.clear();
+        for (replica, progress) in &mut self.copies {
+            progress.has_staged &= assignment.joining.contains(replica);
+        }
         for replica in &assignment.joining {
             // The replica may have been deleted and placed again since the last assignment seen here. It will
             // acknowledge its actual position at the next pulse.
@@ -120,6 +127,7 @@ impl Tracker {
         let stages = subscribe.copying.is_some() || feed == Feed::Chunks;
         let progress = self.copies.entry(subscribe.copy).or_default();
         progress.subscribed = true;
+        progress.has_staged |= stages;
         progress.resubscribed = true;
         progress.revision = None;
         // The subscribed position may not be durable yet. The follower acknowledges as soon as it knows its branch.
@@ -300,11 +308,13 @@ impl Tracker {
             .any(|it| it.low_space && it.responds(local, now))
     }
 
-    /// Whether the follower is staging a transfer, and still responds.
+    /// Whether the follower is staging a transfer, or is catching up after one, and has not paused for long.
     pub fn is_receiving(&self, local: &LocalReplica, replica: ReplicaId, now: Instant) -> bool {
-        self.copies
-            .get(&replica)
-            .is_some_and(|it| it.staged.is_some() && it.responds(local, now))
+        let active_at = self.copies.get(&replica).and_then(|it| match it.staged {
+            Some(_) => it.responded_at,
+            None => it.progress_at.filter(|_| it.has_staged),
+        });
+        active_at.is_some_and(|at| now.since(at) <= intervals(local, TRANSFER_PAUSE_INTERVALS))
     }
 
     /// Returns the part of the log that the follower still needs. A candidate needs everything that its live contents

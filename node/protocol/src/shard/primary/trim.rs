@@ -11,6 +11,11 @@
 //! So its lag counts only from a few intervals after its first acknowledgement. That only delays a request to demote it. The
 //! log that it requires is retained meanwhile (I7), and the delay occurs once in an epoch (I13).
 //!
+//! # Large shards
+//!
+//! A follower whose records are trimmed needs a snapshot of the whole shard. So it may always lag by a fraction of the
+//! shard's size, unless a disk is nearly full. That only retains more of the log (I7), and the allowance is finite (I13).
+//!
 //! # The namespace's budget
 //!
 //! Unless a log size is configured, a shard of a namespace with many shards retains only its share of the namespace's
@@ -40,6 +45,9 @@ const TRIM_EVERY: Duration = Duration::from_millis(1_000);
 
 /// While disk space is low, the log retained for a lagging follower is divided by this factor.
 const LOW_SPACE_DIVISOR: u64 = 8;
+
+/// A follower may lag by the size of the shard divided by this.
+const SHARD_SIZE_DIVISOR: u64 = 8;
 
 /// The minimum number of trim points in a shard's share of the budget. A trimmed log exceeds its share by at most the
 /// distance between two points.
@@ -160,7 +168,16 @@ fn trim_target(
     let mut upto = assignment
         .oldest_open_cut
         .map_or(target, |cut| target.min(cut));
-    let is_over = |after, factor| trim_points.bytes_after(after) > log_bytes.saturating_mul(factor);
+    let is_over = |after, factor| {
+        let lag = trim_points.bytes_after(after);
+        let shard_bytes = || {
+            context
+                .stored
+                .replica_bytes(local.shard(), local.generation())
+        };
+        lag > log_bytes.saturating_mul(factor)
+            && (is_low || lag > shard_bytes() / SHARD_SIZE_DIVISOR)
+    };
     // A secondary that has not reported its position yet is given time to do so. Like every secondary, it has the
     // trimmed records.
     let lags_too_far = |replica| match tracker.furthest(replica) {

@@ -181,11 +181,12 @@ impl Tables {
 
     /// Sets the owner of a restored session. A session that already has an owner keeps it.
     pub(super) fn restore_owner(&mut self, client: ClientId, owner: &str, changes: &mut Changes) {
-        let known = self.sessions.rows.get_mut(&client);
-        if let Some(row) = known.filter(|row| row.owner.is_none()) {
+        let known = self.sessions.rows.get(&client);
+        if let Some(mut row) = known.filter(|row| row.owner.is_none()).cloned() {
             row.owner = Some(owner.into());
             row.revision = changes.revision;
-            changes.push(Changed::Session(client, row.clone()));
+            self.sessions.rows.insert(client, row.clone());
+            changes.push(Changed::Session(client, row));
         }
     }
 

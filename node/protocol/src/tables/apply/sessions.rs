@@ -53,16 +53,13 @@ impl Tables {
         new: bool,
         changes: &mut Changes,
     ) -> CommandResult {
-        let row = self
-            .sessions
-            .rows
-            .get_mut(&client)
-            .expect("the row was just made");
+        let mut row = self.sessions.rows[&client].clone();
         if new {
             row.revision = changes.revision;
+            self.sessions.rows.insert(client, row.clone());
             changes.push(Changed::Session(client, row.clone()));
         }
-        Ok(CommandResponse::Session(row.clone()))
+        Ok(CommandResponse::Session(row))
     }
 
     pub(super) fn renew_sessions(&mut self, clients: &[ClientId]) -> CommandResult {

@@ -24,7 +24,10 @@ impl Tables {
         let clock = self.sessions.clock_ms;
         let mut owners: BTreeMap<ClientId, Box<str>> = cached.owners.iter().cloned().collect();
         for (client, open) in &cached.sessions {
-            self.sessions.rows.entry(*client).or_insert(Session {
+            if self.sessions.rows.contains_key(client) {
+                continue;
+            }
+            let row = Session {
                 state: match open {
                     true => SessionState::Open,
                     false => SessionState::Closed,
@@ -34,7 +37,8 @@ impl Tables {
                 registered_ms: clock,
                 active_ms: clock,
                 owner: owners.remove(client),
-            });
+            };
+            self.sessions.rows.insert(*client, row);
         }
     }
 
@@ -63,13 +67,13 @@ impl Tables {
         let sessions = &mut self.sessions;
         sessions.unremembered.clear();
         let is_open: BTreeMap<ClientId, bool> = cached.sessions.iter().copied().collect();
-        for (client, row) in &mut sessions.rows {
+        sessions.rows.change_all(|client, row| {
             // A session that the node lacks is either newer than its tables, or was closed and then dropped.
             let is_newer = row.revision > cached.revision;
-            if close_all || !is_open.get(client).copied().unwrap_or(is_newer) {
+            if close_all || !is_open.get(&client).copied().unwrap_or(is_newer) {
                 row.state = SessionState::Closed;
             }
-        }
+        });
         // The floor excludes every used id that has no row. The nodes' floors rise without a new revision.
         let without_row = is_open.keys().filter(|id| !sessions.rows.contains_key(id));
         let tables = inventories.iter().filter_map(|it| it.tables.as_ref());

@@ -38,8 +38,8 @@ impl Driver {
                 mode,
                 responder,
             } => self.on_read(shard, keys, mode, responder),
-            Command::Messages { .. } => {
-                unreachable!("the event loop handles each message of a batch")
+            Command::Messages { .. } | Command::Loaded(_) => {
+                unreachable!("the event loop handles the commands that may take several slices")
             }
             Command::Seal {
                 claim,

@@ -299,6 +299,8 @@ fn update_gaps(all: &mut FxHashMap<ShardId, Arc<Gaps>>, entry: &Entry<'_>) {
 #[cfg(test)]
 mod log_tests;
 #[cfg(test)]
+mod lookup_tests;
+#[cfg(test)]
 mod range_tests;
 #[cfg(test)]
 mod tests;

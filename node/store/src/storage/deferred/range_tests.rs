@@ -309,7 +309,7 @@ fn no_gap_hides_an_object() {
 }
 
 #[test]
-fn a_scan_reads_no_large_value_outside_its_range() {
+fn scans_read_a_large_value_outside_their_ranges_only_once() {
     let (_dir, database) = open_new();
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let value = Vec::from_iter((0..100_000).map(|_| rng.random::<u8>()));
@@ -332,7 +332,9 @@ fn a_scan_reads_no_large_value_outside_its_range() {
         context.metric(PerfMetric::BlockReadByte)
     };
     for start in [101, 550, 1_290] {
-        assert!(bytes_read(start, start + 5, 0) < 10_000);
+        // A seek may read the blocks on both sides.
+        assert!(bytes_read(start, start + 2, 0) < 210_000);
+        assert_eq!(bytes_read(start + 2, start + 5, 0), 0);
     }
-    assert!((100_000..200_000).contains(&bytes_read(1_450, 1_550, 1)));
+    assert!((100_000..310_000).contains(&bytes_read(1_450, 1_550, 1)));
 }

@@ -5,10 +5,10 @@ use crate::storage::database::Database;
 use crate::storage::decode::{read_entry, read_id};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::view::Order;
-use understudy_proto::{ClientId, RequestId, ShardId};
+use understudy_proto::{ClientId, RequestId, ShardId, Version};
 use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::record::expiry::{SESSIONS_END, client_state_id};
-use understudy_protocol::store::{Generation, Page, PageBudget, StoreError};
+use understudy_protocol::store::{Generation, OldEntries, Page, PageBudget, StoreError};
 
 /// The minimum size of a dedup entry with its id.
 const ENTRY_BYTES_MIN: usize = 48;
@@ -99,6 +99,57 @@ pub(super) fn dedup_between(
         // once.
         step = step.max((step * 4).min(*MERGE_BYTES.end()));
     }
+}
+
+/// Implements `Stored::old_dedup`. Most entries are too young, and are neither copied nor decoded.
+pub(super) fn old_entries(
+    database: &Database,
+    (shard, generation): (ShardId, Generation),
+    after: RequestId,
+    upto: Version,
+    bytes_max: usize,
+) -> Result<OldEntries, StoreError> {
+    // Read the memory first, so that an entry that is flushed in between appears in both.
+    let count = bytes_max.div_ceil(ENTRY_BYTES_MIN);
+    let mut recent = database
+        .dedup_memtable
+        .after((shard, generation), Some(after), None, count);
+    let mut next = recent
+        .last()
+        .filter(|_| recent.len() == count)
+        .map(|(id, _)| *id);
+    let mut range = keys::of_generation(shard, generation);
+    range.from = keys::after(&keys::dedup(shard, generation, after));
+    if let Some(id) = next {
+        range.to = keys::after(&keys::dedup(shard, generation, id));
+    }
+    let (mut flushed, mut scanned) = (Vec::new(), 0);
+    let (mut found_bytes, mut scanned_bytes) = (0, 0);
+    let view = database.view(shard, &[Family::Dedup]);
+    view.sweep(Family::Dedup, &range, &mut |key, value| {
+        // An entry without a version is corrupt, which decoding reports.
+        if DedupEntry::version_of(value) <= Some(upto) {
+            let (bytes, item) = read_entry(key, value)?;
+            found_bytes += bytes;
+            flushed.push(item);
+        }
+        scanned += 1;
+        scanned_bytes += ENTRY_BYTES_MIN.max(value.len());
+        let is_full = found_bytes.max(scanned_bytes / OldEntries::SCAN_FACTOR) >= bytes_max;
+        if is_full {
+            next = Some(read_id(key)?);
+        }
+        Ok(!is_full)
+    })?;
+    recent.retain(|(id, _)| next.is_none_or(|next| *id <= next));
+    scanned += recent.len();
+    let mut items = merged(flushed, recent, next, usize::MAX).items;
+    items.retain(|(_, entry)| entry.position.version <= upto);
+    Ok(OldEntries {
+        items,
+        scanned,
+        next,
+    })
 }
 
 /// Merges both sources into a page, up to an id. Entries in memory override flushed ones.

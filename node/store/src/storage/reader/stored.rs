@@ -1,6 +1,6 @@
 //! Implements the protocol's read interface `Stored` for the database.
 
-use super::dedup::{dedup_between, last_flushed};
+use super::dedup::{dedup_between, last_flushed, old_entries};
 use super::scan::{ObjectRange, within};
 use crate::storage::database::Database;
 use crate::storage::decode::{corrupt, read_error, read_object, unknown_key};
@@ -11,11 +11,23 @@ use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::object::Object;
 use understudy_protocol::record::EncodedRecord;
-use understudy_protocol::store::{DiskSpace, Generation, Orphan, Page, Staged, StoreError, Stored};
+use understudy_protocol::store::{
+    DiskSpace, Generation, OldEntries, Orphan, Page, Staged, StoreError, Stored,
+};
 
 impl Stored for Database {
     fn disk_space(&self) -> DiskSpace {
         self.disk.gauge.space()
+    }
+
+    fn replica_bytes(&self, shard: ShardId, generation: Generation) -> u64 {
+        let all = keys::of_generation(shard, generation);
+        let range = [rocksdb::Range::new(&all.from, &all.to)];
+        let bytes = |family| {
+            self.db
+                .get_approximate_sizes_cf(self.family(family), &range)[0]
+        };
+        bytes(Family::Objects) + bytes(Family::Dedup)
     }
 
     fn feature_level(&self) -> FeatureLevel {
@@ -114,6 +126,17 @@ impl Stored for Database {
         bytes_max: usize,
     ) -> Result<Page<(RequestId, DedupEntry)>, StoreError> {
         dedup_between(self, shard, generation, after, None, bytes_max)
+    }
+
+    fn old_dedup(
+        &self,
+        shard: ShardId,
+        generation: Generation,
+        after: RequestId,
+        upto: Version,
+        bytes_max: usize,
+    ) -> Result<OldEntries, StoreError> {
+        old_entries(self, (shard, generation), after, upto, bytes_max)
     }
 
     fn dedup_of_client(

@@ -14,11 +14,24 @@ use crate::storage::rocks::{Rocks, bounds};
 use bytes::Bytes;
 use rocksdb::{DBRawIterator, Snapshot};
 use understudy_proto::ShardId;
+use understudy_proto::limits::SCRUB_PAGE_BYTES;
 use understudy_protocol::store::{Meta, Page, PageBudget, StoreError};
 
 /// The families that are needed to read objects, records and the replica's log position.
 pub(in crate::storage) const STATE_FAMILIES: &[Family] =
     &[Family::Meta, Family::Log, Family::Objects];
+
+const READAHEAD_BYTES: usize = 128 * 1024;
+
+/// How a range is read from the files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    /// The blocks enter the cache.
+    Cached,
+    Uncached,
+    /// Uncached, and `READAHEAD_BYTES` at a time.
+    Sequential,
+}
 
 pub(in crate::storage) struct ReadView<'a> {
     db: &'a Rocks,
@@ -86,7 +99,7 @@ impl<'a> ReadView<'a> {
         read: impl Fn(&[u8], &[u8]) -> Result<T, StoreError>,
     ) -> Result<Option<T>, StoreError> {
         let mut first = None;
-        self.walk(family, range, order, true, &mut |key, value| {
+        self.walk(family, range, order, Access::Cached, &mut |key, value| {
             first = Some(read(key, value)?);
             Ok(false)
         })?;
@@ -116,7 +129,13 @@ impl<'a> ReadView<'a> {
         mut read: impl FnMut(&[u8], &[u8]) -> Result<(usize, T), StoreError>,
     ) -> Result<Page<T>, StoreError> {
         let (mut budget, mut items) = (PageBudget::new(bytes_max), Vec::new());
-        let done = self.walk(family, range, order, false, &mut |key, value| {
+        // A seek reads a block in each level, which may hold a large value outside the range. The next page of a scan seeks
+        // to the same blocks in most shards. Scrubs and snapshots, which have no limit of items, would only flush the cache.
+        let access = match items_max == usize::MAX && bytes_max >= SCRUB_PAGE_BYTES {
+            true => Access::Uncached,
+            false => Access::Cached,
+        };
+        let done = self.walk(family, range, order, access, &mut |key, value| {
             let (bytes, item) = read(key, value)?;
             let fits = budget.try_add(bytes) && items.len() < items_max;
             items.extend(fits.then_some(item));
@@ -157,7 +176,17 @@ impl<'a> ReadView<'a> {
         range: &KeyRange,
         visit: Visit<'_>,
     ) -> Result<bool, StoreError> {
-        self.walk(family, range, Order::Ascending, false, visit)
+        self.walk(family, range, Order::Ascending, Access::Uncached, visit)
+    }
+
+    /// Like [`ReadView::each`], with few large reads.
+    pub fn sweep(
+        &self,
+        family: Family,
+        range: &KeyRange,
+        visit: Visit<'_>,
+    ) -> Result<bool, StoreError> {
+        self.walk(family, range, Order::Ascending, Access::Sequential, visit)
     }
 
     /// Returns the cache, and the state of this view's snapshot.
@@ -183,14 +212,14 @@ impl<'a> ReadView<'a> {
         family: Family,
         range: &KeyRange,
         order: Order,
-        fill: bool,
+        access: Access,
         visit: Visit<'_>,
     ) -> Result<bool, StoreError> {
         if range.from >= range.to {
             return Ok(true);
         }
         let Some(moment) = self.overlay.moment.filter(|_| family == Family::Objects) else {
-            return self.merge(family, range, order, fill, &mut |key, value| {
+            return self.merge(family, range, order, access, &mut |key, value| {
                 value.map_or(Ok(true), |value| visit(key, value))
             });
         };
@@ -205,7 +234,7 @@ impl<'a> ReadView<'a> {
         loop {
             let gap = order.next(&mut gaps);
             let part = order.take_until(&mut rest, gap.map(|gap| &gap.range));
-            let done = self.merge(family, &part, order, fill, &mut |key, value| {
+            let done = self.merge(family, &part, order, access, &mut |key, value| {
                 let Some(value) = value else {
                     stretch.on_deleted_key();
                     return Ok(true);
@@ -230,7 +259,7 @@ impl<'a> ReadView<'a> {
         family: Family,
         range: &KeyRange,
         order: Order,
-        fill: bool,
+        access: Access,
         visit: VisitAny<'_>,
     ) -> Result<bool, StoreError> {
         if range.from >= range.to {
@@ -239,7 +268,14 @@ impl<'a> ReadView<'a> {
         let tables = self.overlay.tables(family);
         let mut iters: Vec<Entries<'_>> = tables.iter().map(|table| table.within(range)).collect();
         let mut heads: Vec<_> = iters.iter_mut().map(|iter| order.next(iter)).collect();
-        let (mut stored, mut scratch) = (self.stored(family, range, fill), Vec::new());
+        let mut options = bounds(range, access == Access::Cached);
+        if access == Access::Sequential {
+            options.set_readahead_size(READAHEAD_BYTES);
+        }
+        let mut stored = self
+            .snapshot
+            .raw_iterator_cf_opt(self.db.family(family), options);
+        let mut scratch = Vec::new();
         // Deleted ranges are skipped without reading them, because they may be corrupt.
         let mut deleted = tables.iter().flat_map(|table| table.deleted());
         match deleted.find(|deleted| order.begins_in(range, deleted)) {

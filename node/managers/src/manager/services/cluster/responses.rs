@@ -1,6 +1,7 @@
 //! Converts the contents of the tables to the response messages of the `Cluster` service.
 
 use crate::manager::degraded::{self, Degraded};
+use crate::manager::figures::Figures;
 use crate::manager::problems::{
     Observed, find_problems, has_live_primary, is_below_min_in_sync, is_under_replicated, problem,
     transactions_in_doubt,
@@ -29,12 +30,8 @@ pub(super) fn manager_info(manager: Manager) -> ManagerInfo {
 
 pub(super) fn status(observed: &Observed<'_>, degraded: &Degraded) -> StatusResponse {
     let tables = observed.tables;
-    let nodes: Vec<&NodeRow> = tables
-        .nodes()
-        .filter(|node| node.state != NodeState::Removed)
-        .collect();
+    let figures = Figures::of(tables);
     let shards = tables.shards();
-    let has_primary = |entry: &ShardRow| has_live_primary(tables, entry);
     let under_replicated = |(shard, entry): &(&ShardId, &ShardRow)| {
         is_under_replicated(tables, entry, degraded.of(**shard))
     };
@@ -42,7 +39,7 @@ pub(super) fn status(observed: &Observed<'_>, degraded: &Degraded) -> StatusResp
     let mut problems = find_problems(observed);
     let texts = degraded::summary(tables, &links).into_iter();
     problems.extend(texts.map(|text| problem(degraded::CONDITION, text)));
-    let in_state = |state| nodes.iter().filter(|node| node.state == state).count() as u32;
+    let in_state = |state| tables.nodes().filter(|node| node.state == state).count() as u32;
     let below_minimum = shards
         .values()
         .filter(|entry| is_below_min_in_sync(tables, entry));
@@ -53,15 +50,12 @@ pub(super) fn status(observed: &Observed<'_>, degraded: &Degraded) -> StatusResp
         revision: tables.revision().0,
         nodes_up: in_state(NodeState::Up),
         nodes_draining: in_state(NodeState::Draining),
-        nodes_total: nodes.len() as u32,
+        nodes_total: figures.nodes as u32,
         shards_total: shards.len() as u64,
-        shards_without_primary: shards.values().filter(|entry| !has_primary(entry)).count() as u64,
+        shards_without_primary: figures.shards_without_primary as u64,
         shards_short_of_copies: shards.iter().filter(under_replicated).count() as u64,
         namespaces: tables.namespaces().count() as u32,
-        open_cuts: shards
-            .values()
-            .map(|entry| entry.open_cuts.len() as u64)
-            .sum(),
+        open_cuts: figures.open_cuts as u64,
         grants: Some(tables.access().is_on()),
         problems,
         shards_below_min_in_sync: below_minimum.count() as u64,

@@ -53,10 +53,9 @@ impl DedupExpiry {
         if let Err(failure) = self.check_not_forgotten(local, context, id)? {
             return Ok(Err(failure));
         }
-        if id.client.is_keyed() {
-            return Ok(self.keys.check_capacity(local, context));
+        if !id.client.is_keyed() {
+            self.track(id.client, 0, mark);
         }
-        self.track(id.client, 0, mark);
         Ok(Ok(()))
     }
 

@@ -1,0 +1,75 @@
+//! Adds 1 ms to each read of a file, and counts the reads for which a data thread waits.
+
+use crate::{cluster, preload, run_cli, serving};
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use understudy_devcluster::local_cluster::ready::START_TIMEOUT;
+use understudy_devcluster::local_cluster::{Shape, bulk_load};
+use understudy_proto::v1::namespace_policy::Mode;
+
+const OBJECTS: usize = 8_000;
+const REQUESTS: usize = 2_000;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; `make live` runs it"]
+async fn data_threads_do_not_wait_for_a_slow_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let (wrapper, reads) = (dir.path().join("slow"), dir.path().join("reads"));
+    let shape = cluster::shape(1, 2, &dir.path().join("cluster"));
+    let library = preload::compile(include_str!("slow_reads.c"), dir.path());
+    let program = shape.executable.as_ref().unwrap();
+    let script = format!(
+        "#!/bin/sh\nLD_PRELOAD={library:?} SLOW_READS_FILE={reads:?} exec {program:?} \"$@\"\n"
+    );
+    fs::write(&wrapper, script).unwrap();
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
+    let flags = [
+        "--storage-cache-bytes=12582912",
+        "--storage-write-buffer-bytes=2097152",
+        "--scrub-bytes-per-second=0",
+    ];
+    let shape = Shape {
+        executable: Some(wrapper),
+        node_flags: flags.map(String::from).into(),
+        ..shape
+    };
+    let cluster = cluster::start(&shape).await;
+    let client = serving::client(&cluster, START_TIMEOUT).await;
+    let mut policy = serving::policy(1, 2);
+    policy.set_mode(Mode::InSync);
+    serving::create(&client, 2, "bank", policy).await;
+    let (bank, value) = (&client.namespace("bank"), &Bytes::from(vec![7; 5_000]));
+    let rows = (0..OBJECTS).map(|n| (n.to_string().into(), value.clone()));
+    bulk_load::load(bank, rows).await.unwrap();
+    let compacted = run_cli::ask(&cluster.endpoints().join(","), &["cluster", "compact"], b"");
+    assert_eq!(compacted.status, 0, "{}", compacted.stderr);
+
+    fs::write(&reads, "").unwrap();
+    let request = |n: usize| async move {
+        let key = n.to_string();
+        if n.is_multiple_of(2) {
+            assert_eq!(
+                bank.get(key).await.unwrap().unwrap().value().unwrap()[..],
+                value[..]
+            );
+        } else {
+            bank.add(key.clone(), "count", 1)
+                .idempotency_key(key)
+                .await
+                .unwrap();
+        }
+    };
+    // The nodes need a sample of reads to notice that the disk is slow.
+    stream::iter(0..REQUESTS / 4).for_each(request).await;
+    assert!(fs::read_to_string(&reads).unwrap().contains('d'));
+    fs::write(&reads, "").unwrap();
+    stream::iter(REQUESTS..2 * REQUESTS)
+        .for_each_concurrent(16, request)
+        .await;
+    let reads = fs::read_to_string(reads).unwrap();
+    let waits = reads.matches('d').count();
+    println!("data threads made {waits} of {} reads", reads.len());
+    assert!(reads.len() > REQUESTS && waits < REQUESTS / 10);
+}
