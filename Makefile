@@ -103,3 +103,10 @@ bench-shards: build
 .PHONY: memory-limit
 memory-limit: build
 	@bash node/tests/memory-limit.sh $(or $(CARGO_TARGET_DIR),target)/release/understudy $(FLAGS)
+
+# Runs thirty shortened days of the reference deployment in an hour. Example: make soak FLAGS='--time 10m'
+.PHONY: soak
+soak: $(if $(BINARY),,build)
+	@bash .ci/parts build_tools
+	@"$(or $(CARGO_TARGET_DIR),target)/ci/understudy-jepsen" soak --store "$(or $(CARGO_TARGET_DIR),target)/soak" \
+		--binary "$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/understudy)" $(FLAGS)

@@ -78,6 +78,8 @@ SLOW_SUITES = [
     Part("apiserver", Lane.TESTS, "build_tuned"),
     Part("black_box", Lane.TESTS, "build_mutants"),
     Part("mutants", Lane.TESTS, "build_mutants"),
+    # This suite compares the CPU time of its first and its last minutes.
+    Part("soak", Lane.ALONE, "build_tuned"),
     # This suite replaces the tuned build with that of the Debian package.
     Part("installers", Lane.ALONE),
 ]

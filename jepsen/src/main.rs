@@ -6,7 +6,8 @@ use std::process::ExitCode;
 use understudy_jepsen::checker::cli::Check;
 #[cfg(feature = "live")]
 use understudy_jepsen::live::{
-    cli::Test, external::Init, fidelity::Fidelity, understudy::subscriber::Subscribe,
+    cli::Test, external::Init, fidelity::Fidelity, understudy::soak::Soak,
+    understudy::subscriber::Subscribe,
 };
 use understudy_jepsen::note;
 use understudy_jepsen::sim::cli::{Fuzz, Mutants, Replay};
@@ -38,6 +39,8 @@ enum Command {
     Init(Init),
     #[cfg(feature = "live")]
     Test(Box<Test>),
+    #[cfg(feature = "live")]
+    Soak(Soak),
     /// Compare forecasts with a cluster of real processes
     #[cfg(feature = "live")]
     Fidelity(Fidelity),
@@ -56,6 +59,8 @@ fn main() -> ExitCode {
         Command::Init(init) => init.run(),
         #[cfg(feature = "live")]
         Command::Test(test) => test.run(),
+        #[cfg(feature = "live")]
+        Command::Soak(soak) => soak.run(),
         #[cfg(feature = "live")]
         Command::Fidelity(fidelity) => fidelity.run(),
         #[cfg(feature = "live")]

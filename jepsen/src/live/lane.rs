@@ -12,7 +12,7 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// A sequence of operations in the history. Each worker has a lane, and one more is for the setup and the final
 /// operations.
 pub struct Lane {
-    recorder: Recorder,
+    pub(super) recorder: Recorder,
     /// Changes after each unknown outcome, and with each new session. Modulo `workers + 1`, it stays the lane's number.
     process: i64,
     /// Whether `process` has an operation.

@@ -105,6 +105,7 @@
 //! }
 //! ```
 
+use super::faults::PlannedFault;
 use super::lane::Lane;
 use super::process::Start;
 use super::workload::Workload;
@@ -365,6 +366,12 @@ pub trait System: Send + Sync + 'static {
     /// recovery follow it, and a run is invalid if no member takes over from a failed primary. With `None`, faults last
     /// up to 12 s and may overlap, which suits a failover of about a second.
     fn failover_time(&self) -> Option<Duration> {
+        None
+    }
+
+    /// A schedule that replaces the harness's own.
+    #[doc(hidden)]
+    fn planned_faults(&self) -> Option<Vec<PlannedFault>> {
         None
     }
 

@@ -6,6 +6,7 @@
 
 mod checked;
 mod clock;
+mod curves;
 mod cycle;
 mod lanes;
 mod latency;
@@ -22,6 +23,8 @@ mod text;
 
 pub use crate::plural::plural;
 pub use checked::{Checked, totals};
+#[doc(hidden)]
+pub use curves::Curve;
 pub use text::sentence;
 
 use crate::result::Verdict;
@@ -112,6 +115,11 @@ impl<'a> Page<'a> {
     }
 
     pub fn render(&self) -> String {
+        self.render_with(&[])
+    }
+
+    #[doc(hidden)]
+    pub fn render_with(&self, curves: &[Curve]) -> String {
         let page = html! {
             (DOCTYPE)
             html lang="en" {
@@ -126,7 +134,7 @@ impl<'a> Page<'a> {
                 body {
                     (self.header())
                     @if let Some(checked) = &self.checked {
-                        (overview::draw(checked, &self.run))
+                        (overview::draw(checked, &self.run, curves))
                         @if let Some(proof) = &checked.proof {
                             @match &proof.cycle {
                                 Some(edges) => (cycle::draw(checked, edges)),

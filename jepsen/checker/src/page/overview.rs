@@ -6,7 +6,7 @@ use super::checked::Checked;
 use super::clock::{digits, seconds};
 use super::proof::Proof;
 use super::text::{cut, duration, grouped, plural};
-use super::{Effect, Fault, Run, latency};
+use super::{Curve, Effect, Fault, Run, curves, latency};
 use maud::{Markup, html};
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ impl Axis {
     }
 }
 
-pub(super) fn draw(checked: &Checked, run: &Run) -> Markup {
+pub(super) fn draw(checked: &Checked, run: &Run, curves: &[Curve]) -> Markup {
     if checked.operations.all.is_empty() {
         return html! {};
     }
@@ -73,6 +73,7 @@ pub(super) fn draw(checked: &Checked, run: &Run) -> Markup {
                     (latency::draw(checked, axis))
                     @for (name, cells) in primaries.iter().take(PRIMARIES_MAX) { (strip(name, "primary", cells)) }
                     (lost_writes(checked, axis))
+                    (curves::draw(checked, curves, axis))
                 }
                 (ticks(checked, axis))
             }

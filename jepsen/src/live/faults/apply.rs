@@ -7,8 +7,8 @@ use super::failover_plan::gap;
 use super::links;
 use super::plan::LENGTH_MIN_MS;
 use super::{
-    AppliedFault, FaultKind, FaultOutcome, FaultSelection, PlannedFault, Target, cuts_power,
-    name_in,
+    AppliedFault, FaultKind, FaultOutcome, FaultSelection, KILL_ZONE, PlannedFault, Target,
+    cuts_power, name_in,
 };
 use crate::clock::ClockWatch;
 use crate::disk::{DiskLock, FrozenDisk};
@@ -302,6 +302,11 @@ impl FaultInjector {
             FaultKind::Packets(fault) => Ok(self.packets(fault, &mut rng)),
             FaultKind::Kill(target) if cuts_power(selection) => {
                 self.cut_power(target, &mut rng).await
+            }
+            FaultKind::Kill(_) if selection == KILL_ZONE => {
+                let zone = *rng.pick(&self.machines.groups());
+                self.kill_or_pause_all(self.machines.in_group(zone), true)
+                    .await
             }
             FaultKind::Kill(target) => self.kill_or_pause(target, &mut rng, true).await,
             FaultKind::Pause(target) => self.kill_or_pause(target, &mut rng, false).await,

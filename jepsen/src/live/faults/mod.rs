@@ -323,6 +323,9 @@ const POWER_LOSSES: &[(FaultKind, &str, &str)] = &[
     ),
 ];
 
+/// The name of a selection whose kills hit all members of one group. Only the soak test has zones as its groups.
+pub(crate) const KILL_ZONE: &str = "kill-zone";
+
 /// Returns every fault that `--nemesis` can name.
 pub(super) fn named() -> impl Iterator<Item = &'static (FaultKind, &'static str, &'static str)> {
     KINDS.iter().chain(POWER_LOSSES)
@@ -335,6 +338,9 @@ pub(super) fn cuts_power(selection: &str) -> bool {
 
 /// Returns the name of a fault of this selection.
 fn name_in(selection: &str, kind: FaultKind) -> &'static str {
+    if selection == KILL_ZONE {
+        return KILL_ZONE;
+    }
     let mut losses = POWER_LOSSES.iter().filter(|_| cuts_power(selection));
     let loss = losses.find(|(known, ..)| *known == kind);
     loss.map_or(kind.name(), |(_, name, _)| name)

@@ -12,10 +12,17 @@ impl FaultInjector {
         rng: &mut SeededRng,
         kill: bool,
     ) -> anyhow::Result<StartedFault> {
-        let targets = match self.targets(target, rng).await {
-            Ok(targets) => targets,
-            Err(why) => return Ok(StartedFault::skipped(why)),
-        };
+        match self.targets(target, rng).await {
+            Ok(targets) => self.kill_or_pause_all(targets, kill).await,
+            Err(why) => Ok(StartedFault::skipped(why)),
+        }
+    }
+
+    pub(super) async fn kill_or_pause_all(
+        &self,
+        targets: Vec<usize>,
+        kill: bool,
+    ) -> anyhow::Result<StartedFault> {
         if self.is_over() {
             return Ok(StartedFault::skipped(RUN_OVER));
         }

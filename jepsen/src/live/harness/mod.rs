@@ -212,16 +212,20 @@ impl Chosen {
         if store != Path::new(STORE) {
             flags += &format!(" --store {}", quote(std::path::absolute(&store)?.display()));
         }
+        // A system with its own schedule also has its own command, without these options.
+        let options = match subject.system.planned_faults() {
+            Some(_) => String::new(),
+            None => format!(
+                " --workload {workload} --nemesis {nemesis} --time {}s --seed {seed} --clients {clients} --rate {rate}{flags}",
+                time.as_secs_f64(),
+            ),
+        };
         Ok(PreparedRun {
             description: RunDescription {
                 setting: format!("{}, {clients} clients, seed {seed}", subject.setting),
                 network: String::new(),
                 expect_violation: self.expect_violation,
-                repeat: format!(
-                    "{} --workload {workload} --nemesis {nemesis} --time {}s --seed {seed} --clients {clients} --rate {rate}{flags}",
-                    subject.command,
-                    time.as_secs_f64(),
-                ),
+                repeat: subject.command + &options,
                 workload,
             },
             selections: applicable_faults(

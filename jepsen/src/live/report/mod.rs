@@ -16,6 +16,8 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 
 const PAGE: &str = "report.html";
+/// The measurements that the page draws, if the system has written any into the run's directory.
+pub(crate) const CURVES: &str = "curves.json";
 const RESULTS: &str = "results.json";
 /// The maximum number of history lines printed for a violation. A minimal counterexample is rarely longer.
 const LINES_SHOWN: usize = 16;

@@ -74,7 +74,8 @@ pub fn render(
             repeat: Some(description.repeat.clone()),
         },
     };
-    let html = page.render();
+    let curves = std::fs::read(store.join(super::CURVES)).unwrap_or_default();
+    let html = page.render_with(&serde_json::from_slice::<Vec<_>>(&curves).unwrap_or_default());
     (page.summary, html)
 }
 

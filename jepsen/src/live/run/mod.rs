@@ -214,9 +214,12 @@ async fn run_workload(
         pace,
         store,
     } = phase;
-    let planned = match system.failover_time() {
-        Some(failover) => faults::plan_for_failover(selections, load.time, load.seed, failover),
-        None => faults::plan(selections, load.time, load.seed),
+    let planned = match (system.planned_faults(), system.failover_time()) {
+        (Some(planned), _) => planned,
+        (None, Some(failover)) => {
+            faults::plan_for_failover(selections, load.time, load.seed, failover)
+        }
+        (None, None) => faults::plan(selections, load.time, load.seed),
     };
     let workers = Workers::start(load, &**system, workload, recorder, &pace).await?;
     note!("running the workload for {:?}", load.time);

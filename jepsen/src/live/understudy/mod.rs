@@ -16,6 +16,8 @@ mod inspect;
 mod large_values;
 mod logs;
 mod readiness;
+#[doc(hidden)]
+pub mod soak;
 pub mod subscriber;
 
 use super::etcd;
@@ -98,6 +100,8 @@ pub struct Understudy {
     across_shards: bool,
     /// The number of backups to take during the workload.
     backups: u32,
+    /// The time for which the namespaces remember outcomes. Zero: the default.
+    dedup_age: Duration,
     /// The run's directory, which has the backups. Set when the workload starts.
     store: OnceLock<PathBuf>,
     /// Set by `prepare`.
@@ -139,6 +143,7 @@ impl Understudy {
             merges: false,
             across_shards: false,
             backups: 0,
+            dedup_age: Duration::ZERO,
             store: OnceLock::new(),
             hosts: OnceLock::new(),
             identities: OnceLock::new(),
@@ -235,6 +240,7 @@ impl Understudy {
                 _ if self.merges => namespace_policy::CutOff::Merge.into(),
                 _ => namespace_policy::CutOff::Unspecified.into(),
             },
+            dedup_age_ms: self.dedup_age.as_millis() as u64,
             transactions: self.across_shards.then_some(true),
             ..NamespacePolicy::default()
         };
