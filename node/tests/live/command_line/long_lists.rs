@@ -9,14 +9,15 @@ use understudy_devcluster::local_cluster::bulk_load;
 const OBJECTS: usize = 40_000;
 const VALUE_BYTES: usize = 500;
 
-/// Returns the number of lines that the command prints, and its peak resident memory in KiB.
+/// Returns the number of lines that the command prints, and its peak memory in KiB. That excludes the mapped executable, whose
+/// resident size depends on the page cache.
 fn measure(endpoints: &str, args: &[&str]) -> (usize, u64) {
     let mut command = run_cli::command(endpoints, args);
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let status = format!("/proc/{}/status", child.id());
-    let peak = || -> Option<u64> {
+    let resident = || -> Option<u64> {
         let status = std::fs::read_to_string(&status).ok()?;
-        let line = status.lines().find(|line| line.starts_with("VmHWM:"))?;
+        let line = status.lines().find(|line| line.starts_with("RssAnon:"))?;
         line.split_whitespace().nth(1)?.parse().ok()
     };
     // The full pipe keeps the command alive until almost all of its output is read.
@@ -25,7 +26,7 @@ fn measure(endpoints: &str, args: &[&str]) -> (usize, u64) {
         lines += 1;
         unmeasured += line.unwrap().len();
         if unmeasured > 64 * 1024 {
-            (unmeasured, peak_kib) = (0, peak().unwrap_or(peak_kib));
+            (unmeasured, peak_kib) = (0, peak_kib.max(resident().unwrap_or(0)));
         }
     }
     assert!(child.wait().unwrap().success() && peak_kib > 0, "{args:?}");
@@ -52,12 +53,10 @@ async fn ten_times_the_objects_are_listed_in_the_same_memory_and_deleted_in_batc
         let (tenth, small_kib) = measure(&endpoints, &[command, "k0/", "-o", output]);
         let (all, large_kib) = measure(&endpoints, &[command, "k", "-o", output]);
         assert_eq!((tenth, all), (OBJECTS / 10 + heading, OBJECTS + heading));
+        println!("{command} as {output}: {small_kib} KiB, then {large_kib} KiB");
         // Holding the values even once would take more.
         let allowed_kib = (OBJECTS * VALUE_BYTES / 1024 * 3 / 4) as u64;
-        assert!(
-            large_kib < small_kib + allowed_kib,
-            "{command} as {output}: {small_kib} KiB, then {large_kib} KiB"
-        );
+        assert!(large_kib < small_kib + allowed_kib);
     }
 
     let refused = run_cli::ask(&endpoints, &["delete", "--prefix", "k"], b"");

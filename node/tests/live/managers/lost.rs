@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use understudy_client::Client;
+use understudy_client::{Client, Error};
 use understudy_devcluster::local_cluster::ready::{START_TIMEOUT, control_client};
 use understudy_devcluster::local_cluster::{LocalCluster, MemberRole, Ports};
 use understudy_proto::failure::Reason;
@@ -241,7 +241,10 @@ impl Lost {
             let key = format!("{prefix}/{number}");
             // A node refuses new clients at once until it has found the new manager.
             while let Err(error) = objects.put(key.clone(), key.clone()).send().await {
-                assert_eq!(error.reason(), Some(Reason::NoManager), "{error}");
+                assert!(
+                    matches!(&error, Error::Unavailable(it) if it.reason() == Some(Reason::NoManager)),
+                    "{error}"
+                );
                 pause!(polling, "{error}");
             }
             self.acknowledged.push((namespace.to_string(), key));
