@@ -324,7 +324,9 @@ fn a_secondary_may_lag_by_an_eighth_of_a_large_shard() {
 #[test]
 fn the_log_is_kept_for_a_snapshot_that_pauses() {
     let keeps_log = |pause_ms| {
-        let mut nodes = Nodes::new(1, Steps::default(), 20, 4_000_000);
+        let mut nodes = Nodes::new(1, Steps::default(), 200, FAST);
+        nodes.primary.sends_beacons = true;
+        nodes.others[0].0.sends_beacons = true;
         nodes.fill(SHARD, 0, LARGE);
         for number in 1..=600 {
             let (key, value) = (number.to_string().into(), vec![0; LARGE].into());
@@ -338,13 +340,13 @@ fn the_log_is_kept_for_a_snapshot_that_pauses() {
         row.joining.push(replica_of(0));
         nodes.primary.assign(row.clone());
         nodes.others[0].0.assign(row);
-        let has_begun = (0..100).any(|_| {
+        let has_begun = (0..1_000).any(|_| {
             nodes.pass_ms(10);
-            let replica = nodes.others[0].0.copies.get(SHARD).unwrap();
-            replica.meta().staging.is_some()
+            let mut messages = nodes.others[0].1.messages.iter();
+            messages.any(|(.., it)| matches!(it, Message::CopyChunk(_)))
         });
         assert!(has_begun);
-        nodes.pass_ms(30);
+        nodes.pass_ms(250);
         let paused = nodes.others.pop().unwrap();
         nodes.write(SHARD, 2_000, LARGE);
         nodes.pass_ms(pause_ms);

@@ -317,6 +317,9 @@ fn scans_read_a_large_value_outside_their_ranges_only_once() {
     set_numbered(&database, (0..20).map(|it| 100 * it), Some(&object));
     database.drain().unwrap();
     assert!(database.flush(true).unwrap());
+    // A seek reads a block of every file in level 0, and a compaction in the background would replace cached blocks.
+    let (family, all) = (database.family(Family::Objects), None::<&[u8]>);
+    database.db.compact_range_cf(family, all, all);
 
     let bytes_read = |start: u32, end: u32, objects: usize| {
         let range = ObjectRange {
