@@ -47,7 +47,7 @@ pub struct Budget {
     pub data_threads: usize,
 }
 
-/// What the machine offers to the process.
+/// The machine's resources that are available to the process.
 struct Resources {
     processors: usize,
     cgroup: Option<u64>,
