@@ -5,7 +5,7 @@
 use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// The minimum time from the first successful write to the next fault.
 const WRITE_FOR: Duration = Duration::from_secs(1);
@@ -48,6 +48,18 @@ impl Pace {
             let late = (Instant::now() + WRITE_FOR).saturating_duration_since(end);
             self.delay_at_least(late);
             sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Extends the run by the time that `work` takes. A server stops only after its sync has ended, for example.
+    pub async fn excluding<T>(&self, work: impl Future<Output = T>) -> T {
+        let (began, before) = (Instant::now(), self.delay());
+        let mut work = std::pin::pin!(work);
+        loop {
+            match timeout(POLL_INTERVAL, &mut work).await {
+                Ok(result) => return result,
+                Err(_) => self.delay_at_least(before + began.elapsed()),
+            }
         }
     }
 

@@ -47,6 +47,8 @@ enum Bug {
     NoFailover,
     /// The system states a failover time, and reports no primaries.
     NoPrimaries,
+    /// The system states a failover time, and choosing the target of a fault takes longer than the run.
+    SlowFaults,
     /// The system states a failover time, and all writes fail.
     NoWrites,
     /// The system states a failover time, and its processes listen only until their first restart.
@@ -186,10 +188,11 @@ impl System for Toy {
     }
 
     fn holders(&self, _role: Role) -> BoxFuture<'_, anyhow::Result<Vec<usize>>> {
-        let slow = self.bug == Bug::SlowHolders;
         Box::pin(async move {
-            if slow {
-                tokio::time::sleep(Duration::from_millis(3_000)).await;
+            match self.bug {
+                Bug::SlowHolders => tokio::time::sleep(Duration::from_secs(3)).await,
+                Bug::SlowFaults => tokio::time::sleep(Duration::from_secs(5)).await,
+                _ => {}
             }
             Ok(if self.bug == Bug::NoPrimaries {
                 Vec::new()
@@ -202,7 +205,11 @@ impl System for Toy {
     fn failover_time(&self) -> Option<Duration> {
         matches!(
             self.bug,
-            Bug::NoFailover | Bug::NoPrimaries | Bug::NoWrites | Bug::HangsInRestart
+            Bug::NoFailover
+                | Bug::NoPrimaries
+                | Bug::SlowFaults
+                | Bug::NoWrites
+                | Bug::HangsInRestart
         )
         .then_some(Duration::from_secs(1))
     }
@@ -474,6 +481,20 @@ async fn a_fault_needs_writes_before_it_and_listening_servers_after_it() {
     );
     assert_eq!(hanging.1.exit_code(), 1);
     assert!(hanging.1.reasons()[0].contains("no server listens on the port of one, two"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fault_that_is_slow_to_install_extends_the_run() {
+    let workload = Arc::from(workload::named("register").unwrap());
+    let (result, _) = run_with(
+        workload,
+        Bug::SlowFaults,
+        LINEARIZABLE,
+        "pause-primary",
+        9_000,
+    )
+    .await;
+    assert_eq!(result.faults[0].outcome, FaultOutcome::Installed);
 }
 
 #[test]

@@ -174,7 +174,7 @@ impl FaultInjector {
     ) -> anyhow::Result<AppliedFault> {
         let Some((failover, pace)) = self.system.failover_time().zip(pace) else {
             self.sleep_until(began + fault.at).await;
-            return self.inject(&fault, &selection.name, None).await;
+            return self.inject(&fault, &selection.name, None, None).await;
         };
         let has_primaries = *self
             .has_primaries
@@ -185,13 +185,13 @@ impl FaultInjector {
             _ = self.stop.wait_for(|stop| *stop) => Some(RUN_OVER.to_string()),
         };
         if obstacle.is_some() {
-            return self.inject(&fault, &selection.name, obstacle).await;
+            return self.inject(&fault, &selection.name, obstacle, None).await;
         }
         if has_primaries && fault.kind.targets_primary() {
-            // Half of the gap, so that the fault still ends before the next one begins.
-            self.wait_for_primary(gap(failover) / 2).await;
+            pace.excluding(self.wait_for_primary(gap(failover) / 2))
+                .await;
         }
-        let applied = self.inject_or_replace(fault, selection).await;
+        let applied = self.inject_or_replace(fault, selection, &pace).await;
         pace.end_fault();
         applied
     }
@@ -201,12 +201,15 @@ impl FaultInjector {
         &mut self,
         mut fault: PlannedFault,
         selection: FaultSelection,
+        pace: &Pace,
     ) -> anyhow::Result<AppliedFault> {
         let mut others = selection.kinds;
         others.retain(|kind| *kind != fault.kind);
         let mut rng = SeededRng::new(fault.seed, Purpose::Faults, 2);
         loop {
-            let applied = self.inject(&fault, &selection.name, None).await?;
+            let applied = self
+                .inject(&fault, &selection.name, None, Some(pace))
+                .await?;
             if others.is_empty() || !matches!(applied.outcome, FaultOutcome::Skipped(_)) {
                 return Ok(applied);
             }
@@ -233,15 +236,17 @@ impl FaultInjector {
         fault: &PlannedFault,
         selection: &str,
         obstacle: Option<String>,
+        pace: Option<&Pace>,
     ) -> anyhow::Result<AppliedFault> {
         let began_ns = self.recorder.now_ns();
         let name = name_in(selection, fault.kind);
         // Record the beginning now: choosing targets, or a fault that repeats an action, can take a while.
         self.recorder.nemesis(&format!("begin {name}"), "")?;
         let obstacle = obstacle.or_else(|| self.is_over().then(|| RUN_OVER.to_string()));
-        let mut started = match obstacle {
-            Some(why) => StartedFault::skipped(why),
-            None => self.begin(fault, selection).await?,
+        let mut started = match (obstacle, pace) {
+            (Some(why), _) => StartedFault::skipped(why),
+            (None, Some(pace)) => pace.excluding(self.begin(fault, selection)).await?,
+            (None, None) => self.begin(fault, selection).await?,
         };
         let mut held = started.started_at.elapsed();
         if started.outcome.name() == "skipped" {
