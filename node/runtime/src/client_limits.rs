@@ -9,6 +9,7 @@ mod call;
 
 pub use call::{Call, Unsent};
 
+use crate::admin::LimitUsage;
 use crate::config::PerClient;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -119,13 +120,17 @@ impl Shares {
         })
     }
 
-    /// Counts the open connections of all clients.
-    pub fn connections(&self) -> usize {
-        let table = self.table.lock();
-        let shares = table.shares.values().filter_map(Weak::upgrade);
-        shares
-            .map(|it| it.open_connections.load(Relaxed) as usize)
-            .sum()
+    /// Returns the open connections of all clients, and those of the client that has the most.
+    pub fn connections(&self, connections_max: usize) -> Vec<LimitUsage> {
+        let (mut all, mut most) = (0, 0);
+        for share in self.table.lock().shares.values().filter_map(Weak::upgrade) {
+            all += share.open_connections.load(Relaxed) as usize;
+            most = most.max(share.used[Limit::Connections as usize].load(Relaxed) as usize);
+        }
+        vec![
+            ("connections", all, connections_max),
+            ("client_connections", most, self.limits.connections as usize),
+        ]
     }
 
     fn limit(&self, bound: Limit) -> u64 {

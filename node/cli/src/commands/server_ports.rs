@@ -57,8 +57,7 @@ impl Ports {
         let max = self.connections_max.public;
         let shares = Shares::new(&self.per_client, max, &self.refusals);
         let listener = self.transport.listen(port).with_shares(shares.clone());
-        self.admin
-            .add_limits(move || Some(vec![("connections", shares.connections(), max)]));
+        self.admin.add_limits(move || Some(shares.connections(max)));
         listener
     }
 

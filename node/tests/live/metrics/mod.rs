@@ -1,6 +1,7 @@
-//! Tests the metrics of real processes: `load` under requests, and `failures` while processes are killed.
+//! Tests the metrics of real processes: `load` under requests, `limits` as the cluster grows, and `failures` while processes are killed.
 
 mod failures;
+mod limits;
 mod load;
 
 use crate::polling::{Polling, pause};
