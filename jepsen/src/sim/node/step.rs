@@ -195,7 +195,7 @@ impl Running {
                 response,
                 as_primary,
             } => self.on_read_response(caller, response, as_primary, platform),
-            Effect::Expired(_) => {}
+            Effect::Expired(_) | Effect::Prefetch(_) => {}
             Effect::Dropped {
                 pair: position,
                 request,

@@ -161,6 +161,8 @@ pub enum Effect {
     },
     /// The primary has logged the deletion of this many objects whose time to live was over.
     Expired(usize),
+    /// The replica will soon read these objects. The driver may load them into the store's cache.
+    Prefetch(Vec<Bytes>),
     /// An `in_sync` replica has removed an uncommitted record that a failover left behind. No client had an
     /// acknowledgement for it. The driver logs this.
     Dropped {

@@ -590,7 +590,7 @@ impl World {
                 self.log_outside(format!("  n{node} no longer asks the managers {what}"));
             }
             Effect::SendToShard { .. } => unreachable!("a scenario has only one shard"),
-            Effect::Expired(_) => {}
+            Effect::Expired(_) | Effect::Prefetch(_) => {}
             Effect::Dropped {
                 pair: position,
                 request,

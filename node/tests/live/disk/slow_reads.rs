@@ -1,15 +1,19 @@
 //! Adds 1 ms to each read of a file, and counts the reads for which a data thread waits.
 
+use crate::wait::Wait;
 use crate::{cluster, preload, run_cli, serving};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
 use understudy_devcluster::local_cluster::ready::START_TIMEOUT;
 use understudy_devcluster::local_cluster::{Shape, bulk_load};
+use understudy_devcluster::measure::metrics;
 use understudy_proto::v1::namespace_policy::Mode;
 
 const OBJECTS: usize = 8_000;
+const SESSIONS: usize = 1_000;
 const REQUESTS: usize = 2_000;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,10 +45,25 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
     policy.set_mode(Mode::InSync);
     serving::create(&client, 2, "bank", policy).await;
     let (bank, value) = (&client.namespace("bank"), &Bytes::from(vec![7; 5_000]));
+    let run = |command: &str| {
+        let ended = run_cli::ask(
+            &cluster.endpoints().join(","),
+            &Vec::from_iter(command.split(' ')),
+            b"",
+        );
+        assert_eq!(ended.status, 0, "{}", ended.stderr);
+    };
+    run("namespace alter bank --pause-expiry true");
+    let log_in = |n| async move {
+        let put = bank.put(format!("session/{n}"), value.clone());
+        put.ttl(Duration::from_secs(1)).await.unwrap();
+    };
+    stream::iter(0..SESSIONS)
+        .for_each_concurrent(16, log_in)
+        .await;
     let rows = (0..OBJECTS).map(|n| (n.to_string().into(), value.clone()));
     bulk_load::load(bank, rows).await.unwrap();
-    let compacted = run_cli::ask(&cluster.endpoints().join(","), &["cluster", "compact"], b"");
-    assert_eq!(compacted.status, 0, "{}", compacted.stderr);
+    run("cluster compact");
 
     fs::write(&reads, "").unwrap();
     let request = |n: usize| async move {
@@ -68,8 +87,25 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
     stream::iter(REQUESTS..2 * REQUESTS)
         .for_each_concurrent(16, request)
         .await;
-    let reads = fs::read_to_string(reads).unwrap();
-    let waits = reads.matches('d').count();
-    println!("data threads made {waits} of {} reads", reads.len());
-    assert!(reads.len() > REQUESTS && waits < REQUESTS / 10);
+    let count_reads = || {
+        let reads = fs::read_to_string(&reads).unwrap();
+        let waits = reads.matches('d').count();
+        println!("data threads made {waits} of {} reads", reads.len());
+        (waits, reads.len())
+    };
+    let (waits, all) = count_reads();
+    assert!(all > REQUESTS && waits < REQUESTS / 10);
+
+    fs::write(&reads, "").unwrap();
+    run("namespace alter bank --pause-expiry false");
+    let ports = ["node-1", "node-2"].map(|it| cluster.member(it).unwrap().ports.admin);
+    let are_gone = async || {
+        let expired = metrics::scrape(&ports, ["understudy_expired_objects_total"]).await;
+        expired.is_ok_and(|[objects]| objects >= SESSIONS as f64)
+    };
+    Wait::every_ms(200, START_TIMEOUT)
+        .until("the sessions expire", are_gone)
+        .await;
+    let (waits, all) = count_reads();
+    assert!(all > SESSIONS / 4 && waits < all / 2);
 }

@@ -11,6 +11,7 @@ use crate::store::StoreError;
 use crate::ttl::{INDEX_PREFIX, is_index_key, parse_index_key};
 use bytes::Bytes;
 use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Unbounded};
 
 /// Beyond this size, each new entry evicts the last one.
 const ENTRIES_MAX: usize = 256;
@@ -25,6 +26,8 @@ pub struct Upcoming {
     read_upto: Option<Bytes>,
     /// The number of entries that were logged since the last `take_added`.
     added: usize,
+    /// The last entry that `take_soon_due` has covered.
+    announced_upto: Bytes,
 }
 
 impl Default for Upcoming {
@@ -33,6 +36,7 @@ impl Default for Upcoming {
             entries: BTreeSet::new(),
             read_upto: Some(Bytes::from_static(INDEX_PREFIX)),
             added: 0,
+            announced_upto: Bytes::new(),
         }
     }
 }
@@ -70,6 +74,27 @@ impl Upcoming {
             self.read_upto = read_upto;
         }
         Ok(())
+    }
+
+    /// Returns the keys of the next objects that are due at `by_ms`, except those that an earlier call returned.
+    pub fn take_soon_due(
+        &mut self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        by_ms: u64,
+    ) -> Result<Vec<Bytes>, StoreError> {
+        if self.entries.len() < ENTRIES_MAX / 2 && self.may_lack_due(by_ms) {
+            self.read_page(local, context)?;
+        }
+        let mut keys = Vec::new();
+        let rest = self
+            .entries
+            .range((Excluded(self.announced_upto.clone()), Unbounded));
+        for entry in rest.take_while(|entry| time_of(entry) <= by_ms) {
+            keys.extend(parse_index_key(entry).map(|(_, key)| key));
+            self.announced_upto = entry.clone();
+        }
+        Ok(keys)
     }
 
     pub fn on_logged(&mut self, record: &Record) {

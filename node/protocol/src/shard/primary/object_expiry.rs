@@ -332,6 +332,11 @@ impl Primary {
         let time = deletion_time(local, context).filter(|_| self.may_log(local, context));
         // Without a time, only the first page of the index is read. That shows whether any object expires at all.
         let now_ms = time.map_or(0, |time| time.earliest_ms);
+        let soon_due =
+            self.log
+                .upcoming_mut()
+                .take_soon_due(local, context, now_ms + 2 * SLEEP_MS_MAX)?;
+        out.extend((!soon_due.is_empty()).then_some(Effect::Prefetch(soon_due)));
         let added = self.log.upcoming_mut().take_added();
         if added == 0 && self.sweeps.must_wait(context.now) {
             return Ok(SWEEP_INTERVAL);

@@ -10,6 +10,7 @@
 
 use super::Driver;
 use crate::shard::command::{Command, Lane, Ticket};
+use bytes::Bytes;
 use futures::StreamExt;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -84,11 +85,7 @@ impl Driver {
                     request_lookups(*shard, generation, &write.request)
                 }),
             Command::Read { shard, keys, .. } if self.cold_reads.is_check_due() => {
-                self.missing(*shard, |generation| {
-                    keys.iter()
-                        .map(|key| Lookup::object(*shard, generation, key))
-                        .collect()
-                })
+                self.missing_objects(*shard, keys)
             }
             _ => return self.handle(command),
         };
@@ -117,6 +114,22 @@ impl Driver {
             true => self.on_message(shard, from, message),
             false => self.park(lane, Parked::Message(shard, from, message), missing),
         }
+    }
+
+    /// Loads objects that the replica will read on its own initiative.
+    pub(super) fn prefetch(&mut self, shard: ShardId, keys: &[Bytes]) {
+        if self.cold_reads.is_check_due() {
+            let missing = self.missing_objects(shard, keys);
+            self.load_elsewhere(missing, None);
+        }
+    }
+
+    fn missing_objects(&mut self, shard: ShardId, keys: &[Bytes]) -> Vec<Lookup> {
+        self.missing(shard, |generation| {
+            keys.iter()
+                .map(|key| Lookup::object(shard, generation, key))
+                .collect()
+        })
     }
 
     /// Handles the inputs that have waited for this load.
@@ -175,15 +188,22 @@ impl Driver {
             number,
         };
         state.parked.insert(ticket, (input, missing.is_empty()));
+        self.load_elsewhere(missing, Some(ticket));
+    }
+
+    fn load_elsewhere(&self, missing: Vec<Lookup>, ticket: Option<Ticket>) {
         if missing.is_empty() {
             return;
         }
-        self.environment.counts.cold_reads.fetch_add(1, Relaxed);
+        self.environment
+            .counts
+            .cold_reads
+            .fetch_add(u64::from(ticket.is_some()), Relaxed);
         let (threads, database) = (
             self.environment.cache_loads.clone(),
             self.environment.database.clone(),
         );
-        let (mailbox, score) = (self.mailbox.clone(), state.score.clone());
+        let (mailbox, score) = (self.mailbox.clone(), self.cold_reads.score.clone());
         tokio::spawn(async move {
             let loads = futures::stream::iter(missing).map(|lookup| {
                 let (database, score) = (database.clone(), score.clone());
@@ -191,7 +211,9 @@ impl Driver {
             });
             let mut loads = loads.buffer_unordered(LOADS_MAX);
             while let Ok(Some(_)) = tokio::time::timeout(LOAD_TIMEOUT, loads.next()).await {}
-            mailbox.push(Command::Loaded(ticket));
+            if let Some(ticket) = ticket {
+                mailbox.push(Command::Loaded(ticket));
+            }
         });
     }
 }

@@ -130,6 +130,7 @@ impl Driver {
                     let _ = reply.send(response);
                 }
             }
+            Effect::Prefetch(keys) => self.prefetch(shard, &keys),
             Effect::Expired(objects) => {
                 self.environment
                     .counts
