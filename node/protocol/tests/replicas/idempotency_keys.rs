@@ -1,6 +1,6 @@
 //! Tests that the removal of idempotency keys keeps up with a steady rate of new ones.
 
-use crate::replicas::process::{Process, SHARD, assignment, process, put, settings};
+use crate::replicas::process::{Process, SHARD, assignment, in_sync_set, process, put, settings};
 use understudy_proto::{ClientId, NamespaceId, RequestId, Sequence};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::request::Request;
@@ -22,15 +22,36 @@ fn key(number: u64) -> RequestId {
 
 #[test]
 fn a_busy_shard_keeps_all_promised_keys_and_few_others() {
-    let me = process(1, 1);
+    check_keys(None);
+}
+
+#[test]
+fn the_removal_of_keys_keeps_up_with_slow_commits() {
+    check_keys(Some(KEYS_PER_SECOND / 2));
+}
+
+/// With `keys_per_commit`, the shard is `in_sync`, and its secondary responds after that many keys.
+fn check_keys(keys_per_commit: Option<u64>) {
+    let (me, other) = (process(1, 1), process(2, 1));
     let settings = Settings {
         interval: Duration::from_millis(500),
         ..settings()
     };
-    let mut primary = Process::with(me, settings);
+    let [mut primary, mut secondary] = [me, other].map(|id| Process::with(id, settings.clone()));
     primary.store.feature_level = FeatureLevel::KNOWN;
     primary.clients.dedup_retention.age = Duration::from_millis(AGE_SECONDS * 1_000);
-    primary.assign(assignment(1, 1, me, &[]));
+    let mut row = assignment(1, 1, me, &[]);
+    if keys_per_commit.is_some() {
+        row.secondaries.push(other.copy());
+        row.in_sync = Some(in_sync_set(&row));
+        secondary.assign(row.clone());
+    }
+    primary.assign(row);
+    let mut round_trip = |primary: &mut Process| {
+        primary.deliver(me.node, &mut secondary);
+        secondary.deliver(other.node, primary);
+    };
+    (0..3).for_each(|_| round_trip(&mut primary));
     let generation = primary.copies.get(SHARD).unwrap().log_view().generation;
     let promised = AGE_SECONDS * KEYS_PER_SECOND;
     for number in 1..=4 * promised {
@@ -54,6 +75,9 @@ fn a_busy_shard_keeps_all_promised_keys_and_few_others() {
         }
         if number % (KEYS_PER_SECOND / 100) == 0 {
             primary.pass_10_ms();
+        }
+        if keys_per_commit.is_some_and(|keys| number % keys == 0) {
+            round_trip(&mut primary);
         }
     }
     let stored = primary

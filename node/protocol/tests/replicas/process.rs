@@ -6,7 +6,7 @@ use understudy_proto::{
     ClientId, Epoch, Incarnation, LogPosition, NamespaceId, NodeId, ProcessId, ReplicaId,
     RequestId, Revision, Sequence, ShardId, StoreId,
 };
-use understudy_protocol::assignment::Assignment;
+use understudy_protocol::assignment::{Assignment, InSyncSet};
 use understudy_protocol::computed::BuiltIn;
 use understudy_protocol::expiry_pace::ExpiryPace;
 use understudy_protocol::features::FeatureLevel;
@@ -154,6 +154,16 @@ pub fn assignment(
         witnesses: Default::default(),
         forced: None,
         deleted: false,
+    }
+}
+
+/// Returns the set of the primary and all secondaries, of which one is enough.
+pub fn in_sync_set(row: &Assignment) -> InSyncSet {
+    let primary = row.primary.map(|it| it.copy());
+    InSyncSet {
+        members: row.secondaries.iter().copied().chain(primary).collect(),
+        eligible: Default::default(),
+        min: 1,
     }
 }
 

@@ -21,8 +21,8 @@
 //!
 //! Keys are stored by their hash, so a *sweep* passes over all of them. There are `SWEEPS_PER_AGE` sweeps in a key's life,
 //! and none before the oldest mark is old enough. So each removed key costs that many sequential steps in the store, which
-//! read fewer bytes than one lookup through an index by age would. A sweep speeds up with the rate of new keys, so it keeps
-//! up with any rate. Its pace only decides when an entry is examined, and never whether the entry may expire.
+//! read fewer bytes than one lookup through an index by age would. A sweep speeds up with the rate of new keys.
+//! Its pace only decides when an entry is examined, and never whether the entry may expire.
 
 use super::dedup_expiry::{SWEEPS_PER_AGE, expirable_upto, shard_entry};
 use crate::dedup::Fate;
@@ -36,8 +36,12 @@ use crate::time::{Duration, Instant};
 use std::collections::VecDeque;
 use understudy_proto::{ClientId, LogPosition, RequestId, Revision, Sequence, Version};
 
-/// The bytes of entries that one step of a sweep removes at most. The resulting record is not much larger.
-const SWEEP_BYTES: usize = 64 * 1024;
+/// The bytes of entries that one step of a sweep removes at most. The resulting record is not much larger. A step waits for
+/// the previous one to commit, so over a slow link it grows with the keys that arrive meanwhile.
+/// The largest step removes more keys with small outcomes than can be uncommitted at once.
+const SWEEP_BYTES_MIN: usize = 64 * 1024;
+const SWEEP_BYTES_MAX: usize = 2 * 1024 * 1024;
+const SWEEP_BYTES_PER_NEW_KEY: usize = 256;
 /// A sweep's *work* is counted in removed keys. Passing this many entries counts as much as removing one.
 const SCANNED_PER_WORK: usize = SWEEPS_PER_AGE as usize;
 /// The work that a sweep owes for each new key. With more than one, a backlog shrinks.
@@ -86,6 +90,8 @@ struct TimeMark {
 struct Sweep {
     after: RequestId,
     work_owed: usize,
+    /// The keys that were logged since the last step.
+    new_keys: usize,
     stepped_at: Instant,
 }
 
@@ -94,6 +100,7 @@ impl KeyExpiry {
     pub fn on_entry(&mut self) {
         if let Some(sweep) = &mut self.sweep {
             sweep.work_owed += WORK_PER_KEY;
+            sweep.new_keys += 1;
             if sweep.work_owed >= WORK_DUE {
                 self.next_step = self.next_step.min(sweep.stepped_at);
             }
@@ -167,6 +174,7 @@ impl KeyExpiry {
         self.sweep = Some(Sweep {
             after: client_state_id(ClientId::FIRST_KEYED),
             work_owed: 0,
+            new_keys: 0,
             stepped_at: now,
         });
     }
@@ -191,9 +199,11 @@ impl KeyExpiry {
         // A cut may have opened since the sweep began. A later sweep then has to repeat the rest.
         self.swept_upto = self.swept_upto.min(upto);
         let (shard, generation) = (local.shard(), local.generation());
+        let bytes = std::mem::take(&mut sweep.new_keys) * SWEEP_BYTES_PER_NEW_KEY;
+        let bytes = bytes.clamp(SWEEP_BYTES_MIN, SWEEP_BYTES_MAX);
         let page = context
             .stored
-            .old_dedup(shard, generation, sweep.after, upto, SWEEP_BYTES)?;
+            .old_dedup(shard, generation, sweep.after, upto, bytes)?;
         let work = page
             .items
             .len()
