@@ -8,7 +8,7 @@
 //!
 //! If an undamaged candidate stays out of the set, the primary cannot reach it. Damaged and joining replicas then also
 //! count as available, because another primary would complete them. Otherwise they do not count: the current primary
-//! may be filling them, and a failover would restart their snapshots.
+//! may be filling them, and a failover might restart their snapshots.
 //!
 //! The leader also waits while a secondary catches up over a slow link. That wait ends, because the primary logs no new
 //! writes meanwhile.
@@ -25,7 +25,7 @@ use understudy_proto::ids::{Epoch, ProcessId, ReplicaId, ShardId};
 
 /// The maximum number of times that the wait doubles.
 const DOUBLINGS_MAX: u32 = 5;
-/// The maximum number of doublings if the next primary would restart a snapshot. The longest wait is about a day.
+/// The maximum number of doublings if the next primary might restart a snapshot. The longest wait is about a day.
 const SNAPSHOT_DOUBLINGS_MAX: u32 = 14;
 
 /// The state of a shard whose in-sync set is too small to commit.

@@ -1,6 +1,6 @@
 //! Tests flow control: replicas catch up over ordered connections with low bandwidth or high latency.
 
-use crate::replicas::process::{Process, SHARD, assignment, process, put, settings};
+use crate::replicas::process::{Process, SHARD, assignment, in_sync_set, process, put, settings};
 use std::collections::VecDeque;
 use understudy_proto::{NodeId, ReplicaId, ShardId};
 use understudy_protocol::control::message::AssignmentRequest;
@@ -11,7 +11,7 @@ use understudy_protocol::shard::effect::Input;
 
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::{Settings, Steps};
-use understudy_protocol::store::DiskSpace;
+use understudy_protocol::store::{DiskSpace, SnapshotProgress, Stored};
 use understudy_protocol::time::{Duration, Instant};
 
 const SHARDS: u64 = 8;
@@ -32,6 +32,7 @@ struct Link {
     messages: VecDeque<(Instant, ShardId, Message)>,
     busy_until: Instant,
     bytes_sent: u64,
+    objects_sent: usize,
     max_in_flight: u64,
     /// The replica runs an earlier release, which ignores `held_back_after` in a replication heartbeat (pulse).
     earlier_release: bool,
@@ -54,6 +55,7 @@ impl Link {
             messages: VecDeque::new(),
             busy_until: Instant::ZERO,
             bytes_sent: 0,
+            objects_sent: 0,
             max_in_flight: 0,
             earlier_release: false,
         }
@@ -68,6 +70,7 @@ impl Link {
                 Message::Subscribe(subscribe) if self.earlier_release => {
                     subscribe.knows_flow_control = false;
                 }
+                Message::CopyChunk(chunk) => self.objects_sent += chunk.objects.len(),
                 _ => {}
             }
             let bytes = bytes_of(&message);
@@ -356,4 +359,107 @@ fn the_log_is_kept_for_a_snapshot_that_pauses() {
         keeps_log
     };
     assert_eq!([10_000, 40_000].map(keeps_log), [true, false]);
+}
+
+/// Changes the primary while a snapshot is in the given phase. Returns the number of objects that the new primary sends.
+fn objects_from_next_primary(in_sync: bool, has_all_chunks: bool, orphans_a_write: bool) -> usize {
+    const OBJECTS: u64 = 600;
+    let steps = Steps {
+        chunk_bytes: 50 * LARGE,
+        ..Steps::default()
+    };
+    let mut nodes = Nodes::new(2, steps, 20, FAST);
+    let row = |revision, primary: u64, secondaries: &[ReplicaId]| {
+        let mut row = assignment(revision, primary, process(primary, 1), secondaries);
+        row.joining.extend((revision > 1).then(|| replica_of(0)));
+        row.in_sync = in_sync.then(|| in_sync_set(&row));
+        row
+    };
+    let put_all = |nodes: &mut Nodes, numbers: std::ops::Range<u64>| {
+        for number in numbers {
+            nodes.sequence += 1;
+            let (key, value) = (format!("{number:03}").into(), vec![0; LARGE].into());
+            nodes
+                .primary
+                .write(SHARD, nodes.sequence, vec![Op::Put { key, value }]);
+            if number % 50 == 49 {
+                nodes.pass_ms(50);
+            }
+        }
+    };
+    nodes.primary.sends_beacons = true;
+    nodes
+        .others
+        .iter_mut()
+        .for_each(|it| it.0.sends_beacons = true);
+    nodes.primary.assign(row(1, 1, &[replica_of(1)]));
+    nodes.others[1].0.assign(row(1, 1, &[replica_of(1)]));
+    nodes.pass_ms(500);
+    put_all(&mut nodes, 0..OBJECTS);
+    nodes.pass_ms(3_000);
+    nodes.primary.assign(row(2, 1, &[replica_of(1)]));
+    nodes.others[0].0.assign(row(2, 1, &[replica_of(1)]));
+    let pass_until = |nodes: &mut Nodes, has_reached: &dyn Fn(&SnapshotProgress) -> bool| {
+        assert!((0..1_000).any(|_| {
+            nodes.pass_ms(10);
+            let staging = &nodes.others[0].0.copies.get(SHARD).unwrap().meta().staging;
+            staging.as_ref().is_some_and(|it| has_reached(&it.progress))
+        }));
+    };
+    let is_past = |key: &'static str| move |it: &SnapshotProgress| matches!(it, SnapshotProgress::Objects { after: Some(after) } if *after > key);
+    pass_until(&mut nodes, &is_past("100"));
+    // Only the snapshot now keeps these records in the log.
+    let paused = nodes.others.remove(0);
+    put_all(&mut nodes, 0..OBJECTS);
+    nodes.pass_ms(1_500);
+    let (next, ..) = std::mem::replace(&mut nodes.others[0], paused);
+    if orphans_a_write {
+        put_all(&mut nodes, 300..301);
+    }
+    match has_all_chunks {
+        true => pass_until(&mut nodes, &|it| *it == SnapshotProgress::Records),
+        false => pass_until(&mut nodes, &is_past("400")),
+    }
+
+    nodes.primary = next;
+    nodes.primary.assign(row(3, 3, &[]));
+    let (_, there, back) = &mut nodes.others[0];
+    *there = Link::new(NodeId(3), NodeId(2), there.delay, FAST);
+    *back = Link::new(NodeId(2), NodeId(3), back.delay, FAST);
+    // The new primary's first trims precede the subscription.
+    nodes.pass_ms(2_200);
+    nodes.others[0].0.assign(row(3, 3, &[]));
+    nodes.ms_to_catch_up();
+    let contents = |process: &Process| {
+        let generation = process.copies.get(SHARD).unwrap().log_view().generation;
+        let objects = process
+            .store
+            .objects_after(SHARD, generation, None, usize::MAX);
+        let entries = process
+            .store
+            .dedup_after(SHARD, generation, None, usize::MAX);
+        (objects.unwrap().items, entries.unwrap().items)
+    };
+    nodes.pass_ms(500);
+    assert!(contents(&nodes.primary) == contents(&nodes.others[0].0));
+    nodes.others[0].1.objects_sent
+}
+
+#[test]
+fn a_snapshot_continues_from_a_new_primary_that_has_its_writes() {
+    // In an `in_sync` shard, the lost write is uncommitted, and so in no chunk.
+    for (in_sync, loses_a_write) in [(false, false), (true, false), (true, true)] {
+        let sent = [false, true].map(|it| objects_from_next_primary(in_sync, it, loses_a_write));
+        assert!(
+            matches!(sent, [1..200, 0]),
+            "{sent:?} with in_sync {in_sync}"
+        );
+    }
+}
+
+#[test]
+fn a_snapshot_with_an_orphaned_write_starts_again() {
+    for has_all_chunks in [false, true] {
+        assert_eq!(objects_from_next_primary(false, has_all_chunks, true), 600);
+    }
 }

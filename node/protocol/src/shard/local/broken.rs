@@ -72,7 +72,7 @@ impl LocalReplica {
         self.meta.staging.is_none() || self.live.position > LogPosition::ZERO
     }
 
-    fn is_joining(&self) -> bool {
+    pub(super) fn is_joining(&self) -> bool {
         let joins = |assignment| self.assigned_role(assignment) == AssignedRole::Joining;
         self.try_assignment().is_some_and(joins)
     }

@@ -3,9 +3,19 @@
 //!
 //! The live contents stay intact during the transfer. So the replica can become primary with them under the same
 //! conditions as before.
+//!
+//! # After a change of primary
+//!
+//! The staged chunks reflect no record after `consistent_at`. If the new primary's log has that position, then it has
+//! every write in the chunks, so it could have sent them itself. If its log also has the end of the live log, the replica
+//! has nothing to undo. The snapshot then continues as after any interruption, at which the primary checks the staged log.
+//!
+//! Every chunk describes its sender's log, so the follower asks the new primary for an empty one (a *probe*). Until the
+//! probe confirms both positions, the follower stages nothing, and does not report that it follows this primary.
 
 use super::generation::GenerationState;
 use super::replica::LocalReplica;
+use crate::shard::branch;
 use crate::shard::effect::{Context, Effect};
 use crate::shard::message::CopyChunk;
 use crate::store::{Contents, DiskSpace, SnapshotProgress, Staging, StoreChange, StoreError};
@@ -124,17 +134,45 @@ impl LocalReplica {
         self.persist(changes, out);
     }
 
-    /// Discards a staged transfer that cannot be resumed in `epoch`: the replica or the staged data are damaged, or no
-    /// chunk shows that the transfer belongs to this epoch. An older transfer may contain records that a failover has
-    /// since orphaned, and so may the contents that it would replace.
+    /// Whether a transfer is staged, and no chunk shows that it belongs to `epoch`. It may contain records that a failover
+    /// has since orphaned, and so may the contents that it would replace.
+    pub fn has_earlier_staging(&self, epoch: Epoch) -> bool {
+        let staging = self.meta.staging.as_ref();
+        staging.is_some_and(|staging| staging.consistent_at.epoch != epoch)
+    }
+
+    /// Whether the staged snapshot can continue from the probe's sender. `None` if the probe was read too early to tell.
+    pub fn is_confirmed_by(&self, probe: &CopyChunk) -> Option<bool> {
+        let ends = [
+            self.meta.staging.as_ref()?.consistent_at,
+            self.live.position,
+        ];
+        let is_in_log = |end: &LogPosition| branch::contains(&probe.epoch_starts, probe.from, *end);
+        let has_passed = ends.iter().all(|end| *end <= probe.from);
+        has_passed.then(|| ends.iter().all(is_in_log))
+    }
+
+    /// Whether the staged transfer is worth a probe. A replica with orphans or duties starts again, because records
+    /// from the new primary may then be enough.
+    fn may_outlast_primary(&self) -> bool {
+        let is_resumable = |it: &Staging| {
+            it.delta_since.is_none()
+                && it.consistent_at > LogPosition::ZERO
+                && it.contents.applied.is_some() == self.in_sync_set().is_some()
+        };
+        self.meta.staging.as_ref().is_some_and(is_resumable)
+            && self.is_joining()
+            && self.orphans == 0
+    }
+
+    /// Discards a staged transfer that is damaged, or that cannot be resumed in `epoch`.
     pub fn drop_stale_staging(
         &mut self,
         context: &Context<'_>,
         epoch: Epoch,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let staging = self.meta.staging.as_ref();
-        let stale = staging.is_some_and(|staging| staging.consistent_at.epoch != epoch);
+        let stale = self.has_earlier_staging(epoch) && !self.may_outlast_primary();
         // The damage of a damaged replica may be in the staged data.
         if self.is_damaged() || stale {
             self.drop_staging(out);

@@ -18,7 +18,7 @@
 //!
 //! A store snapshot would keep old data on disk during the whole transfer, and be lost in a restart. Doing without has
 //! a price. The primary retains its log from the first chunk on while the transfer progresses. And a transfer restarts
-//! after a failover, because the staged data may include orphaned writes.
+//! if a failover orphans writes that the staged data may include.
 
 use super::log::Log;
 use super::replication::Streams;

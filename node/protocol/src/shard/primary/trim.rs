@@ -11,6 +11,9 @@
 //! So its lag counts only from a few intervals after its first acknowledgement. That only delays a request to demote it. The
 //! log that it requires is retained meanwhile (I7), and the delay occurs once in an epoch (I13).
 //!
+//! A joining replica may have most of a snapshot, for which the old primary retained the log. So nothing is trimmed until such
+//! a replica has had time to subscribe. This delay too occurs once in an epoch.
+//!
 //! # Large shards
 //!
 //! A follower whose records are trimmed needs a snapshot of the whole shard. So it may always lag by a fraction of the
@@ -43,6 +46,9 @@ use understudy_proto::{LogPosition, ReplicaId};
 
 const TRIM_EVERY: Duration = Duration::from_millis(1_000);
 
+/// The heartbeat intervals for which a new primary retains its log for the replicas that were already joining.
+const RESUME_INTERVALS: u64 = 30;
+
 /// While disk space is low, the log retained for a lagging follower is divided by this factor.
 const LOW_SPACE_DIVISOR: u64 = 8;
 
@@ -60,6 +66,8 @@ const BUDGET_AGE_MS_MIN: u64 = 10_000;
 #[derive(Debug, Default)]
 pub struct Trimming {
     next_trim: Instant,
+    /// Set by the first trim: the time until which a snapshot from the previous primary may resume.
+    resume_by: Option<Instant>,
     /// The secondaries that lag by more log than is retained for them.
     demotions: Demotions,
     compactions: Compactions,
@@ -99,7 +107,13 @@ impl Trimming {
         let compacted = self.compactions.released();
         let upto = trim_target(local, context, log, tracker, compacted, &mut lagging);
         self.demotions.update(local, lagging, out);
-        match upto {
+        // While the log is complete, replicas join without a snapshot.
+        let has_joins = !local.assignment().joining.is_empty() && local.base() > LogPosition::ZERO;
+        let wait = local
+            .interval()
+            .scale(RESUME_INTERVALS * u64::from(has_joins), 1);
+        let may_resume = context.now < *self.resume_by.get_or_insert(context.now + wait);
+        match upto.filter(|_| !(has_joins && may_resume)) {
             Some(upto) => log.trim_to(local, context, upto, out),
             None => Ok(()),
         }

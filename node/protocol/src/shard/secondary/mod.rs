@@ -226,7 +226,12 @@ impl Secondary {
             Message::Records(records) => self.on_records(local, context, records, out),
             Message::Pulse(pulse) => self.on_pulse(local, context, pulse, out),
             Message::CopyChunk(chunk) if self.subscription.phase() == Phase::Subscribing => {
-                if let Some(batch) = local.stage_snapshot_chunk(context, *chunk, out) {
+                if self.subscription.is_probing() {
+                    if let Some(is_confirmed) = local.is_confirmed_by(&chunk) {
+                        self.subscription
+                            .end_probe(is_confirmed, local, context, out);
+                    }
+                } else if let Some(batch) = local.stage_snapshot_chunk(context, *chunk, out) {
                     self.subscription.on_staged(batch, context.now);
                 }
                 Ok(())
@@ -410,6 +415,9 @@ impl Secondary {
         local.on_echo(&pulse);
         let response = local.respond_to_beacon(context, &pulse);
         let subscription = &mut self.subscription;
+        if subscription.phase() == Phase::Subscribing && subscription.count_probe_pulse() {
+            subscription.end_probe(false, local, context, out);
+        }
         let primary = subscription.primary();
         let is_streaming = subscription.phase() == Phase::Streaming;
         // Records that flow control holds back are not lost. The acknowledgement below releases them.

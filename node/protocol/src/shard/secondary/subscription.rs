@@ -7,14 +7,27 @@ use crate::shard::effect::{Context, Effect};
 use crate::shard::local::disk_space::reports_low_space;
 use crate::shard::local::{LocalReplica, disk_space};
 use crate::shard::message::{Ack, BeaconResponse, Message, Subscribe};
+use crate::store::SnapshotProgress;
 use crate::time::{Duration, Instant};
-use understudy_proto::{Epoch, LogPosition, NodeId};
+use understudy_proto::{ClientId, Epoch, LogPosition, NodeId, RequestId, Sequence};
 
 /// The maximum number of times that the subscription timeout doubles.
 const TIMEOUT_DOUBLINGS_MAX: u32 = 5;
 
 /// The number of retries with the same timeout before it doubles.
 const RETRIES_PER_DOUBLING: u32 = 4;
+
+/// Asks for the chunk after all data, which is empty (`local/snapshot.rs`).
+const PROBE: SnapshotProgress = SnapshotProgress::Dedup {
+    after: Some(RequestId {
+        client: ClientId(u128::MAX),
+        sequence: Sequence(u64::MAX),
+    }),
+};
+
+/// A snapshot starts again if a new primary sends this many heartbeats (pulses) without confirming it. An `in_sync` primary
+/// may be unable to confirm anything until this replica is complete.
+const PROBE_PULSES_MAX: u32 = 30;
 
 /// The event for which a follower is waiting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,6 +61,8 @@ pub struct Subscription {
     needs_logged_form: bool,
     /// The flow control credit announced in the newest subscription.
     credit: u64,
+    /// While a snapshot from an earlier primary is unconfirmed, the number of pulses so far.
+    probing: Option<u32>,
 }
 
 impl Subscription {
@@ -70,6 +85,7 @@ impl Subscription {
             refuses_delta: false,
             needs_logged_form: false,
             credit: 0,
+            probing: local.has_earlier_staging(epoch).then_some(0),
         };
         match local.is_staging() && !local.is_flushed() {
             true => subscription.on_staged(local.emitted(), context.now),
@@ -96,6 +112,33 @@ impl Subscription {
 
     pub fn refuses_delta(&self) -> bool {
         self.refuses_delta
+    }
+
+    // ---- the probe
+
+    pub fn is_probing(&self) -> bool {
+        self.probing.is_some()
+    }
+
+    /// Counts a pulse, and returns whether the probe has timed out.
+    pub fn count_probe_pulse(&mut self) -> bool {
+        self.probing = self.probing.map(|pulses| pulses + 1);
+        self.probing > Some(PROBE_PULSES_MAX)
+    }
+
+    /// Continues the staged snapshot if it is confirmed, and otherwise starts again.
+    pub fn end_probe(
+        &mut self,
+        is_confirmed: bool,
+        local: &mut LocalReplica,
+        context: &Context<'_>,
+        out: &mut Vec<Effect>,
+    ) {
+        if !is_confirmed {
+            local.drop_staging(out);
+        }
+        (self.probing, self.retries) = (None, 0);
+        self.subscribe(local, context, out);
     }
 
     // ---- phases
@@ -152,8 +195,9 @@ impl Subscription {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {
-        if local.is_staging() {
-            // The staged data belong to this epoch, and staging began after all diverged records were undone. So the
+        self.probing = self.probing.filter(|_| local.is_staging());
+        if local.is_staging() && !self.is_probing() {
+            // The staged data are on this branch, and staging began after all diverged records were undone. So the
             // follower counts as being on this branch now, because the rest of the transfer may never fit on the disk.
             local.set_followed(self.epoch);
         }
@@ -170,7 +214,7 @@ impl Subscription {
             checksum: resume_point.checksum,
             epoch_starts: resume_point.epoch_starts,
             credit: self.credit,
-            copying: resume_point.copying,
+            copying: self.probing.map(|_| PROBE).or(resume_point.copying),
             base: resume_point.base,
             delta_since: local.delta_since(self.refuses_delta),
             whole: self.needs_logged_form,
