@@ -339,27 +339,15 @@ fn connect(port: u16) -> TcpStream {
 }
 
 /// Sends the bytes, and reads for a moment. The server may close the connection at any time.
-fn exchange(port: u16, bytes: &[u8]) -> Vec<u8> {
+fn exchange(port: u16, bytes: &[u8]) {
     let mut stream = connect(port);
-    let mut received = Vec::new();
     if stream.write_all(bytes).is_ok() {
-        let _ = stream.read_to_end(&mut received);
+        let _ = stream.read_to_end(&mut Vec::new());
     }
-    received
 }
 
 fn resident_mib(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let line = status
-        .lines()
-        .find(|line| line.starts_with("VmRSS"))
-        .unwrap();
-    line.split_whitespace()
-        .nth(1)
-        .unwrap()
-        .parse::<u64>()
-        .unwrap()
-        / 1_024
+    understudy_devcluster::measure::procfs::rss_anon(pid).unwrap() >> 20
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -378,11 +366,18 @@ async fn garbage_on_every_port_changes_nothing_and_stops_no_process() {
 
     // A valid call gets a response, which proves that the bytes arrive.
     let health = Http2::call("/grpc.health.v1.Health/Check", &[0, 0, 0, 0, 0]);
-    let response = exchange(grpc[2], &health);
-    assert!(
-        response.windows(2).any(|two| two == [0x08, 0x01]),
-        "SERVING: {response:?}"
-    );
+    let (mut stream, mut response) = (connect(grpc[2]), Vec::new());
+    stream
+        .set_read_timeout(Some(Duration::from_secs(30)))
+        .unwrap();
+    stream.write_all(&health).unwrap();
+    const SERVING: [u8; 2] = [0x08, 0x01];
+    while !response.ends_with(&SERVING) {
+        let mut byte = [0];
+        stream.read_exact(&mut byte).unwrap();
+        response.extend(byte);
+    }
+    drop(stream);
 
     // Idle connections, held open during the rest of the test.
     let silent: Vec<TcpStream> = grpc

@@ -13,6 +13,8 @@ const VALUE_BYTES: usize = 500;
 /// resident size depends on the page cache.
 fn measure(endpoints: &str, args: &[&str]) -> (usize, u64) {
     let mut command = run_cli::command(endpoints, args);
+    // By default the allocator keeps freed pages for a second, so the peak would depend on the timing.
+    command.env("MIMALLOC_PURGE_DELAY", "0");
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let status = format!("/proc/{}/status", child.id());
     let resident = || -> Option<u64> {
