@@ -2,7 +2,7 @@
 
 use crate::codec::{Malformed, Put, Reader};
 use bytes::{BufMut, Bytes};
-use understudy_proto::{Epoch, LogPosition, RequestId};
+use understudy_proto::{ClientId, Epoch, LogPosition, RequestId, Sequence};
 
 /// Numbers one set of a replica's objects, log and dedup entries. A rebuild fills the next generation, switches to it
 /// with one write of [`Meta`], and drops the old one. The promise and the orphan log belong to no generation.
@@ -208,6 +208,14 @@ fn decode_contents(reader: &mut Reader, format: u8) -> Result<Contents, Malforme
 }
 
 impl SnapshotProgress {
+    /// Asks for the chunk after all data, which is empty (`shard/local/snapshot.rs`).
+    pub(crate) const PROBE: SnapshotProgress = SnapshotProgress::Dedup {
+        after: Some(RequestId {
+            client: ClientId(u128::MAX),
+            sequence: Sequence(u64::MAX),
+        }),
+    };
+
     /// Returns the wire encoding.
     pub fn to_bytes(&self) -> Bytes {
         let mut out = Vec::new();

@@ -33,6 +33,7 @@ struct Link {
     busy_until: Instant,
     bytes_sent: u64,
     objects_sent: usize,
+    loses_chunks: bool,
     max_in_flight: u64,
     /// The replica runs an earlier release, which ignores `held_back_after` in a replication heartbeat (pulse).
     earlier_release: bool,
@@ -56,6 +57,7 @@ impl Link {
             busy_until: Instant::ZERO,
             bytes_sent: 0,
             objects_sent: 0,
+            loses_chunks: false,
             max_in_flight: 0,
             earlier_release: false,
         }
@@ -70,6 +72,7 @@ impl Link {
                 Message::Subscribe(subscribe) if self.earlier_release => {
                     subscribe.knows_flow_control = false;
                 }
+                Message::CopyChunk(_) if self.loses_chunks => continue,
                 Message::CopyChunk(chunk) => self.objects_sent += chunk.objects.len(),
                 _ => {}
             }
@@ -361,8 +364,8 @@ fn the_log_is_kept_for_a_snapshot_that_pauses() {
     assert_eq!([10_000, 40_000].map(keeps_log), [true, false]);
 }
 
-/// Changes the primary while a snapshot is in the given phase. Returns the number of objects that the new primary sends.
-fn objects_from_next_primary(in_sync: bool, has_all_chunks: bool, orphans_a_write: bool) -> usize {
+/// Changes the primary while a snapshot is in the given phase.
+fn with_next_primary(in_sync: bool, has_all_chunks: bool, orphans_a_write: bool) -> Nodes {
     const OBJECTS: u64 = 600;
     let steps = Steps {
         chunk_bytes: 50 * LARGE,
@@ -427,8 +430,13 @@ fn objects_from_next_primary(in_sync: bool, has_all_chunks: bool, orphans_a_writ
     *there = Link::new(NodeId(3), NodeId(2), there.delay, FAST);
     *back = Link::new(NodeId(2), NodeId(3), back.delay, FAST);
     // The new primary's first trims precede the subscription.
-    nodes.pass_ms(2_200);
+    nodes.pass_ms(1_500);
     nodes.others[0].0.assign(row(3, 3, &[]));
+    nodes
+}
+
+/// Completes the snapshot, and returns the number of objects that the new primary has sent.
+fn objects_sent(mut nodes: Nodes) -> usize {
     nodes.ms_to_catch_up();
     let contents = |process: &Process| {
         let generation = process.copies.get(SHARD).unwrap().log_view().generation;
@@ -449,7 +457,8 @@ fn objects_from_next_primary(in_sync: bool, has_all_chunks: bool, orphans_a_writ
 fn a_snapshot_continues_from_a_new_primary_that_has_its_writes() {
     // In an `in_sync` shard, the lost write is uncommitted, and so in no chunk.
     for (in_sync, loses_a_write) in [(false, false), (true, false), (true, true)] {
-        let sent = [false, true].map(|it| objects_from_next_primary(in_sync, it, loses_a_write));
+        let sent =
+            [false, true].map(|it| objects_sent(with_next_primary(in_sync, it, loses_a_write)));
         assert!(
             matches!(sent, [1..200, 0]),
             "{sent:?} with in_sync {in_sync}"
@@ -460,6 +469,41 @@ fn a_snapshot_continues_from_a_new_primary_that_has_its_writes() {
 #[test]
 fn a_snapshot_with_an_orphaned_write_starts_again() {
     for has_all_chunks in [false, true] {
-        assert_eq!(objects_from_next_primary(false, has_all_chunks, true), 600);
+        assert_eq!(
+            objects_sent(with_next_primary(false, has_all_chunks, true)),
+            600
+        );
     }
+}
+
+#[test]
+fn a_snapshot_continues_from_a_new_primary_that_is_busy_with_other_snapshots() {
+    let mut nodes = with_next_primary(false, false, false);
+    nodes.primary.is_copy_rate_reached = true;
+    nodes.pass_ms(10_000);
+    nodes.primary.is_copy_rate_reached = false;
+    assert!(objects_sent(nodes) < 200);
+}
+
+#[test]
+fn a_snapshot_that_the_new_primary_does_not_confirm_starts_again() {
+    let mut nodes = with_next_primary(false, false, false);
+    nodes.others[0].1.loses_chunks = true;
+    nodes.pass_ms(10_000);
+    nodes.others[0].1.loses_chunks = false;
+    assert_eq!(objects_sent(nodes), 600);
+}
+
+#[test]
+fn a_new_primary_on_a_nearly_full_disk_does_not_wait_for_a_snapshot_to_resume() {
+    let is_trimmed = [DiskSpace::Enough, DiskSpace::Short { left: 20_000 }].map(|space| {
+        let mut nodes = with_next_primary(false, false, false);
+        nodes.others.clear();
+        let base = |nodes: &Nodes| nodes.primary.copies.get(SHARD).unwrap().meta().live.base;
+        let before = base(&nodes);
+        nodes.primary.store.disk_space = space;
+        nodes.pass_ms(1_000);
+        base(&nodes) > before
+    });
+    assert_eq!(is_trimmed, [false, true]);
 }

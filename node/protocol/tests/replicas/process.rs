@@ -49,13 +49,14 @@ struct LinkPace<'a> {
     link: Option<&'a LimitedLink>,
     is_short_of_memory: bool,
     is_writer_full: bool,
+    is_copy_rate_reached: bool,
     expiry: &'a RefCell<ExpiryPace>,
     last_request: Instant,
 }
 
 impl Pace for LinkPace<'_> {
     fn may_send_chunk(&self, _: Instant) -> bool {
-        true
+        !self.is_copy_rate_reached
     }
 
     fn on_chunk_sent(&self, _: u64, _: Instant) {}
@@ -96,6 +97,7 @@ pub struct Process {
     /// Whether the send queues count as full, and no durable record is cached.
     pub is_short_of_memory: bool,
     pub is_writer_full: bool,
+    pub is_copy_rate_reached: bool,
     /// The largest size of the objects that one step wrote.
     pub step_bytes_max: usize,
     pub sends_beacons: bool,
@@ -194,6 +196,7 @@ impl Process {
             wall_ms: 0,
             is_short_of_memory: false,
             is_writer_full: false,
+            is_copy_rate_reached: false,
             step_bytes_max: 0,
             sends_beacons: false,
             is_disk_stalled: false,
@@ -243,6 +246,7 @@ impl Process {
                 link: self.link.as_ref(),
                 is_short_of_memory: self.is_short_of_memory,
                 is_writer_full: self.is_writer_full,
+                is_copy_rate_reached: self.is_copy_rate_reached,
                 expiry: &self.expiry_pace,
                 last_request: self.last_request,
             },

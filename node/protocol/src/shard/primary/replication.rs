@@ -244,14 +244,19 @@ impl Streams {
         }
     }
 
-    /// Takes the next chunk request, round-robin among the followers whose send queues have capacity. Returns the
-    /// follower, its stream and its progress.
+    /// Takes the next chunk request, round-robin among the followers that may get a chunk. Returns the follower, its stream
+    /// and its progress.
+    ///
+    /// A probe never waits, because the follower discards its snapshot after a timeout. The response is empty and there is
+    /// one for each request, so the send queues stay bounded. No invariant depends on when a chunk is sent.
     pub fn take_chunk_request(
         &mut self,
-        has_capacity: impl Fn(NodeId) -> bool,
+        may_send_to: impl Fn(NodeId) -> bool,
     ) -> Option<(ReplicaId, u64, SnapshotProgress)> {
-        let waiting = self.followers.iter().filter(|(_, s)| s.waits.is_some());
-        let waiting = waiting.filter(|(replica, _)| has_capacity(replica.node));
+        let waiting = self.followers.iter().filter(|(replica, follower)| {
+            let request = follower.waits.as_ref();
+            request.is_some_and(|it| *it == SnapshotProgress::PROBE || may_send_to(replica.node))
+        });
         let next =
             waiting.min_by_key(|(replica, _)| (Some(**replica) <= self.last_chunk_to, **replica));
         let replica = *next?.0;

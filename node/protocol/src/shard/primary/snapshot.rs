@@ -43,11 +43,10 @@ pub fn send_chunks(
     streams: &mut Streams,
     out: &mut Vec<Effect>,
 ) -> Result<(), StoreError> {
-    while streams.has_chunk_requests() && context.pace.may_send_chunk(context.now) {
-        let has_capacity = |node| context.pace.has_capacity(node, Bulk::Chunks);
-        let Some((replica, stream, after)) = streams.take_chunk_request(has_capacity) else {
-            break;
-        };
+    let pace = context.pace;
+    let may_send_to =
+        |node| pace.may_send_chunk(context.now) && pace.has_capacity(node, Bulk::Chunks);
+    while let Some((replica, stream, after)) = streams.take_chunk_request(may_send_to) {
         let chunk = match next_chunk(local, context, log, tracker, stream, after) {
             Ok(Some(chunk)) => chunk,
             Ok(None) => continue,

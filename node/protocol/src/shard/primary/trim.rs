@@ -12,7 +12,8 @@
 //! log that it requires is retained meanwhile (I7), and the delay occurs once in an epoch (I13).
 //!
 //! A joining replica may have most of a snapshot, for which the old primary retained the log. So nothing is trimmed until such
-//! a replica has had time to subscribe. This delay too occurs once in an epoch.
+//! a replica has had time to subscribe. This delay too occurs once in an epoch. No invariant requires it, so it does not apply
+//! while disk space is low.
 //!
 //! # Large shards
 //!
@@ -113,7 +114,8 @@ impl Trimming {
             .interval()
             .scale(RESUME_INTERVALS * u64::from(has_joins), 1);
         let may_resume = context.now < *self.resume_by.get_or_insert(context.now + wait);
-        match upto.filter(|_| !(has_joins && may_resume)) {
+        let is_held = has_joins && may_resume && !is_space_low(local, context, tracker);
+        match upto.filter(|_| !is_held) {
             Some(upto) => log.trim_to(local, context, upto, out),
             None => Ok(()),
         }
@@ -125,6 +127,11 @@ impl Trimming {
 pub fn full_log_bytes(local: &LocalReplica, context: &Context<'_>) -> u64 {
     let retention = context.clients.log_retention(local.shard()).bytes;
     retention.unwrap_or(local.settings().log_bytes)
+}
+
+/// Whether the primary or a follower is short of disk space.
+fn is_space_low(local: &LocalReplica, context: &Context<'_>, tracker: &Tracker) -> bool {
+    context.stored.disk_space() != DiskSpace::Enough || tracker.has_low_space(local, context.now)
 }
 
 fn budget_share(local: &LocalReplica, context: &Context<'_>) -> Option<u64> {
@@ -161,7 +168,7 @@ fn trim_target(
         .as_millis();
     let trim_points = log.trim_points();
     let is_own_low = context.stored.disk_space() != DiskSpace::Enough;
-    let is_low = is_own_low || tracker.has_low_space(local, context.now);
+    let is_low = is_space_low(local, context, tracker);
     let target = match is_low {
         false => trim_points.last_expired(context.wall_ms, |bytes_after, age_ms| {
             let exceeds_share = share.is_some_and(|share| bytes_after > share);

@@ -9,21 +9,13 @@ use crate::shard::local::{LocalReplica, disk_space};
 use crate::shard::message::{Ack, BeaconResponse, Message, Subscribe};
 use crate::store::SnapshotProgress;
 use crate::time::{Duration, Instant};
-use understudy_proto::{ClientId, Epoch, LogPosition, NodeId, RequestId, Sequence};
+use understudy_proto::{Epoch, LogPosition, NodeId};
 
 /// The maximum number of times that the subscription timeout doubles.
 const TIMEOUT_DOUBLINGS_MAX: u32 = 5;
 
 /// The number of retries with the same timeout before it doubles.
 const RETRIES_PER_DOUBLING: u32 = 4;
-
-/// Asks for the chunk after all data, which is empty (`local/snapshot.rs`).
-const PROBE: SnapshotProgress = SnapshotProgress::Dedup {
-    after: Some(RequestId {
-        client: ClientId(u128::MAX),
-        sequence: Sequence(u64::MAX),
-    }),
-};
 
 /// A snapshot starts again if a new primary sends this many heartbeats (pulses) without confirming it. An `in_sync` primary
 /// may be unable to confirm anything until this replica is complete.
@@ -214,7 +206,10 @@ impl Subscription {
             checksum: resume_point.checksum,
             epoch_starts: resume_point.epoch_starts,
             credit: self.credit,
-            copying: self.probing.map(|_| PROBE).or(resume_point.copying),
+            copying: self
+                .probing
+                .map(|_| SnapshotProgress::PROBE)
+                .or(resume_point.copying),
             base: resume_point.base,
             delta_since: local.delta_since(self.refuses_delta),
             whole: self.needs_logged_form,
