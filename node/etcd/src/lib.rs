@@ -26,6 +26,7 @@ pub mod index;
 pub mod json;
 mod lease;
 mod lease_timers;
+mod named_keys;
 mod namespace;
 mod overlap;
 mod range;
@@ -47,6 +48,7 @@ pub use event::{ObjectState, event};
 pub use function::{ETCD, ETCD_LEASE, EtcdFunctions};
 pub use lease::{TTL_MAX, TTL_MIN};
 pub use lease_timers::{LEASE_TICK, LeaseCounts, LeaseTable, LeaseTimers};
+pub use named_keys::named_keys;
 pub use namespace::{
     ALARMS, AUTH, COMPACTED, Keys, TOMBSTONES, all_leases, attached_keys, lease_of, to_shard_key,
     to_user_key,

@@ -10,6 +10,7 @@ use std::time::Duration;
 use understudy_devcluster::local_cluster::ready::START_TIMEOUT;
 use understudy_devcluster::local_cluster::{Shape, bulk_load};
 use understudy_devcluster::measure::metrics;
+use understudy_etcd::messages::etcdserverpb::{PutRequest, kv_client::KvClient};
 use understudy_proto::v1::namespace_policy::Mode;
 
 const OBJECTS: usize = 8_000;
@@ -61,6 +62,27 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
     stream::iter(0..SESSIONS)
         .for_each_concurrent(16, log_in)
         .await;
+    run("etcd enable --copies 2");
+    let node = cluster.member("node-1").unwrap().endpoint();
+    let etcd = KvClient::new(
+        tonic::transport::Endpoint::from_shared(node)
+            .unwrap()
+            .connect_lazy(),
+    );
+    let put_with_etcd = |n: usize| {
+        let request = PutRequest {
+            key: n.to_string().into(),
+            value: value.clone(),
+            ..PutRequest::default()
+        };
+        let mut etcd = etcd.clone();
+        async move {
+            etcd.put(request).await.unwrap();
+        }
+    };
+    stream::iter(0..REQUESTS / 2)
+        .for_each_concurrent(16, put_with_etcd)
+        .await;
     let rows = (0..OBJECTS).map(|n| (n.to_string().into(), value.clone()));
     bulk_load::load(bank, rows).await.unwrap();
     run("cluster compact");
@@ -83,18 +105,28 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
     // The nodes need a sample of reads to notice that the disk is slow.
     stream::iter(0..REQUESTS / 4).for_each(request).await;
     assert!(fs::read_to_string(&reads).unwrap().contains('d'));
-    fs::write(&reads, "").unwrap();
-    stream::iter(REQUESTS..2 * REQUESTS)
-        .for_each_concurrent(16, request)
-        .await;
     let count_reads = || {
         let reads = fs::read_to_string(&reads).unwrap();
         let waits = reads.matches('d').count();
         println!("data threads made {waits} of {} reads", reads.len());
         (waits, reads.len())
     };
+    for (format, first) in [("components", REQUESTS), ("operation", 2 * REQUESTS)] {
+        run(&format!("namespace alter bank --forward {format}"));
+        fs::write(&reads, "").unwrap();
+        stream::iter(first..first + REQUESTS)
+            .for_each_concurrent(16, request)
+            .await;
+        let (waits, all) = count_reads();
+        assert!(all > REQUESTS && waits < REQUESTS / 10, "{format}");
+    }
+
+    fs::write(&reads, "").unwrap();
+    stream::iter(0..REQUESTS / 2)
+        .for_each_concurrent(16, put_with_etcd)
+        .await;
     let (waits, all) = count_reads();
-    assert!(all > REQUESTS && waits < REQUESTS / 10);
+    assert!(all > REQUESTS / 4 && waits < all / 5);
 
     fs::write(&reads, "").unwrap();
     run("namespace alter bank --pause-expiry false");

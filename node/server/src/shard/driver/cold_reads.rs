@@ -229,8 +229,15 @@ fn load(database: &Database, lookup: &Lookup, score: &AtomicU32) {
 }
 
 fn request_lookups(shard: ShardId, generation: Generation, request: &Request) -> Vec<Lookup> {
+    let in_call = Vec::from_iter(
+        request
+            .call
+            .iter()
+            .flat_map(|call| understudy_etcd::named_keys(call)),
+    );
     let objects = request
         .keys()
+        .chain(&in_call)
         .map(|key| Lookup::object(shard, generation, key));
     // The primary knows from memory whether a session's request is new.
     let key = request
@@ -256,6 +263,11 @@ fn message_lookups(shard: ShardId, generation: Generation, message: &Message) ->
                         .iter()
                         .filter(|it| it.is_write() && known.get(it).is_none());
                     lookups.extend(read.map(|it| Lookup::object(shard, generation, &it.key)));
+                } else if let SentRecord::Operation(encoded) = sent
+                    && let Ok(operation) = encoded.decode()
+                {
+                    let keys = operation.request.keys();
+                    lookups.extend(keys.map(|key| Lookup::object(shard, generation, key)));
                 }
             }
         }
