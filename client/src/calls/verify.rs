@@ -7,6 +7,7 @@ use crate::routing::any_server;
 use crate::transport::stubs::objects;
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::SCRUB_KEYS_TOLD_MAX;
 use understudy_proto::{NodeId, StoreId, v1};
 
@@ -92,6 +93,7 @@ impl Namespace {
     }
 
     /// Like [`Namespace::verify`], but the primary wins a tie, as with two replicas. The other version is then lost.
+    /// Fails if the primary changes meanwhile.
     pub async fn verify_trusting_primary(&self, shard: u32) -> Result<Verified, Error> {
         verify(self, shard, true).await
     }
@@ -100,31 +102,66 @@ impl Namespace {
 /// Verifies all pages of a shard. Each request gets the full `deadline` setting.
 async fn verify(namespace: &Namespace, shard: u32, primary_wins: bool) -> Result<Verified, Error> {
     check::name("namespace", namespace.name()).map_err(Error::Invalid)?;
-    let shared = namespace.shared();
     let (mut verified, mut replicas) = (Verified::default(), BTreeMap::new());
-    let mut after = None;
+    let (mut after, mut trusted) = (None, None);
     loop {
-        let deadline = shared.deadline(None);
-        let (call, _) = namespace.call(deadline).await?;
-        let left = deadline.saturating_duration_since(tokio::time::Instant::now());
-        let request = v1::VerifyRequest {
-            namespace: namespace.name().to_string(),
-            shard,
-            after: after.take(),
-            deadline_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1),
-            refuse_forwarding: false,
-            primary_wins,
-        };
-        let part = any_server::call(shared, call.long_running(), move |channel| {
-            let request = request.clone();
-            async move { objects(channel).verify(request).await }
-        });
-        let part = part.await?;
-        after.clone_from(&part.next);
+        let part = compare(namespace, shard, after.clone(), false).await?;
+        // A large shard takes hours. So a tie is broken only after a response has shown that the primary is the same.
+        if primary_wins {
+            let trusted = *trusted.get_or_insert(part.primary);
+            check_primary(trusted, part.primary)?;
+            let differs = part.copies.iter().any(|it| it.differing > 0);
+            let mut pages = 0;
+            while differs && pages < part.pages {
+                let again = compare(namespace, shard, after, true).await?;
+                check_primary(trusted, again.primary)?;
+                (pages, after) = (pages + again.pages, again.next);
+                if after.is_none() {
+                    break;
+                }
+            }
+        }
+        after = part.next.clone();
         verified.add(&mut replicas, part);
         if after.is_none() {
             verified.copies = replicas.into_values().collect();
             return Ok(verified);
         }
     }
+}
+
+fn check_primary(trusted: u64, primary: u64) -> Result<(), Error> {
+    if primary == trusted {
+        return Ok(());
+    }
+    let why = format!(
+        "the primary moved from node {trusted} to node {primary}. Move it back, and verify again; the managers' setting `balance_after_ms = 0` keeps it in place"
+    );
+    Err(Error::Refused(Failure::no(Reason::NotAllowed, why)))
+}
+
+/// Compares the next few pages.
+async fn compare(
+    namespace: &Namespace,
+    shard: u32,
+    after: Option<Bytes>,
+    primary_wins: bool,
+) -> Result<v1::VerifyResponse, Error> {
+    let shared = namespace.shared();
+    let deadline = shared.deadline(None);
+    let (call, _) = namespace.call(deadline).await?;
+    let left = deadline.saturating_duration_since(tokio::time::Instant::now());
+    let request = v1::VerifyRequest {
+        namespace: namespace.name().to_string(),
+        shard,
+        after,
+        deadline_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1),
+        refuse_forwarding: false,
+        primary_wins,
+    };
+    any_server::call(shared, call.long_running(), move |channel| {
+        let request = request.clone();
+        async move { objects(channel).verify(request).await }
+    })
+    .await
 }

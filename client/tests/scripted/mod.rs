@@ -14,3 +14,4 @@ mod resume;
 mod slow_link;
 mod stream;
 mod transactions;
+mod verify;

@@ -83,6 +83,7 @@ struct State {
     watch: Mutex<Streams<v1::WatchRequest, v1::WatchResponse>>,
     follow: Mutex<Streams<v1::FollowRequest, v1::FollowResponse>>,
     scan: Mutex<Responder<v1::ScanRequest, v1::ScanResponse>>,
+    verify: Mutex<Responder<v1::VerifyRequest, v1::VerifyResponse>>,
     /// Whether the route's namespace is deleted.
     deleted: AtomicBool,
     watches_end: Arc<Notify>,
@@ -113,6 +114,7 @@ impl Fake {
             watch: Mutex::new(Box::new(move |_| Err(closed()))),
             follow: Mutex::new(Box::new(move |_| Err(closed()))),
             scan: Mutex::new(Box::new(move |_| Err(closed()))),
+            verify: Mutex::new(Box::new(move |_| Err(closed()))),
             deleted: AtomicBool::new(false),
             watches_end: Arc::default(),
             stream_end: Mutex::new(StreamEnd::Break),
@@ -210,6 +212,13 @@ impl Fake {
         scan: impl FnMut(&v1::ScanRequest) -> Result<v1::ScanResponse, Status> + Send + 'static,
     ) {
         *self.state.scan.lock().expect("scan") = Box::new(scan);
+    }
+
+    pub fn on_verify(
+        &self,
+        verify: impl FnMut(&v1::VerifyRequest) -> Result<v1::VerifyResponse, Status> + Send + 'static,
+    ) {
+        *self.state.verify.lock().expect("verify") = Box::new(verify);
     }
 
     pub fn seen<T>(&self, read: impl FnOnce(&Seen) -> T) -> T {
@@ -348,8 +357,8 @@ impl Objects for Fake {
         (self.state.scan.lock().expect("scan"))(&request).map(Response::new)
     }
 
-    async fn verify(&self, _: Request<v1::VerifyRequest>) -> Rpc<v1::VerifyResponse> {
-        Err(Status::unimplemented("not here"))
+    async fn verify(&self, request: Request<v1::VerifyRequest>) -> Rpc<v1::VerifyResponse> {
+        (self.state.verify.lock().expect("verify"))(request.get_ref()).map(Response::new)
     }
 
     type WatchStream = ResponseStream<v1::WatchResponse>;
