@@ -9,10 +9,12 @@
 //! Rebalancing only chooses among changes that are safe at any time. It adds a joining replica, which has no duties, or it
 //! requests an ordinary hand-over. The invariants concern single shards, and a shard has at most one move or hand-over at
 //! a time, so concurrent moves add no new state of a shard. `remove_surplus` alone removes replicas, and only while enough
-//! complete ones remain. A move only tells it which surplus replica to prefer.
+//! complete ones remain. A move only tells it which surplus replica to prefer. If that is the primary, an ordinary
+//! hand-over comes first, as in a drain, and the choice is then made again.
 //!
 //! Rebalancing ends because a node's load includes the moves in progress. Each move makes a namespace more even, or makes
-//! the totals more even and leaves the namespace as even as before.
+//! the totals more even and leaves the namespace as even as before. A primary may also return to a more preferred site,
+//! from which rebalancing never moves it back. The numbers of primaries never cause a replica to move.
 
 use super::leader::Leader;
 use super::load::{Counts, Role, Scope, share};
@@ -164,7 +166,8 @@ impl Leader {
             if round.room == 0 {
                 return;
             }
-            if namespace.shards == 1 || self.balance.even.contains(&(role, namespace.id)) {
+            let is_always_even = namespace.shards == 1 && namespace.settings.sites.is_empty();
+            if is_always_even || self.balance.even.contains(&(role, namespace.id)) {
                 continue;
             }
             let room = round.room;
@@ -225,7 +228,7 @@ impl Leader {
     }
 
     /// Returns pairs of an overloaded and an underloaded node, most uneven first. Nodes of equal capacity may differ by
-    /// one within a namespace, and by two in their totals.
+    /// one within a namespace, and by two in their totals. A target at a more preferred site takes primaries at any load.
     fn uneven_pairs<'t>(
         &self,
         ctx: &StepContext<'t>,
@@ -244,13 +247,17 @@ impl Leader {
         let mut pairs = Vec::new();
         for source in nodes.iter().rev() {
             let most = self.load_after(round, scope, source, -1);
+            let rank = preference(round.role, namespace, source);
+            let may_return = rank > 0 && most >= 0;
             for target in &nodes {
-                if most <= self.load_after(round, scope, target, tolerance)
-                    || pairs.len() == PAIRS_MAX
-                {
+                let is_uneven = most > self.load_after(round, scope, target, tolerance);
+                if !(is_uneven || may_return) || pairs.len() == PAIRS_MAX {
                     break;
                 }
-                pairs.push((*source, *target));
+                let target_rank = preference(round.role, namespace, target);
+                if target_rank < rank || (target_rank == rank && is_uneven) {
+                    pairs.push((*source, *target));
+                }
             }
         }
         pairs
@@ -282,12 +289,14 @@ impl Leader {
                     .get(&source.process())
                     .map(|of| &of.shards),
             };
+            let is_preferred =
+                preference(role, namespace, target) < preference(role, namespace, source);
             let fits = |shard| {
                 let id = ctx.tables.shards()[&shard].namespace;
                 let keeps_even = self.load_after(round, Some(id), source, -1)
                     >= self.load_after(round, Some(id), target, 0);
                 let is_busy = self.moves.contains(shard) || self.shards.of(shard).is_changing();
-                keeps_even
+                (keeps_even || is_preferred)
                     && !is_busy
                     && self.may_start(role, id)
                     && match role {
@@ -295,7 +304,14 @@ impl Leader {
                         Role::Primary => self.may_lead(ctx, shard, source, target),
                     }
             };
-            if let Some(shard) = find_shard(shards, &range, cursor, last, fits) {
+            let mut found = find_shard(shards, &range, cursor, last, fits);
+            if role == Role::Copy && found.is_some() {
+                // A secondary moves without a hand-over.
+                let is_cheap =
+                    |shard| ctx.tables.shards()[&shard].is_secondary(source.copy()) && fits(shard);
+                found = find_shard(shards, &range, cursor, last, is_cheap).or(found);
+            }
+            if let Some(shard) = found {
                 return Some((shard, source, target));
             }
             tried.insert((source.id, target.id));
@@ -313,7 +329,7 @@ impl Leader {
         let Some(row) = ctx.tables.shard(shard) else {
             return false;
         };
-        let movable = is_settled(row) && row.is_secondary(source.copy());
+        let movable = is_settled(row) && row.has_replica(source.copy());
         let for_writers = self.near_writers.writer_site(shard) == Some(source.site.as_str());
         if !movable || row.has_replica(target.copy()) || (for_writers && source.site != target.site)
         {
@@ -353,6 +369,14 @@ impl Leader {
             && self.may_take_over(ctx, shard, target.copy())
             && rank(&target.site) <= rank(&source.site)
     }
+}
+
+/// Returns the rank of the node's site for the namespace's primaries; 0 is the best. Primaries that follow their writers
+/// have no site to return to.
+fn preference(role: Role, namespace: Option<&Namespace>, node: &NodeRow) -> usize {
+    let namespace =
+        namespace.filter(|it| role == Role::Primary && !it.settings.primary_near_writers);
+    namespace.map_or(0, |it| it.settings.site_rank(&node.site))
 }
 
 /// Returns the first shard of `range` after `cursor` that satisfies `fits`. If the scan stops at its limit, `last` is set to the last

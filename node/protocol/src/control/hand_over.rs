@@ -129,6 +129,7 @@ impl Leader {
 
     fn abort_hand_over(&mut self, ctx: &StepContext, shard: ShardId) {
         self.near_writers.on_hand_over_failed(shard, ctx.now);
+        self.moves.on_hand_over_failed(shard, ctx.now);
         self.shards.change(shard, |it| {
             it.hand_over = None;
             it.no_hand_over_before = Some(ctx.now + ctx.settings.hand_over_limit);
@@ -167,20 +168,32 @@ impl Leader {
     }
 
     /// Moves the primary off a node that is stopping, is draining, or is in a site that the namespace does not allow.
-    pub(super) fn plan_hand_over(&mut self, ctx: &mut StepContext, shard: ShardId) {
-        let Some(target) = self.hand_over_target(ctx, shard) else {
+    /// With `is_surplus`, moves it in any case.
+    pub(super) fn plan_hand_over(
+        &mut self,
+        ctx: &mut StepContext,
+        shard: ShardId,
+        is_surplus: bool,
+    ) {
+        let Some(target) = self.hand_over_target(ctx, shard, is_surplus) else {
             return;
         };
         self.start_hand_over(ctx, shard, target);
     }
 
-    fn hand_over_target(&self, ctx: &StepContext, shard: ShardId) -> Option<ReplicaId> {
+    fn hand_over_target(
+        &self,
+        ctx: &StepContext,
+        shard: ShardId,
+        is_surplus: bool,
+    ) -> Option<ReplicaId> {
         let row = ctx.tables.shard(shard)?;
         let primary = row.primary?;
         let settings = &ctx.tables.namespace(row.namespace)?.settings;
         let site = |node: NodeId| ctx.tables.node(node).map_or("", |n| n.site.as_str());
-        let unwanted =
-            self.is_emptying(ctx.tables, primary.node) || !settings.allows_site(site(primary.node));
+        let unwanted = is_surplus
+            || self.is_emptying(ctx.tables, primary.node)
+            || !settings.allows_site(site(primary.node));
         let not_before = self.shards.of(shard).no_hand_over_before;
         if !unwanted || not_before.is_some_and(|at| ctx.now < at) {
             return None;

@@ -125,7 +125,11 @@ impl Leader {
             Input::SealResponse(response) => self.on_seal_response(ctx, response),
             Input::HandOverResponse(response) => self.on_hand_over_response(ctx, response),
             Input::ExitReport(report) => self.on_exit_report(ctx, report),
-            Input::TransferRequested { shard, target } => self.start_hand_over(ctx, shard, target),
+            Input::TransferRequested { shard, target } => {
+                // Otherwise rebalancing could undo the operator's choice at once.
+                self.balance.node_changed();
+                self.start_hand_over(ctx, shard, target);
+            }
             Input::ManagerLevels(levels) => self.on_manager_levels(ctx, levels),
             Input::ManagerClocks(walls) => self.manager_clocks = self.clock_offsets(walls, ctx.now),
             Input::Tick { wall_ms } => self.on_tick(ctx, wall_ms),

@@ -1,5 +1,6 @@
 //! Tracks the replica moves of rebalancing. To move a replica, an extra one joins. When that is complete, the replica on
-//! the source node is removed. A move is cancelled only if it makes no progress, however long it takes.
+//! the source node is removed, after a hand-over if it is the primary. A move is cancelled only if it makes no progress,
+//! however long it takes.
 //!
 //! The leader does not know the sizes of shards, so it limits the data in transfer by the time that moves take. It begins
 //! with one move at a time. Each quick move allows one more concurrent move, up to `joins_max`, and a slow move resets the
@@ -10,7 +11,7 @@ use super::leader::Leader;
 use super::load::{Counts, Role};
 use super::message::Condition;
 use super::step_context::StepContext;
-use crate::tables::{NodeState, RowOp, ShardRow, Tables};
+use crate::tables::{RowOp, ShardRow, Tables};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
 use understudy_proto::ids::{LogPosition, NamespaceId, NodeId, ReplicaId, ShardId};
@@ -35,9 +36,10 @@ struct Move {
     source: Option<ReplicaId>,
     target: ReplicaId,
     since: Instant,
-    /// A value that changes whenever the target stores data.
+    /// A value that changes whenever the target stores data, until it is complete.
     progress: Option<(LogPosition, u64)>,
     progress_at: Instant,
+    no_hand_over_before: Instant,
 }
 
 impl Moves {
@@ -55,23 +57,34 @@ impl Moves {
             since: now,
             progress: None,
             progress_at: now,
+            no_hand_over_before: now,
         };
         self.by_shard.entry(shard).or_insert(new);
     }
 
-    /// Continues the moves of earlier leaders: the replicas that join a shard although enough others are up.
+    /// Continues the moves of earlier leaders: the replicas that join a shard although it has enough complete ones. These
+    /// include replacements, because a node that is down now may have been up when the transfer began.
     pub(super) fn adopt(&mut self, ctx: &StepContext) {
-        let is_up = |replica: &ReplicaId| {
-            let node = ctx.tables.node(replica.node);
-            node.is_some_and(|node| node.state == NodeState::Up && node.copy() == *replica)
-        };
         for (shard, row) in ctx.tables.shards() {
-            if let Some(target) = row.joining.difference(&row.leaving).copied().find(is_up)
-                && row.complete_replicas().filter(is_up).count() >= required(ctx.tables, row)
+            if let Some(target) = row.joining.difference(&row.leaving).next()
+                && row.complete_replicas().count() >= required(ctx.tables, row)
             {
-                self.insert(*shard, row, (None, target), ctx.now);
+                self.insert(*shard, row, (None, *target), ctx.now);
             }
         }
+    }
+
+    /// Doubles the time between attempts, because each one blocks writes.
+    pub(super) fn on_hand_over_failed(&mut self, shard: ShardId, now: Instant) {
+        if let Some(it) = self.by_shard.get_mut(&shard) {
+            it.no_hand_over_before = now + now.since(it.progress_at);
+        }
+    }
+
+    pub(super) fn may_hand_over(&self, shard: ShardId, now: Instant) -> bool {
+        self.by_shard
+            .get(&shard)
+            .is_some_and(|it| now >= it.no_hand_over_before)
     }
 
     pub(super) fn slow_down(&mut self) {
@@ -98,10 +111,11 @@ impl Moves {
             .is_some_and(|it| it.target == replica)
     }
 
+    /// Leaves out adopted moves, which may be repairs.
     pub(super) fn count_to(&self, node: NodeId) -> usize {
         self.by_shard
             .values()
-            .filter(|it| it.target.node == node)
+            .filter(|it| it.target.node == node && it.source.is_some())
             .count()
     }
 
@@ -161,12 +175,15 @@ impl Leader {
         for (shard, mut it) in std::mem::take(&mut self.moves.by_shard) {
             let report = self.nodes.report(shard, it.target);
             let progress = report.map(|report| (report.last, report.transfer_batches));
-            if progress != it.progress {
+            let row = ctx.tables.shard(shard);
+            let row = row.filter(|row| row.has_replica(it.target));
+            if row.is_some_and(|row| row.candidates().any(|replica| replica == it.target)) {
+                // A hand-over may be due.
+                self.dirty.insert(shard);
+            } else if progress != it.progress {
                 (it.progress, it.progress_at) = (progress, ctx.now);
             }
             let age = ctx.now.since(it.since);
-            let row = ctx.tables.shard(shard);
-            let row = row.filter(|row| row.has_replica(it.target));
             let is_finished = row.is_some_and(|row| {
                 row.joining.is_empty() && row.copies().count() <= required(ctx.tables, row)
             });

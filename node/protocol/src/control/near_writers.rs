@@ -177,7 +177,7 @@ impl Leader {
         let primary = row.primary?;
         let settings = &ctx.tables.namespace(row.namespace)?.settings;
         let (writer_site, _) = self.near_writers.reports.get(&shard)?.dominant.as_ref()?;
-        // A change of primary would restart the transfer to a joining replica.
+        // A change of primary might restart the transfer to a joining replica.
         let under_way = row.begun.is_some()
             || !row.joining.is_subset(&row.leaving)
             || self.is_latched(shard)

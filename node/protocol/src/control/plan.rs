@@ -85,10 +85,13 @@ impl Leader {
         }
         self.clear_proposal(shard);
         self.release_unassigned(ctx, shard, row);
-        if let Some(op) = self.next_change(ctx, shard, row) {
-            self.propose_change(ctx, shard, row, op);
-        } else {
-            self.plan_hand_over(ctx, shard);
+        match self.next_change(ctx, shard, row) {
+            Some(RowOp::MarkLeaving { copy }) if is_primary(row, copy) => {
+                let is_due = self.moves.may_hand_over(shard, ctx.now);
+                self.plan_hand_over(ctx, shard, is_due);
+            }
+            Some(op) => self.propose_change(ctx, shard, row, op),
+            None => self.plan_hand_over(ctx, shard, false),
         }
     }
 
@@ -360,7 +363,8 @@ impl Leader {
         row.leaving.iter().find(available).copied()
     }
 
-    /// Removes a surplus replica, once enough complete replicas are available.
+    /// Removes a surplus replica, once enough complete replicas are available. At the end of a move this may be the
+    /// primary, for which `plan` requests a hand-over instead.
     fn remove_surplus(&self, ctx: &StepContext, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
         let required = ctx.tables.namespace(row.namespace)?.settings.copies;
         // A shard that is about to become lazy still needs its minimum, which may exceed the new number of replicas.
@@ -409,16 +413,29 @@ impl Leader {
         if available == required {
             return None;
         }
-        let present = row.secondaries.iter().copied();
-        let present = present.filter(|c| replica_state(*c) == ReplicaState::Available);
-        // Remove from the site with the most replicas, then from the least preferred site, then from the source of a
-        // rebalancing move, then from the fullest node.
+        let present = row.complete_replicas().filter(|c| {
+            replica_state(*c) == ReplicaState::Available
+                && (!is_primary(row, *c) || self.moves.contains(shard))
+        });
+        // Remove from the site with the most replicas, then from the least preferred site, then so that a move is not
+        // undone, then without a hand-over, then from the fullest node.
         let in_site = |c: &ReplicaId| site(c).map(|site| spread.count(site));
         let settings = &ctx.tables.namespace(row.namespace)?.settings;
         let rank = |c: &ReplicaId| site(c).map(|site| settings.site_rank(site));
         let fullness = |c: &ReplicaId| self.load(ctx, Role::Copy, row, c.node);
-        let is_source = |c: &ReplicaId| self.moves.is_source(shard, *c);
-        let replica = present.max_by_key(|c| (in_site(c), rank(c), is_source(c), fullness(c)))?;
+        let replica = present.max_by_key(|c| {
+            let ends_move = (
+                self.moves.is_source(shard, *c),
+                !self.moves.is_target(shard, *c),
+            );
+            (
+                in_site(c),
+                rank(c),
+                ends_move,
+                !is_primary(row, *c),
+                fullness(c),
+            )
+        })?;
         Some(RowOp::MarkLeaving { copy: replica })
     }
 
@@ -461,6 +478,10 @@ impl Leader {
         let mark = |it: &mut ShardActivity| *it.short_since.get_or_insert(now);
         self.shards.change(shard, mark)
     }
+}
+
+fn is_primary(row: &ShardRow, replica: ReplicaId) -> bool {
+    row.primary.is_some_and(|it| it.copy() == replica)
 }
 
 /// Removes a replica whose store the operator declared lost. Such a store must have no role, even if its node is

@@ -2,7 +2,8 @@
 
 use super::world::World;
 use std::collections::BTreeSet;
-use understudy_proto::ids::NodeId;
+use understudy_proto::ids::{NodeId, ShardId};
+use understudy_protocol::control::Input;
 use understudy_protocol::tables::sites::SiteHosts;
 use understudy_protocol::tables::{Command, NamespaceSettings};
 
@@ -120,5 +121,111 @@ fn each_namespace_is_balanced_again_after_an_outage() {
                 namespace.name
             );
         }
+    }
+}
+
+/// Three nodes in three sites, with one namespace.
+fn three_nodes(shards: u32, copies: u32, sites: &[&str]) -> (World, [NodeId; 3]) {
+    let mut world = World::founded(1, 1);
+    let nodes = ["a1", "b1", "c1"].map(|name| world.add_node(name, &name[..1], 1_000));
+    world.run(1_000);
+    let settings = NamespaceSettings {
+        copies,
+        sites: sites.iter().map(|it| it.to_string()).collect(),
+        ..NamespaceSettings::default()
+    };
+    let name = "bank".to_string();
+    world
+        .command(Command::CreateNamespace {
+            name,
+            shards,
+            settings,
+        })
+        .unwrap();
+    world.run(3_000);
+    (world, nodes)
+}
+
+fn primaries(world: &mut World, node: NodeId) -> usize {
+    let rows = world.tables().shards().values();
+    rows.filter(|row| row.primary.unwrap().node == node).count()
+}
+
+fn transfer(world: &mut World, shard: ShardId, node: NodeId) {
+    let target = world.nodes[&node].process.copy();
+    world.input(0, Input::TransferRequested { shard, target });
+    world.run(2_000);
+    assert_eq!(world.holder(shard), Some(node));
+}
+
+#[test]
+fn a_new_node_gets_its_share_from_nodes_that_have_only_primaries() {
+    for (copies, sites, share) in [(3, &["a", "b", "c"][..], 8), (1, &[], 4)] {
+        let (mut world, [a1, ..]) = three_nodes(16, copies, sites);
+        let a2 = world.add_node("a2", "a", 1_000);
+        world.run(100_000);
+        assert_eq!([a1, a2].map(|it| primaries(&mut world, it)), [share; 2]);
+        assert_eq!(world.unfinished(), Vec::<String>::new());
+    }
+}
+
+#[test]
+fn primaries_return_to_the_preferred_site_after_the_quiet_period() {
+    for shards in [1, 16] {
+        let (mut world, [a1, b1, _]) = three_nodes(shards, 3, &["a", "b", "c"]);
+        world.crash(a1);
+        world.run(5_000);
+        world.restart(a1);
+        world.run(90_000);
+        assert_eq!(primaries(&mut world, a1), shards as usize);
+
+        let shard = *world.tables().shards().keys().next().unwrap();
+        transfer(&mut world, shard, b1);
+        world.run(50_000);
+        assert_eq!(world.holder(shard), Some(b1));
+        world.run(15_000);
+        assert_eq!(world.holder(shard), Some(a1));
+    }
+}
+
+/// Runs `event` during a move from `a1` to `a2`, and checks that this move then completes.
+fn assert_move_survives(event: impl Fn(&mut World, ShardId, [NodeId; 3])) {
+    let (mut world, [a1, b1, _]) = three_nodes(6, 3, &[]);
+    let a2 = world.add_node("a2", "a", 1_000);
+    world.holds_joins = true;
+    world.run(65_000);
+    let mut rows = world.tables().shards().iter();
+    let shard = *rows.find(|(_, row)| !row.joining.is_empty()).unwrap().0;
+    event(&mut world, shard, [a1, a2, b1]);
+    world.holds_joins = false;
+    world.run(5_000);
+    let nodes = Vec::from_iter(world.tables().shards()[&shard].copies().map(|it| it.node));
+    assert!(nodes.contains(&a2) && !nodes.contains(&a1), "{nodes:?}");
+}
+
+#[test]
+fn a_move_completes_if_its_source_has_become_the_primary() {
+    for has_new_leader in [false, true] {
+        assert_move_survives(|world, shard, [source, ..]| {
+            transfer(world, shard, source);
+            if has_new_leader {
+                world.lose_leader(100);
+                world.run(3_000);
+            }
+        });
+    }
+}
+
+#[test]
+fn a_new_leader_continues_a_move_while_one_of_its_nodes_is_down() {
+    for down in 0..3 {
+        assert_move_survives(|world, _, nodes| {
+            world.crash(nodes[down]);
+            world.run(3_000);
+            world.lose_leader(100);
+            world.run(3_000);
+            world.restart(nodes[down]);
+            world.run(3_000);
+        });
     }
 }

@@ -296,6 +296,11 @@ impl World {
         }
     }
 
+    fn site_of(&self, node: NodeId) -> String {
+        let row = self.managers[0].tables.node(node);
+        row.map(|it| it.site.clone()).unwrap_or_default()
+    }
+
     pub fn crash(&mut self, node: NodeId) {
         self.nodes.get_mut(&node).unwrap().up = false;
     }
@@ -315,11 +320,12 @@ impl World {
     pub fn restart(&mut self, node: NodeId) {
         self.crash(node);
         let (name, store) = (self.nodes[&node].name.clone(), self.nodes[&node].store);
-        let process = self.register(&name, "", store).unwrap_or_else(|_| {
+        let site = self.site_of(node);
+        let process = self.register(&name, &site, store).unwrap_or_else(|_| {
             let replica = ReplicaId { node, store };
             self.command(Command::TakeStoreBack { copy: replica })
                 .unwrap();
-            self.register(&name, "", store).expect("its own store")
+            self.register(&name, &site, store).expect("its own store")
         });
         let old = self.nodes.remove(&node).unwrap();
         let mut new = self.start(&old.name, old.store, process, old.copies, old.rate);
@@ -334,7 +340,8 @@ impl World {
         self.run(300);
         let name = self.nodes[&node].name.clone();
         let store = StoreId(u128::from(self.rng.next()) + 1);
-        let Ok(process) = self.register(&name, "", store) else {
+        let site = self.site_of(node);
+        let Ok(process) = self.register(&name, &site, store) else {
             return false;
         };
         let rate = self.nodes[&node].rate;

@@ -194,3 +194,37 @@ fn a_drained_node_that_is_down_for_long_is_replaced_like_any_other() {
         store: StoreId(away.into())
     }));
 }
+
+#[test]
+fn a_move_whose_hand_overs_fail_is_retried_ever_less_often_and_then_cancelled() {
+    let mut harness = LeaderHarness::new();
+    let settings = NamespaceSettings {
+        copies: 1,
+        ..NamespaceSettings::default()
+    };
+    harness.create("single", 8, settings);
+    harness.step(Input::TablesChanged);
+    harness.register(4);
+    harness.run(CALM + 200, &ALL);
+    let shard = loop {
+        let shard = harness.moving()[0];
+        harness.finish(shard);
+        if harness.row(shard).copies().count() == 2 {
+            break shard;
+        }
+        harness.run(600, &ALL);
+    };
+    let mut attempts = 0;
+    for _ in 0..305 {
+        let requests = handed_over(&harness.run(1_000, &ALL));
+        if let Some(request) = requests.iter().find(|it| it.shard == shard) {
+            attempts += 1;
+            harness.step(Input::HandOverResponse(HandOverResponse {
+                from: harness.row(shard).primary.unwrap(),
+                hand_overs: vec![(*request, HandOverOutcome::Failed)],
+            }));
+        }
+    }
+    assert!((3..12).contains(&attempts), "{attempts}");
+    assert_eq!(harness.row(shard).leaving.len(), 1);
+}
