@@ -24,7 +24,7 @@ use crate::tables::{Namespace, NodeRow, NodeState, ShardRow};
 use crate::time::{Duration, Instant};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use understudy_proto::ids::{NamespaceId, NodeId, ShardId};
+use understudy_proto::ids::{Epoch, NamespaceId, NodeId, ShardId};
 
 /// A round starts one hand-over for this many shards in the cluster, rounded up.
 const SHARDS_PER_HAND_OVER: usize = 64;
@@ -52,11 +52,25 @@ pub(super) struct Balance {
     even: BTreeSet<(Role, NamespaceId)>,
     /// The shard after which the next search starts.
     cursors: BTreeMap<(Role, Scope), ShardId>,
+    /// The primaries that an operator chose, each with the shard's epoch before the hand-over.
+    chosen: BTreeMap<ShardId, (NodeId, Epoch)>,
 }
 
 impl Balance {
-    pub(super) fn row_changed(&mut self, row: Option<&ShardRow>) {
+    /// Restarts the wait for a stable cluster, and exempts the new primary from the return to a more preferred site.
+    pub(super) fn operator_chose(&mut self, shard: ShardId, row: &ShardRow, node: NodeId) {
+        self.chosen.insert(shard, (node, row.epoch));
+        self.node_changed();
+    }
+
+    pub(super) fn row_changed(&mut self, shard: ShardId, row: Option<&ShardRow>) {
         self.exhausted = false;
+        if let Some(&(node, epoch)) = self.chosen.get(&shard)
+            && row
+                .is_none_or(|row| row.epoch > epoch && row.primary.is_none_or(|it| it.node != node))
+        {
+            self.chosen.remove(&shard);
+        }
         let Some(row) = row else {
             // Forget the deleted namespace.
             self.cursors.clear();
@@ -364,8 +378,15 @@ impl Leader {
         let writer_site = self.near_writers.writer_site(shard);
         let leaves_writers =
             writer_site == Some(source.site.as_str()) && source.site != target.site;
+        let is_chosen = self
+            .balance
+            .chosen
+            .get(&shard)
+            .is_some_and(|it| it.0 == source.id);
+        let stays_away = is_chosen && rank(&source.site) > Some(0);
         is_settled(row)
             && !leaves_writers
+            && !stays_away
             && self.may_take_over(ctx, shard, target.copy())
             && rank(&target.site) <= rank(&source.site)
     }

@@ -95,10 +95,7 @@ impl Leader {
 
     pub(super) fn step(&mut self, ctx: &mut StepContext, input: Input) {
         match &input {
-            Input::OwnTermApplied { term } if *term == self.term => {
-                self.own_term_applied = true;
-                self.moves.adopt(ctx);
-            }
+            Input::OwnTermApplied { term } if *term == self.term => self.own_term_applied = true,
             Input::QuorumAcked { sent } => {
                 let sent = (*sent).min(ctx.now);
                 self.exclude_own_outage(ctx, sent);
@@ -122,12 +119,14 @@ impl Leader {
 
     fn on_input(&mut self, ctx: &mut StepContext, input: Input) {
         match input {
+            Input::OwnTermApplied { term } if term == self.term => self.adopt_moves(ctx),
             Input::SealResponse(response) => self.on_seal_response(ctx, response),
             Input::HandOverResponse(response) => self.on_hand_over_response(ctx, response),
             Input::ExitReport(report) => self.on_exit_report(ctx, report),
             Input::TransferRequested { shard, target } => {
-                // Otherwise rebalancing could undo the operator's choice at once.
-                self.balance.node_changed();
+                if let Some(row) = ctx.tables.shard(shard) {
+                    self.balance.operator_chose(shard, row, target.node);
+                }
                 self.start_hand_over(ctx, shard, target);
             }
             Input::ManagerLevels(levels) => self.on_manager_levels(ctx, levels),
@@ -186,7 +185,7 @@ impl Leader {
 
     fn on_row(&mut self, ctx: &mut StepContext, shard: ShardId) {
         let row = ctx.tables.shard(shard);
-        self.balance.row_changed(row);
+        self.balance.row_changed(shard, row);
         self.near_writers.row_changed(shard, row, ctx.now);
         self.mode_changes.on_row(ctx.tables, shard, ctx.now);
         let revision = row.map(|e| e.revision);

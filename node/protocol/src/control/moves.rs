@@ -11,8 +11,10 @@ use super::leader::Leader;
 use super::load::{Counts, Role};
 use super::message::Condition;
 use super::step_context::StepContext;
+use crate::tables::sites::Spread;
 use crate::tables::{RowOp, ShardRow, Tables};
 use crate::time::{Duration, Instant};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use understudy_proto::ids::{LogPosition, NamespaceId, NodeId, ReplicaId, ShardId};
 
@@ -60,18 +62,6 @@ impl Moves {
             no_hand_over_before: now,
         };
         self.by_shard.entry(shard).or_insert(new);
-    }
-
-    /// Continues the moves of earlier leaders: the replicas that join a shard although it has enough complete ones. These
-    /// include replacements, because a node that is down now may have been up when the transfer began.
-    pub(super) fn adopt(&mut self, ctx: &StepContext) {
-        for (shard, row) in ctx.tables.shards() {
-            if let Some(target) = row.joining.difference(&row.leaving).next()
-                && row.complete_replicas().count() >= required(ctx.tables, row)
-            {
-                self.insert(*shard, row, (None, *target), ctx.now);
-            }
-        }
     }
 
     /// Doubles the time between attempts, because each one blocks writes.
@@ -154,6 +144,35 @@ impl Moves {
 }
 
 impl Leader {
+    /// Continues the moves of earlier leaders: the replicas that a shard has beyond enough complete ones. These include
+    /// replacements, because a node that is down now may have been up when the transfer began.
+    pub(super) fn adopt_moves(&mut self, ctx: &StepContext) {
+        for (shard, row) in ctx.tables.shards() {
+            let (complete, required) = (row.complete_replicas().count(), required(ctx.tables, row));
+            let target = match row.joining.difference(&row.leaving).next() {
+                Some(joining) if complete >= required => Some(*joining),
+                _ if complete > required => self.likely_target(ctx, row),
+                _ => None,
+            };
+            if let Some(target) = target {
+                self.moves.insert(*shard, row, (None, target), ctx.now);
+            }
+        }
+    }
+
+    /// A row does not show which complete replica is new. In the site that must give up a replica, a move goes to the node
+    /// with the lower load. A wrong guess only changes which surplus replica is removed.
+    fn likely_target(&self, ctx: &StepContext, row: &ShardRow) -> Option<ReplicaId> {
+        let spread = Spread::of(ctx.tables, row.complete_replicas());
+        row.complete_replicas().min_by_key(|it| {
+            let in_site = ctx
+                .tables
+                .node(it.node)
+                .map(|node| spread.count(&node.site));
+            (Reverse(in_site), self.load(ctx, Role::Copy, row, it.node))
+        })
+    }
+
     pub(super) fn start_move(
         &mut self,
         ctx: &mut StepContext,
@@ -204,7 +223,7 @@ impl Leader {
                 self.dirty.insert(shard);
                 self.balance.node_changed();
             } else if is_finished || has_failed {
-                self.balance.row_changed(ctx.tables.shard(shard));
+                self.balance.row_changed(shard, ctx.tables.shard(shard));
             } else {
                 self.moves.by_shard.insert(shard, it);
             }

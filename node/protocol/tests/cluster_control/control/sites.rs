@@ -170,7 +170,7 @@ fn a_new_node_gets_its_share_from_nodes_that_have_only_primaries() {
 }
 
 #[test]
-fn primaries_return_to_the_preferred_site_after_the_quiet_period() {
+fn primaries_return_to_the_preferred_site_unless_an_operator_moved_them() {
     for shards in [1, 16] {
         let (mut world, [a1, b1, _]) = three_nodes(shards, 3, &["a", "b", "c"]);
         world.crash(a1);
@@ -181,9 +181,17 @@ fn primaries_return_to_the_preferred_site_after_the_quiet_period() {
 
         let shard = *world.tables().shards().keys().next().unwrap();
         transfer(&mut world, shard, b1);
-        world.run(50_000);
+        world.run(100_000);
         assert_eq!(world.holder(shard), Some(b1));
-        world.run(15_000);
+
+        // A failover ends the operator's choice, also if a later failover returns to the chosen node.
+        for node in [b1, a1] {
+            assert_eq!(world.holder(shard), Some(node));
+            world.crash(node);
+            world.run(5_000);
+            world.restart(node);
+            world.run(90_000);
+        }
         assert_eq!(world.holder(shard), Some(a1));
     }
 }
@@ -225,6 +233,23 @@ fn a_new_leader_continues_a_move_while_one_of_its_nodes_is_down() {
             world.lose_leader(100);
             world.run(3_000);
             world.restart(nodes[down]);
+            world.run(3_000);
+        });
+    }
+}
+
+#[test]
+fn a_new_leader_finishes_a_move_whose_target_is_complete() {
+    for steps in 0..8 {
+        assert_move_survives(|world, shard, [source, ..]| {
+            transfer(world, shard, source);
+            world.holds_joins = false;
+            assert!((0..10_000).any(|_| {
+                world.step();
+                world.tables().shards()[&shard].joining.is_empty()
+            }));
+            (0..steps).for_each(|_| world.step());
+            world.lose_leader(100);
             world.run(3_000);
         });
     }
