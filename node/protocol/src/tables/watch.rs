@@ -89,10 +89,16 @@ impl ChangeLog {
         for change in changes {
             let newest = self.ring.back().map_or(Revision::ZERO, |c| c.revision);
             assert!(newest <= change.revision, "revision {newest} goes back");
+            // One entry beyond the limit would double the ring's allocation.
+            self.truncate(TABLE_CHANGES_MAX - 1);
             self.ring.push_back(change.clone());
             self.bytes += change.bytes();
         }
-        while (self.ring.len() > TABLE_CHANGES_MAX || self.bytes > TABLE_CHANGES_BYTES_MAX)
+        self.truncate(TABLE_CHANGES_MAX);
+    }
+
+    fn truncate(&mut self, count_max: usize) {
+        while (self.ring.len() > count_max || self.bytes > TABLE_CHANGES_BYTES_MAX)
             && let Some(oldest) = self.ring.pop_front()
         {
             self.missing_through = oldest.revision;
@@ -153,6 +159,7 @@ mod tests {
             .collect();
         assert_eq!(rest.first(), Some(&4));
         assert_eq!(rest.len(), TABLE_CHANGES_MAX);
+        assert_eq!(log.ring.capacity(), TABLE_CHANGES_MAX);
         assert_eq!(log.after(Revision(1 << 40)).unwrap().count(), 0);
     }
 
