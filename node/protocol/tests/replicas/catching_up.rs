@@ -364,8 +364,18 @@ fn the_log_is_kept_for_a_snapshot_that_pauses() {
     assert_eq!([10_000, 40_000].map(keeps_log), [true, false]);
 }
 
-/// Changes the primary while a snapshot is in the given phase.
 fn with_next_primary(in_sync: bool, has_all_chunks: bool, orphans_a_write: bool) -> Nodes {
+    // The new primary's first trims precede the subscription.
+    change_primary(in_sync, has_all_chunks, orphans_a_write, 2_200)
+}
+
+/// Changes the primary while a snapshot is in the given phase. The snapshot's target learns of the change after `delay_ms`.
+fn change_primary(
+    in_sync: bool,
+    has_all_chunks: bool,
+    orphans_a_write: bool,
+    delay_ms: u64,
+) -> Nodes {
     const OBJECTS: u64 = 600;
     let steps = Steps {
         chunk_bytes: 50 * LARGE,
@@ -429,8 +439,7 @@ fn with_next_primary(in_sync: bool, has_all_chunks: bool, orphans_a_write: bool)
     let (_, there, back) = &mut nodes.others[0];
     *there = Link::new(NodeId(3), NodeId(2), there.delay, FAST);
     *back = Link::new(NodeId(2), NodeId(3), back.delay, FAST);
-    // The new primary's first trims precede the subscription.
-    nodes.pass_ms(1_500);
+    nodes.pass_ms(delay_ms);
     nodes.others[0].0.assign(row(3, 3, &[]));
     nodes
 }
@@ -497,7 +506,7 @@ fn a_snapshot_that_the_new_primary_does_not_confirm_starts_again() {
 #[test]
 fn a_new_primary_on_a_nearly_full_disk_does_not_wait_for_a_snapshot_to_resume() {
     let is_trimmed = [DiskSpace::Enough, DiskSpace::Short { left: 20_000 }].map(|space| {
-        let mut nodes = with_next_primary(false, false, false);
+        let mut nodes = change_primary(false, false, false, 1_500);
         nodes.others.clear();
         let base = |nodes: &Nodes| nodes.primary.copies.get(SHARD).unwrap().meta().live.base;
         let before = base(&nodes);
