@@ -10,11 +10,14 @@ use std::time::Duration;
 use understudy_devcluster::local_cluster::ready::START_TIMEOUT;
 use understudy_devcluster::local_cluster::{Shape, bulk_load};
 use understudy_devcluster::measure::metrics;
-use understudy_etcd::messages::etcdserverpb::{PutRequest, kv_client::KvClient};
+use understudy_etcd::messages::etcdserverpb::{
+    PutRequest, RangeRequest, RequestOp, TxnRequest, kv_client::KvClient, request_op::Request,
+};
 use understudy_proto::v1::namespace_policy::Mode;
 
 const OBJECTS: usize = 8_000;
 const SESSIONS: usize = 1_000;
+const LARGE_VALUES: usize = 120;
 const REQUESTS: usize = 2_000;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -69,18 +72,24 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
             .unwrap()
             .connect_lazy(),
     );
-    let put_with_etcd = |n: usize| {
-        let request = PutRequest {
-            key: n.to_string().into(),
-            value: value.clone(),
-            ..PutRequest::default()
-        };
-        let mut etcd = etcd.clone();
-        async move {
-            etcd.put(request).await.unwrap();
-        }
+    let put = |key: String, value: &Bytes| PutRequest {
+        key: key.into(),
+        value: value.clone(),
+        ..PutRequest::default()
     };
-    stream::iter(0..REQUESTS / 2)
+    let get = |key: String| RangeRequest {
+        key: key.into(),
+        ..RangeRequest::default()
+    };
+    let etcd = &etcd;
+    let put_with_etcd = |n: usize| async move {
+        etcd.clone().put(put(n.to_string(), value)).await.unwrap();
+    };
+    for n in 0..LARGE_VALUES {
+        let request = put(format!("large/{n}"), &vec![7; 500_000].into());
+        etcd.clone().put(request).await.unwrap();
+    }
+    stream::iter(0..REQUESTS)
         .for_each_concurrent(16, put_with_etcd)
         .await;
     let rows = (0..OBJECTS).map(|n| (n.to_string().into(), value.clone()));
@@ -127,6 +136,31 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
         .await;
     let (waits, all) = count_reads();
     assert!(all > REQUESTS / 4 && waits < all / 5);
+
+    fs::write(&reads, "").unwrap();
+    let get_with_etcd = |n: usize| async move {
+        let response = etcd.clone().range(get(n.to_string())).await.unwrap();
+        assert_eq!(response.get_ref().count, 1);
+    };
+    stream::iter(REQUESTS / 2..REQUESTS)
+        .for_each_concurrent(16, get_with_etcd)
+        .await;
+    let (waits, all) = count_reads();
+    assert!(all > REQUESTS / 8 && waits < all / 5);
+
+    // The branch that does not run names 60 MB.
+    fs::write(&reads, "").unwrap();
+    let op = |request| RequestOp {
+        request: Some(request),
+    };
+    let large = (0..LARGE_VALUES).map(|n| op(Request::RequestRange(get(format!("large/{n}")))));
+    let request = TxnRequest {
+        compare: Vec::new(),
+        success: vec![op(Request::RequestPut(put("0".into(), value)))],
+        failure: large.collect(),
+    };
+    etcd.clone().txn(request).await.unwrap();
+    assert!((10..LARGE_VALUES * 3 / 4).contains(&count_reads().1));
 
     fs::write(&reads, "").unwrap();
     run("namespace alter bank --pause-expiry false");

@@ -38,6 +38,9 @@ const CACHED_STREAK_MAX: u32 = 10_000;
 const PARKED_MAX: usize = 4_096;
 /// The concurrent loads for one input.
 const LOADS_MAX: usize = 16;
+/// No further load starts for an input after this many bytes. An input may name far more objects than its step reads or
+/// the cache holds.
+const LOAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// An input continues after this long without a finished load. A hung disk thus stalls the thread, and its shards fail over.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -170,10 +173,14 @@ impl Driver {
             return missing;
         }
         state.cached_streak = 0;
+        let mut bytes = 0;
         while (!state.is_disk_slow() || state.parked.len() >= PARKED_MAX)
             && let Some(lookup) = missing.pop()
         {
-            load(database, &lookup, &state.score);
+            bytes += load(database, &lookup, &state.score);
+            if bytes >= LOAD_BYTES_MAX {
+                missing.clear();
+            }
         }
         self.now = understudy_runtime::clock::now();
         missing
@@ -210,7 +217,12 @@ impl Driver {
                 threads.run(move || load(&database, &lookup, &score))
             });
             let mut loads = loads.buffer_unordered(LOADS_MAX);
-            while let Ok(Some(_)) = tokio::time::timeout(LOAD_TIMEOUT, loads.next()).await {}
+            let mut bytes = 0;
+            while bytes < LOAD_BYTES_MAX
+                && let Ok(Some(loaded)) = tokio::time::timeout(LOAD_TIMEOUT, loads.next()).await
+            {
+                bytes += loaded.unwrap_or(0);
+            }
             if let Some(ticket) = ticket {
                 mailbox.push(Command::Loaded(ticket));
             }
@@ -218,14 +230,15 @@ impl Driver {
     }
 }
 
-fn load(database: &Database, lookup: &Lookup, score: &AtomicU32) {
+fn load(database: &Database, lookup: &Lookup, score: &AtomicU32) -> usize {
     let began = Instant::now();
-    database.load(lookup);
+    let bytes = database.load(lookup);
     let is_slow = began.elapsed() >= SLOW_LOAD;
     let _ = score.fetch_update(Relaxed, Relaxed, |score| match is_slow {
         true => Some(SCORE_MAX.min(score + SLOW_LOAD_SCORE)),
         false => score.checked_sub(1),
     });
+    bytes
 }
 
 fn request_lookups(shard: ShardId, generation: Generation, request: &Request) -> Vec<Lookup> {

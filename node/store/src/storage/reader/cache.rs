@@ -42,9 +42,10 @@ impl Database {
                 .is_ok()
     }
 
-    /// Ignores errors, because the read that follows reports them.
-    pub fn load(&self, Lookup(family, key): &Lookup) {
-        drop(self.db.get_pinned_cf(self.family(*family), key));
+    /// Returns the size of the value. Ignores errors, because the read that follows reports them.
+    pub fn load(&self, Lookup(family, key): &Lookup) -> usize {
+        let value = self.db.get_pinned_cf(self.family(*family), key);
+        value.ok().flatten().map_or(0, |it| it.len())
     }
 
     /// Estimates the cache that the filters of the dedup entries need, so that a new idempotency key reads no file.
