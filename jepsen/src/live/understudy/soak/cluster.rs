@@ -138,6 +138,8 @@ impl System for Cluster {
             start.arguments.extend([
                 format!("--founding-replace-after-ms={wait_ms}"),
                 format!("--balance-after-ms={wait_ms}"),
+                format!("--raft-snapshot-every={}", self.scale.raft_entries()),
+                format!("--raft-log-kept={}", self.scale.raft_entries() / 5),
             ]);
             return start;
         }

@@ -36,7 +36,7 @@ pub struct Soak {
     #[arg(long, default_value = "60m", value_parser = parse_run_time)]
     time: Duration,
     /// Operations per second, for all clients together
-    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(100..=20_000))]
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(100..=20_000))]
     rate: u32,
     /// The days for which idempotency keys are kept. With 30 none is removed, and the run must fail
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=30))]

@@ -56,6 +56,11 @@ impl Scale {
         (self.accounts() * 128).max(256 * 1_024)
     }
 
+    /// The managers' log turns over at least once a day.
+    pub fn raft_entries(self) -> u64 {
+        u64::from(NEW_CLIENTS_PER_SECOND) * self.day().as_secs()
+    }
+
     /// A retry must not come after its idempotency key has expired.
     pub fn deadline(self) -> Duration {
         (self.day() / 2).min(Duration::from_secs(10))
@@ -128,6 +133,11 @@ impl fmt::Display for Scale {
                 "log of a shard",
                 format!("{} KiB", self.log_bytes() / 1_024),
                 "64 MiB",
+            ),
+            (
+                "log of the managers",
+                format!("{} entries", self.raft_entries()),
+                "10,000",
             ),
             ("cache of a node", format!("{CACHE_MIB} MiB"), "2 GiB"),
             ("write buffer", format!("{WRITE_BUFFER_MIB} MiB"), "64 MiB"),
