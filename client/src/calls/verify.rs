@@ -89,31 +89,46 @@ impl Namespace {
     /// Compares all replicas of the shard with this index against its primary, without blocking writes. Replicas that
     /// differ are rebuilt.
     pub async fn verify(&self, shard: u32) -> Result<Verified, Error> {
-        verify(self, shard, false).await
+        verify(self, shard, Tie::KeepBoth).await
     }
 
     /// Like [`Namespace::verify`], but the primary wins a tie, as with two replicas. The other version is then lost.
     /// Fails if the primary changes meanwhile.
     pub async fn verify_trusting_primary(&self, shard: u32) -> Result<Verified, Error> {
-        verify(self, shard, true).await
+        verify(self, shard, Tie::FirstPrimaryWins).await
+    }
+
+    /// Like [`Namespace::verify_trusting_primary`], but fails unless `node` is the primary. Prefer this call, because the
+    /// managers may move a primary at any time.
+    pub async fn verify_trusting(&self, shard: u32, node: NodeId) -> Result<Verified, Error> {
+        verify(self, shard, Tie::NodeWins(node.0)).await
     }
 }
 
+#[derive(Clone, Copy)]
+enum Tie {
+    KeepBoth,
+    FirstPrimaryWins,
+    NodeWins(u64),
+}
+
 /// Verifies all pages of a shard. Each request gets the full `deadline` setting.
-async fn verify(namespace: &Namespace, shard: u32, primary_wins: bool) -> Result<Verified, Error> {
+async fn verify(namespace: &Namespace, shard: u32, mut tie: Tie) -> Result<Verified, Error> {
     check::name("namespace", namespace.name()).map_err(Error::Invalid)?;
     let (mut verified, mut replicas) = (Verified::default(), BTreeMap::new());
-    let (mut after, mut trusted) = (None, None);
+    let mut after = None;
     loop {
-        let part = compare(namespace, shard, after.clone(), false).await?;
-        // A large shard takes hours. So a tie is broken only after a response has shown that the primary is the same.
-        if primary_wins {
-            let trusted = *trusted.get_or_insert(part.primary);
+        let part = compare(namespace, shard, after.clone(), None).await?;
+        if let Tie::FirstPrimaryWins = tie {
+            tie = Tie::NodeWins(part.primary);
+        }
+        // Older nodes ignore `trusted_node`. So a tie is broken only after a response has named the trusted primary.
+        if let Tie::NodeWins(trusted) = tie {
             check_primary(trusted, part.primary)?;
             let differs = part.copies.iter().any(|it| it.differing > 0);
             let mut pages = 0;
             while differs && pages < part.pages {
-                let again = compare(namespace, shard, after, true).await?;
+                let again = compare(namespace, shard, after, Some(trusted)).await?;
                 check_primary(trusted, again.primary)?;
                 (pages, after) = (pages + again.pages, again.next);
                 if after.is_none() {
@@ -135,7 +150,7 @@ fn check_primary(trusted: u64, primary: u64) -> Result<(), Error> {
         return Ok(());
     }
     let why = format!(
-        "the primary moved from node {trusted} to node {primary}. Move it back, and verify again; the managers' setting `balance_after_ms = 0` keeps it in place"
+        "the primary is node {primary}, and not the trusted node {trusted}. Move the primary to node {trusted}, and verify again; the managers' setting `balance_after_ms = 0` keeps primaries in place"
     );
     Err(Error::Refused(Failure::no(Reason::NotAllowed, why)))
 }
@@ -145,7 +160,7 @@ async fn compare(
     namespace: &Namespace,
     shard: u32,
     after: Option<Bytes>,
-    primary_wins: bool,
+    trusted: Option<u64>,
 ) -> Result<v1::VerifyResponse, Error> {
     let shared = namespace.shared();
     let deadline = shared.deadline(None);
@@ -157,7 +172,8 @@ async fn compare(
         after,
         deadline_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1),
         refuse_forwarding: false,
-        primary_wins,
+        primary_wins: trusted.is_some(),
+        trusted_node: trusted.unwrap_or(0),
     };
     any_server::call(shared, call.long_running(), move |channel| {
         let request = request.clone();

@@ -13,6 +13,7 @@ async fn only_the_primary_at_the_start_wins_a_tie() {
             let is_first = request.after.is_none();
             let primary = if is_first { 1 } else { later_primary };
             if request.primary_wins && !is_first {
+                assert_eq!(request.trusted_node, 1);
                 won.send(primary).unwrap();
             }
             let replica = v1::verify_response::Copy {

@@ -3,17 +3,22 @@
 use super::bytes::{to_json, to_text};
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
+use super::member_arg::MemberArg;
 use super::output::{Rows, note};
 use super::show::or_dash;
 use serde_json::{Value, json};
 use understudy_client::{Verified, VerifiedCopy};
+use understudy_proto::NodeId;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Only this shard of the namespace (index)
     shard: Option<u32>,
-    /// Rebuild a differing replica even in a tie, as with two replicas. Its version of the data is then lost
-    #[arg(long, requires = "shard")]
+    /// Let this node (name or id) win a tie, as with two replicas. The other version of the data is then lost. The node must be the primary
+    #[arg(long, value_name = "NODE", requires = "shard")]
+    trust: Option<MemberArg>,
+    /// Like --trust, for the node that is the primary when the command starts
+    #[arg(long, requires = "shard", conflicts_with = "trust")]
     primary_wins: bool,
     #[command(flatten)]
     client: ClientFlags,
@@ -28,11 +33,16 @@ pub async fn run(args: Args) -> CommandResult {
         Some(shard) => vec![shard],
         None => all_shards(&context).await?,
     };
+    let trusted = match &args.trust {
+        Some(node) => Some(NodeId(node.node_id(&context).await?)),
+        None => None,
+    };
     let mut compared: Vec<Compared> = Vec::new();
     for shard in shards {
-        let result = match args.primary_wins {
-            true => context.namespace().verify_trusting_primary(shard).await,
-            false => context.namespace().verify(shard).await,
+        let result = match trusted {
+            Some(node) => context.namespace().verify_trusting(shard, node).await,
+            None if args.primary_wins => context.namespace().verify_trusting_primary(shard).await,
+            None => context.namespace().verify(shard).await,
         };
         let what = || format!("comparing the copies of shard {shard}");
         let result = result.map_err(|error| CommandError::of(what(), &error));
@@ -64,9 +74,9 @@ pub async fn run(args: Args) -> CommandResult {
             }
         }
     }
-    if exit == Exit::Failed && !args.primary_wins {
+    if exit == Exit::Failed && !args.primary_wins && trusted.is_none() {
         note!(
-            "an outvoted copy is rebuilt. In a tie both versions stay: move the primary to the right copy, and verify that shard with --primary-wins"
+            "an outvoted copy is rebuilt. In a tie both versions stay: move the primary to the right copy, and verify that shard with --trust NODE"
         );
     }
     Ok(exit)

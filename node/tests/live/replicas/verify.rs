@@ -8,8 +8,10 @@ use serde_json::{Value, json};
 use std::future::IntoFuture;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
+use tonic::transport::Endpoint;
 use understudy_client::Client;
 use understudy_devcluster::local_cluster::LocalCluster;
+use understudy_proto::v1::{VerifyRequest, objects_client::ObjectsClient};
 use understudy_store::storage::keys::Family;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -215,5 +217,58 @@ async fn the_scrub_in_the_background_finds_it_by_itself() {
         pause!(polling, "nobody found it");
     }
     until_consistent(&cluster).await;
+    assert_eq!(cluster.stop().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn only_the_trusted_node_wins_a_tie() {
+    let (mut cluster, dir, client) = serving::cluster(1, 2, NAMESPACE, 1).await;
+    let namespace = client.namespace(NAMESPACE);
+    write_all(&client, "as it was").await;
+    for n in 2_000..OBJECTS {
+        namespace.put(key(n), "later").await.unwrap();
+    }
+    until_consistent(&cluster).await;
+    restart_altered(&mut cluster, &dir, "node-2").await;
+    let make_primary = async |name| {
+        serving::until_healthy(&client, 2, LIMIT).await;
+        let node = node_of(&client, name).await;
+        if primary(&client).await != node {
+            let moved = client.cluster().transfer(NAMESPACE, 0, Some(node)).await;
+            assert_eq!(moved.unwrap().primary, node);
+        }
+        until_found(&cluster, |shard| {
+            shard["copies"][0]["differing"] == json!(2)
+        })
+        .await;
+    };
+    let trust_node_1 = || {
+        let command = ["cluster", "verify", "0", "--trust", "node-1"];
+        run_cli::ask(&cluster.endpoints().join(","), &command, b"")
+    };
+
+    make_primary("node-2").await;
+    let refused = trust_node_1();
+    assert!(
+        refused.stderr.contains("not the trusted node"),
+        "{}",
+        refused.stderr
+    );
+    // The primary can also change after the client has checked it.
+    let request = VerifyRequest {
+        namespace: NAMESPACE.to_string(),
+        primary_wins: true,
+        trusted_node: node_of(&client, "node-1").await,
+        ..VerifyRequest::default()
+    };
+    let endpoint = Endpoint::from_shared(cluster.member("node-1").unwrap().endpoint());
+    let mut objects = ObjectsClient::new(endpoint.unwrap().connect_lazy());
+    assert!(objects.verify(request).await.unwrap().get_ref().copies[0].differing > 0);
+
+    make_primary("node-1").await;
+    assert_eq!(trust_node_1().status, 1);
+    let found = until_consistent(&cluster).await;
+    assert_eq!(found["shards"][0]["objects"], json!(OBJECTS));
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }

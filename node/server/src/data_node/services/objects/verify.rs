@@ -32,12 +32,13 @@ pub(crate) async fn run(
         );
         Failure::field("shard", why)
     })?;
+    let primary_wins = request.primary_wins && [0, node.me.node.0].contains(&request.trusted_node);
     let end = Instant::now() + CALL_SPAN;
     let mut after = request.after.clone();
     let mut total = v1::VerifyResponse::default();
     let mut replicas: BTreeMap<ReplicaId, Copy> = BTreeMap::new();
     loop {
-        let page = match scrub::compare(node, shard, after.clone(), request.primary_wins).await {
+        let page = match scrub::compare(node, shard, after.clone(), primary_wins).await {
             Ok(page) => page,
             // Return the results so far. The caller resumes after them.
             Err(_) if total.pages > 0 => break,
