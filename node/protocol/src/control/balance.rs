@@ -20,7 +20,7 @@ use super::leader::Leader;
 use super::load::{Counts, Role, Scope, share};
 use super::step_context::StepContext;
 use crate::tables::sites::Spread;
-use crate::tables::{Namespace, NodeRow, NodeState, ShardRow};
+use crate::tables::{Namespace, NodeRow, NodeState, ShardRow, Tables};
 use crate::time::{Duration, Instant};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -52,30 +52,59 @@ pub(super) struct Balance {
     even: BTreeSet<(Role, NamespaceId)>,
     /// The shard after which the next search starts.
     cursors: BTreeMap<(Role, Scope), ShardId>,
-    /// The primaries that an operator chose, each with the shard's epoch before the hand-over.
-    chosen: BTreeMap<ShardId, (NodeId, Epoch)>,
+    chosen: BTreeMap<ShardId, BTreeMap<NodeId, Choice>>,
+}
+
+/// An operator's request to make a node the primary. The hand-over may fail, so a choice ends only when another node
+/// becomes the primary.
+#[derive(Debug)]
+struct Choice {
+    /// The shard's epoch before the hand-over.
+    epoch: Epoch,
+    /// The namespace's sites at that time. A later change of them overrides the choice.
+    sites: Vec<String>,
 }
 
 impl Balance {
-    /// Restarts the wait for a stable cluster, and exempts the new primary from the return to a more preferred site.
-    pub(super) fn operator_chose(&mut self, shard: ShardId, row: &ShardRow, node: NodeId) {
-        self.chosen.insert(shard, (node, row.epoch));
+    /// Records the choice, and restarts the wait for a stable cluster.
+    pub(super) fn operator_chose(&mut self, tables: &Tables, shard: ShardId, node: NodeId) {
+        if let Some(row) = tables.shard(shard)
+            && let Some(namespace) = tables.namespace(row.namespace)
+        {
+            let (epoch, sites) = (row.epoch, namespace.settings.sites.clone());
+            self.chosen
+                .entry(shard)
+                .or_default()
+                .insert(node, Choice { epoch, sites });
+        }
         self.node_changed();
+    }
+
+    /// Returns whether an operator has moved the primary to this node outside the first site.
+    fn is_pinned(&self, tables: &Tables, shard: ShardId, node: &NodeRow) -> bool {
+        let choice = self.chosen.get(&shard).and_then(|it| it.get(&node.id));
+        choice
+            .zip(tables.shard(shard))
+            .is_some_and(|(choice, row)| {
+                let settings = tables.namespace(row.namespace).map(|it| &it.settings);
+                row.primary.is_some_and(|it| it.node == node.id)
+                    && settings
+                        .is_some_and(|it| it.sites == choice.sites && it.site_rank(&node.site) > 0)
+            })
     }
 
     pub(super) fn row_changed(&mut self, shard: ShardId, row: Option<&ShardRow>) {
         self.exhausted = false;
-        if let Some(&(node, epoch)) = self.chosen.get(&shard)
-            && row
-                .is_none_or(|row| row.epoch > epoch && row.primary.is_none_or(|it| it.node != node))
-        {
-            self.chosen.remove(&shard);
-        }
         let Some(row) = row else {
             // Forget the deleted namespace.
             self.cursors.clear();
+            self.chosen.remove(&shard);
             return self.search_again();
         };
+        if let Some(choices) = self.chosen.get_mut(&shard) {
+            let primary = row.primary.map(|it| it.node);
+            choices.retain(|node, it| it.epoch == row.epoch || primary == Some(*node));
+        }
         for role in [Role::Copy, Role::Primary] {
             self.even.remove(&(role, row.namespace));
         }
@@ -312,6 +341,7 @@ impl Leader {
                 let is_busy = self.moves.contains(shard) || self.shards.of(shard).is_changing();
                 (keeps_even || is_preferred)
                     && !is_busy
+                    && !self.balance.is_pinned(ctx.tables, shard, source)
                     && self.may_start(role, id)
                     && match role {
                         Role::Copy => self.may_move(ctx, shard, source, target),
@@ -378,15 +408,8 @@ impl Leader {
         let writer_site = self.near_writers.writer_site(shard);
         let leaves_writers =
             writer_site == Some(source.site.as_str()) && source.site != target.site;
-        let is_chosen = self
-            .balance
-            .chosen
-            .get(&shard)
-            .is_some_and(|it| it.0 == source.id);
-        let stays_away = is_chosen && rank(&source.site) > Some(0);
         is_settled(row)
             && !leaves_writers
-            && !stays_away
             && self.may_take_over(ctx, shard, target.copy())
             && rank(&target.site) <= rank(&source.site)
     }

@@ -124,9 +124,7 @@ impl Leader {
             Input::HandOverResponse(response) => self.on_hand_over_response(ctx, response),
             Input::ExitReport(report) => self.on_exit_report(ctx, report),
             Input::TransferRequested { shard, target } => {
-                if let Some(row) = ctx.tables.shard(shard) {
-                    self.balance.operator_chose(shard, row, target.node);
-                }
+                self.balance.operator_chose(ctx.tables, shard, target.node);
                 self.start_hand_over(ctx, shard, target);
             }
             Input::ManagerLevels(levels) => self.on_manager_levels(ctx, levels),

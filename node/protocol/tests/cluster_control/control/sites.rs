@@ -254,3 +254,36 @@ fn a_new_leader_finishes_a_move_whose_target_is_complete() {
         });
     }
 }
+
+#[test]
+fn an_operators_choice_outlasts_a_new_node_and_a_failed_transfer_but_not_a_change_of_sites() {
+    let (mut world, [_, b1, c1]) = three_nodes(4, 3, &["a", "b", "c"]);
+    let shards = Vec::from_iter(world.tables().shards().keys().copied());
+    for shard in &shards {
+        transfer(&mut world, *shard, b1);
+    }
+    let (shard, target) = (shards[0], world.nodes[&c1].process.copy());
+    world.crash(c1);
+    world.run(3_000);
+    world.input(0, Input::TransferRequested { shard, target });
+    world.restart(c1);
+    world.add_node("b2", "b", 1_000);
+    world.run(100_000);
+    assert_eq!(primaries(&mut world, b1), 4);
+
+    let settings = NamespaceSettings {
+        copies: 3,
+        sites: ["c", "a", "b"].map(String::from).into(),
+        ..NamespaceSettings::default()
+    };
+    let (name, revision) = ("bank".to_string(), None);
+    world
+        .command(Command::AlterNamespace {
+            name,
+            revision,
+            settings,
+        })
+        .unwrap();
+    world.run(100_000);
+    assert_eq!(primaries(&mut world, c1), 4);
+}
