@@ -95,6 +95,8 @@ impl ChangeLog {
             self.bytes += change.bytes();
         }
         self.truncate(TABLE_CHANGES_MAX);
+        // A ring from a snapshot has any capacity, and in time touches all of it.
+        self.ring.shrink_to(TABLE_CHANGES_MAX);
     }
 
     fn truncate(&mut self, count_max: usize) {
@@ -161,6 +163,21 @@ mod tests {
         assert_eq!(rest.len(), TABLE_CHANGES_MAX);
         assert_eq!(log.ring.capacity(), TABLE_CHANGES_MAX);
         assert_eq!(log.after(Revision(1 << 40)).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_ring_from_a_snapshot_has_no_spare_capacity() {
+        let mut log = ChangeLog::default();
+        log.extend(&vec![change(1); TABLE_CHANGES_MAX]);
+        let snapshot = rmp_serde::to_vec_named(&log).unwrap();
+        let mut log: ChangeLog = rmp_serde::from_slice(&snapshot).unwrap();
+        println!(
+            "{} of {} bytes",
+            log.ring.capacity(),
+            size_of::<TableChange>()
+        );
+        log.extend(&[change(2)]);
+        assert_eq!(log.ring.capacity(), TABLE_CHANGES_MAX);
     }
 
     #[test]
