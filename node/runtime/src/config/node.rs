@@ -35,7 +35,7 @@ section! {
         /// least 1 MiB. 0: half of the cache, but at most 64 MiB.
         write_buffer_bytes: u64 = 0,
         /// Maximum number of data files that RocksDB keeps open, at least 64. 0: derived from the process's limits of open
-        /// files and of memory, and at least 512.
+        /// files and of memory.
         open_files: u32 = 0,
         /// Disk space that the node keeps free for its own work, such as compactions. The reserve is capped at an
         /// eighth of the disk. Writes that would use it are refused with STORAGE_FULL.

@@ -22,6 +22,7 @@ const MACHINE_CACHE_DIVISOR: u64 = 8;
 const MACHINE_CACHE_BYTES_MIN: u64 = 128 * MIB;
 /// The store gets the open files that the connections do not need, and at least an eighth.
 const CONNECTION_FILES: u64 = 28_000;
+/// The store gets at least this many, unless that is more than half of the process's limit.
 const OPEN_FILES_MIN: u64 = 512;
 const OPEN_FILES_MAX: u64 = 262_144;
 /// An open file takes a few KiB outside the cache.
@@ -88,12 +89,13 @@ impl Budget {
         let by_cache = set(storage.cache_bytes).map(|it| it.saturating_mul(4).max(LIMIT_BYTES_MIN));
         let affordable = limit.map_or(usize::MAX, |limit| (limit / BYTES_PER_PROCESSOR) as usize);
         let processors = processors.min(affordable);
+        let files_min = OPEN_FILES_MIN.min(files / 2);
         let files = files.saturating_sub(CONNECTION_FILES).max(files / 8);
         let files = files.min(limit.unwrap_or(u64::MAX) / LIMIT_BYTES_PER_FILE);
         Budget {
             limit,
             open_files: match storage.open_files {
-                0 => files.clamp(OPEN_FILES_MIN, OPEN_FILES_MAX) as u32,
+                0 => files.clamp(files_min, OPEN_FILES_MAX) as u32,
                 configured => configured,
             },
             target: limit.into_iter().chain(by_cache).min().unwrap_or(u64::MAX),
@@ -169,6 +171,7 @@ mod tests {
     #[test]
     fn the_cache_and_the_open_files_follow_the_machine() {
         for (cgroup, memory, files, expected) in [
+            (None, 512, 256, (128, 128)),
             (None, 512, 1_024, (128, 512)),
             (None, 16_384, 20_000, (2_048, 2_500)),
             (None, 65_536, 65_536, (8_192, 37_536)),
