@@ -74,10 +74,19 @@ pub async fn run(args: Args) -> CommandResult {
             }
         }
     }
-    if exit == Exit::Failed && !args.primary_wins && trusted.is_none() {
-        note!(
+    let mut results = compared.iter().flat_map(|(_, result)| result);
+    let is_outvoted = results.any(|it| !it.primary_differs.is_empty());
+    match args.primary_wins || trusted.is_some() {
+        _ if exit != Exit::Failed => {}
+        true if is_outvoted => note!(
+            "this is no tie: the other replicas outvote the primary, which hands over. The next comparison rebuilds its replica. To save its version, stop its node and copy the data directory"
+        ),
+        true => note!(
+            "the replica that differs is now rebuilt from the primary, unless a replica was not compared. Verify again to confirm the repair"
+        ),
+        false => note!(
             "an outvoted copy is rebuilt. In a tie both versions stay: move the primary to the right copy, and verify that shard with --trust NODE"
-        );
+        ),
     }
     Ok(exit)
 }

@@ -267,7 +267,8 @@ async fn only_the_trusted_node_wins_a_tie() {
     assert!(objects.verify(request).await.unwrap().get_ref().copies[0].differing > 0);
 
     make_primary("node-1").await;
-    assert_eq!(trust_node_1().status, 1);
+    let repaired = trust_node_1();
+    assert!(repaired.status == 1 && repaired.stderr.contains("is now rebuilt"));
     let found = until_consistent(&cluster).await;
     assert_eq!(found["shards"][0]["objects"], json!(OBJECTS));
     assert_eq!(cluster.stop().await, Vec::<String>::new());
