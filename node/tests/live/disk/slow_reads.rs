@@ -11,7 +11,8 @@ use understudy_devcluster::local_cluster::ready::START_TIMEOUT;
 use understudy_devcluster::local_cluster::{Shape, bulk_load};
 use understudy_devcluster::measure::metrics;
 use understudy_etcd::messages::etcdserverpb::{
-    PutRequest, RangeRequest, RequestOp, TxnRequest, kv_client::KvClient, request_op::Request,
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, kv_client::KvClient,
+    request_op::Request,
 };
 use understudy_proto::v1::namespace_policy::Mode;
 
@@ -174,4 +175,21 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
         .await;
     let (waits, all) = count_reads();
     assert!(all > SESSIONS / 4 && waits < all / 2);
+
+    fs::write(&reads, "").unwrap();
+    run("delete -n bank --prefix 70");
+    run("delete -n bank --prefix 71");
+    let (waits, all) = count_reads();
+    assert!(all > 100 && waits < 100);
+
+    fs::write(&reads, "").unwrap();
+    let request = DeleteRangeRequest {
+        key: "10".into(),
+        range_end: "12".into(),
+        prev_kv: false,
+    };
+    let response = etcd.clone().delete_range(request).await.unwrap();
+    assert_eq!(response.get_ref().deleted, 222);
+    let (waits, all) = count_reads();
+    assert!(all > 100 && waits < 100);
 }

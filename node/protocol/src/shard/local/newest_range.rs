@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The first and the maximum page size of store reads. Most ranges are small, and reading past their end is wasted.
 const PAGE_BYTES_FIRST: usize = 4 * 1024;
-const PAGE_BYTES_MAX: usize = 1024 * 1024;
+const PAGE_BYTES_MAX: usize = 64 * 1024;
 
 /// The number of objects and bytes that may still be read.
 #[derive(Clone, Copy, Debug)]

@@ -16,14 +16,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
+use understudy_etcd::{Keys, named_keys};
+use understudy_proto::limits::COMPUTED_OBJECTS_MAX;
 use understudy_proto::{NodeId, ShardId};
+use understudy_protocol::computed::DELETE_PREFIX;
 use understudy_protocol::record::Record;
 use understudy_protocol::record::replication_format::SentRecord;
-use understudy_protocol::request::Request;
+use understudy_protocol::request::{Call, Request};
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::store::Generation;
 use understudy_protocol::transaction::Kind;
-use understudy_store::storage::{Database, Lookup};
+use understudy_store::storage::{Database, Lookup, ObjectRange};
 
 /// One of this many inputs is sampled. The number is prime, so that the sample follows no pattern of requests.
 const SAMPLE_EVERY: u32 = 61;
@@ -41,8 +44,12 @@ const LOADS_MAX: usize = 16;
 /// No further load starts for an input after this many bytes. An input may name far more objects than its step reads or
 /// the cache holds.
 const LOAD_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The size of one load of a range.
+const RANGE_PAGE_BYTES: usize = 128 * 1024;
 /// An input continues after this long without a finished load. A hung disk thus stalls the thread, and its shards fail over.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
+
+type Ranges = Vec<(ShardId, ObjectRange)>;
 
 #[derive(Default)]
 pub(super) struct ColdReads {
@@ -60,8 +67,8 @@ pub(super) enum Parked {
 }
 
 impl ColdReads {
-    fn is_disk_slow(&self) -> bool {
-        self.score.load(Relaxed) >= SLOW_DISK_SCORE
+    fn may_park(&self) -> bool {
+        self.score.load(Relaxed) >= SLOW_DISK_SCORE && self.parked.len() < PARKED_MAX
     }
 
     /// Whether to check the cache for the next input.
@@ -82,6 +89,14 @@ impl ColdReads {
 impl Driver {
     /// Handles the command, or parks it.
     pub(super) fn handle_or_park(&mut self, command: Command) {
+        // A range is not looked up in the cache first, because that would cost as much as the call.
+        let ranges = match &command {
+            Command::Write { shard, write, .. } if self.cold_reads.may_park() => {
+                let ranges = write.request.call.iter().flat_map(|call| ranges_of(call));
+                ranges.map(|range| (*shard, range)).collect()
+            }
+            _ => Vec::new(),
+        };
         let missing = match &command {
             Command::Write { shard, write, .. } if self.cold_reads.is_check_due() => self
                 .missing(*shard, |generation| {
@@ -90,11 +105,15 @@ impl Driver {
             Command::Read { shard, keys, .. } if self.cold_reads.is_check_due() => {
                 self.missing_objects(*shard, keys)
             }
-            _ => return self.handle(command),
+            Command::Dedup { shard, id, .. } if self.cold_reads.is_check_due() => self
+                .missing(*shard, |generation| {
+                    vec![Lookup::dedup(*shard, generation, *id)]
+                }),
+            _ => Vec::new(),
         };
-        match missing.is_empty() {
+        match missing.is_empty() && ranges.is_empty() {
             true => self.handle(command),
-            false => self.park(None, Parked::Command(Box::new(command)), missing),
+            false => self.park(None, Parked::Command(Box::new(command)), missing, ranges),
         }
     }
 
@@ -115,7 +134,12 @@ impl Driver {
         match missing.is_empty() && lane.is_none_or(|lane| self.cold_reads.first_in(lane).is_none())
         {
             true => self.on_message(shard, from, message),
-            false => self.park(lane, Parked::Message(shard, from, message), missing),
+            false => self.park(
+                lane,
+                Parked::Message(shard, from, message),
+                missing,
+                Vec::new(),
+            ),
         }
     }
 
@@ -123,7 +147,7 @@ impl Driver {
     pub(super) fn prefetch(&mut self, shard: ShardId, keys: &[Bytes]) {
         if self.cold_reads.is_check_due() {
             let missing = self.missing_objects(shard, keys);
-            self.load_elsewhere(missing, None);
+            self.load_elsewhere(missing, Vec::new(), None);
         }
     }
 
@@ -174,7 +198,7 @@ impl Driver {
         }
         state.cached_streak = 0;
         let mut bytes = 0;
-        while (!state.is_disk_slow() || state.parked.len() >= PARKED_MAX)
+        while !state.may_park()
             && let Some(lookup) = missing.pop()
         {
             bytes += load(database, &lookup, &state.score);
@@ -186,7 +210,7 @@ impl Driver {
         missing
     }
 
-    fn park(&mut self, lane: Option<Lane>, input: Parked, missing: Vec<Lookup>) {
+    fn park(&mut self, lane: Option<Lane>, input: Parked, missing: Vec<Lookup>, ranges: Ranges) {
         let state = &mut self.cold_reads;
         state.last_number += 1;
         let number = state.last_number;
@@ -194,12 +218,14 @@ impl Driver {
             lane: lane.unwrap_or(Lane::Own(number)),
             number,
         };
-        state.parked.insert(ticket, (input, missing.is_empty()));
-        self.load_elsewhere(missing, Some(ticket));
+        state
+            .parked
+            .insert(ticket, (input, missing.is_empty() && ranges.is_empty()));
+        self.load_elsewhere(missing, ranges, Some(ticket));
     }
 
-    fn load_elsewhere(&self, missing: Vec<Lookup>, ticket: Option<Ticket>) {
-        if missing.is_empty() {
+    fn load_elsewhere(&self, missing: Vec<Lookup>, mut ranges: Ranges, ticket: Option<Ticket>) {
+        if missing.is_empty() && ranges.is_empty() {
             return;
         }
         self.environment
@@ -223,6 +249,27 @@ impl Driver {
             {
                 bytes += loaded.unwrap_or(0);
             }
+            drop(loads);
+            let mut objects_left = COMPUTED_OBJECTS_MAX;
+            while bytes < LOAD_BYTES_MAX
+                && objects_left > 0
+                && let Some((shard, mut rest)) = ranges.pop()
+            {
+                let (database, range) = (database.clone(), rest.clone());
+                let scan = threads.run(move || {
+                    database.scan(shard, &range, None, objects_left, RANGE_PAGE_BYTES)
+                });
+                let Ok(Some(Ok(scanned))) = tokio::time::timeout(LOAD_TIMEOUT, scan).await else {
+                    break;
+                };
+                let page = scanned.result;
+                objects_left -= page.items.len().max(1);
+                bytes += page.items.iter().map(|(_, it)| it.size()).sum::<usize>();
+                if let Some((last, _)) = page.items.last().filter(|_| !page.done) {
+                    rest.start = [&last[..], &[0]].concat().into();
+                    ranges.push((shard, rest));
+                }
+            }
             if let Some(ticket) = ticket {
                 mailbox.push(Command::Loaded(ticket));
             }
@@ -241,12 +288,32 @@ fn load(database: &Database, lookup: &Lookup, score: &AtomicU32) -> usize {
     bytes
 }
 
+fn ranges_of(call: &Call) -> Vec<ObjectRange> {
+    if call.function == DELETE_PREFIX {
+        let prefix = call.input.clone();
+        return vec![ObjectRange {
+            prefix,
+            ..ObjectRange::default()
+        }];
+    }
+    let range = |keys| match keys {
+        Keys::One(_) => None,
+        Keys::Range(start, end) => Some(ObjectRange {
+            start,
+            end: Some(end),
+            ..ObjectRange::default()
+        }),
+    };
+    named_keys(call).into_iter().filter_map(range).collect()
+}
+
 fn request_lookups(shard: ShardId, generation: Generation, request: &Request) -> Vec<Lookup> {
     let in_call = Vec::from_iter(
         request
             .call
             .iter()
-            .flat_map(|call| understudy_etcd::named_keys(call)),
+            .flat_map(|call| named_keys(call))
+            .map(|(Keys::One(key) | Keys::Range(key, _))| key),
     );
     let objects = request
         .keys()
