@@ -171,11 +171,6 @@ mod tests {
         log.extend(&vec![change(1); TABLE_CHANGES_MAX]);
         let snapshot = rmp_serde::to_vec_named(&log).unwrap();
         let mut log: ChangeLog = rmp_serde::from_slice(&snapshot).unwrap();
-        println!(
-            "{} of {} bytes",
-            log.ring.capacity(),
-            size_of::<TableChange>()
-        );
         log.extend(&[change(2)]);
         assert_eq!(log.ring.capacity(), TABLE_CHANGES_MAX);
     }
