@@ -60,7 +60,7 @@ const LOWEST_RATE: u64 = 1 << 20;
 /// step.
 const MEMTABLES_OK_PERCENT: u64 = 125;
 const MEMTABLES_STEP_PERCENT: u64 = 25;
-/// RocksDB starts a compaction at four level-0 files. Throttling starts at a multiple of that.
+/// RocksDB starts a compaction at four or eight level-0 files. Throttling starts at a multiple of that.
 const FILES_OK: u64 = 16;
 const FILES_STEP: u64 = 4;
 const COMPACTION_STEP_BYTES: u64 = 32 << 30;

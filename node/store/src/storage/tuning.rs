@@ -1,4 +1,7 @@
 //! The options of RocksDB, with their reasons.
+//!
+//! The options of a family decide only how its files are laid out. RocksDB reads files of any layout, so no invariant and no
+//! format depends on them.
 
 use super::keys::Family;
 use super::options::{MIB, Options};
@@ -181,10 +184,10 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
         table.set_bloom_filter(FILTER_BITS_PER_KEY as f64, false);
         table.set_optimize_filters_for_memory(true);
         // A cache miss reads one partition of 4 KiB, and not a file's whole index or filter. The top level of an index is
-        // not pinned, because long keys make it almost as large as the whole index.
+        // pinned only for the short dedup keys, because long keys make it almost as large as the whole index.
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_partition_filters(true);
-        table.set_pin_top_level_index_and_filter(false);
+        table.set_pin_top_level_index_and_filter(family == Family::Dedup);
     }
     let mut options = rocksdb::Options::default();
     if profile.appended {
@@ -226,7 +229,7 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
     // Level 0 is not compressed, because the next writes read it and it is soon compacted.
     // Nor is the log, which is trimmed soon and would be compressed again by each compaction.
     let mut compression = [DBCompressionType::None; 7];
-    if family != Family::Log {
+    if !matches!(family, Family::Log | Family::Dedup) {
         compression[1..].fill(DBCompressionType::Lz4);
     }
     options.set_compression_per_level(&compression);
@@ -235,6 +238,15 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
     options.set_target_file_size_base(step / FILES_PER_WRITE_BUFFER as u64);
     options.set_max_bytes_for_level_base(step);
     options.set_max_compaction_bytes(2 * step);
+    if family == Family::Dedup {
+        // Idempotency keys are small and random, so each compaction rewrites a whole range of the next level, on every
+        // replica. More levels of closer sizes save a third of that work, and only the primary pays for their filters.
+        options.set_level_zero_file_num_compaction_trigger(8);
+        options.set_max_bytes_for_level_base(step / 2);
+        options.set_max_bytes_for_level_multiplier(4.0);
+        // The last level has three quarters of the entries, but only about a quarter of the rewrites.
+        options.set_bottommost_compression_type(DBCompressionType::Lz4);
+    }
     options
 }
 
@@ -242,7 +254,43 @@ fn family_options(family: Family, memory: &Memory) -> rocksdb::Options {
 mod tests {
     use super::*;
     use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
-    use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
+    use rocksdb::statistics::Ticker;
+    use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, Env};
+    use std::hash::{DefaultHasher, Hasher};
+
+    /// A model of ten million idempotency keys, at a scale of 1 to 128.
+    #[test]
+    fn compactions_rewrite_an_idempotency_key_only_a_few_times() {
+        let rewrites_with = |family| {
+            let memory = Memory::new(&Options {
+                write_buffer_bytes: MIB / 2,
+                ..Options::default()
+            });
+            let mut options = family_options(family, &memory);
+            options.create_if_missing(true);
+            options.enable_statistics();
+            options.set_env(&Env::mem_env().unwrap());
+            let directory = tempfile::tempdir().unwrap();
+            let db = DB::open(&options, directory.path()).unwrap();
+            let mut hasher = DefaultHasher::new();
+            let mut random = |()| {
+                hasher.write_u8(0);
+                hasher.finish().to_le_bytes()
+            };
+            for _ in 0..220 {
+                for _ in 0..350 {
+                    let entry = [(); 7].map(&mut random).concat();
+                    db.put(&entry[..24], &entry[24..]).unwrap();
+                }
+                db.flush().unwrap();
+                db.wait_for_compact(&Default::default()).unwrap();
+            }
+            options.get_ticker_count(Ticker::CompactWriteBytes) as f64
+                / options.get_ticker_count(Ticker::FlushWriteBytes) as f64
+        };
+        let [tuned, plain] = [Family::Dedup, Family::Objects].map(rewrites_with);
+        assert!(tuned < 0.75 * plain, "{tuned} against {plain}");
+    }
 
     /// Stores objects with long, compressible keys. Returns how many bytes the second lookup of a key reads from disk.
     fn bytes_read_again(cache_bytes: usize, objects: usize) -> u64 {
