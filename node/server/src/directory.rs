@@ -476,7 +476,7 @@ impl Directory {
                 if self.primary(shard) != entry.primary.map(|primary| primary.node) {
                     self.route_changes.send_replace(());
                 }
-                self.shards.insert(shard, entry);
+                self.shards.insert(shard, *entry);
                 return Some(shard);
             }
             Changed::ShardDeleted(shard) => {
@@ -484,10 +484,10 @@ impl Directory {
                 return Some(shard);
             }
             Changed::Node(node) => {
-                self.nodes.insert(node.id, node);
+                self.nodes.insert(node.id, *node);
             }
             Changed::Namespace(namespace) => {
-                let namespace = Arc::new(namespace);
+                let namespace = Arc::new(*namespace);
                 self.by_id.insert(namespace.id, namespace.clone());
                 self.by_name.insert(namespace.name.clone(), namespace);
             }
@@ -507,7 +507,7 @@ impl Directory {
             }
             Changed::Bound(name, binding) => self.on_binding(name, Some(&binding)),
             Changed::Unbound(name) => self.on_binding(name, None),
-            Changed::Settings(settings) => self.settings = settings,
+            Changed::Settings(settings) => self.settings = *settings,
             Changed::Access(update) => self.access.apply(&update, change.revision),
         }
         None

@@ -23,6 +23,7 @@ use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::Tables;
 use understudy_protocol::tables::recovery::{TablesVersion, Terms};
 use understudy_runtime::machine::Machine;
+use understudy_runtime::memory::heap;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 type Payload = EntryPayload<Proposal, u64, ManagerNode>;
@@ -223,7 +224,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
-            state: Arc::new(self.view.state.read().clone()),
+            state: Some(self.view.state.read().clone()),
             snapshots: self.snapshots.clone(),
         }
     }
@@ -269,7 +270,8 @@ fn check_known(payload: &Payload) -> io::Result<()> {
 
 /// Holds a copy of the state at one index, so that the state machine continues while the snapshot is encoded and written.
 pub(crate) struct Builder {
-    state: Arc<State>,
+    /// The snapshot's thread takes the copy, and frees it.
+    state: Option<State>,
     snapshots: Snapshots,
 }
 
@@ -277,12 +279,13 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (state, snapshots) = (self.state.clone(), self.snapshots.clone());
+        let state = self.state.take().expect("openraft uses a builder once");
+        let snapshots = self.snapshots.clone();
         on_a_thread(move || {
             let header = Header {
                 meta: state.meta(),
-                ever: state.ever.clone(),
-                terms: state.terms.clone(),
+                ever: state.ever,
+                terms: state.terms,
             };
             let bytes = snapshot::encode(&header, &state.tables)?;
             snapshots.save(&header.meta, &bytes)?;
@@ -295,14 +298,17 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// Runs long, blocking work outside the runtime's threads.
+/// Runs long, blocking work outside the runtime's threads, and then returns the freed memory to the kernel.
 async fn on_a_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let (response, result) = oneshot::channel();
     std::thread::Builder::new()
         .name("raft-snapshot".to_string())
-        .spawn(move || drop(response.send(work())))?;
+        .spawn(move || {
+            drop(response.send(work()));
+            heap::release();
+        })?;
     result
         .await
         .map_err(|_| io::Error::other("the snapshot's thread has ended"))?
@@ -340,7 +346,7 @@ mod tests {
             if index % 10 == 0
                 && let Some(builder) = machine.try_create_snapshot_builder(false).await
             {
-                rows += builder.state.tables.sessions().len() as u64;
+                rows += builder.state.unwrap().tables.sessions().len() as u64;
             }
         }
         assert!((CLIENTS..10 * CLIENTS).contains(&rows), "{rows}");

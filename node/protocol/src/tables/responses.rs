@@ -35,7 +35,8 @@ struct ClientResponses {
     /// A sequence number at or below the floor is expired unless its response is cached.
     floor: Sequence,
     last_index: u64,
-    kept: BTreeMap<Sequence, KeptResponse>,
+    /// Boxed, because a short-lived client has two responses, and the map allocates room for eleven.
+    kept: BTreeMap<Sequence, Box<KeptResponse>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,7 +122,7 @@ impl KeptResponses {
             fingerprint,
             outcome,
         };
-        let previous = client.kept.insert(id.sequence, kept);
+        let previous = client.kept.insert(id.sequence, Box::new(kept));
         assert!(previous.is_none(), "{id} ran twice");
         self.silent.insert(index, id.client);
         self.order.insert(index, id);

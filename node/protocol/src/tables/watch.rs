@@ -21,19 +21,19 @@ pub struct TableChange {
     pub what: Changed,
 }
 
-/// The changed item, with its new value.
+/// The changed item, with its new value. Large values are boxed, because the ring is usually full of sessions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Changed {
-    Settings(ClusterSettings),
-    Node(NodeRow),
-    Namespace(Namespace),
+    Settings(Box<ClusterSettings>),
+    Node(Box<NodeRow>),
+    Namespace(Box<Namespace>),
     NamespaceDeleted(NamespaceId),
-    Shard(ShardId, ShardRow),
+    Shard(ShardId, Box<ShardRow>),
     ShardDeleted(ShardId),
     Session(ClientId, Session),
     Bound(String, Binding),
     Unbound(String),
-    Access(AccessUpdate),
+    Access(Box<AccessUpdate>),
     /// An attempt to restore the namespace has begun. `None`: the restore has finished or was removed.
     Restore(NamespaceId, Option<Box<Reservation>>),
 }
@@ -78,7 +78,16 @@ impl TableChange {
     /// The approximate size in memory. The encoding covers every string and list, also those of future variants.
     fn bytes(&self) -> usize {
         let encoded = rmp_serde::to_vec(self).expect("a change always serializes to MessagePack");
-        size_of::<TableChange>() + encoded.len()
+        let boxed = match &self.what {
+            Changed::Settings(it) => size_of_val(&**it),
+            Changed::Node(it) => size_of_val(&**it),
+            Changed::Namespace(it) => size_of_val(&**it),
+            Changed::Shard(_, it) => size_of_val(&**it),
+            Changed::Access(it) => size_of_val(&**it),
+            Changed::Restore(_, Some(it)) => size_of_val(&**it),
+            _ => 0,
+        };
+        size_of::<TableChange>() + boxed + encoded.len()
     }
 }
 
@@ -173,6 +182,7 @@ mod tests {
         let mut log: ChangeLog = rmp_serde::from_slice(&snapshot).unwrap();
         log.extend(&[change(2)]);
         assert_eq!(log.ring.capacity(), TABLE_CHANGES_MAX);
+        assert!(log.ring.capacity() * size_of::<TableChange>() <= 2 << 20);
     }
 
     #[test]

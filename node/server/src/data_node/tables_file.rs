@@ -269,10 +269,10 @@ mod tests {
             node.directory.write().forget_sessions(ms / 10 * 10);
             if ms % 7 == 0 {
                 let revision = Revision(ms);
-                node.apply(Changed::Settings(ClusterSettings {
+                node.apply(Changed::Settings(Box::new(ClusterSettings {
                     revision,
                     ..ClusterSettings::default()
-                }));
+                })));
             }
             node.save();
             assert!(node.read(CHANGES_FILE).len() <= node.read(FILE).len() / 2);

@@ -59,7 +59,7 @@ impl Tables {
     fn apply_access(&mut self, updates: Vec<AccessUpdate>, changes: &mut Changes) {
         for update in updates {
             self.access.apply(&update, changes.revision);
-            changes.push(Changed::Access(update));
+            changes.push(Changed::Access(Box::new(update)));
         }
     }
 }

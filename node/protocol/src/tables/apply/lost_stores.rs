@@ -40,7 +40,7 @@ impl Tables {
                 .expect("the key was listed above");
             if row.declare_lost(replica, strict) {
                 row.revision = changes.revision;
-                changes.push(Changed::Shard(shard, row.clone()));
+                changes.push(Changed::Shard(shard, Box::new(row.clone())));
             }
         }
         self.done_response(changes)
@@ -98,7 +98,7 @@ impl Tables {
             for (shard, row) in rows {
                 row.open_cut(row.epoch, LogPosition::ZERO, [replica].into());
                 row.revision = changes.revision;
-                changes.push(Changed::Shard(*shard, row.clone()));
+                changes.push(Changed::Shard(*shard, Box::new(row.clone())));
             }
         }
         self.done_response(changes)

@@ -262,7 +262,7 @@ impl Tables {
         );
         settings.revision = changes.revision;
         self.settings = settings.clone();
-        changes.push(Changed::Settings(settings));
+        changes.push(Changed::Settings(Box::new(settings)));
         self.done_response(changes)
     }
 

@@ -71,7 +71,7 @@ impl Tables {
             let (from, to) = (old.incarnation, row.incarnation);
             assert!(from <= to, "incarnation of {} falls", row.id);
         }
-        changes.push(Changed::Node(row));
+        changes.push(Changed::Node(Box::new(row)));
     }
 
     fn unremoved_node(&self, node: NodeId) -> Result<NodeRow, Refusal> {

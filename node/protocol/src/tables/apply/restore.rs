@@ -243,7 +243,7 @@ impl Tables {
             revision: changes.revision,
             ..namespace.clone()
         };
-        changes.push(Changed::Namespace(namespace.clone()));
+        changes.push(Changed::Namespace(Box::new(namespace.clone())));
         for (shard, restored) in namespace.shard_ids().zip(rows) {
             let mut row = restored_row(&namespace, *restored, replicas);
             if let Some(begun) = row.begun.as_mut().filter(|_| self.is_strict()) {
@@ -254,7 +254,7 @@ impl Tables {
             assert!(faults.is_empty(), "shard {shard}: {faults:?} in {row:?}");
             let reused = self.naming.shards.insert(shard, row.clone());
             assert!(reused.is_none(), "shard {shard} exists already");
-            changes.push(Changed::Shard(shard, row));
+            changes.push(Changed::Shard(shard, Box::new(row)));
         }
         let naming = &mut self.naming;
         naming.names.insert(namespace.name.clone(), namespace.id);

@@ -27,9 +27,12 @@ impl Tables {
         let namespace = self
             .naming
             .create(name, shards, settings, revision, strict)?;
-        changes.push(Changed::Namespace(namespace.clone()));
+        changes.push(Changed::Namespace(Box::new(namespace.clone())));
         for shard in namespace.shard_ids() {
-            changes.push(Changed::Shard(shard, self.naming.shards[&shard].clone()));
+            changes.push(Changed::Shard(
+                shard,
+                Box::new(self.naming.shards[&shard].clone()),
+            ));
         }
         Ok(CommandResponse::Namespace(Box::new(namespace)))
     }
@@ -81,7 +84,7 @@ impl Tables {
             namespace.revision = changes.revision;
             let stored = namespace.clone();
             self.naming.namespaces.insert(namespace.id, stored);
-            changes.push(Changed::Namespace(namespace.clone()));
+            changes.push(Changed::Namespace(Box::new(namespace.clone())));
         }
         Ok(CommandResponse::Namespace(Box::new(namespace)))
     }
@@ -99,7 +102,7 @@ impl Tables {
             let row = row.expect("a namespace has the rows of its shards");
             if row.set_min_in_sync(min, strict) {
                 row.revision = changes.revision;
-                changes.push(Changed::Shard(shard, row.clone()));
+                changes.push(Changed::Shard(shard, Box::new(row.clone())));
             }
         }
     }
@@ -109,7 +112,7 @@ impl Tables {
         for (shard, row) in &mut self.naming.shards {
             if row.eligible.remove(&replica) {
                 row.revision = changes.revision;
-                changes.push(Changed::Shard(*shard, row.clone()));
+                changes.push(Changed::Shard(*shard, Box::new(row.clone())));
             }
         }
     }
@@ -190,7 +193,7 @@ impl Tables {
             new.epoch
         );
         self.naming.shards.insert(shard, new.clone());
-        changes.push(Changed::Shard(shard, new));
+        changes.push(Changed::Shard(shard, Box::new(new)));
         Ok(())
     }
 
@@ -214,7 +217,7 @@ impl Tables {
         new.force(forced, is_etcd && self.may_use(ERAS));
         new.revision = changes.revision;
         self.naming.shards.insert(shard, new.clone());
-        changes.push(Changed::Shard(shard, new));
+        changes.push(Changed::Shard(shard, Box::new(new)));
         self.done_response(changes)
     }
 
