@@ -1,5 +1,5 @@
 /* Preloaded into a process: once the file SLOW_READS_FILE exists, each pread takes 1 ms longer, and appends a letter to that file:
-   'd' on a data thread, and 'o' on other threads. */
+   'd' on a data thread, and 'o' on other threads. RocksDB's compactions come at any time, and are not recorded. */
 
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -14,7 +14,8 @@ ssize_t pread(int fd, void *buffer, size_t count, off_t offset) {
     if (log >= 0) {
         char thread[16] = "";
         prctl(PR_GET_NAME, thread);
-        write(log, strncmp(thread, "data-", 5) == 0 ? "d" : "o", 1);
+        if (strncmp(thread, "rocksdb", 7) != 0)
+            write(log, strncmp(thread, "data-", 5) == 0 ? "d" : "o", 1);
         close(log);
         usleep(1000);
     }

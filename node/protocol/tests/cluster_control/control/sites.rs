@@ -287,3 +287,16 @@ fn an_operators_choice_outlasts_a_new_node_and_a_failed_transfer_but_not_a_chang
     world.run(100_000);
     assert_eq!(primaries(&mut world, c1), 4);
 }
+
+#[test]
+fn a_transfer_restarts_the_wait_before_rebalancing() {
+    let (mut world, [a1, ..]) = three_nodes(6, 3, &[]);
+    world.run(100_000);
+    for shard in Vec::from_iter(world.tables().shards().keys().copied()) {
+        transfer(&mut world, shard, a1);
+    }
+    world.run(45_000);
+    assert_eq!(primaries(&mut world, a1), 6);
+    world.run(60_000);
+    assert_eq!(primaries(&mut world, a1), 2);
+}
