@@ -83,8 +83,8 @@ pub mod tokens;
 pub use error::{AttemptError, Class, Error};
 pub use expiry::{Expiry, ObjectWithExpiry};
 pub use object::{
-    Component, DeclineCause, Declined, FailedOp, Found, Level, Object, OpResult, Outcome, Refusal,
-    Value, Written,
+    Component, DeclineCause, Declined, DetailedWritten, FailedOp, Found, Level, Object, OpResult,
+    Outcome, Refusal, Value, Written,
 };
 pub use settings::{Settings, Transport};
 pub use tokens::ShardTokens;

@@ -27,7 +27,7 @@ pub struct Component {
     /// The component's name. The empty name is the object's plain value.
     pub name: Bytes,
     pub value: Value,
-    /// The log position of the component's last write.
+    /// The log position of the component's last write. It may be zero if [`Object::pair`] is.
     pub pair: LogPosition,
 }
 
@@ -36,6 +36,9 @@ pub struct Component {
 pub struct Object {
     pub key: Bytes,
     /// The log position of the object's last write, for use in a precondition.
+    ///
+    /// It is zero, which no precondition matches, if a transaction across shards wrote and then read the object outside
+    /// the shard of its smallest key.
     pub pair: LogPosition,
     /// The components, sorted by name.
     pub components: Vec<Component>,
@@ -93,7 +96,7 @@ pub enum OpResult {
     Counter(i64),
     /// append: the length afterwards.
     Length(u64),
-    /// get: the object.
+    /// get: the object. An addition without a result gives `None`.
     Object(Option<Object>),
 }
 
@@ -266,13 +269,50 @@ impl Written {
         std::str::from_utf8(response.value()?).ok()?.parse().ok()
     }
 
-    /// Returns the counter's value after the first add.
+    /// Returns the counter's value after the first add that has a result.
     pub fn counter(&self) -> Option<i64> {
         self.results().iter().find_map(|result| match result {
             OpResult::Counter(counter) => Some(*counter),
             _ => None,
         })
     }
+}
+
+/// A [`Written`], extended by the reason why a condition failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DetailedWritten {
+    pub written: Written,
+    /// Whether the failed condition is a bound that found bytes instead of a counter.
+    pub not_a_counter: bool,
+}
+
+impl DetailedWritten {
+    /// Converts a response, like [`Written::from_wire`].
+    pub fn from_wire(
+        wire: v1::ExecuteResponse,
+        request_id: RequestId,
+    ) -> Result<DetailedWritten, Failure> {
+        Ok(DetailedWritten {
+            not_a_counter: wire.outcome.as_ref().is_some_and(is_not_a_counter),
+            written: Written::from_wire(wire, request_id)?,
+        })
+    }
+}
+
+impl From<Written> for DetailedWritten {
+    fn from(written: Written) -> DetailedWritten {
+        DetailedWritten {
+            written,
+            not_a_counter: false,
+        }
+    }
+}
+
+/// Whether the outcome is that of a bound that found bytes instead of a counter.
+pub fn is_not_a_counter(outcome: &v1::Outcome) -> bool {
+    outcome.failed() == v1::outcome::FailedOp::WrongKind
+        && outcome.status() == v1::outcome::Status::ConditionFailed
 }
 
 /// The response to a read.

@@ -43,6 +43,9 @@ class Driver:
             body["conditions"] = [
                 {"if": "pair", "key": body["ops"][0]["key"], "pair": command["if_position"]}
             ]
+        if bound := command.get("if_at_least"):
+            condition = {"if": "at_least", "key": body["ops"][0]["key"], "bound": int(bound)}
+            body.setdefault("conditions", []).append(condition)
         path = f"/v1/{command['namespace']}/transactions"
         response = self._request(path, json.dumps(body), command["idempotency_key"])
         if "outcome" not in response:
@@ -58,6 +61,7 @@ class Driver:
         return {
             "result": "not_applied" if response["outcome"] == "failed" else response["outcome"],
             "counter": None if counter is None else str(counter),
+            "not_a_counter": response.get("failed") == "wrong_kind",
             "duplicate": response["duplicate"],
             "position": _position(response["pair"]),
         }
@@ -106,13 +110,13 @@ class Driver:
         return {"event": event["event"], "keys": [_value_json(it["key"]) for it in event.get("changes", [])]}
 
     def watch(self, command: Json) -> Json:
-        marks = {}
+        marks, parts = {}, {}
         for event in self._watch(command["namespace"]):
             for change in event.get("changes", []):
                 if (key := _value_json(change["key"])) in command["keys"]:
-                    marks[key] = event.get("across_shards", False)
+                    marks[key], parts[key] = event.get("across_shards", False), event.get("parts")
             if len(marks) == len(command["keys"]):
-                return {"across_shards": marks}
+                return {"across_shards": marks, "parts": parts}
         raise TimeoutError("no node has served the watch")
 
     def follow(self, command: Json) -> Json:
@@ -181,6 +185,8 @@ def _ops(op: Json) -> list[Json]:
     if op["op"] == "expire":
         return [expire]
     converted = {"op": op["op"], **encoded, **({"delta": int(op["delta"])} if "delta" in op else {})}
+    if op.get("no_result"):
+        converted["no_result"] = True
     return [converted, expire] if op.get("ttl_ms") else [converted]
 
 

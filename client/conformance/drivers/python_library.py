@@ -80,16 +80,17 @@ class Driver:
         return {"count": self._namespace(command).count(bytes.fromhex(command["prefix"]))}
 
     def watch(self, command: Json) -> Json:
-        marks = {}
+        marks, parts = {}, {}
         watch = self._namespace(command).watch()
         for event in watch:
             if isinstance(event, understudy.Change):
                 keys = (changed.key.hex() for changed in event.objects)
-                marks.update({key: event.across_shards for key in keys if key in command["keys"]})
+                for key in set(keys).intersection(command["keys"]):
+                    marks[key], parts[key] = event.across_shards, event.parts
             if len(marks) == len(command["keys"]):
                 break
         watch.close()
-        return {"across_shards": marks}
+        return {"across_shards": marks, "parts": parts}
 
     def follow(self, command: Json) -> Json:
         events: list[Json] = []
@@ -212,6 +213,7 @@ class Driver:
         return {
             "result": "applied" if written.applied else "condition_failed",
             "counter": str(first) if type(first) is int else None,
+            "not_a_counter": written.not_a_counter,
             "duplicate": written.duplicate,
             "position": str(written.position),
         }
@@ -221,7 +223,7 @@ def _build(transaction: T, command: Json) -> T:
     for op in command["ops"]:
         key, ttl = bytes.fromhex(op["key"]), _ttl(op)
         if op["op"] == "add":
-            transaction.add(key, int(op["delta"]))
+            transaction.add(key, int(op["delta"]), no_result=op.get("no_result", False))
         elif op["op"] == "delete":
             transaction.delete(key)
         elif op["op"] != "expire":
@@ -234,6 +236,8 @@ def _build(transaction: T, command: Json) -> T:
     if "if_position" in command:
         position = understudy.Position(*map(int, command["if_position"].split(".")))
         transaction.if_position(bytes.fromhex(command["ops"][0]["key"]), position)
+    if bound := command.get("if_at_least"):
+        transaction.if_at_least(bytes.fromhex(command["ops"][0]["key"]), int(bound))
     if condition := command.get("if_value"):
         transaction.if_value(bytes.fromhex(condition["key"]), bytes.fromhex(condition["value"]))
     return transaction

@@ -133,12 +133,16 @@ impl Driver {
             false => Arc::default(),
         };
         let result = tokio::select! {
-            result = write.clone().send() => result,
+            result = write.clone().send_detailed() => result,
             // Dropping the future cancels the write, so the client returns nothing.
             () = cancellation.notified() => return Ok(json!({ "result": "unknown" })),
         };
         let error = match result {
-            Ok(written) => return Ok(written_json(&written)),
+            Ok(detailed) => {
+                let mut response = written_json(&detailed.written);
+                response["not_a_counter"] = json!(detailed.not_a_counter);
+                return Ok(response);
+            }
             Err(error) => error,
         };
         if let Some(request_id) = error.request_id() {
@@ -331,6 +335,9 @@ fn build(namespace: &Namespace, command: &Json) -> Fallible<Write> {
             ("put", None) => write.put(key, bytes(op, "value")?),
             ("put", Some(ttl)) => write.put(key, bytes(op, "value")?).ttl(ttl),
             ("set", _) => write.set_component(key, bytes(op, "name")?, bytes(op, "value")?),
+            ("add", _) if op["no_result"] == true => {
+                write.add_no_result(key, text(op, "delta")?.parse()?)
+            }
             ("add", _) => write.add(key, "", text(op, "delta")?.parse()?),
             ("delete", _) => write.delete(key),
             ("expire", Some(ttl)) => write.expire(key, ttl),
@@ -341,6 +348,9 @@ fn build(namespace: &Namespace, command: &Json) -> Fallible<Write> {
     if let Some(position) = command["if_position"].as_str() {
         let position = position.parse().map_err(|_| "invalid if_position")?;
         write = write.if_pair(bytes(&command["ops"][0], "key")?, position);
+    }
+    if let Some(bound) = command["if_at_least"].as_str() {
+        write = write.if_at_least(bytes(&command["ops"][0], "key")?, bound.parse()?);
     }
     if let Some(condition) = command.get("if_value").filter(|it| !it.is_null()) {
         write = write.if_value(bytes(condition, "key")?, bytes(condition, "value")?);
@@ -369,7 +379,7 @@ async fn get_many(namespace: &Namespace, keys: Vec<Bytes>) -> Fallible<Json> {
 
 async fn watch(namespace: &Namespace, keys: Vec<Bytes>) -> Fallible<Json> {
     let mut watch = namespace.watch("");
-    let mut marks = Map::new();
+    let (mut marks, mut parts) = (Map::new(), Map::new());
     while marks.len() < keys.len() {
         let next = watch.next_detailed().await?;
         let Event::Change(change) = &next.event else {
@@ -377,9 +387,10 @@ async fn watch(namespace: &Namespace, keys: Vec<Bytes>) -> Fallible<Json> {
         };
         for object in change.changes.iter().filter(|it| keys.contains(&it.key)) {
             marks.insert(hex(&object.key), json!(next.across_shards));
+            parts.insert(hex(&object.key), json!(next.parts));
         }
     }
-    Ok(json!({ "across_shards": marks }))
+    Ok(json!({ "across_shards": marks, "parts": parts }))
 }
 
 async fn scan(namespace: &Namespace, prefix: Bytes) -> Fallible<Json> {

@@ -57,14 +57,16 @@ const commands = {
   },
 
   async watch(namespace, command) {
-    const marks = new Map();
+    const [marks, parts] = [new Map(), {}];
     for await (const event of namespace.watch()) {
       for (const key of (event.changes ?? []).map((change) => change.key.toString("hex"))) {
-        if (command.keys.includes(key)) marks.set(key, event.acrossShards);
+        if (!command.keys.includes(key)) continue;
+        marks.set(key, event.acrossShards);
+        parts[key] = event.parts ?? null;
       }
       if (marks.size === command.keys.length) break;
     }
-    return { across_shards: Object.fromEntries(marks) };
+    return { across_shards: Object.fromEntries(marks), parts };
   },
 
   async follow(namespace, command) {
@@ -141,7 +143,7 @@ function build(transaction, command) {
     const key = bytes(op.key);
     if (op.op === "put") transaction.put(key, bytes(op.value), { ttlMs: op.ttl_ms });
     else if (op.op === "set") transaction.set(key, bytes(op.name), bytes(op.value));
-    else if (op.op === "add") transaction.add(key, BigInt(op.delta));
+    else if (op.op === "add") transaction.add(key, BigInt(op.delta), { noResult: op.no_result });
     else if (op.op === "delete") transaction.delete(key);
     else if (op.ttl_ms) transaction.expire(key, op.ttl_ms);
     else transaction.persist(key);
@@ -150,6 +152,7 @@ function build(transaction, command) {
     const [epoch, version] = command.if_position.split(".").map(BigInt);
     transaction.ifPosition(bytes(command.ops[0].key), { epoch, version });
   }
+  if (command.if_at_least) transaction.ifAtLeast(bytes(command.ops[0].key), BigInt(command.if_at_least));
   if (command.if_value) transaction.ifEquals(bytes(command.if_value.key), bytes(command.if_value.value));
   return transaction;
 }
@@ -169,7 +172,7 @@ function writtenJson(written) {
   if (written === undefined) return { result: "kept" };
   const { applied, results, duplicate, position } = written;
   const counter = typeof results[0] === "bigint" ? String(results[0]) : null;
-  return { result: applied ? "applied" : "condition_failed", counter, duplicate, position: positionText(position) };
+  return { result: applied ? "applied" : "condition_failed", counter, not_a_counter: written.notACounter, duplicate, position: positionText(position) };
 }
 
 function objectJson({ key, position, components, ttlMs }) {

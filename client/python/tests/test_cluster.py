@@ -253,3 +253,9 @@ def test_writes_and_a_follower_survive_a_killed_node(cluster, key):
             assert sorted(next(events).objects[0].key.decode() for _ in keys) == sorted(keys)
             if count == 1:
                 os.kill(cluster.members[0]["pid"], signal.SIGKILL)
+
+
+def test_an_addition_without_a_result_and_its_retry_return_none(shop, key):
+    assert shop.add(key, 2, no_result=True, idempotency_key=key) is None
+    assert shop.add(key, 2, idempotency_key=key) is None
+    assert shop.add(key, 1) == 3

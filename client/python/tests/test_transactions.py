@@ -66,11 +66,27 @@ def test_the_parts_of_a_transaction_are_marked(node, shop, method):
             "request_id": {"client_id": CLIENT_ID.bytes, "sequence": 9},
             "changes": [{"key": b"k", "components": [{"added": 1}]}],
             "across_shards": version == 1,
+            "parts": 3 if version == 1 else None,
         }
         for version in (1, 2)
     ]
     watched = [wire.WatchResponse(change=change) for change in changes]
     node.script.append([*(watched if method == "watch" else [FollowResponse(records=changes)]), hang])
     events = getattr(shop, method)(cursor=Cursor.parse("7/0:1.0"))
-    marks = [(event.across_shards, event.transaction_id) for event in (next(events), next(events))]
-    assert marks == [(True, f"{CLIENT_ID}:9"), (False, None)]
+    marks = [
+        (event.across_shards, event.transaction_id, event.parts) for event in (next(events), next(events))
+    ]
+    assert marks == [(True, f"{CLIENT_ID}:9", 3), (False, None, None)]
+
+
+@pytest.mark.parametrize(("all_parts", "first_version"), [(True, 2), (False, 3)])
+def test_a_follower_can_get_applied_parts_without_changes(node, shop, all_parts, first_version):
+    part = {"request_id": {"client_id": CLIENT_ID.bytes, "sequence": 9}, "across_shards": True}
+    records = [
+        {"pair": {"epoch": 1, "version": 1}, "outcome": {"status": "STATUS_CONDITION_FAILED"}, **part},
+        {"pair": {"epoch": 1, "version": 2}, "outcome": {"status": "STATUS_APPLIED"}, **part},
+        {"pair": {"epoch": 1, "version": 3}, "changes": [{"key": b"k", "components": [{"added": 1}]}]},
+    ]
+    node.script.append([FollowResponse(records=records), hang])
+    events = shop.follow(Cursor.parse("7/0:1.0"), all_parts=all_parts)
+    assert next(events).position.version == first_version

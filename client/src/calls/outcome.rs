@@ -3,7 +3,7 @@
 
 use crate::error::Error;
 use crate::namespace::Namespace;
-use crate::object::{Declined, Outcome, pair, wire_request_id};
+use crate::object::{Declined, Outcome, is_not_a_counter, pair, wire_request_id};
 use crate::routing::any_server;
 use crate::transport::stubs::request_log;
 use std::future::{Future, IntoFuture};
@@ -47,9 +47,18 @@ pub struct Explained {
     pub open: Option<v1::OpenUpdate>,
     /// The shards in which the write is a conflict that waits for a decision.
     pub conflict_shards: Vec<u32>,
+    /// In a namespace with transactions across shards, the request's fate in each shard that may have a trace of it.
+    pub parts: Vec<v1::get_outcome_response::Part>,
+    /// The shard and position of each trace in which a bound found bytes.
+    not_counters: Vec<(u32, LogPosition)>,
 }
 
 impl Explained {
+    /// Whether the failed condition in this trace is a bound that found bytes instead of a counter.
+    pub fn is_not_a_counter(&self, trace: &Trace) -> bool {
+        self.not_counters.contains(&(trace.shard, trace.pair))
+    }
+
     /// Whether a failover orphaned the write in this trace, so that it is now a conflict that waits for a decision.
     pub fn is_in_conflict(&self, trace: &Trace) -> bool {
         trace.place == v1::get_outcome_response::found::Where::Log
@@ -152,6 +161,12 @@ impl From<v1::GetOutcomeResponse> for Explained {
             .filter(|it| it.conflict)
             .map(|it| it.shard)
             .collect();
+        let not_counters = response
+            .found
+            .iter()
+            .filter(|it| it.outcome.as_ref().is_some_and(is_not_a_counter))
+            .map(|it| (it.shard, pair(it.pair)))
+            .collect();
         let traces = Traces {
             found: response.found.into_iter().map(trace).collect(),
             unreachable_nodes: response.unreachable_nodes,
@@ -161,6 +176,8 @@ impl From<v1::GetOutcomeResponse> for Explained {
             traces,
             reasons: response.reasons,
             conflict_shards,
+            parts: response.parts,
+            not_counters,
             open: response.open.into_iter().next(),
         }
     }

@@ -15,7 +15,7 @@ use crate::check::op_key;
 use crate::error::Error;
 use crate::idempotency;
 use crate::namespace::Namespace;
-use crate::object::{FailedOp, Outcome, Written};
+use crate::object::{DetailedWritten, FailedOp, Outcome, Written};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use understudy_proto::failure::Reason;
@@ -101,11 +101,16 @@ impl Decision<'_> {
 
     /// Returns the result of the last request. Either all operations have run and the conflict is removed, or nothing has changed.
     pub async fn send(&mut self) -> Result<Written, Error> {
+        Ok(self.send_detailed().await?.written)
+    }
+
+    /// Like [`Decision::send`], with the details of [`Write::send_detailed`].
+    pub async fn send_detailed(&mut self) -> Result<DetailedWritten, Error> {
         let id = idempotency::chosen_id(self.request_id, self.idempotency_key.as_deref())
             .map_err(Error::Invalid)?;
         let write = self.namespace.decide(self.conflict);
         let write = write.wire(self.ops.clone(), self.conditions.clone());
-        let result = self.prepare(write, id).await;
+        let result = self.prepare(write, id).send_detailed().await;
         // The conflict's removal follows the caller's operations, so an oversized record fails at the removal's index.
         if !is_too_large(&result, self.ops.len()) {
             return result;
@@ -113,7 +118,9 @@ impl Decision<'_> {
         self.used_second_request = true;
         // A request that was refused has not used its id.
         let unused_id = id.filter(|_| result.is_err());
-        self.prepare(self.reduced_write(), unused_id).await
+        self.prepare(self.reduced_write(), unused_id)
+            .send_detailed()
+            .await
     }
 
     /// Builds the second request, which has conditions only for the objects that the decision writes.
@@ -142,9 +149,9 @@ impl Decision<'_> {
 }
 
 /// Whether the request was refused for its size, or failed for its size at an operation from `first_index` on.
-fn is_too_large(result: &Result<Written, Error>, first_index: usize) -> bool {
+fn is_too_large(result: &Result<DetailedWritten, Error>, first_index: usize) -> bool {
     match result {
-        Ok(written) => matches!(
+        Ok(DetailedWritten { written, .. }) => matches!(
             written.outcome,
             Outcome::Failed { index, why: FailedOp::TooLarge } if index as usize >= first_index
         ),

@@ -93,16 +93,23 @@ pub struct DetailedEvent {
     pub event: Event,
     /// Whether the event is one shard's part of a transaction across shards. All parts have the same request id.
     pub across_shards: bool,
+    /// The number of parts of that transaction, including those that change no watched key and so have no event. It may
+    /// be missing below feature level 17.
+    pub parts: Option<u32>,
 }
 
 impl DetailedEvent {
     /// Converts a server's message. Returns `None` for a kind of message that this build does not know.
     pub fn from_wire(message: v1::WatchResponse) -> Option<DetailedEvent> {
         use v1::watch_response::Kind;
-        let across_shards = matches!(&message.kind, Some(Kind::Change(it)) if it.across_shards);
+        let (across_shards, parts) = match &message.kind {
+            Some(Kind::Change(change)) => (change.across_shards, change.parts),
+            _ => (false, None),
+        };
         Some(DetailedEvent {
             event: Event::from_wire(message)?,
             across_shards,
+            parts,
         })
     }
 }
@@ -237,6 +244,7 @@ impl Watch {
         let gaps = unknown.map(|shard| DetailedEvent {
             event: Event::Gap { shard, first: None },
             across_shards: false,
+            parts: None,
         });
         self.ready.extend(gaps);
     }

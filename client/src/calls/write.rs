@@ -81,6 +81,21 @@ impl Namespace {
         self.transaction().add(key, name, delta)
     }
 
+    /// Adds to the counter in an object's plain value, as [`Write::add_no_result`] does.
+    pub fn add_no_result(&self, key: impl Into<Bytes>, delta: i64) -> Write {
+        self.transaction().add_no_result(key, delta)
+    }
+
+    /// Like [`Namespace::add_no_result`], for the counter of a component.
+    pub fn add_component_no_result(
+        &self,
+        key: impl Into<Bytes>,
+        name: impl Into<Bytes>,
+        delta: i64,
+    ) -> Write {
+        self.transaction().add_component_no_result(key, name, delta)
+    }
+
     /// Appends to the bytes of a component.
     pub fn append(
         &self,
@@ -223,8 +238,26 @@ impl Write {
 
     /// Adds to the counter of a component; an absent one counts from 0.
     pub fn add(self, key: impl Into<Bytes>, name: impl Into<Bytes>, delta: i64) -> Write {
-        let (key, name) = (key.into(), name.into());
-        self.op(op::Kind::Add(op::Add { key, name, delta }))
+        self.add_op(key.into(), name.into(), delta, false)
+    }
+
+    /// Adds to the counter in the object's plain value, without returning the new value. Transactions across shards that
+    /// do nothing else with an existing counter do not wait for each other.
+    ///
+    /// The result is `OpResult::Object(None)`. It is the counter below feature level 17, and in the retry of a write that
+    /// first ran with [`Write::add`].
+    pub fn add_no_result(self, key: impl Into<Bytes>, delta: i64) -> Write {
+        self.add_component_no_result(key, Bytes::new(), delta)
+    }
+
+    /// Like [`Write::add_no_result`], for the counter of a component.
+    pub fn add_component_no_result(
+        self,
+        key: impl Into<Bytes>,
+        name: impl Into<Bytes>,
+        delta: i64,
+    ) -> Write {
+        self.add_op(key.into(), name.into(), delta, true)
     }
 
     /// Appends to the bytes of a component; an absent one is empty.
@@ -434,6 +467,15 @@ impl Write {
     fn op(mut self, kind: op::Kind) -> Write {
         self.ops.push(v1::Op { kind: Some(kind) });
         self
+    }
+
+    fn add_op(self, key: Bytes, name: Bytes, delta: i64, no_result: bool) -> Write {
+        self.op(op::Kind::Add(op::Add {
+            key,
+            name,
+            delta,
+            no_result,
+        }))
     }
 
     fn expire_op(self, key: Bytes, after_ms: u64, at_ms: u64, only_if_unset: bool) -> Write {

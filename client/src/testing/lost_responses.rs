@@ -1,7 +1,7 @@
 //! The process-wide list of namespaces whose next writes lose their responses.
 
 use crate::error::{AttemptError, Error};
-use crate::object::Written;
+use crate::object::DetailedWritten;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -32,10 +32,10 @@ fn take_one(namespace: &str) -> bool {
 /// Replaces a write's response by an unknown outcome, if its namespace is armed.
 pub(crate) fn intercept(
     namespace: &str,
-    response: Result<Written, Error>,
-) -> Result<Written, Error> {
+    response: Result<DetailedWritten, Error>,
+) -> Result<DetailedWritten, Error> {
     match response {
-        Ok(written) if take_one(namespace) => Err(Error::OutcomeUnknown {
+        Ok(DetailedWritten { written, .. }) if take_one(namespace) => Err(Error::OutcomeUnknown {
             request_id: Some(written.request_id),
             last: AttemptError::Lost("the test has dropped the response".to_string()),
         }),

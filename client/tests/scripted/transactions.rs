@@ -165,11 +165,12 @@ async fn without_the_setting_only_the_shards_are_read_even_if_the_lookup_fails()
 #[tokio::test]
 async fn a_watch_marks_the_parts_of_a_transaction() {
     let ([first, second], shop) = start(true).await;
-    let change = |version, across_shards| v1::WatchResponse {
+    let change = |version, across_shards: bool| v1::WatchResponse {
         kind: Some(v1::watch_response::Kind::Change(
             v1::watch_response::Change {
                 pair: Some(v1::Pair { epoch: 1, version }),
                 across_shards,
+                parts: across_shards.then_some(3),
                 ..Default::default()
             },
         )),
@@ -178,6 +179,7 @@ async fn a_watch_marks_the_parts_of_a_transaction() {
         server.on_watch(move |_| Ok(vec![change(1, true), change(2, false)]));
     }
     let mut watch = shop.watch("");
-    assert!(watch.next_detailed().await.unwrap().across_shards);
+    let part = watch.next_detailed().await.unwrap();
+    assert_eq!((part.across_shards, part.parts), (true, Some(3)));
     assert!(!watch.next_detailed().await.unwrap().across_shards);
 }

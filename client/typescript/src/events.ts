@@ -50,6 +50,8 @@ export interface ChangeEvent extends Resumable {
   readonly acrossShards: boolean;
   /** The request id that all parts of such a transaction have. Other changes have none. */
   readonly transactionId?: string;
+  /** The number of that transaction's parts. `follow` with `allParts` also yields those without changes. */
+  readonly parts?: number;
 }
 
 /** Changes of this shard are missing. The application has to scan the shard again. */
@@ -71,11 +73,12 @@ export interface ProgressEvent extends Resumable {
 }
 
 /** Converts a record of a log. Returns `undefined` if the record has changed no key with the prefix. */
-export function decodeRecord(shard: number, record: wire.LogRecord, prefix: Buffer): Omit<ChangeEvent, "cursor"> | undefined {
+export function decodeRecord(shard: number, record: wire.LogRecord, prefix: Buffer, allParts = false): Omit<ChangeEvent, "cursor"> | undefined {
   // These two kinds list the changes of an orphan that has not been applied.
   if (record.kind === wire.LogRecord_Kind.CONFLICT || record.kind === wire.LogRecord_Kind.DISCARDED) return undefined;
   const changes = decodeChanges(record.changes, prefix);
-  if (changes.length === 0) return undefined;
+  const isWantedPart = allParts && record.acrossShards && record.outcome?.status === wire.Outcome_Status.APPLIED;
+  if (changes.length === 0 && !isWantedPart) return undefined;
   const [expired, merged] = [record.kind === wire.LogRecord_Kind.EXPIRED, record.kind === wire.LogRecord_Kind.MERGED];
   return { kind: "change", shard, position: toPosition(record.pair), changes, expired, merged, ...decodeMark(record) };
 }
@@ -95,10 +98,10 @@ function decodeChanges(changes: wire.ObjectChange[], prefix: Buffer): ObjectChan
 }
 
 /** Returns the fields that mark a part of a transaction across shards. */
-function decodeMark({ acrossShards, requestId }: Pick<wire.LogRecord, "acrossShards" | "requestId">): Pick<ChangeEvent, "acrossShards" | "transactionId"> {
+function decodeMark({ acrossShards, requestId, parts }: wire.LogRecord | WatchResponse_Change): Pick<ChangeEvent, "acrossShards" | "transactionId" | "parts"> {
   if (!acrossShards || !requestId) return { acrossShards };
   const client = asBuffer(requestId.clientId).toString("hex").replace(/^(.{8})(.{4})(.{4})(.{4})/, "$1-$2-$3-$4-");
-  return { acrossShards, transactionId: `${client}:${requestId.sequence.toString()}` };
+  return { acrossShards, transactionId: `${client}:${requestId.sequence.toString()}`, ...(parts !== undefined && { parts }) };
 }
 
 function decodeObjectChange(change: wire.ObjectChange): ObjectChange {

@@ -1,9 +1,9 @@
 // Follows the request logs of all shards that can have the prefix, with one stream for each shard.
 
 import { Cursor, extend, isAhead, rewind, type Trail } from "./cursor.js";
-import { type ChangeEvent, decodeRecord, type GapEvent, type ProgressEvent, type UndoEvent } from "./events.js";
+import { type ChangeEvent, decodeRecord, type GapEvent, type ProgressEvent, type StreamOptions, type UndoEvent } from "./events.js";
 import { FollowRequest_View, RequestLog } from "./generated/understudy/v1/request_log_pb.js";
-import { toKeyBound } from "./input.js";
+import { checkOptions, toKeyBound } from "./input.js";
 import { merge } from "./merge.js";
 import { parsePosition, type Position, START, toPosition } from "./position.js";
 import { type Layout, readLayout } from "./reads.js";
@@ -14,6 +14,11 @@ import { type Attempt, STREAMS_PER_CONNECTION } from "./transport.js";
 
 export type FollowEvent = ChangeEvent | UndoEvent | GapEvent | ProgressEvent;
 
+export interface FollowOptions extends StreamOptions {
+  /** Yields a part of an applied transaction across shards even if it changes nothing. */
+  allParts?: boolean | undefined;
+}
+
 /** An event of one shard, with the shard's trail after it. The cursor is added when the event is delivered. */
 interface Step {
   shard: number;
@@ -23,7 +28,10 @@ interface Step {
 
 const LAST_VERSION = 2n ** 64n - 1n;
 
-export async function* follow(source: Source, from: string | undefined): AsyncGenerator<FollowEvent, void> {
+export async function* follow(given: Source, from: string | undefined): AsyncGenerator<FollowEvent, void> {
+  checkOptions(given.options, ["timeoutMs", "signal", "prefix", "allParts"]);
+  const { allParts = false, ...options }: FollowOptions = given.options;
+  const source = { ...given, options };
   const call = newCall(source);
   const prefix = toKeyBound("prefix", source.options.prefix);
   const layout = await readLayout(source.sender, source.namespace, call);
@@ -36,7 +44,7 @@ export async function* follow(source: Source, from: string | undefined): AsyncGe
     const sender = { ...source.sender, transport: source.sender.transport.dedicated() };
     senders.push(sender);
     for (const shard of indexes.slice(first, first + STREAMS_PER_CONNECTION)) {
-      shards.push(followShard({ ...source, sender }, layout, shard, prefix, cursor.trail(shard)));
+      shards.push(followShard({ ...source, sender }, layout, shard, prefix, cursor.trail(shard), allParts));
     }
   }
   try {
@@ -51,7 +59,7 @@ export async function* follow(source: Source, from: string | undefined): AsyncGe
   }
 }
 
-async function* followShard(source: Source, layout: Layout, shard: number, keyPrefix: Buffer, trail: Trail): AsyncGenerator<Step, never> {
+async function* followShard(source: Source, layout: Layout, shard: number, keyPrefix: Buffer, trail: Trail, allParts: boolean): AsyncGenerator<Step, never> {
   const open = (attempt: Attempt) => {
     const request = { namespace: source.namespace, shard, keyPrefix, after: trail.at(-1), follow: true, view: FollowRequest_View.CHANGES };
     return source.sender.transport.stream(RequestLog.method.follow, request, attempt, undefined);
@@ -68,7 +76,7 @@ async function* followShard(source: Source, layout: Layout, shard: number, keyPr
           const position = toPosition(record.pair);
           if (!isAhead(position, trail)) continue;
           trail = extend(trail, position);
-          const event = decodeRecord(shard, record, keyPrefix);
+          const event = decodeRecord(shard, record, keyPrefix, allParts);
           if (!event) continue;
           reported = trail;
           yield { shard, trail, event };

@@ -7,7 +7,7 @@ export { NotApplied, OutcomeUnknown, UnderstudyError, UpdaterFailed } from "./er
 export type { CreateNamespaceOptions, DeleteNamespaceOptions, NamespaceOptions } from "./admin.js";
 export type { CallOptions, WriteOptions } from "./call.js";
 export type { ChangeEvent, ComponentChange, GapEvent, ObjectChange, ProgressEvent, StreamOptions, UndoEvent } from "./events.js";
-export type { FollowEvent } from "./follow.js";
+export type { FollowEvent, FollowOptions } from "./follow.js";
 export type { Bytes, Integer } from "./input.js";
 export type { LockOptions } from "./lock-acquire.js";
 export type { Lock } from "./lock.js";
@@ -16,7 +16,7 @@ export type { Namespace, Updater } from "./namespace.js";
 export type { Component, StoredObject, Value } from "./object.js";
 export { comparePositions, type Position } from "./position.js";
 export type { RangeOptions, ScanOptions } from "./reads.js";
-export type { ComponentOptions, ExpireOptions, Transaction, TtlOptions } from "./transaction.js";
+export type { AddOptions, ComponentOptions, ExpireOptions, Transaction, TtlOptions } from "./transaction.js";
 export type { TlsOptions } from "./tls.js";
 export type { WatchEvent } from "./watch.js";
 export type { Result, Written } from "./written.js";

@@ -3,7 +3,7 @@
 import { types } from "node:util";
 import { Call, type CallOptions, type WriteOptions } from "./call.js";
 import type { StreamOptions } from "./events.js";
-import { follow, type FollowEvent } from "./follow.js";
+import { follow, type FollowEvent, type FollowOptions } from "./follow.js";
 import { type Bytes, type Integer, invalid, toKey, toName, tooLarge, toTtlMs } from "./input.js";
 import { acquire, type LockOptions } from "./lock-acquire.js";
 import type { Lock } from "./lock.js";
@@ -12,7 +12,7 @@ import { DELETE, KEEP, type Modifier, readModifyWrite } from "./modify.js";
 import type { StoredObject } from "./object.js";
 import { type RangeOptions, Reader, type ScanOptions } from "./reads.js";
 import type { Source } from "./reconnect.js";
-import { type ComponentOptions, type ExpireOptions, Transaction, type TtlOptions } from "./transaction.js";
+import { type AddOptions, type ComponentOptions, type ExpireOptions, Transaction, type TtlOptions } from "./transaction.js";
 import { watch, type WatchEvent } from "./watch.js";
 import type { Writer } from "./writer.js";
 import type { Written } from "./written.js";
@@ -61,10 +61,12 @@ export class Namespace {
   }
 
   /** Adds to a counter, and returns its new value. An absent counter counts as 0. `ttlMs` applies only if the object has none yet. */
-  async add(key: Bytes, delta: Integer, options: WriteOptions & ComponentOptions & TtlOptions = {}): Promise<bigint> {
-    const call = this.#call(options, "idempotencyKey", "name", "ttlMs");
-    const transaction = this.transaction().add(key, delta, { name: options.name, ttlMs: options.ttlMs });
-    return transaction.send(call, options.idempotencyKey, ({ results }) => results[0] as bigint);
+  add(key: Bytes, delta: Integer, options?: WriteOptions & ComponentOptions & TtlOptions & { noResult?: false | undefined }): Promise<bigint>;
+  add(key: Bytes, delta: Integer, options?: WriteOptions & ComponentOptions & TtlOptions & AddOptions): Promise<bigint | undefined>;
+  async add(key: Bytes, delta: Integer, options: WriteOptions & ComponentOptions & TtlOptions & AddOptions = {}): Promise<bigint | undefined> {
+    const call = this.#call(options, "idempotencyKey", "name", "ttlMs", "noResult");
+    const transaction = this.transaction().add(key, delta, { name: options.name, ttlMs: options.ttlMs, noResult: options.noResult });
+    return transaction.send(call, options.idempotencyKey, ({ results }) => results[0] as bigint | undefined);
   }
 
   /** Sets or renews the object's time to live, and returns whether the object exists. */
@@ -133,7 +135,7 @@ export class Namespace {
   }
 
   /** Yields every change in the logs of all shards, after `cursor` or else from the beginning. */
-  follow(cursor?: string, options: StreamOptions = {}): AsyncGenerator<FollowEvent, void> {
+  follow(cursor?: string, options: FollowOptions = {}): AsyncGenerator<FollowEvent, void> {
     return this.#stream(options, (source) => follow(source, cursor));
   }
 

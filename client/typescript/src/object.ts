@@ -15,7 +15,10 @@ export interface Component {
 export class StoredObject {
   constructor(
     readonly key: Buffer,
-    /** The log position of the object's last write, for `ifPosition`. */
+    /**
+     * The log position of the object's last write, for `ifPosition`. It is 0.0, which no condition matches, if a transaction across
+     * shards wrote and then read the object outside the shard of its smallest key.
+     */
     readonly position: Position,
     /** The components, in the order of their names. */
     readonly components: readonly Component[],

@@ -18,6 +18,14 @@ export interface TtlOptions {
   ttlMs?: number | undefined;
 }
 
+export interface AddOptions {
+  /**
+   * Makes the result `undefined`. Transactions across shards that do nothing else with an existing counter then do not wait for each
+   * other. A retry gets the first result, whichever value this option has.
+   */
+  noResult?: boolean | undefined;
+}
+
 export interface ExpireOptions {
   /** Keeps a time to live that the object already has. */
   onlyIfUnset?: boolean | undefined;
@@ -103,9 +111,9 @@ export class Transaction {
   }
 
   /** Adds to a counter. `ttlMs` applies only if the object has no time to live yet. */
-  add(key: Bytes, delta: Integer, options: ComponentOptions & TtlOptions = {}): this {
-    const name = this.#name(options, "ttlMs");
-    return this.#withTtl(key, options, { case: "add", value: { key: this.#key(key), name, delta: toInt64("delta", delta) } });
+  add(key: Bytes, delta: Integer, options: ComponentOptions & TtlOptions & AddOptions = {}): this {
+    const name = this.#name(options, "ttlMs", "noResult");
+    return this.#withTtl(key, options, { case: "add", value: { key: this.#key(key), name, delta: toInt64("delta", delta), noResult: Boolean(options.noResult) } });
   }
 
   /** Sets or renews the object's time to live. An absent object stays absent. */

@@ -8,7 +8,7 @@ import { type Position, toPosition } from "./position.js";
 
 /**
  * The result of one operation. `add` returns the new counter, `append` the new length, and `get` the object or `undefined`.
- * The other operations return whether the object or component existed.
+ * An `add` with `noResult` returns `undefined`. The other operations return whether the object or component existed.
  */
 export type Result = boolean | bigint | StoredObject | undefined;
 
@@ -17,6 +17,8 @@ export interface Written {
   readonly applied: boolean;
   /** The index of the condition that did not hold, counted among the conditions only. */
   readonly failedCondition: number | undefined;
+  /** Set if that condition is a bound that found bytes instead of a counter. */
+  readonly notACounter?: boolean;
   /** One result for each operation, if the write was applied. */
   readonly results: readonly Result[];
   /** The position of the write in its shard's log. For a transaction across shards, that is the shard of the smallest key. */
@@ -39,7 +41,8 @@ export function decodeWritten({ outcome, pair, duplicate }: ExecuteResponse, imp
     return { applied: true, failedCondition: undefined, results, ...common };
   }
   if (outcome?.status === Outcome_Status.CONDITION_FAILED) {
-    return { applied: false, failedCondition: outcome.failedIndex, results: [], ...common };
+    const notACounter = outcome.failed === Outcome_FailedOp.WRONG_KIND;
+    return { applied: false, failedCondition: outcome.failedIndex, ...(notACounter && { notACounter }), results: [], ...common };
   }
   if (outcome?.discarded) {
     throw new NotApplied({ reason: "DISCARDED", message: "a failover cut off the write, and it was discarded" });

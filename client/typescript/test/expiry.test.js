@@ -145,3 +145,11 @@ test("a session without remaining time is absent", async (t) => {
   await invoke(store, "touch", "s", expiringIn(HOUR));
   assert.deepEqual([await invoke(store, "get", "s"), await invoke(store, "all"), requests.execute], [null, {}, []]);
 });
+
+test("an addition without a result sets a time to live, and its retry has no result either", async () => {
+  const options = { ttlMs: HOUR, idempotencyKey: "fee" };
+  assert.equal(await shop.add("fees", 2, { ...options, noResult: true }), undefined);
+  assert.equal(await shop.add("fees", 2, options), undefined);
+  const { value, expiresAt } = await shop.get("fees");
+  assert.deepEqual([value, expiresAt instanceof Date], [2n, true]);
+});

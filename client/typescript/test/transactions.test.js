@@ -52,11 +52,28 @@ test("the parts of a transaction are marked", async (t) => {
     requestId: { clientId: Buffer.from(CLIENT_ID.replaceAll("-", ""), "hex"), sequence: 9n },
     changes: [{ key: Buffer.from("k"), components: [{ added: 1n }] }],
     acrossShards: version === 1n,
+    parts: version === 1n ? 3 : undefined,
   }));
   const { shop } = await startFake(t, { follow: () => [{ records }], watch: () => records.map((value) => ({ kind: { case: "change", value } })) });
   for (const events of [shop.watch(), shop.follow()]) {
     const [part, other] = [await next(events, "change"), await next(events, "change")];
     assert.deepEqual([part.acrossShards, part.transactionId, other.acrossShards, other.transactionId], [true, `${CLIENT_ID}:9`, false, undefined]);
+    assert.deepEqual([part.parts, other.parts], [3, undefined]);
+    await events.return();
+  }
+});
+
+test("a follower can get applied parts without changes", async (t) => {
+  const [APPLIED, CONDITION_FAILED] = [1, 2];
+  const records = [
+    { pair: { epoch: 1n, version: 1n }, acrossShards: true, outcome: { status: CONDITION_FAILED } },
+    { pair: { epoch: 1n, version: 2n }, acrossShards: true, outcome: { status: APPLIED } },
+    { pair: { epoch: 1n, version: 3n }, changes: [{ key: Buffer.from("k"), components: [{ added: 1n }] }] },
+  ];
+  const { shop } = await startFake(t, { follow: () => [{ records }] });
+  for (const allParts of [true, false]) {
+    const events = shop.follow(undefined, { allParts });
+    assert.equal((await next(events, "change")).position.version, allParts ? 2n : 3n);
     await events.return();
   }
 });

@@ -1,9 +1,16 @@
 //! Warns that a forced promotion may leave transactions across shards half applied, and recognizes the conflicts that
 //! report their parts. The commands and the admin page share these rules.
 
+mod advice;
+mod evidence;
+
+pub use advice::{Advice, fates_text};
+pub use evidence::Evidence;
+
+use crate::commands::show::op_json;
 use understudy_client::proto::shell::{namespace_flag, quote};
 use understudy_client::route::Route;
-use understudy_client::{Conflict, ConflictId, Error, Namespace};
+use understudy_client::{Conflict, Error, Namespace};
 
 /// Whether the namespace can have transactions that span shards.
 pub fn is_possible(route: &Route) -> bool {
@@ -18,6 +25,13 @@ pub fn warning(name: &str) -> String {
          can detect become conflicts: afterwards run `understudy conflicts list {namespace}`, and again when an old disk returns. Other \
          parts leave no trace, so also check the data that spans shards, such as the total of all balances"
     )
+}
+
+/// Returns the operations of a part that never ran on its branch, and so has no changes to show.
+pub fn unevaluated_ops(conflict: &Conflict) -> impl Iterator<Item = String> {
+    let record = &conflict.cut_off;
+    let ops = record.ops.iter().filter(|_| record.changes.is_empty());
+    ops.map(|op| op_json(op).to_string())
 }
 
 /// One shard's part of a transaction, as a conflict reports it.
@@ -44,46 +58,5 @@ impl Part {
             false => Part::Known,
         };
         Ok(is_possible(&route).then_some(part))
-    }
-
-    /// Explains the conflict, and how to decide it.
-    pub fn advice(self, name: &str, conflict: &Conflict) -> String {
-        let search = log_search(name, conflict.id);
-        match self {
-            Part::Known => format!(
-                "A forced promotion may have left this transaction across shards half applied. {search}. Take this part if another shard \
-                 has applied its part and this shard has not. Discard it if no shard has, or if this shard has already applied or taken \
-                 it. If a log no longer reaches back to the transaction, the cluster cannot tell, so compare the objects"
-            ),
-            Part::Lost => format!(
-                "A forced promotion lost this shard's part of a transaction across shards. {search}. If the old disk returns before you \
-                 decide, this conflict gets its operations. Otherwise repair the objects yourself"
-            ),
-        }
-    }
-}
-
-/// Explains how to find the parts that were applied. A lookup of the request cannot show them, because a participant
-/// stores no outcome.
-fn log_search(name: &str, conflict: ConflictId) -> String {
-    let (shard, id) = (conflict.shard, conflict.request_id);
-    let (client, namespace) = (id.client, namespace_flag(name));
-    format!(
-        "Search the output of `understudy log {shard} --client {client} {namespace}` for {id}, and do the same for every other shard. \
-         A shard has applied its part if such a line has the kind `request` and the outcome `applied`"
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_search_names_the_log_of_the_shard_and_the_request() {
-        let client = "01a20480-5567-7b5f-89b8-fa73fbb9dc77";
-        let conflict: ConflictId = format!("3/{client}:17@1.4").parse().unwrap();
-        let search = log_search("bank", conflict);
-        let expected = format!("`understudy log 3 --client {client} -n bank` for {client}:17,");
-        assert!(search.contains(&expected), "{search}");
     }
 }

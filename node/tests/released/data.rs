@@ -119,6 +119,14 @@ async fn data_of_format_16_opens_intact_after_a_clean_stop_and_after_a_kill() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; the gate's part `released` runs it"]
+async fn data_of_format_17_opens_intact_after_a_clean_stop_and_after_a_kill() {
+    for name in ["clean", "killed"] {
+        opens_whole(&format!("format-17/{name}.tar.gz")).await;
+    }
+}
+
 /// Checks the namespace `etcd`, given the response to its range deletion.
 async fn check_etcd(deleted: &str) {
     let deleted: serde_json::Value = serde_json::from_str(deleted).unwrap();
@@ -165,6 +173,24 @@ fn check_transfers(endpoints: &str, keys: &str) {
     }
 }
 
+/// Checks the additions of format 17: the outcome of a bound on bytes, and the flag and the number of parts in each credit.
+fn check_ledger_records(endpoints: &str, transfers: usize) {
+    let run = |line: &str| {
+        let args = Vec::from_iter(line.split(' ').chain(["-n", "bank", "-o", "json"]));
+        let stdout = ask(endpoints, &args, b"").stdout;
+        let documents = serde_json::Deserializer::from_str(&stdout).into_iter();
+        Vec::<serde_json::Value>::from_iter(documents.map(Result::unwrap))
+    };
+    let retry = &run("add text -1 --if-at-least 1 --idempotency-key bound")[0];
+    assert!(
+        retry["duplicate"] == true && retry["failed"] == "wrong_kind",
+        "{retry}"
+    );
+    let records = (0..3).flat_map(|shard| run(&format!("log {shard}")));
+    let credits = records.filter(|it| it["ops"][0]["no_result"] == true && it["parts"] == 2);
+    assert_eq!(credits.count(), transfers);
+}
+
 /// The recorded ports are in the range of ephemeral ports, so any connection of this machine may hold one for a minute
 /// after it has closed.
 async fn wait_for_ports() {
@@ -206,6 +232,7 @@ async fn opens_whole(archive: &str) {
         "format-14/",
         "format-15/",
         "format-16/",
+        "format-17/",
     ]
     .iter()
     .any(|it| archive.starts_with(it))
@@ -286,9 +313,11 @@ async fn opens_whole(archive: &str) {
             );
         }
     }
-    if archive.starts_with("format-16/") {
-        let keys = fs::read_to_string(dir.path().join("transfers")).unwrap();
+    if let Ok(keys) = fs::read_to_string(dir.path().join("transfers")) {
         check_transfers(&endpoints, &keys);
+        if !archive.starts_with("format-16/") {
+            check_ledger_records(&endpoints, keys.lines().count());
+        }
     }
     if let Ok(open) = fs::read_to_string(dir.path().join("open")) {
         let cancel = ["request", open.trim(), "-n", "rollout", "--cancel"];

@@ -101,12 +101,14 @@ cut_off() {
     understudy cluster wait
 }
 
-# Two accounts whose shards are on different nodes, with one complete transfer.
+# Two accounts whose shards are on different nodes, with one complete transfer. A bound fails on bytes.
 fill_bank() {
     understudy namespace create bank --mode in_sync --transactions --shards 3 --copies 1 --min-in-sync 1
     understudy cluster wait
     understudy add alice 100 -n bank
     understudy add bob 100 -n bank
+    understudy put text 500 -n bank
+    understudy add text -1 --if-at-least 1 --idempotency-key bound -n bank || (($? == 4))
     transfer transfer-1 "$(primary_of alice 5)"
 }
 
@@ -119,7 +121,7 @@ primary_of() { # KEY COLUMN
 
 transfer() { # IDEMPOTENCY_KEY ADDRESS
     curl --fail --silent --show-error --max-time 5 "http://$2/v1/bank/transactions" -H "Idempotency-Key: $1" \
-        --json '{"ops": [{"op": "add", "key": "alice", "delta": -10}, {"op": "add", "key": "bob", "delta": 10}]}'
+        --json '{"ops": [{"op": "add", "key": "alice", "delta": -10}, {"op": "add", "key": "bob", "delta": 10, "no_result": true}]}'
     echo "$1" >>transfers
 }
 

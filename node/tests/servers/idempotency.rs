@@ -65,6 +65,7 @@ fn add(key: &str, object: &'static str, delta: i64) -> v1::ExecuteRequest {
         key: object.into(),
         name: Bytes::new(),
         delta,
+        no_result: false,
     };
     v1::ExecuteRequest {
         idempotency_key: key.to_string().into(),

@@ -98,6 +98,7 @@ fn internal_record(record: &Record, mut out: v1::LogRecord) -> Result<v1::LogRec
 
 fn fill_request(mut body: RequestBody, out: &mut v1::LogRecord) {
     out.across_shards = body.is_part();
+    out.parts = body.parts();
     // A coordinator's record has the results of all shards, which cannot be matched with its own operations. A conflict
     // keeps these results, but not the mark of a part. The call of a function has one result, even without operations.
     if let Outcome::Applied(results) = &mut body.outcome
@@ -187,7 +188,17 @@ pub(crate) fn op(op: Op) -> v1::Op {
         Op::RemoveComponent { key, name } => {
             Kind::RemoveComponent(op::RemoveComponent { key, name })
         }
-        Op::Add { key, name, delta } => Kind::Add(op::Add { key, name, delta }),
+        Op::Add {
+            key,
+            name,
+            delta,
+            no_result,
+        } => Kind::Add(op::Add {
+            key,
+            name,
+            delta,
+            no_result,
+        }),
         Op::Append { key, name, data } => Kind::Append(op::Append { key, name, data }),
         Op::Get { key } => Kind::Get(op::Get { key }),
         // The operation is shown as the client sent it. The computed time is in the object's change.

@@ -25,6 +25,8 @@ async def across_shards(trial: Trial) -> None:
     await _reads_one_moment(trial, direct)
     await _runs_once(trial, proxied)
     await _conditions(trial, direct)
+    await _additions_without_result(trial, direct)
+    await _bound_on_bytes(trial, direct)
     await _marks(trial, direct)
 
 
@@ -80,6 +82,28 @@ async def _conditions(trial: Trial, driver: Driver) -> None:
         await driver.apply(*_transfer(source, target), if_position=position)
 
 
+async def _additions_without_result(trial: Trial, driver: Driver) -> None:
+    for first_flag, counter in ((True, None), (False, "-5")):
+        accounts, idempotency_key = _accounts(trial, 2), new_idempotency_key()
+        for flag in (first_flag, not first_flag):
+            ops = [{**op, "no_result": flag} for op in _transfer(*accounts)]
+            written = await driver.apply(*ops, idempotency_key=idempotency_key)
+            expect_equal("the first attempt's result", written.get("counter"), counter)
+        expect_equal("the balances after a retry", await _balances(driver, accounts), [-5, 5])
+
+
+async def _bound_on_bytes(trial: Trial, driver: Driver) -> None:
+    for order in (1, -1):
+        text, counter = _accounts(trial, 2)[::order]
+        await driver.apply({"op": "put", "key": text.hex(), "value": b"500".hex()}, add(counter))
+        for source, target in ((text, counter), (counter, text)):
+            failed = await driver.write(
+                add(source, -5), {"op": "delete", "key": target.hex()}, if_at_least="5"
+            )
+            ending = failed["result"], bool(failed.get("not_a_counter"))
+            expect_equal("a bound that fails", ending, ("condition_failed", source == text))
+
+
 async def _reads_one_moment(trial: Trial, driver: Driver) -> None:
     accounts = _accounts(trial, SHARDS)
     reading = asyncio.create_task(_expect_zero_sums(driver, accounts))
@@ -106,6 +130,8 @@ async def _marks(trial: Trial, driver: Driver) -> None:
     await eventually("the watch reports all keys", has_seen_all)
     expected = {source.hex(): True, target.hex(): True, alone.hex(): False}
     expect_equal("the marks of the changes", (await watch)["across_shards"], expected)
+    parts = {source.hex(): 2, target.hex(): 2, alone.hex(): None}
+    expect_equal("the numbers of parts", (await watch)["parts"], parts)
 
 
 def _accounts(trial: Trial, count: int) -> list[bytes]:

@@ -122,6 +122,7 @@ class AsyncNamespace:
         """Removes the object, or only the named component. An absent object is not an error."""
         return await self.transaction().delete(key, name=name).commit(idempotency_key=idempotency_key)
 
+    @overload
     async def add(
         self,
         key: Data,
@@ -130,13 +131,41 @@ class AsyncNamespace:
         name: Data = "",
         ttl: Ttl | None = None,
         idempotency_key: Data | None = None,
-    ) -> int:
+        no_result: Literal[False] = False,
+    ) -> int: ...
+
+    @overload
+    async def add(
+        self,
+        key: Data,
+        delta: int,
+        *,
+        name: Data = "",
+        ttl: Ttl | None = None,
+        idempotency_key: Data | None = None,
+        no_result: bool,
+    ) -> int | None: ...
+
+    async def add(
+        self,
+        key: Data,
+        delta: int,
+        *,
+        name: Data = "",
+        ttl: Ttl | None = None,
+        idempotency_key: Data | None = None,
+        no_result: bool = False,
+    ) -> int | None:
         """Adds to a counter, and returns the new value. An absent counter is 0.
 
         `ttl` applies only if the object has no time to live yet, so later additions do not prolong it.
+
+        With `no_result`, it returns None, and does not wait for transactions that add in the same way.
+        A retry gets the first result, whichever value `no_result` has.
         """
-        builder = Builder().add(key, delta, name=name, ttl=ttl)
-        return int(await self._driver.run(_writes.first_result(self._scope, builder, idempotency_key)))
+        builder = Builder().add(key, delta, name=name, ttl=ttl, no_result=no_result)
+        result = await self._driver.run(_writes.first_result(self._scope, builder, idempotency_key))
+        return None if result is None else int(result)
 
     async def expire(
         self, key: Data, ttl: Ttl, *, only_if_unset: bool = False, idempotency_key: Data | None = None
@@ -244,6 +273,7 @@ class AsyncNamespace:
         prefix: Data = "",
         shards: Iterable[int] | None = None,
         progress: Literal[False] = False,
+        all_parts: bool = False,
     ) -> AsyncGenerator[Change | Undo | Gap, None]: ...
 
     @overload
@@ -254,6 +284,7 @@ class AsyncNamespace:
         prefix: Data = "",
         shards: Iterable[int] | None = None,
         progress: bool,
+        all_parts: bool = False,
     ) -> AsyncGenerator[Change | Undo | Gap | Progress, None]: ...
 
     def follow(
@@ -263,12 +294,14 @@ class AsyncNamespace:
         prefix: Data = "",
         shards: Iterable[int] | None = None,
         progress: bool = False,
+        all_parts: bool = False,
     ) -> AsyncGenerator[Change | Undo | Gap, None]:
         """Yields the changes in the logs of all or some shards, after the cursor or from the first record.
 
+        `all_parts` adds the parts of applied transactions across shards that change nothing.
         `progress` adds a `Progress` event whenever the cursor advances without a change.
         """
-        return self._driver.iterate(_streams.follow(self._scope, cursor, prefix, shards, progress))
+        return self._driver.iterate(_streams.follow(self._scope, cursor, prefix, shards, progress, all_parts))
 
 
 class AsyncTransaction(Builder):

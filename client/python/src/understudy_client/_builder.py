@@ -67,10 +67,16 @@ class Builder:
             return self._operation("delete", key)
         return self._operation("remove_component", key, name=to_bytes("name", name))
 
-    def add(self: Self, key: Data, delta: int, *, name: Data = "", ttl: Ttl | None = None) -> Self:
-        """Adds to a counter. The result is the new value. `ttl` applies only if the object has none yet."""
+    def add(
+        self: Self, key: Data, delta: int, *, name: Data = "", ttl: Ttl | None = None, no_result: bool = False
+    ) -> Self:
+        """Adds to a counter. The result is the new value. `ttl` applies only if the object has none yet.
+
+        With `no_result`, the result is None, and transactions across shards that do nothing else with an
+        existing counter do not wait for each other.
+        """
         name, delta = to_bytes("name", name), to_counter("delta", delta)
-        return self._operation("add", key, ttl, name=name, delta=delta)
+        return self._operation("add", key, ttl, name=name, delta=delta, no_result=no_result)
 
     def expire(self: Self, key: Data, ttl: Ttl, *, only_if_unset: bool = False) -> Self:
         """Sets or renews the object's time to live. The result is whether the object exists."""

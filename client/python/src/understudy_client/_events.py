@@ -53,6 +53,8 @@ class Change:
     """True if the change is this shard's part of a transaction across shards."""
     transaction_id: str | None = None
     """The request id that all parts of such a transaction have. It is None for other changes."""
+    parts: int | None = None
+    """The number of that transaction's parts. `follow(all_parts=True)` also yields those without changes."""
 
 
 @dataclass(frozen=True)

@@ -55,5 +55,6 @@ def _as_followed(message: WatchResponse, shard: int) -> FollowResponse | Failure
         request_id=change.request_id,
         changes=change.changes,
         across_shards=change.across_shards,
+        parts=change.parts or None,
     )
     return FollowResponse(records=[record])

@@ -14,7 +14,7 @@ from ._events import Change, Gap, Progress, Undo, changes_of, transaction_id_of
 from ._failure import STREAM_SILENT, Failure
 from ._generated.objects_pb2 import WatchRequest, WatchResponse
 from ._generated.request_log_pb2 import FollowRequest
-from ._generated.types_pb2 import LogRecord
+from ._generated.types_pb2 import LogRecord, Outcome
 from ._settings import TIMEOUT_MAX
 from ._sharding import shards_of_prefix
 from ._values import Data, Position, position_of, to_bytes, to_pair
@@ -106,7 +106,13 @@ class Watch(Generic[C]):
         change = message.change
         if message.HasField("change") and self._advance(change.shard, position_of(change.pair)):
             objects = changes_of(change.changes, self._prefix)
-            marks = change.expired, False, change.across_shards, transaction_id_of(change)
+            marks = (
+                change.expired,
+                False,
+                change.across_shards,
+                transaction_id_of(change),
+                change.parts or None,
+            )
             return Change(change.shard, position_of(change.pair), objects, self.cursor, *marks)
         for shard, pair in message.progress.positions.items():
             self._advance(shard, position_of(pair))
@@ -135,7 +141,12 @@ def watch(scope: Scope, prefix: Data, cursor: Cursor | None, progress: bool) -> 
 
 
 def follow(
-    scope: Scope, cursor: Cursor | None, prefix: Data, shards: Iterable[int] | None, progress: bool
+    scope: Scope,
+    cursor: Cursor | None,
+    prefix: Data,
+    shards: Iterable[int] | None,
+    progress: bool,
+    all_parts: bool,
 ) -> Plan[None]:
     prefix = to_bytes("prefix", prefix)
     cursor, shard_count = yield from start(scope, None if cursor is None else checked(cursor))
@@ -170,7 +181,7 @@ def follow(
             for record in message.records:
                 if position_of(record.pair) > cursor.position(shard):
                     cursor = advance(cursor, shard, position_of(record.pair))
-                    if change := change_of(record, shard, cursor, prefix):
+                    if change := change_of(record, shard, cursor, prefix, all_parts=all_parts):
                         reported = cursor
                         yield Emit(change)
             if position_of(message.through) > cursor.position(shard):
@@ -181,15 +192,22 @@ def follow(
 
 
 def change_of(
-    record: LogRecord, shard: int, cursor: Cursor, prefix: bytes, last_key: bytes | None = None
+    record: LogRecord,
+    shard: int,
+    cursor: Cursor,
+    prefix: bytes,
+    last_key: bytes | None = None,
+    *,
+    all_parts: bool = False,
 ) -> Change | None:
     """Returns the record's changes of keys with the prefix, up to `last_key`, if it has any."""
     changes = (change for change in record.changes if last_key is None or change.key <= last_key)
     objects = changes_of(changes, prefix)
-    if not objects or record.kind in WITHOUT_EFFECT:
+    is_wanted_part = all_parts and record.across_shards and record.outcome.status == Outcome.STATUS_APPLIED
+    if not (objects or is_wanted_part) or record.kind in WITHOUT_EFFECT:
         return None
     expired, merged = record.kind == LogRecord.KIND_EXPIRED, record.kind == LogRecord.KIND_MERGED
-    part = record.across_shards, transaction_id_of(record)
+    part = record.across_shards, transaction_id_of(record), record.parts or None
     return Change(shard, position_of(record.pair), objects, cursor, expired, merged, *part)
 
 

@@ -29,7 +29,11 @@ class Object:
     key: bytes
     components: Mapping[bytes, bytes | int]
     position: Position
-    """The position of the last write to the object."""
+    """The position of the last write to the object.
+
+    It is 0.0, which no condition matches, if a transaction across shards wrote and then read the object
+    outside the shard of its smallest key.
+    """
     expires_at: datetime | None = None
     """The time at which the object expires, on the cluster's clock. None means never."""
     ttl: timedelta | None = field(default=None, compare=False)
@@ -61,6 +65,8 @@ class Written:
     duplicate: bool
     """True if the request had run before, and this is its first outcome."""
     position: Position
+    not_a_counter: bool = False
+    """True if the failed condition is a bound that found bytes instead of a counter."""
 
     def __bool__(self) -> bool:
         return self.applied

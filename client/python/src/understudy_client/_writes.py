@@ -113,4 +113,5 @@ def _written(response: objects_pb2.ExecuteResponse, implied: frozenset[int]) -> 
         ),
         duplicate=response.duplicate,
         position=position_of(response.pair),
+        not_a_counter=outcome.failed == Outcome.FAILED_OP_WRONG_KIND,
     )

@@ -2,7 +2,7 @@
 
 use super::Write;
 use crate::error::{AttemptError, Error};
-use crate::object::{Written, wire_pair, wire_request_id};
+use crate::object::{DetailedWritten, wire_pair, wire_request_id};
 use crate::retry::RetryPolicy;
 use crate::routing::shard_request::ShardRequest;
 use crate::session::Session;
@@ -35,7 +35,7 @@ impl<'a> OpenRequest<'a> {
         }
     }
 
-    pub fn close(&mut self, response: &Result<Written, Error>) {
+    pub fn close(&mut self, response: &Result<DetailedWritten, Error>) {
         match response {
             Ok(_) => {
                 self.is_private = false;
@@ -84,7 +84,7 @@ fn deadline_ms(left: Duration) -> u32 {
 }
 
 impl ShardRequest for WriteRequest<'_> {
-    type Response = Written;
+    type Response = DetailedWritten;
 
     fn message(&self, index: u32, forward: bool, left: Duration) -> stream_item::Kind {
         let write = self.write;
@@ -169,10 +169,10 @@ impl ShardRequest for WriteRequest<'_> {
         self.write.namespace.shared().settings.attempt_timeout
     }
 
-    fn parse(&self, response: stream_answer::Kind) -> Result<Written, AttemptError> {
+    fn parse(&self, response: stream_answer::Kind) -> Result<DetailedWritten, AttemptError> {
         match response {
             stream_answer::Kind::Executed(wire) => {
-                Written::from_wire(wire, self.open.id).map_err(AttemptError::Failure)
+                DetailedWritten::from_wire(wire, self.open.id).map_err(AttemptError::Failure)
             }
             _ => Err(AttemptError::Failure(Failure::unknown(
                 Reason::Internal,
@@ -221,6 +221,7 @@ mod tests {
                 3 => write.copies(any_number(rng) as u32),
                 4 => write.consent_willing(),
                 5 => write.put(key, value).ttl(Duration::from_secs(1)),
+                6 => write.add_component_no_result(key, value, rng.random()),
                 _ => write.put(key, value),
             };
         }

@@ -6,7 +6,7 @@ use super::request::{OpenRequest, WriteRequest};
 use crate::check;
 use crate::error::{AttemptError, Error};
 use crate::idempotency;
-use crate::object::Written;
+use crate::object::{DetailedWritten, Written};
 use crate::retry::{Attempts, RetryPolicy};
 use crate::route::{CopyOrder, Route};
 use crate::routing::shard_request::Destination;
@@ -18,6 +18,15 @@ use understudy_proto::failure::{Applied, Failure, Reason};
 impl Write {
     /// Sends the write.
     pub async fn send(mut self) -> Result<Written, Error> {
+        Ok(self.send_under_id().await?.written)
+    }
+
+    /// Like [`Write::send`], but also reports whether a bound failed because the value is not a counter.
+    pub async fn send_detailed(mut self) -> Result<DetailedWritten, Error> {
+        self.send_under_id().await
+    }
+
+    async fn send_under_id(&mut self) -> Result<DetailedWritten, Error> {
         self.request_id = idempotency::chosen_id(self.request_id, self.idempotency_key.as_deref())
             .map_err(Error::Invalid)?;
         let Some(id) = self.request_id else {
@@ -37,7 +46,7 @@ impl Write {
     }
 
     /// Sends and retries the write. An error describes only the attempts of this call.
-    async fn send_attempts(&self) -> Result<Written, Error> {
+    async fn send_attempts(&self) -> Result<DetailedWritten, Error> {
         if self.has_ttl_without_op {
             let why = "a time to live must follow an operation on the object that expires";
             return Err(Error::Invalid(Failure::field("ttl", why)));
@@ -90,7 +99,7 @@ impl Write {
             false => crate::testing::lost_responses::intercept(namespace.name(), answer),
         };
         request.open.close(&answer);
-        if let Ok(written) = &answer {
+        if let Ok(DetailedWritten { written, .. }) = &answer {
             // The other shards of a transaction need no token, because their primaries serve the session reads.
             namespace.tokens().raise(index, written.pair);
         }
@@ -142,9 +151,10 @@ impl IntoFuture for Write {
 
 /// A caller that does not choose its request ids would repeat a write that is not applied under a new id. The operator may
 /// still apply the first one.
-fn unknown_if_in_conflict(written: Written) -> Result<Written, Error> {
+fn unknown_if_in_conflict(detailed: DetailedWritten) -> Result<DetailedWritten, Error> {
+    let written = &detailed.written;
     if !written.conflict {
-        return Ok(written);
+        return Ok(detailed);
     }
     let why = "a failover cut off this write, and it is now a conflict that the operator decides";
     Err(Error::OutcomeUnknown {

@@ -20,6 +20,9 @@ pub struct Args {
     /// Delete the object this many milliseconds from now, unless it already has a time to live
     #[arg(long, value_name = "NUMBER", value_parser = parse_ttl)]
     ttl_ms: Option<Duration>,
+    /// Do not return the new value, so that the addition need not wait for transactions that add in the same way
+    #[arg(long)]
+    no_result: bool,
     /// The encoding of the key on the command line
     #[arg(long, value_enum, default_value_t)]
     encoding: Encoding,
@@ -52,7 +55,10 @@ pub async fn run(args: Args) -> CommandResult {
     let context = args.client.connect().await?;
     let name = args.component.unwrap_or_default();
     let namespace = context.namespace();
-    let write = namespace.add(key.clone(), name.clone(), args.delta);
+    let write = match args.no_result {
+        true => namespace.add_component_no_result(key.clone(), name.clone(), args.delta),
+        false => namespace.add(key.clone(), name.clone(), args.delta),
+    };
     let mut write = args.condition.apply(write, &key);
     if let Some(ttl) = args.ttl_ms {
         write = write.ttl_if_unset(ttl);
@@ -64,5 +70,12 @@ pub async fn run(args: Args) -> CommandResult {
         write = write.if_component_at_most(key.clone(), name, bound);
     }
     let write = args.consent.apply(write);
-    send_all(&context, write, &args.write, &describe("increment", &key)).await
+    send_all(
+        &context,
+        write,
+        &args.write,
+        &describe("increment", &key),
+        &[],
+    )
+    .await
 }

@@ -14,7 +14,7 @@ use super::show::{
     change_text, object_json, object_text, or_dash, outcome_text, position_json, record_json,
 };
 use super::write::{WriteFlags, failed, print_outcome, print_results, traced};
-use crate::half_applied::Part;
+use crate::half_applied::{Advice, Evidence, Part, fates_text, unevaluated_ops};
 use clap::Subcommand;
 use serde_json::{Value, json};
 use std::io::BufRead;
@@ -205,13 +205,27 @@ fn summary_row(conflict: &ConflictSummary) -> [String; 3] {
 
 async fn show(context: &Context, id: ConflictId) -> CommandResult {
     let conflict = fetch_conflict(context, id).await?;
+    let part = part_of(&context.namespace(), &conflict).await?;
+    let evidence = match part {
+        Some(part) => Some(Evidence::collect(&context.namespace(), &conflict, part).await),
+        None => None,
+    };
     if !context.output.is_json() {
-        let part = part_of(&context.namespace(), &conflict).await?;
         print_raw(facts(&conflict).into_text().as_bytes())?;
         print_sides(&conflict)?;
         let (state, namespace) = (conflict.state(), namespace_flag(context.namespace_name()));
-        if let Some(part) = part {
-            note!("{}", part.advice(context.namespace_name(), &conflict));
+        if let Some(evidence) = &evidence {
+            for op in unevaluated_ops(&conflict) {
+                print_raw(format!("operation: {op}\n").as_bytes())?;
+            }
+            print_raw(format!("parts: {}\n", fates_text(&evidence.fates)).as_bytes())?;
+            note!("{}", evidence.advice_text());
+            if evidence.advice() == Advice::Take {
+                note!(
+                    "`understudy conflicts resolve {id} --take --shown {state} {namespace}` applies the part"
+                );
+                return Ok(Exit::Done);
+            }
         }
         note!(
             "`understudy conflicts resolve {id} --keep --shown {state} {namespace}` keeps what is here, and discards the write"
@@ -223,7 +237,7 @@ async fn show(context: &Context, id: ConflictId) -> CommandResult {
         }
         return Ok(Exit::Done);
     }
-    let document = json!({
+    let mut document = json!({
         "id": id.to_string(),
         "shard": id.shard,
         "pair": position_json(conflict.pair),
@@ -232,6 +246,10 @@ async fn show(context: &Context, id: ConflictId) -> CommandResult {
         "here": conflict.here.iter().map(current_json).collect::<Vec<_>>(),
         "state": conflict.state(),
     });
+    if let Some(evidence) = evidence {
+        document["parts"] = understudy_wire::json::parts_json(&evidence.fates);
+        document["advice"] = json!(evidence.advice().name());
+    }
     context.output.print(&document, || facts(&conflict))?;
     Ok(Exit::Done)
 }
@@ -328,7 +346,7 @@ async fn decide(context: &Context, id: ConflictId, resolve: Resolve) -> CommandR
             .await
             .map_err(as_unsent)?
     {
-        return print_outcome(context.output, &written);
+        return print_outcome(context.output, &written.into());
     }
     let (ops, conditions) = resolve.choice.lines()?;
     let conflict = conflict?;
@@ -348,7 +366,7 @@ async fn decide(context: &Context, id: ConflictId, resolve: Resolve) -> CommandR
         true => namespace
             .take(&conflict)
             .ok_or_else(|| nothing_to_take(&conflict))?,
-        false => namespace.overrule(&conflict, ops, conditions),
+        false => namespace.overrule(&conflict, ops.clone(), conditions),
     };
     let mut decision = decision.copies(resolve.write.copies());
     if let Some(request) = resolve.write.request_id() {
@@ -359,16 +377,16 @@ async fn decide(context: &Context, id: ConflictId, resolve: Resolve) -> CommandR
         if let Some(trace) = trace {
             sending.traceparent(trace);
         }
-        sending.send().await
+        sending.send_detailed().await
     });
     let result = result.await;
     let what = format!("resolving {id}");
     match result {
-        Ok(written) => {
+        Ok(detailed) => {
             if let Outcome::Failed {
                 why: FailedOp::TooLarge,
                 ..
-            } = written.outcome
+            } = detailed.written.outcome
             {
                 let mut error = CommandError::usage(
                     "the decision does not fit into one record",
@@ -377,7 +395,7 @@ async fn decide(context: &Context, id: ConflictId, resolve: Resolve) -> CommandR
                 error.add_namespace_to_advice(context.namespace_name());
                 note!("{error}");
             }
-            print_results(context.output, &written)
+            print_results(context.output, &detailed, &ops)
         }
         Err(error) => {
             let mut failed = failed(context.output, &what, &error);

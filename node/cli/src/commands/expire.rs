@@ -46,9 +46,9 @@ pub async fn run(args: Args) -> CommandResult {
     let write = args.condition.apply(write, &key);
     let written = send_traced(&context, write, &args.write).await;
     let what = describe("change to the time to live", &key);
-    let written = written.map_err(|error| failed(context.output, &what, &error))?;
-    let exit = print_outcome(context.output, &written)?;
-    if written.results() == [OpResult::Existed(false)] {
+    let detailed = written.map_err(|error| failed(context.output, &what, &error))?;
+    let exit = print_outcome(context.output, &detailed)?;
+    if detailed.written.results() == [OpResult::Existed(false)] {
         note!("'{}' is absent", to_text(&key));
         return Ok(Exit::NotFound);
     }

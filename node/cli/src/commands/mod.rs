@@ -69,7 +69,7 @@ mod scan;
 mod server;
 mod server_ports;
 mod session;
-mod show;
+pub(crate) mod show;
 mod show_grants;
 mod signals;
 mod subscribe;

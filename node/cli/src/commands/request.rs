@@ -3,11 +3,13 @@
 use super::client::{ClientFlags, Context};
 use super::consent::{report_declined, report_pending};
 use super::exit::{CommandError, CommandResult, Exit};
-use super::output::{Rows, note};
+use super::output::{Rows, note, print_raw};
 use super::show::outcome_text;
-use super::write::id_of_key;
+use super::write::{NOT_A_COUNTER, id_of_key};
+use crate::half_applied::fates_text;
 use understudy_client::object::pair;
 use understudy_client::proto::failure::Reason;
+use understudy_client::v1::get_outcome_response::part::Fate;
 use understudy_client::{Error, Explained, RequestId};
 use understudy_wire::json::{explained_json, location_text};
 
@@ -52,11 +54,25 @@ pub async fn run(args: Args) -> CommandResult {
         .map_err(|error| CommandError::of("asking for the request", &error))?;
     let document = explained_json(id, &explained);
     context.output.print(&document, || rows(&explained))?;
-    let is_in_conflict = explained
+    // The table has the fate of a request that ran in only one shard.
+    let outcomes = explained
         .traces
         .found
         .iter()
-        .any(|it| explained.is_in_conflict(it));
+        .filter(|it| it.outcome.is_some());
+    if !context.output.is_json() && explained.parts.len() > outcomes.count().min(1) {
+        print_raw(format!("parts: {}\n", fates_text(&explained.parts)).as_bytes())?;
+    }
+    if explained
+        .traces
+        .found
+        .iter()
+        .any(|it| explained.is_not_a_counter(it))
+    {
+        note!("{NOT_A_COUNTER}");
+    }
+    let has_applied_part = explained.parts.iter().any(|it| it.fate() == Fate::Applied);
+    let is_in_conflict = !explained.conflict_shards.is_empty();
     let Explained {
         traces,
         reasons,
@@ -81,7 +97,9 @@ pub async fn run(args: Args) -> CommandResult {
         }
     }
     let certain = traces.is_complete() && !args.look_only;
-    if traces.found.is_empty() && !certain {
+    if traces.found.is_empty() && has_applied_part {
+        note!("a part of the request has run, so do not send it again under a new id");
+    } else if traces.found.is_empty() && !certain {
         note!("the request may yet run, or come back: ask again in a few seconds");
     }
     Ok(match (traces.found.is_empty(), certain) {

@@ -10,7 +10,7 @@ use super::bytes::to_text;
 use super::output::Rows;
 use crate::expiry_change::expiry_change_text;
 use serde_json::{Value, json};
-use understudy_client::object::pair;
+use understudy_client::object::{is_not_a_counter, pair};
 use understudy_client::proto::large_file::is_part;
 use understudy_client::{
     Declined, Expiry, LogPosition, Object, OpResult, Outcome, Value as ObjectValue, Written, v1,
@@ -75,14 +75,17 @@ pub fn add_expiry_fields(document: &mut Value, expiry: Option<Expiry>) {
     }
 }
 
-pub fn result_text(result: &OpResult) -> String {
+/// Formats the result of `op`. Only the operation distinguishes an absent object from an addition without a result.
+pub fn result_text(result: &OpResult, op: Option<&v1::Op>) -> String {
+    let is_get = op.is_some_and(|op| matches!(op.kind, Some(v1::op::Kind::Get(_))));
     match result {
         OpResult::Existed(true) => "existed".to_string(),
         OpResult::Existed(false) => "new".to_string(),
         OpResult::Counter(counter) => counter.to_string(),
         OpResult::Length(length) => format!("{length} bytes"),
         OpResult::Object(Some(object)) => object_text(object),
-        OpResult::Object(None) => "absent".to_string(),
+        OpResult::Object(None) if is_get => "absent".to_string(),
+        OpResult::Object(None) => "-".to_string(),
     }
 }
 
@@ -175,6 +178,9 @@ pub fn op_json(op: &v1::Op) -> Value {
         Some(Kind::RemoveComponent(op)) => json!({
             "op": "remove", "key": to_json(&op.key), "name": to_json(&op.name)
         }),
+        Some(Kind::Add(op)) if op.no_result => json!({
+            "op": "add", "key": to_json(&op.key), "name": to_json(&op.name), "delta": op.delta, "no_result": true
+        }),
         Some(Kind::Add(op)) => json!({
             "op": "add", "key": to_json(&op.key), "name": to_json(&op.name), "delta": op.delta
         }),
@@ -257,7 +263,8 @@ fn merged_text(record: &v1::LogRecord) -> Option<String> {
     let (original, _) = outcome_of(record)?;
     let results = |outcome: &Outcome| match outcome {
         Outcome::Applied(results) => {
-            let texts: Vec<String> = results.iter().map(result_text).collect();
+            let text = |(index, result)| result_text(result, record.ops.get(index));
+            let texts: Vec<String> = results.iter().enumerate().map(text).collect();
             texts.join(", ")
         }
         other => outcome_text(other, None).to_string(),
@@ -268,7 +275,8 @@ fn merged_text(record: &v1::LogRecord) -> Option<String> {
 
 pub fn record_json(record: &v1::LogRecord) -> Value {
     let outcome = outcome_of(record);
-    let outcome = outcome.map(|(outcome, by)| outcome_fields(&outcome, by.as_ref()));
+    let not_a_counter = record.outcome.as_ref().is_some_and(is_not_a_counter);
+    let outcome = outcome.map(|(outcome, by)| outcome_fields(&outcome, by.as_ref(), not_a_counter));
     let mut document = json!({
         "shard_id": record.shard,
         "pair": position_json(pair(record.pair)),
@@ -286,8 +294,11 @@ pub fn record_json(record: &v1::LogRecord) -> Value {
     if record.across_shards {
         document["across_shards"] = json!(true);
     }
+    if let Some(parts) = record.parts {
+        document["parts"] = json!(parts);
+    }
     if let Some(merged) = merged_outcome_of(record) {
-        document["merged_outcome"] = Value::Object(outcome_fields(&merged, None));
+        document["merged_outcome"] = Value::Object(outcome_fields(&merged, None, false));
     }
     document
 }
@@ -298,21 +309,26 @@ fn conflict_json(wire: &v1::ConflictId) -> Option<Value> {
     Some(json!({ "request_id": id.to_string(), "cut_off": position_json(pair(wire.cut_off)) }))
 }
 
+/// Formats the number of a transaction's parts, to follow the mark of a part.
+pub fn parts_suffix(parts: Option<u32>) -> String {
+    parts.map_or_else(String::new, |parts| format!(" parts={parts}"))
+}
+
 /// Formats a record in one line: log position, kind, request id, outcome and changes.
 pub fn record_text(record: &v1::LogRecord) -> String {
     let id = record.request_id.as_ref().and_then(request_id);
     let outcome = outcome_of(record);
     let outcome = outcome.map_or("", |(outcome, by)| outcome_text(&outcome, by.as_ref()));
     let across_shards = if record.across_shards {
-        "across_shards"
+        format!("across_shards{}", parts_suffix(record.parts))
     } else {
-        ""
+        String::new()
     };
     let parts = [
         pair(record.pair).to_string(),
         kind_text(record.kind()).to_string(),
         id.map(|id| id.to_string()).unwrap_or_default(),
-        across_shards.to_string(),
+        across_shards,
         outcome.to_string(),
         changes_text(&record.changes),
         merged_text(record).unwrap_or_default(),

@@ -30,9 +30,16 @@ pub async fn run(args: Args) -> CommandResult {
     let write = context
         .namespace()
         .transaction()
-        .wire(request.ops, request.conditions);
+        .wire(request.ops.clone(), request.conditions);
     let write = args.consent.apply(write);
-    send_all(&context, write, &args.write, "the transaction").await
+    send_all(
+        &context,
+        write,
+        &args.write,
+        "the transaction",
+        &request.ops,
+    )
+    .await
 }
 
 /// Opens a file, or standard input, as decoded text.

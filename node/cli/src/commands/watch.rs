@@ -5,7 +5,7 @@ use super::bytes::Encoding;
 use super::client::ClientFlags;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Output, StdoutWatcher};
-use super::show::changes_text;
+use super::show::{changes_text, parts_suffix};
 use std::str::FromStr;
 use understudy_client::{Change, DetailedEvent, Event, LogPosition};
 use understudy_wire::json::event_json;
@@ -77,7 +77,7 @@ fn print_event(
 ) -> Result<(), CommandError> {
     let (event, across_shards) = (&detailed.event, detailed.across_shards);
     let line = || match event {
-        Event::Change(change) => change_line(change, across_shards),
+        Event::Change(change) => change_line(change, detailed),
         Event::Gap { shard, first } => {
             let first = first.map_or_else(String::new, |first| format!(" up to {first}"));
             format!("gap  shard {shard}: read its keys again, changes{first} may be missing here")
@@ -91,14 +91,16 @@ fn print_event(
     };
     match event {
         Event::Progress(_) if !progress => Ok(()),
-        event => Ok(output.line(&event_json(event, across_shards), line)?),
+        event => Ok(output.line(&event_json(event, across_shards, detailed.parts), line)?),
     }
 }
 
-fn change_line(change: &Change, across_shards: bool) -> String {
+fn change_line(change: &Change, detailed: &DetailedEvent) -> String {
     let changes = changes_text(&change.changes);
     let mark = match change.request_id {
-        Some(id) if across_shards => format!("across_shards {id}  "),
+        Some(id) if detailed.across_shards => {
+            format!("across_shards {id}{}  ", parts_suffix(detailed.parts))
+        }
         _ if change.expired() => "expired  ".to_string(),
         _ => String::new(),
     };

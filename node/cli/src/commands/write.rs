@@ -10,7 +10,9 @@ use bytes::Bytes;
 use clap::Args;
 use serde_json::json;
 use std::time::Duration;
-use understudy_client::{Error, LogPosition, Outcome, RequestId, Write, Written};
+use understudy_client::{
+    DetailedWritten, Error, LogPosition, Outcome, RequestId, Write, Written, v1,
+};
 use understudy_proto::limits::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
 use understudy_runtime::traces::{Kind, TraceContext, Value};
 
@@ -130,20 +132,20 @@ pub async fn send_traced(
     context: &Context,
     write: Write,
     flags: &WriteFlags,
-) -> Result<Written, Error> {
+) -> Result<DetailedWritten, Error> {
     let write = flags.apply(write);
     let send = |trace: Option<String>| match trace {
-        Some(trace) => write.traceparent(trace).send(),
-        None => write.send(),
+        Some(trace) => write.traceparent(trace).send_detailed(),
+        None => write.send_detailed(),
     };
     traced(context, send).await
 }
 
 /// Calls `send` with the trace that `TRACEPARENT` names; without one, with a new trace if traces are exported.
-pub async fn traced<F: Future<Output = Result<Written, Error>>>(
+pub async fn traced<F: Future<Output = Result<DetailedWritten, Error>>>(
     context: &Context,
     send: impl FnOnce(Option<String>) -> F,
-) -> Result<Written, Error> {
+) -> Result<DetailedWritten, Error> {
     let caller = std::env::var("TRACEPARENT").ok();
     let caller = caller.as_deref().and_then(TraceContext::parse);
     let span = context.tracer.begin("request", Kind::Client, caller);
@@ -153,7 +155,7 @@ pub async fn traced<F: Future<Output = Result<Written, Error>>>(
     };
     let response = send(Some(span.context().to_string())).await;
     match &response {
-        Ok(written) => span.set_attribute(
+        Ok(DetailedWritten { written, .. }) => span.set_attribute(
             "understudy.request_id",
             Value::Text(written.request_id.to_string()),
         ),
@@ -179,27 +181,29 @@ pub async fn send(
     }
 }
 
-/// Like [`send`], with the result of every operation in the table.
+/// Like [`send`], with the result of every operation in the table. `ops` are as for [`print_results`].
 pub async fn send_all(
     context: &Context,
     write: Write,
     flags: &WriteFlags,
     what: &str,
+    ops: &[v1::Op],
 ) -> CommandResult {
     let written = match send_traced(context, write, flags).await {
         Ok(written) => written,
         Err(error) => return Err(failed(context.output, what, &error)),
     };
-    print_results(context.output, &written)
+    print_results(context.output, &written, ops)
 }
 
-/// Prints the outcome, and in a table also the result of every operation.
-pub fn print_results(output: Output, written: &Written) -> CommandResult {
-    let exit = print_outcome(output, written)?;
+/// Prints the outcome, and in a table also the result of every operation. `ops` are the operations of the write, and may
+/// be empty if it has no `get`.
+pub fn print_results(output: Output, detailed: &DetailedWritten, ops: &[v1::Op]) -> CommandResult {
+    let (exit, written) = (print_outcome(output, detailed)?, &detailed.written);
     if output == Output::Table && !written.results().is_empty() {
         let mut rows = Rows::new(["OPERATION", "RESULT"]);
         for (index, result) in written.results().iter().enumerate() {
-            rows.row([index.to_string(), result_text(result)]);
+            rows.row([index.to_string(), result_text(result, ops.get(index))]);
         }
         // An output error was already reported when the outcome was printed.
         let _ = super::output::print_raw(rows.into_text().as_bytes());
@@ -207,10 +211,17 @@ pub fn print_results(output: Output, written: &Written) -> CommandResult {
     Ok(exit)
 }
 
-pub fn print_outcome(output: Output, written: &Written) -> CommandResult {
-    output.print_done(&written_json(written), || written_rows(written));
-    Ok(exit_of(written))
+pub fn print_outcome(output: Output, detailed: &DetailedWritten) -> CommandResult {
+    let written = &detailed.written;
+    output.print_done(&written_json(detailed), || written_rows(written));
+    let exit = exit_of(written);
+    if detailed.not_a_counter {
+        note!("{NOT_A_COUNTER}");
+    }
+    Ok(exit)
 }
+
+pub const NOT_A_COUNTER: &str = "the value that the condition tests is not a counter (wrong_kind): `add` creates counters, while `put` and imported tables store numbers as text";
 
 pub const IN_CONFLICT: &str =
     "a failover cut off this write, and it is now a conflict: see `understudy conflicts list`";

@@ -7,7 +7,7 @@ use super::guard::Visitor;
 use super::html::{alert, command_in, data, hidden_input, prose, timestamp};
 use super::{NO_ENDPOINT, Page, login};
 use crate::expiry_change::expiry_change_text;
-use crate::half_applied::Part;
+use crate::half_applied::{Evidence, Part, fates_text, unevaluated_ops};
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -35,13 +35,17 @@ pub(super) async fn show(
     visitor.authorize(&page)?;
     let (id, conflict) = find(&page, &visitor, &params).await?;
     let conflict = conflict.map_err(|error| client_error_page(&page, &error))?;
-    let (request, part) = match &page.cluster {
+    let (request, evidence) = match &page.cluster {
         Some(cluster) => {
-            let part = Part::of(&cluster.client.namespace(&params.namespace), &conflict).await;
-            let part = part.map_err(|error| client_error_page(&page, &error))?;
+            let namespace = cluster.client.namespace(&params.namespace);
+            let part = Part::of(&namespace, &conflict).await;
+            let evidence = match part.map_err(|error| client_error_page(&page, &error))? {
+                Some(part) => Some(Evidence::collect(&namespace, &conflict, part).await),
+                None => None,
+            };
             // After a timeout the id has this machine's time, which is nearly always close enough.
             let (session, _) = cluster.client.new_session_dated(CLOCK_TIMEOUT).await;
-            (session.next_request_id(), part)
+            (session.next_request_id(), evidence)
         }
         None => (id.request_id, None),
     };
@@ -49,7 +53,14 @@ pub(super) async fn show(
         &page.process,
         Tab::Conflicts,
         "Conflict",
-        &body(&page, &visitor, &params.namespace, &conflict, part, request),
+        &body(
+            &page,
+            &visitor,
+            &params.namespace,
+            &conflict,
+            evidence.as_ref(),
+            request,
+        ),
     ))
 }
 
@@ -115,10 +126,11 @@ fn body(
     visitor: &Visitor,
     namespace: &str,
     conflict: &Conflict,
-    part: Option<Part>,
+    evidence: Option<&Evidence>,
     request: RequestId,
 ) -> Markup {
     let record = &conflict.cut_off;
+    let part = evidence.map(|it| it.part);
     let can_take = conflict.cut_off_ops().is_some() && part != Some(Part::Lost);
     let take_hint = match can_take {
         true => "Its puts replace what is here, its additions are added.",
@@ -137,8 +149,11 @@ fn body(
         )
     };
     html! {
-        @match part {
-            Some(part) => { div.note.warn { p { (prose(&part.advice(namespace, conflict))) "." } } }
+        @match evidence {
+            Some(evidence) => {
+                div.note.warn { p { (prose(&evidence.advice_text())) "." } p { "Parts: " (fates_text(&evidence.fates)) "." } }
+                @for op in unevaluated_ops(conflict) { p { "Operation: " (data(op.as_bytes())) } }
+            }
             None => { p { "A failover cut off this write, and " (reason_text(&conflict.reason)) "." } }
         }
         p.soft {

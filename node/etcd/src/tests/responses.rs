@@ -291,6 +291,7 @@ fn a_lease_with_many_or_large_keys_is_revoked_in_steps() {
             key,
             name: Bytes::new(),
             delta: 1,
+            no_result: false,
         },
     ]);
     let mut steps = 1;

@@ -129,6 +129,7 @@ fn a_sweep_takes_a_large_value_alone_and_leaves_counters() {
         key: "b".into(),
         name: "".into(),
         delta: 1,
+        no_result: false,
     }]);
     assert!(delete_deferred(&mut shard, "a", "c"));
     assert!(!sweep(&mut shard, false).has_advanced);

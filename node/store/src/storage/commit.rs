@@ -58,7 +58,7 @@ fn outcome_weight(entry: &DedupEntry) -> usize {
     };
     match &entry.outcome {
         Outcome::Applied(results) => results.iter().map(result).sum(),
-        Outcome::ConditionFailed(_) | Outcome::Failed(..) => 8,
+        Outcome::ConditionFailed(_) | Outcome::NotACounter(_) | Outcome::Failed(..) => 8,
         Outcome::Declined(declined) => declined.size(),
     }
 }

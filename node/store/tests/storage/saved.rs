@@ -231,6 +231,7 @@ fn change(history: &mut History, round: u64) -> Vec<Vec<StoreChange>> {
             key: "count".into(),
             name: Bytes::new(),
             delta: 5,
+            no_result: false,
         },
         Op::Append {
             key: key(round + 1),

@@ -1,6 +1,9 @@
 //! Tests the servers' side of transactions across shards: through every node and protocol, across a failover, and under
 //! permissions.
 
+mod half_applied;
+mod responses;
+
 use super::tls::World;
 use crate::polling::{Polling, pause};
 use crate::run_cli::ask;
@@ -48,7 +51,12 @@ fn payee() -> String {
 
 fn add(key: String, delta: i64) -> v1::Op {
     let (key, name) = (key.into(), Bytes::new());
-    let kind = Some(op::Kind::Add(op::Add { key, name, delta }));
+    let kind = Some(op::Kind::Add(op::Add {
+        key,
+        name,
+        delta,
+        no_result: false,
+    }));
     v1::Op { kind }
 }
 
@@ -80,6 +88,16 @@ fn balances(objects: impl IntoIterator<Item = v1::Object>) -> Vec<i64> {
 
 fn present(objects: Vec<v1::ObjectOrAbsent>) -> impl Iterator<Item = v1::Object> {
     objects.into_iter().map(|found| found.object.unwrap())
+}
+
+fn fates(of_payee: &str, of_payer: &str) -> Value {
+    json!([{"shard": PAYEE_SHARD, "fate": of_payee}, {"shard": PAYER_SHARD, "fate": of_payer}])
+}
+
+fn body_of(mut stream: TcpStream) -> Value {
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
 }
 
 struct Bank {
@@ -132,6 +150,17 @@ impl Bank {
         documents.map(Result::unwrap).collect()
     }
 
+    fn ask(&self, line: &str) -> crate::run_cli::Ended {
+        let args = Vec::from_iter(line.split(' ').chain(["-n", "bank"]));
+        ask(&self.cluster.endpoints().join(","), &args, b"")
+    }
+
+    /// Looks up the fates of a request's parts over HTTP.
+    fn fates(&self, idempotency_key: &str) -> Value {
+        let head = format!("GET /v1/bank/requests HTTP/1.1\r\nIdempotency-Key: {idempotency_key}");
+        body_of(self.send("node-3", &head, ""))["parts"].take()
+    }
+
     fn send(&self, node: &str, head: &str, body: &str) -> TcpStream {
         let port = self.cluster.member(node).unwrap().ports.public;
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
@@ -156,11 +185,7 @@ impl Bank {
              Content-Type: application/json\r\nContent-Length: {}",
             body.len()
         );
-        let mut response = String::new();
-        self.send(node, &head, &body)
-            .read_to_string(&mut response)
-            .unwrap();
-        serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+        body_of(self.send(node, &head, &body))
     }
 }
 
@@ -189,6 +214,9 @@ async fn a_transfer_runs_once_and_is_visible_through_every_node() {
     logs_and_watches_mark_the_parts(&bank);
     commands_take_any_keys(&bank);
     the_size_is_limited(&mut objects).await;
+    responses::additions_can_omit_their_result(&bank);
+    responses::a_bound_on_bytes_names_the_wrong_kind(&bank);
+    responses::an_unknown_position_is_omitted(&bank).await;
 }
 
 /// Leaves 300 in the payer's account, and 200 in the payee's.
@@ -232,6 +260,13 @@ async fn retries_get_the_first_response(bank: &Bank) {
         "",
     );
     assert_eq!(lookup[0]["found"][0]["shard"], PAYER_SHARD);
+    // The read waits until the participant has applied its part.
+    bank.run(&["get", &payee()], "");
+    assert_eq!(bank.fates("http"), fates("applied", "applied"));
+    assert_eq!(
+        bank.fates("overdraft"),
+        json!([{"shard": PAYER_SHARD, "fate": "failed"}])
+    );
 }
 
 async fn reads_and_scans_see_the_last_transfer(bank: &Bank) {
@@ -285,6 +320,7 @@ fn logs_and_watches_mark_the_parts(bank: &Bank) {
         let parts = Vec::from_iter(records.iter().filter(|it| it["request_id"] == first));
         assert_eq!(parts.len(), 1, "{parts:?}");
         assert_eq!(parts[0]["across_shards"], true);
+        assert_eq!(parts[0]["parts"], 2);
         assert_eq!(
             parts[0]["outcome"],
             json!({"outcome": "applied", "results": []})
@@ -319,6 +355,7 @@ fn logs_and_watches_mark_the_parts(bank: &Bank) {
     for change in [printed, events.find(|event| event["event"] == "change")] {
         let change = change.unwrap();
         assert_eq!(change["across_shards"], true, "{change}");
+        assert_eq!(change["parts"], 2, "{change}");
         assert_eq!(change["request_id"], first);
         assert_eq!(change["changes"].as_array().unwrap().len(), 1);
     }

@@ -233,6 +233,7 @@ fn object_that_the_log_cannot_repair_marks_its_replica() {
         key: "counter".into(),
         name: "n".into(),
         delta,
+        no_result: false,
     };
     write(history.run(vec![add(1)], vec![]));
     for n in 0..1_000 {

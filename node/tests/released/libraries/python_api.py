@@ -54,7 +54,9 @@ class Api:
     def function_facts(self, name: str, item: griffe.Function) -> Iterator[str]:
         kind = sorted(item.labels & {"async", "classmethod", "staticmethod"})
         yield " ".join([name, "is", *kind, "def"])
-        yield f"{name} returns {self.type_text(item.returns)}"
+        # A caller's type checker sees only the overloads, if there are any.
+        for signature in item.overloads or [item]:
+            yield f"{name} returns {self.type_text(signature.returns)}"
         parameters = (each for each in item.parameters if each.name not in ("self", "cls"))
         for position, parameter in enumerate(parameters, 1):
             if parameter.kind in VARIADIC:

@@ -8,7 +8,8 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 use std::io::Write;
 use understudy_client::{
-    Component, Found, LogPosition, Object, OpResult, Outcome, Value as ObjectValue, Written,
+    Component, DetailedWritten, FailedOp, Found, LogPosition, Object, OpResult, Outcome,
+    Value as ObjectValue,
 };
 
 /// Converts a document to a tree, to which a caller can add fields.
@@ -45,7 +46,8 @@ pub fn found_document<'a>(
 /// Encodes the result of a write. `expiries` belong to the objects that the write read, by the index of their result.
 ///
 /// serde would search each name for characters to escape, which takes longer than all the rest.
-pub fn encode_written(written: &Written, expiries: &[(usize, Expiry)]) -> Vec<u8> {
+pub fn encode_written(detailed: &DetailedWritten, expiries: &[(usize, Expiry)]) -> Vec<u8> {
+    let written = &detailed.written;
     let (mut out, declined) = (Writer(Vec::with_capacity(384)), written.declined.as_ref());
     let outcome = Some(&written.outcome).filter(|_| declined.is_none());
     out.value(r#"{"conflict":"#, written.conflict);
@@ -56,6 +58,8 @@ pub fn encode_written(written: &Written, expiries: &[(usize, Expiry)]) -> Vec<u8
     out.value(r#","duplicate":"#, written.duplicate);
     if let Some(Outcome::Failed { why, .. }) = outcome {
         out.word(r#","failed":"#, failed_text(*why));
+    } else if detailed.not_a_counter {
+        out.word(r#","failed":"#, failed_text(FailedOp::WrongKind));
     }
     if let Some(Outcome::Failed { index, .. } | Outcome::ConditionFailed { index }) = outcome {
         out.value(r#","failed_index":"#, index);
@@ -164,7 +168,7 @@ impl ObjectFields<'_> {
             components,
             expires_at_ms: expiry.expires_at_ms,
             key: Text(&object.key),
-            pair: Some(object.pair.into()),
+            pair: Position::if_known(object.pair),
             read: None,
             ttl_ms: expiry.ttl_ms,
             value,
@@ -175,7 +179,8 @@ impl ObjectFields<'_> {
 #[derive(Serialize)]
 struct ComponentFields<'a> {
     name: Text<'a>,
-    pair: Position,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pair: Option<Position>,
     value: ValueField<'a>,
 }
 
@@ -183,7 +188,7 @@ impl ComponentFields<'_> {
     fn of(component: &Component) -> ComponentFields<'_> {
         ComponentFields {
             name: Text(&component.name),
-            pair: component.pair.into(),
+            pair: Position::if_known(component.pair),
             value: ValueField::of(&component.value),
         }
     }
@@ -216,6 +221,12 @@ struct ReadFields {
 struct Position {
     epoch: u64,
     version: u64,
+}
+
+impl Position {
+    fn if_known(position: LogPosition) -> Option<Position> {
+        (position != LogPosition::ZERO).then(|| position.into())
+    }
 }
 
 impl From<LogPosition> for Position {

@@ -9,8 +9,16 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 /// The names of frequent fields, which need no allocation.
-const COMMON_NAMES: [&str; 8] = [
-    "key", "op", "value", "if", "delta", "bound", "name", "ttl_ms",
+const COMMON_NAMES: [&str; 9] = [
+    "key",
+    "op",
+    "value",
+    "if",
+    "delta",
+    "bound",
+    "name",
+    "ttl_ms",
+    "no_result",
 ];
 
 /// The fields that have not been taken yet. Of several fields with one name, the last counts.

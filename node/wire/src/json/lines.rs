@@ -60,6 +60,9 @@ impl Line {
             Line::Op(v1::Op {
                 kind: Some(op::Kind::Expire(_)),
             }) => &["op", "key", "after_ms", "at_ms", "only_if_unset"],
+            Line::Op(v1::Op {
+                kind: Some(op::Kind::Add(_)),
+            }) => &["op", "key", "name", "delta", "no_result"],
             Line::Op(_) => &["op", "key", "name", "value", "delta"],
             Line::Condition(_) => &["if", "key", "name", "value", "pair", "bound"],
             Line::Object(_) => &[
@@ -97,6 +100,7 @@ fn parse_op(kind: &str, fields: &mut Fields) -> Result<v1::Op, String> {
             key,
             name: fields.name()?,
             delta: fields.number("delta")?,
+            no_result: fields.flag("no_result")?,
         }),
         "append" => op::Kind::Append(op::Append {
             key,
@@ -236,7 +240,12 @@ fn component_ops(
         }))],
         v1::value::Kind::Counter(delta) => {
             let delete = to_op(op::Kind::Delete(op::Delete { key: key.clone() }));
-            let add = to_op(op::Kind::Add(op::Add { key, name, delta }));
+            let add = to_op(op::Kind::Add(op::Add {
+                key,
+                name,
+                delta,
+                no_result: false,
+            }));
             if is_only {
                 vec![delete, add]
             } else {
@@ -284,11 +293,12 @@ mod tests {
             value: Bytes::from_static(b"\x00\xff"),
         };
         assert_eq!(line, Line::Op(to_op(op::Kind::Put(put))));
-        let line = parse(r#"{"op": "add", "key": "a", "delta": -3}"#).unwrap();
+        let line = parse(r#"{"op": "add", "key": "a", "delta": -3, "no_result": true}"#).unwrap();
         let add = op::Add {
             key: "a".into(),
             name: Bytes::new(),
             delta: -3,
+            no_result: true,
         };
         assert_eq!(line, Line::Op(to_op(op::Kind::Add(add))));
         let Line::Condition(condition) =
@@ -372,6 +382,13 @@ mod tests {
         );
         assert!(error(r#"{"op": "put", "key": "a"}"#).contains("'value' is missing"));
         assert!(error(r#"{"op": "add", "key": "a", "delta": 1.5}"#).contains("whole number"));
+        assert!(
+            error(r#"{"op": "add", "key": "a", "delta": 1, "no_result": 1}"#)
+                .contains("true or false")
+        );
+        assert!(
+            error(r#"{"op": "get", "key": "a", "no_result": true}"#).contains("does not exist")
+        );
         assert!(error(r#"{"key": "a"}"#).contains("no field op"));
         assert!(error(r#"{"if": "pair", "key": "a", "pair": "2"}"#).contains("EPOCH.VERSION"));
     }

@@ -16,6 +16,6 @@ pub use fields::Fields;
 pub use lines::{Line, parse, parse_fields};
 pub use responses::{
     change_json, event_json, explained_json, failed_text, failure_json, found_json, level_text,
-    location_text, object_json, open_update_json, outcome_fields, outcome_text, position_from_json,
-    position_json, request_id_json, wire_value_json, written_json,
+    location_text, object_json, open_update_json, outcome_fields, outcome_text, parts_json,
+    position_from_json, position_json, request_id_json, wire_value_json, written_json,
 };

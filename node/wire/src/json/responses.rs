@@ -6,10 +6,10 @@ use super::expiry::Expiry;
 use serde_json::{Map, Value, json};
 use understudy_client::object::{pair, request_id, wire_pair};
 use understudy_client::proto::failure::Failure;
-use understudy_client::v1::get_outcome_response::found::Where;
+use understudy_client::v1::get_outcome_response::{Part, found::Where, part::Fate};
 use understudy_client::{
-    Change, DeclineCause, Declined, Event, Explained, FailedOp, Found, Level, LogPosition, Object,
-    Outcome, Refusal, RequestId, Trace, Written, v1,
+    Change, DeclineCause, Declined, DetailedWritten, Event, Explained, FailedOp, Found, Level,
+    LogPosition, Object, Outcome, Refusal, RequestId, Trace, v1,
 };
 
 pub fn position_json(position: LogPosition) -> Value {
@@ -70,7 +70,11 @@ pub fn outcome_text(outcome: &Outcome, declined: Option<&Declined>) -> &'static 
 }
 
 /// Returns the field `outcome`, and depending on it `results`, `failed_index` and `failed`, or `declined`.
-pub fn outcome_fields(outcome: &Outcome, declined: Option<&Declined>) -> Map<String, Value> {
+pub fn outcome_fields(
+    outcome: &Outcome,
+    declined: Option<&Declined>,
+    not_a_counter: bool,
+) -> Map<String, Value> {
     let mut map = Map::new();
     let text = outcome_text(outcome, declined);
     map.insert("outcome".to_string(), json!(text));
@@ -88,6 +92,12 @@ pub fn outcome_fields(outcome: &Outcome, declined: Option<&Declined>) -> Map<Str
         }
         Outcome::ConditionFailed { index } => {
             map.insert("failed_index".to_string(), json!(index));
+            if not_a_counter {
+                map.insert(
+                    "failed".to_string(),
+                    json!(failed_text(FailedOp::WrongKind)),
+                );
+            }
         }
         Outcome::Failed { index, why } => {
             map.insert("failed_index".to_string(), json!(index));
@@ -145,7 +155,7 @@ fn mark_conflict(map: &mut Map<String, Value>, conflict: bool) {
     }
 }
 
-pub fn written_json(written: &Written) -> Value {
+pub fn written_json(written: &DetailedWritten) -> Value {
     serde_json::from_slice(&encode_written(written, &[])).expect("the encoder writes JSON")
 }
 
@@ -196,10 +206,10 @@ pub fn found_json(key: &[u8], object: Option<&Object>, response: &Found) -> Valu
     to_tree(found_document(key, object, Expiry::default(), response))
 }
 
-/// `across_shards` marks a change that is one shard's part of a transaction.
-pub fn event_json(event: &Event, across_shards: bool) -> Value {
+/// `across_shards` marks a change that is one shard's part of a transaction, which has `parts` parts.
+pub fn event_json(event: &Event, across_shards: bool, parts: Option<u32>) -> Value {
     match event {
-        Event::Change(change) => change_event_json(change, across_shards),
+        Event::Change(change) => change_event_json(change, across_shards, parts),
         Event::Gap { shard, first } => {
             json!({ "event": "gap", "shard": shard, "first": first.map(position_json) })
         }
@@ -212,7 +222,7 @@ pub fn event_json(event: &Event, across_shards: bool) -> Value {
     }
 }
 
-fn change_event_json(change: &Change, across_shards: bool) -> Value {
+fn change_event_json(change: &Change, across_shards: bool, parts: Option<u32>) -> Value {
     let mut document = json!({
         "event": "change",
         "shard": change.shard,
@@ -224,6 +234,9 @@ fn change_event_json(change: &Change, across_shards: bool) -> Value {
     // Every change has a request, except the deletion of expired objects.
     if change.request_id.is_none() {
         document["expired"] = json!(true);
+    }
+    if let Some(parts) = parts {
+        document["parts"] = json!(parts);
     }
     if across_shards {
         document["across_shards"] = json!(true);
@@ -255,7 +268,13 @@ pub fn location_text(trace: &Trace) -> &'static str {
 pub fn explained_json(id: RequestId, explained: &Explained) -> Value {
     let traces = &explained.traces;
     let found = traces.found.iter().map(|trace| {
-        let fields = |outcome| outcome_fields(outcome, trace.declined.as_ref());
+        let fields = |outcome| {
+            outcome_fields(
+                outcome,
+                trace.declined.as_ref(),
+                explained.is_not_a_counter(trace),
+            )
+        };
         let mut map = trace.outcome.as_ref().map(fields).unwrap_or_default();
         mark_conflict(&mut map, explained.is_in_conflict(trace));
         map.insert("where".to_string(), json!(location_text(trace)));
@@ -269,7 +288,24 @@ pub fn explained_json(id: RequestId, explained: &Explained) -> Value {
         "found": found.collect::<Vec<_>>(),
         "unreachable_nodes": traces.unreachable_nodes,
         "unserved_shards": traces.unserved_shards,
+        "parts": parts_json(&explained.parts),
         "reasons": explained.reasons,
         "open": explained.open.as_ref().map(open_update_json),
     })
+}
+
+/// Converts the fates of a request in the shards of its namespace.
+pub fn parts_json(parts: &[Part]) -> Value {
+    let part_json = |part: &Part| {
+        let fate = match part.fate() {
+            Fate::Applied => "applied",
+            Fate::Conflict => "conflict",
+            Fate::Discarded => "discarded",
+            Fate::Failed => "failed",
+            Fate::Unknown | Fate::Unspecified => "unknown",
+            Fate::Unreachable => "unreachable",
+        };
+        json!({ "shard": part.shard, "fate": fate })
+    };
+    parts.iter().map(part_json).collect()
 }

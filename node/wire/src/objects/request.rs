@@ -272,6 +272,7 @@ fn to_op(op: v1::Op) -> Result<Op, Failure> {
             key: op.key,
             name: op.name,
             delta: op.delta,
+            no_result: op.no_result,
         },
         Kind::Append(op) => Op::Append {
             key: op.key,

@@ -115,6 +115,11 @@ pub fn outcome(outcome: Outcome, keys: &[Bytes]) -> v1::Outcome {
             out.set_status(Status::ConditionFailed);
             out.failed_index = index;
         }
+        Outcome::NotACounter(index) => {
+            out.set_status(Status::ConditionFailed);
+            out.failed_index = index;
+            out.set_failed(Why::WrongKind);
+        }
         Outcome::Failed(index, why) => {
             out.set_status(Status::Failed);
             out.failed_index = index;
@@ -171,8 +176,18 @@ fn op_result(result: OpResult, key: Option<&Bytes>) -> v1::OpResult {
         OpResult::Length(length) => Kind::Length(length),
         OpResult::Object(found) => {
             let found = found.map(Arc::unwrap_or_clone);
-            Kind::Object(object_or_absent(key.unwrap_or(&Bytes::new()), found))
+            let mut found = object_or_absent(key.unwrap_or(&Bytes::new()), found);
+            found.object.iter_mut().for_each(omit_unknown_positions);
+            Kind::Object(found)
         }
     };
     v1::OpResult { kind: Some(kind) }
+}
+
+/// A participant of a transaction computes its results before its record has a position, and uses zero instead.
+fn omit_unknown_positions(object: &mut v1::Object) {
+    let of_components = object.components.iter_mut().map(|it| &mut it.pair);
+    for position in of_components.chain([&mut object.pair]) {
+        position.take_if(|it| *it == v1::Pair::default());
+    }
 }

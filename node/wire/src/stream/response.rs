@@ -26,12 +26,12 @@ pub struct Origin {
     pub node: NodeId,
 }
 
-/// Appends the response to a write. Returns false, and appends nothing, unless the write was applied and read nothing.
+/// Appends the response to a write. Returns false, and appends nothing, unless the write was applied and returns no object.
 pub fn encode_executed(out: &mut Vec<u8>, origin: Origin, response: &WriteResponse) -> bool {
     let Outcome::Applied(results) = &response.outcome else {
         return false;
     };
-    let is_object = |result: &OpResult| matches!(result, OpResult::Object(_));
+    let is_object = |result: &OpResult| matches!(result, OpResult::Object(Some(_)));
     if (results.len() + 1) * OVERHEAD_MAX > DIRECT_BYTES_MAX
         || results.iter().any(is_object)
         || response.fate != Fate::InEffect
@@ -48,7 +48,8 @@ pub fn encode_executed(out: &mut Vec<u8>, origin: Origin, response: &WriteRespon
                         OpResult::Existed(existed) => present(out, 1, u64::from(*existed)),
                         OpResult::Counter(counter) => present(out, 2, zigzag(*counter)),
                         OpResult::Length(length) => present(out, 3, *length),
-                        OpResult::Object(_) => unreachable!("no result is an object"),
+                        OpResult::Object(None) => nested(out, 4, 0, |_| {}),
+                        OpResult::Object(Some(_)) => unreachable!("no result is an object"),
                     });
                 }
             });

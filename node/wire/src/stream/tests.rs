@@ -268,8 +268,8 @@ fn responses_to_writes_encode_like_prost() {
     for _ in 0..2_000 {
         let results_max = [1, 1, 30, 700][random.below(4)];
         let results = random.list(results_max, |random| match random.below(400) {
-            0 => OpResult::Object(None),
-            1..100 => OpResult::Counter(random.number() as i64),
+            0..20 => OpResult::Object(None),
+            20..100 => OpResult::Counter(random.number() as i64),
             100..200 => OpResult::Length(random.number()),
             _ => OpResult::Existed(random.flag()),
         });

@@ -112,7 +112,7 @@ pub async fn run(args: Args) -> CommandResult {
         return Ok(Exit::Done);
     }
     let written = args.publish(&context, &differences, &unchanged).await?;
-    let (count, document) = (existing.len(), written_json(&written));
+    let (count, document) = (existing.len(), written_json(&written.clone().into()));
     let printed = print_changes(&context, &differences, count, Some(document));
     if let Err(error) = printed {
         note!("warning: it was done, but {}: {}", error.what, error.why);

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tonic::Status;
-use understudy_client::{Explained, Found, Object, Outcome, RequestId, Written};
+use understudy_client::{DetailedWritten, Explained, Found, Object, Outcome, RequestId};
 use understudy_proto::failure::{Code, Failure, Reason};
 use understudy_proto::v1;
 use understudy_protocol::shard::forwarding::needs_new_id;
@@ -182,7 +182,7 @@ fn encoded_response(status: StatusCode, body: Vec<u8>) -> Response {
 /// The result of a write.
 #[derive(Debug)]
 pub struct Executed {
-    pub written: Written,
+    pub detailed: DetailedWritten,
     /// The expiry of each object that the write read, with the index of its result.
     expiries: Vec<(usize, Expiry)>,
     /// The size of these objects.
@@ -203,9 +203,9 @@ impl Executed {
                 _ => None,
             });
         let expiries = expiries.collect();
-        let written = Written::from_wire(response, id)?;
+        let detailed = DetailedWritten::from_wire(response, id)?;
         Ok(Executed {
-            written,
+            detailed,
             expiries,
             object_bytes,
         })
@@ -218,7 +218,7 @@ impl Executed {
 
 /// Builds the response to a write. A failed condition is an outcome too, and a retry returns the same outcome.
 pub fn write_response(executed: &Executed) -> Response {
-    let written = &executed.written;
+    let written = &executed.detailed.written;
     let status = match written.outcome {
         _ if written.conflict => StatusCode::CONFLICT,
         _ if written.declined.is_some() => StatusCode::PRECONDITION_FAILED,
@@ -226,7 +226,10 @@ pub fn write_response(executed: &Executed) -> Response {
         Outcome::ConditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
         Outcome::Failed { .. } => StatusCode::UNPROCESSABLE_ENTITY,
     };
-    encoded_response(status, json::encode_written(written, &executed.expiries))
+    encoded_response(
+        status,
+        json::encode_written(&executed.detailed, &executed.expiries),
+    )
 }
 
 /// Converts an object, with its expiry.

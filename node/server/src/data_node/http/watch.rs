@@ -67,6 +67,7 @@ async fn forward(
         let Some(DetailedEvent {
             event,
             across_shards,
+            parts,
             ..
         }) = detailed
         else {
@@ -76,7 +77,7 @@ async fn forward(
             cursor.advance(&event);
             if progress || !matches!(event, Event::Progress(_)) {
                 sent_id = cursor.id();
-                let (data, bytes) = with_data(&event_json(&event, across_shards));
+                let (data, bytes) = with_data(&event_json(&event, across_shards, parts));
                 drop(event);
                 send(&out, limit, (data.id(&sent_id), bytes)).await?;
             }

@@ -57,7 +57,7 @@ impl Services {
         let added_at = req.preconditions.len();
         add_preconditions(&mut req, key, conditions.preconditions_at(current));
         let executed = self.write(caller, id, req).await?;
-        let written = &executed.written;
+        let written = &executed.detailed.written;
         let has_changed = conditions.hold(current)
             && written.declined.is_none()
             && matches!(written.outcome, Outcome::ConditionFailed { index } if index as usize == added_at);

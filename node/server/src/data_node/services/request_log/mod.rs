@@ -8,6 +8,7 @@ mod follow;
 mod orphan_reader;
 mod orphans;
 mod outcome;
+mod part_fates;
 mod records;
 mod scout;
 

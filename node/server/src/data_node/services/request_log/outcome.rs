@@ -9,6 +9,7 @@
 //! by the caller's timeout.
 
 use super::orphan_reader::OrphanReader;
+use super::part_fates::part_fates;
 use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded, store_failure};
 use crate::request_ids;
 use crate::shard::{ClientWrite, DedupLookup, Responder};
@@ -113,11 +114,12 @@ pub(super) async fn get(
     Ok(response)
 }
 
-/// Whether the outcome contains objects that the request read.
+/// Whether the outcome contains objects that the request read. An empty result, as of an addition with `no_result`,
+/// reveals no more than `existed` does.
 fn has_objects(found: &Found) -> bool {
     let results = found.outcome.iter().flat_map(|outcome| &outcome.results);
     let mut kinds = results.filter_map(|result| result.kind.as_ref());
-    kinds.any(|kind| matches!(kind, op_result::Kind::Object(_)))
+    kinds.any(|kind| matches!(kind, op_result::Kind::Object(found) if found.object.is_some()))
 }
 
 /// Returns the caller's timeout. A node of an older release sends none.
@@ -165,6 +167,9 @@ async fn at_all_nodes(
         if !again.found.is_empty() {
             response = again;
         }
+    }
+    if query.namespace.has_transactions() {
+        response.parts = part_fates(&response);
     }
     let may_be_known = query.namespace.has_transactions() && !complete(&response);
     if may_be_known || response.found.iter().any(is_known) {
@@ -349,16 +354,32 @@ async fn search_shard(
         served = is_primary(node, shard).await;
         let node_id = node.me.node.0;
         match lookup {
-            DedupLookup::Entry(entry) if is_fenced(&entry) => absent = true,
-            DedupLookup::Entry(entry) if entry.fate != Fate::Unknown => found.push(Found {
+            // The conflict of a part keeps the entry of a fence, although the part may have run or been taken.
+            DedupLookup::Entry(entry)
+                if is_fenced(&entry)
+                    && (entry.conflicts.is_empty() || !query.namespace.has_transactions()) =>
+            {
+                absent = true
+            }
+            DedupLookup::Entry(entry) if entry.fate != Fate::Unknown && !is_fenced(&entry) => found
+                .push(Found {
+                    shard: index,
+                    pair: Some(wire::log_position(entry.position)),
+                    outcome: Some(wire::current_outcome(entry.outcome, entry.fate, &[])),
+                    conflict: entry.fate == Fate::InConflict,
+                    r#where: Where::Log as i32,
+                    part_applied: false,
+                    node: node_id,
+                }),
+            DedupLookup::Entry(entry) => found.push(Found {
                 shard: index,
-                pair: Some(wire::log_position(entry.position)),
-                outcome: Some(wire::current_outcome(entry.outcome, entry.fate, &[])),
-                conflict: entry.fate == Fate::InConflict,
-                r#where: Where::Log as i32,
+                r#where: Where::Expired as i32,
                 node: node_id,
+                conflict: entry.fate == Fate::InConflict,
+                part_applied: entry.is_of_part(),
+                ..Found::default()
             }),
-            DedupLookup::Entry(_) | DedupLookup::Forgotten => found.push(Found {
+            DedupLookup::Forgotten => found.push(Found {
                 shard: index,
                 r#where: Where::Expired as i32,
                 node: node_id,
@@ -383,6 +404,7 @@ async fn search_shard(
             outcome: record.outcome,
             r#where: Where::Orphan as i32,
             conflict: false,
+            part_applied: false,
             node: node.me.node.0,
         });
     }
@@ -447,6 +469,23 @@ mod tests {
         assert_eq!(ms(4_096, LONG), 10_192);
         assert_eq!(ms(4_096, Duration::from_secs(5)), 4_500);
         assert_eq!(ms(4_096, Duration::ZERO), 0);
+    }
+
+    #[test]
+    fn only_a_returned_object_needs_the_right_to_read_the_log() {
+        let found = |object| {
+            let kind = Some(op_result::Kind::Object(v1::ObjectOrAbsent { object }));
+            let outcome = Some(v1::Outcome {
+                results: vec![v1::OpResult { kind }],
+                ..v1::Outcome::default()
+            });
+            Found {
+                outcome,
+                ..Found::default()
+            }
+        };
+        assert!(has_objects(&found(Some(v1::Object::default()))));
+        assert!(!has_objects(&found(None)));
     }
 
     #[test]

@@ -12,6 +12,7 @@ pub(super) fn change_of(index: u32, record: v1::LogRecord, prefix: &[u8]) -> Opt
         primary_time_ms: record.primary_time_ms,
         expired: record.kind() == v1::log_record::Kind::Expired,
         across_shards: record.across_shards,
+        parts: record.parts,
         changes: changes_of(record, prefix),
     };
     (!change.changes.is_empty()).then_some(change)

@@ -1,0 +1,104 @@
+//! Tests the fates and the advice after a forced promotion has lost one part of a transfer.
+
+use super::*;
+use understudy_devcluster::local_cluster::http_get;
+
+/// Promotes a replica of the payee's shard that has missed a transfer, and brings the other replicas back.
+async fn lose_the_credit(bank: &mut Bank) {
+    let before = json!({"op": "add", "key": payer(), "delta": 500});
+    bank.run(&["txn"], &before.to_string());
+    bank.cluster.stop_member("node-3").await.unwrap();
+    assert_eq!(
+        bank.post_transfer("node-1", "rent", 100)["outcome"],
+        "applied"
+    );
+    bank.run(&["get", &payee()], "");
+    for node in &NODES[..2] {
+        bank.cluster.kill(node).await.unwrap();
+    }
+    bank.cluster.restart("node-3").unwrap();
+
+    let promote = format!("cluster promote {PAYEE_SHARD} --force --to node-3 -o json");
+    let polling = Polling::every_ms(200, TIMEOUT);
+    let nodes = loop {
+        let nodes = bank.client.cluster().nodes().await.unwrap().nodes;
+        let expected = |name: &str| if name == "node-3" { "up" } else { "down" };
+        if nodes.iter().all(|it| it.state == expected(&it.name)) {
+            break nodes;
+        }
+        pause!(polling, "{nodes:?}");
+    };
+    let shown: Value = serde_json::from_str(&bank.ask(&promote).stdout).unwrap();
+    let old = serving::shards(&bank.client, "bank").await[PAYEE_SHARD as usize].primary;
+    let incarnation = nodes.iter().find(|it| it.node == old).unwrap().incarnation;
+    let state = shown["state"].as_str().unwrap();
+    let promoted = bank.ask(&format!(
+        "{promote} --lose-from {state} --old-primary-stopped {old}@{incarnation}"
+    ));
+    assert_eq!(promoted.status, 0, "{}", promoted.stderr);
+    let unreachable = json!({"shard": PAYER_SHARD, "fate": "unreachable"});
+    assert!(
+        bank.fates("rent")
+            .as_array()
+            .unwrap()
+            .contains(&unreachable)
+    );
+
+    for node in &NODES[..2] {
+        bank.cluster.restart(node).unwrap();
+    }
+    serving::until_healthy(&bank.client, 3, TIMEOUT).await;
+    let polling = Polling::every_ms(200, TIMEOUT);
+    loop {
+        let status = bank.client.cluster().status().await.unwrap();
+        if status.open_cuts == 0 && status.orphans == Some(0) {
+            break;
+        }
+        pause!(polling, "{status:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn following_the_advice_applies_a_lost_part_exactly_once() {
+    let mut bank = Bank::start().await;
+    bank.allow_transactions().await;
+    lose_the_credit(&mut bank).await;
+    assert_eq!(bank.fates("rent"), fates("conflict", "applied"));
+    let text = format!("shard {PAYER_SHARD}: applied; shard {PAYEE_SHARD}: in conflict");
+    let lookup = bank.ask("request --idempotency-key rent --shard 0");
+    assert!(
+        lookup.status == 6 && lookup.stdout.contains(&text),
+        "{}",
+        lookup.stdout
+    );
+
+    let listed = bank.run(&["conflicts", "list"], "").remove(0);
+    for (index, conflict) in listed["conflicts"].as_array().unwrap().iter().enumerate() {
+        let (id, advice) = (
+            conflict["id"].as_str().unwrap(),
+            if index == 0 { "take" } else { "keep" },
+        );
+        let shown = &bank.run(&["conflicts", "show", id], "")[0];
+        assert_eq!(shown["parts"], fates("conflict", "applied"));
+        assert_eq!(shown["advice"], advice, "{shown}");
+        let table = bank.ask(&format!("conflicts show {id}"));
+        assert!(table.stdout.contains(&text), "{}", table.stdout);
+        assert!(table.stdout.contains(&payee()), "{}", table.stdout);
+        assert!(
+            table.stderr.contains(&format!("{id} --{advice}")),
+            "{}",
+            table.stderr
+        );
+        let port = bank.cluster.member("node-3").unwrap().ports.admin;
+        let (_, page) = http_get(port, &format!("/conflict?namespace=bank&id={id}"))
+            .await
+            .unwrap();
+        assert!(page.contains(&text) && page.contains(&payee()), "{page}");
+        bank.run(&["conflicts", "resolve", id, &format!("--{advice}")], "");
+    }
+    assert_eq!(
+        bank.run(&["get", &payee()], "")[0]["objects"][0]["value"]["counter"],
+        100
+    );
+}
