@@ -48,6 +48,25 @@ impl Namespace {
         shard: u32,
         since: Option<(v1::Pair, u64)>,
     ) -> Result<Parts<v1::ShardPart>, Error> {
+        self.read_parts(shard, since, None).await
+    }
+
+    /// Reads a shard's objects with this key prefix, and its intents and decisions, at one log position. That position is
+    /// the head's base, after which [`Namespace::read_shard`] can continue.
+    pub async fn read_shard_prefix(
+        &self,
+        shard: u32,
+        prefix: Bytes,
+    ) -> Result<Parts<v1::ShardPart>, Error> {
+        self.read_parts(shard, None, Some(prefix)).await
+    }
+
+    async fn read_parts(
+        &self,
+        shard: u32,
+        since: Option<(v1::Pair, u64)>,
+        prefix: Option<Bytes>,
+    ) -> Result<Parts<v1::ShardPart>, Error> {
         check::name("namespace", self.name()).map_err(Error::Invalid)?;
         let shared = self.shared();
         let (call, _) = self.call(shared.deadline(None)).await?;
@@ -58,6 +77,7 @@ impl Namespace {
             since_checksum: since.map_or(0, |(_, checksum)| checksum),
             aligns_shards: true,
             clocks: None,
+            prefix,
         };
         let call = call.over(ConnectionUse::OneStream);
         let parts = any_server::call(shared, call, move |channel| {

@@ -1,6 +1,7 @@
 //! Backs up a cluster under load and destroys it. A cluster with another number of nodes, restored from the backup,
 //! must continue where the old one stopped.
 
+mod consistent_export;
 mod expiry;
 mod interrupted;
 mod one_namespace;

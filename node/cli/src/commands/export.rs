@@ -1,8 +1,8 @@
 //! `understudy export`: writes all objects as JSON lines that `import` reads.
 //!
-//! The export is consistent only within one page of one shard. It is not a snapshot of a namespace that is being
-//! written to.
+//! A plain export is a scan, which is consistent only within one page of one shard. `consistent` exports a snapshot.
 
+mod consistent;
 mod offline;
 
 use super::bytes::Encoding;
@@ -12,8 +12,10 @@ use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Progress, note};
 use super::show::object_json;
 use super::unfinished::UnfinishedExport;
+use bytes::Bytes;
 use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
+use understudy_protocol::object::Object;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -23,6 +25,9 @@ pub struct Args {
     /// Write to this new file. By default to standard output. A file that an interrupted export has left is replaced
     #[arg(long, short = 'f', value_name = "FILE")]
     file: Option<PathBuf>,
+    /// Export the objects as they were at one moment, with whole transactions only. Needs the grant `admin --cluster`
+    #[arg(long, conflicts_with = "store")]
+    consistent: bool,
     /// Read this damaged store, such as DATA_DIR/store.damaged-1, instead of the cluster. Exit status 1: objects may be missing
     #[arg(long, value_name = "DIR")]
     store: Option<PathBuf>,
@@ -39,6 +44,9 @@ pub async fn run(args: Args) -> CommandResult {
     }
     let context = args.client.connect().await?;
     let prefix = args.encoding.decode("the prefix", &args.prefix)?;
+    if args.consistent {
+        return consistent::run(&args, &context, prefix).await;
+    }
     let mut scan = context.namespace().scan().prefix(prefix).page_size(10_000);
     let mut page = scan
         .next_page_with_expiry()
@@ -66,6 +74,9 @@ pub async fn run(args: Args) -> CommandResult {
     out.finish().map_err(failed)?;
     drop(progress);
     note!("{count} objects written");
+    note!(
+        "this export is not a snapshot if clients wrote meanwhile; --consistent shows one moment"
+    );
     Ok(Exit::Done)
 }
 
@@ -86,6 +97,11 @@ impl Out {
             line["expires_at_ms"] = at_ms.into();
         }
         self.line(&line.to_string())
+    }
+
+    fn stored_object(&mut self, key: &Bytes, object: Object) -> io::Result<()> {
+        let expires_at_ms = object.expires_at_ms();
+        self.object(&understudy_wire::object(key, object).into(), expires_at_ms)
     }
 
     fn line(&mut self, line: &str) -> io::Result<()> {

@@ -12,7 +12,7 @@ use std::path::Path;
 /// The byte that replaces the first `{`.
 const MARK: u8 = b'!';
 /// The possible starts of an unfinished export. No other file starts this way.
-const PREFIXES: [&[u8]; 2] = [b"!\"key\":", b"!\"components\":"];
+const PREFIXES: [&[u8]; 3] = [b"!\"expires_at", b"!\"key\":", b"!\"components\":"];
 /// The length of the longest of these starts.
 pub const PREFIX_BYTES: usize = 14;
 const FILE_MODE: u32 = 0o600;
@@ -46,6 +46,11 @@ impl UnfinishedExport {
         })
     }
 
+    /// Marks the file as unfinished if its first line may take long. Every line is longer than this mark.
+    pub fn mark(&self) -> io::Result<()> {
+        self.out.get_ref().write_all_at(PREFIXES[0], 0)
+    }
+
     pub fn line(&mut self, line: &str) -> io::Result<()> {
         let line = match std::mem::take(&mut self.is_empty) {
             false => line,
@@ -62,11 +67,11 @@ impl UnfinishedExport {
         self.out.flush()?;
         let file = self.out.get_ref();
         file.sync_all()?;
-        if !self.is_empty {
-            file.write_all_at(b"{", 0)?;
-            file.sync_all()?;
+        match self.is_empty {
+            true => file.set_len(0)?,
+            false => file.write_all_at(b"{", 0)?,
         }
-        Ok(())
+        file.sync_all()
     }
 }
 
@@ -120,6 +125,11 @@ mod tests {
         assert!(UnfinishedExport::create(&path).is_err());
         assert_eq!(fs::read_to_string(&path).unwrap(), "! a letter\n");
         fs::write(&path, "").unwrap();
-        UnfinishedExport::create(&path).unwrap().finish().unwrap();
+        let empty = UnfinishedExport::create(&path).unwrap();
+        empty.mark().unwrap();
+        assert!(is_unfinished(&fs::read(&path).unwrap()));
+        empty.finish().unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"");
+        assert!(is_unfinished(br#"!"expires_at_ms":1,"key":"a"}"#));
     }
 }

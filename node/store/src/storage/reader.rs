@@ -190,6 +190,21 @@ impl Database {
             .save(&self.level, since, bytes_max, sink)
     }
 
+    /// Like [`Database::save_replica`], but streams only the objects in these ranges.
+    pub fn save_objects(
+        &self,
+        shard: ShardId,
+        ranges: &[ObjectRange],
+        bytes_max: usize,
+        sink: PartSink<'_>,
+    ) -> Result<(), StoreError> {
+        let view = self.view(shard, STATE_FAMILIES);
+        let generation = view.meta()?.live.generation;
+        let ranges = ranges.iter();
+        let ranges = ranges.filter_map(|range| within(shard, generation, range, None));
+        view.save_objects(&self.level, ranges, bytes_max, sink)
+    }
+
     /// Streams the orphans of all shards.
     pub fn save_orphans(&self, bytes_max: usize, sink: PartSink<'_>) -> Result<(), StoreError> {
         for shard in self.shards()? {

@@ -7,7 +7,7 @@
 
 use super::decode::{corrupt, read_entry, read_object};
 use super::feature_level::StoredLevel;
-use super::keys::{self, Family};
+use super::keys::{self, Family, KeyRange};
 use super::view::ReadView;
 use understudy_proto::Version;
 use understudy_protocol::backup::{LogEnd, SavedHead, SavedPart, SavedShardPart};
@@ -44,6 +44,32 @@ impl ReadView<'_> {
         }
         let emit_records = |records| emit(SavedPart::Records(records));
         if more && self.record_pages(generation, records, bytes_max, emit_records)? {
+            emit(SavedPart::End);
+        }
+        Ok(())
+    }
+
+    /// Sends only the objects in these ranges, under a head whose base is the log position that they reflect.
+    pub(super) fn save_objects(
+        &self,
+        level: &StoredLevel,
+        ranges: impl Iterator<Item = KeyRange>,
+        bytes_max: usize,
+        sink: PartSink<'_>,
+    ) -> Result<(), StoreError> {
+        let meta = self.meta()?;
+        let applied = meta.live.applied.map_or_else(|| self.end(&meta), Ok)?;
+        let (base, _) = self.log_end_at(&meta, applied.version)?;
+        let mut emit = |part| sink((self.shard(), part));
+        let mut more = emit(SavedPart::Head(SavedHead {
+            is_incremental: false,
+            ..self.head(level, Some(base))?
+        }));
+        for range in ranges {
+            let emit = |objects| emit(SavedPart::Objects(objects));
+            more = more && self.pages(Family::Objects, &range, bytes_max, read_object, emit)?;
+        }
+        if more {
             emit(SavedPart::End);
         }
         Ok(())

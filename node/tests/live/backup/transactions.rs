@@ -24,7 +24,7 @@ fn account(number: usize) -> String {
 }
 
 /// Creates an `in_sync` namespace with transactions across shards, as soon as the feature level allows.
-async fn create_bank(client: &Client, nodes: u16, base: NamespacePolicy) {
+pub(super) async fn create_bank(client: &Client, nodes: u16, base: NamespacePolicy) {
     let policy = NamespacePolicy {
         transactions: Some(true),
         ..serving::with_mode(Mode::InSync, 1, base)

@@ -144,6 +144,10 @@ async fn grant_applies_until_it_is_revoked() {
     let granted = document(&alice(&[&["grant"], &words[..]].concat()));
     assert_eq!(granted["behind"], json!([]), "every node has it by now");
     assert_eq!((put("a/1").status, put("b/1").status), (0, 1));
+    let export = |user| world.ask(user, &["export", "--consistent", "a/", "-n", "shop"]);
+    let refused = export("bob").stderr;
+    assert!(refused.contains("--consistent needs"), "{refused}");
+    assert_eq!(export("alice").stdout.lines().count(), 1);
     let listed = document(&alice(&["grants", "list", "bob"]));
     let expected = json!({"name": "bob", "right": "write", "for": "namespace", "namespace": "shop", "prefix": "a/"});
     assert_eq!(

@@ -1,14 +1,13 @@
 //! Reads and raises the clocks of a namespace's shards, with one call for each node that has primaries of them.
 
-use super::create::Inventory;
-use crate::backup::Clocks;
+use crate::backup::{Clocks, is_still_raised};
 use crate::commands::client::public_address;
 use futures::future::join_all;
 use std::collections::HashMap;
 use understudy_client::{Client, v1};
 
 /// The last known primaries of all shards.
-pub(super) struct Primaries<'a> {
+pub struct Primaries<'a> {
     client: &'a Client,
     /// The id of the primary's node, by shard id.
     nodes: HashMap<u64, u64>,
@@ -17,11 +16,11 @@ pub(super) struct Primaries<'a> {
 }
 
 impl<'a> Primaries<'a> {
-    pub fn new(client: &'a Client, inventory: &Inventory) -> Primaries<'a> {
-        Primaries::of(client, &inventory.nodes, &inventory.shards)
-    }
-
-    fn of(client: &'a Client, nodes: &[v1::NodeInfo], shards: &[v1::ShardInfo]) -> Primaries<'a> {
+    pub fn of(
+        client: &'a Client,
+        nodes: &[v1::NodeInfo],
+        shards: &[v1::ShardInfo],
+    ) -> Primaries<'a> {
         let site = &client.settings().site;
         let address = |node: &v1::NodeInfo| (node.node, public_address(node, site).to_string());
         Primaries {
@@ -49,6 +48,30 @@ impl<'a> Primaries<'a> {
             _ => return clocks,
         }
         self.call(shards, at_least_ms).await
+    }
+
+    /// Like `clocks`, but fails with the index of a shard whose primary does not respond.
+    pub async fn all_clocks(
+        &mut self,
+        shards: &[&v1::ShardInfo],
+        at_least_ms: u64,
+    ) -> Result<Clocks, u32> {
+        let clocks = self.clocks(shards, at_least_ms).await;
+        let missing = shards.iter().find(|it| !clocks.contains_key(&it.shard));
+        missing.map_or(Ok(clocks), |it| Err(it.index))
+    }
+
+    /// Runs steps 2 and 3 of `backup/alignment.rs`. Fails with the index of a shard that has no steady primary.
+    pub async fn raise_above(
+        &mut self,
+        shards: &[&v1::ShardInfo],
+        common_ms: u64,
+    ) -> Result<Clocks, u32> {
+        let raised = self.all_clocks(shards, common_ms.saturating_add(1)).await?;
+        let ends = self.all_clocks(shards, 0).await?;
+        let mut shards = shards.iter();
+        let replaced = shards.find(|it| !is_still_raised(&raised[&it.shard], &ends[&it.shard]));
+        replaced.map_or(Ok(ends), |it| Err(it.index))
     }
 
     async fn call(&self, shards: &[&v1::ShardInfo], at_least_ms: u64) -> Clocks {

@@ -79,7 +79,7 @@ fn check_cluster(previous: &Previous, manifest: &Manifest) -> Result<(), Command
 }
 
 /// Whether the namespace may have transactions across shards, so that its shards must end at a common time.
-pub(super) fn must_align(namespace: &v1::NamespaceInfo) -> bool {
+pub fn must_align(namespace: &v1::NamespaceInfo) -> bool {
     let policy = namespace.policy.as_ref();
     policy.is_some_and(|policy| policy.transactions() && policy.shards > 1)
 }

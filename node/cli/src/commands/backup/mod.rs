@@ -7,6 +7,10 @@ pub mod rate;
 mod reading;
 mod verify;
 
+pub use clocks::Primaries;
+pub use create::must_align;
+pub use reading::{ATTEMPTS, RETRY_DELAY};
+
 use super::exit::{CommandError, CommandResult, Exit};
 use crate::backup::{BadBackup, Manifest};
 use clap::Subcommand;

@@ -5,7 +5,7 @@
 //! only within the epoch in which each shard was saved.
 
 use super::reading::{ATTEMPTS, BackupJob, RETRY_DELAY, ReadError, ShardFile, cannot_write};
-use crate::backup::{Clocks, PartWriter, SavedShard, Tail, common_time, is_still_raised};
+use crate::backup::{Clocks, PartWriter, SavedShard, Tail, common_time};
 use crate::commands::exit::{CommandError, Exit};
 use prost::Message;
 use std::collections::BTreeMap;
@@ -165,29 +165,17 @@ impl<'j, 'a> NamespaceJob<'j, 'a> {
     }
 
     async fn try_align(&mut self) -> Result<u64, Obstacle> {
-        let clocks = self.all_clocks(0).await?;
+        let clocks = self.job.primaries.all_clocks(self.shards, 0).await;
+        let clocks = clocks.map_err(Obstacle::Unavailable)?;
         let mut shards = self.shards.iter();
         if shards.any(|it| self.job.has_failed_over(it, clocks[&it.shard].epoch)) {
             self.job.find_settled(&self.shards[0].namespace).await;
         }
         let common_ms = common_time(&clocks);
-        let raised = self.all_clocks(common_ms.saturating_add(1)).await?;
-        let ends = self.all_clocks(0).await?;
-        let mut shards = self.shards.iter();
-        if let Some(it) = shards.find(|it| !is_still_raised(&raised[&it.shard], &ends[&it.shard])) {
-            return Err(Obstacle::Unavailable(it.index));
-        }
+        let ends = self.job.primaries.raise_above(self.shards, common_ms).await;
+        let ends = ends.map_err(Obstacle::Unavailable)?;
         self.append_all(&ends, common_ms).await?;
         Ok(common_ms)
-    }
-
-    async fn all_clocks(&mut self, at_least_ms: u64) -> Result<Clocks, Obstacle> {
-        let clocks = self.job.primaries.clocks(self.shards, at_least_ms).await;
-        let mut shards = self.shards.iter();
-        match shards.find(|it| !clocks.contains_key(&it.shard)) {
-            Some(missing) => Err(Obstacle::Unavailable(missing.index)),
-            None => Ok(clocks),
-        }
     }
 
     /// Appends each shard's records up to its position in `ends`, and up to `until_ms`. A shard whose log is trimmed does

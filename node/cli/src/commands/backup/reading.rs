@@ -24,13 +24,13 @@ use understudy_protocol::control::message;
 use understudy_protocol::tables::SavedTables;
 
 /// The maximum number of attempts to read a shard, or to align a namespace. A change of primary restarts both.
-pub(super) const ATTEMPTS: u32 = 10;
+pub const ATTEMPTS: u32 = 10;
 /// Fewer attempts, because an unresponsive node may be gone. Each attempt takes up to `--deadline-ms`.
 const ORPHANS_ATTEMPTS: u32 = 3;
 /// The maximum number of listings that try to show that a shard's new primary has all writes.
 const LISTINGS: u32 = 3;
 /// The delay between attempts, which is longer than a failover takes.
-pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
+pub const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A shard's last log position in a backup, and the running checksum at that position.
 type SavedPosition = (v1::Pair, u64);
@@ -94,7 +94,7 @@ impl<'a> BackupJob<'a> {
             limiter: RateLimiter::new(bytes_per_second),
             progress: Progress::new(),
             manifest,
-            primaries: Primaries::new(client, inventory),
+            primaries: Primaries::of(client, &inventory.nodes, &inventory.shards),
             shard_count: inventory.shards.len(),
             previous: HashMap::new(),
             settled: HashMap::new(),

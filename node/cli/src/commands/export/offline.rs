@@ -114,9 +114,7 @@ impl Export<'_> {
             {
                 for (key, object) in page.items {
                     if !etcd::is_tied_to_log(self.namespace, &key) {
-                        let expires_at_ms = object.expires_at_ms();
-                        self.out
-                            .object(&understudy_wire::object(&key, object).into(), expires_at_ms)?;
+                        self.out.stored_object(&key, object)?;
                         self.count += 1;
                     }
                     match is_forward {

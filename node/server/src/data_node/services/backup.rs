@@ -3,6 +3,7 @@
 
 use super::{namespace_restore, restore};
 use crate::data_node::node::Node;
+use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::limits::COPY_CHUNK_BYTES_MAX;
+use understudy_proto::limits::{COPY_CHUNK_BYTES_MAX, KEY_BYTES_MAX};
 use understudy_proto::v1::backup_server::Backup;
 use understudy_proto::v1::{
     PrepareRestoreRequest, RaiseClocksRequest, RaiseClocksResponse, ReadOrphansRequest,
@@ -18,8 +19,11 @@ use understudy_proto::v1::{
 };
 use understudy_proto::{LogPosition, ShardId};
 use understudy_protocol::backup::{LogEnd, SavedPart, SavedShardPart};
+use understudy_protocol::record::conflict::RESERVED_PREFIX;
 use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::tables::Namespace;
+use understudy_protocol::transaction::TRANSACTION_PREFIX;
+use understudy_store::storage::ObjectRange;
 use understudy_wire::saved::{log_end, shard_part};
 
 /// The number of shards whose clocks one call reads at a time, so that it leaves room in the data threads' queues.
@@ -66,7 +70,11 @@ impl Backup for BackupServer {
             return Err(Failure::no(Reason::NotAllowed, why).into());
         }
         let since = req.since.map(|since| log_end(since, req.since_checksum));
-        let receiver = read_from_primary(&self.node, shard, since).await?;
+        let selection = match req.prefix {
+            Some(prefix) => Selection::of_prefix(prefix)?,
+            None => Selection::Replica(since),
+        };
+        let receiver = read_from_primary(&self.node, shard, selection).await?;
         Ok(parts(receiver))
     }
 
@@ -153,11 +161,39 @@ async fn raise_clock(node: &Node, shard: ShardId, at_least_ms: u64) -> Option<Sh
     })
 }
 
-/// Reads a shard whose primary is on this node: all of it, or the records after `since` if the log has them.
+/// The data of a shard that a read returns.
+#[derive(Debug)]
+pub enum Selection {
+    /// All of it, or the records after this position if the log has them.
+    Replica(Option<LogEnd>),
+    Objects(Vec<ObjectRange>),
+}
+
+impl Selection {
+    /// Selects the clients' objects with this prefix, and all intents and decisions.
+    fn of_prefix(prefix: Bytes) -> Result<Selection, Failure> {
+        if prefix.len() > KEY_BYTES_MAX {
+            let why = format!("a prefix has at most {KEY_BYTES_MAX} bytes");
+            return Err(Failure::field("prefix", why));
+        }
+        let objects = ObjectRange {
+            prefix,
+            start: Bytes::new(),
+            end: Some(Bytes::from_static(RESERVED_PREFIX)),
+        };
+        let transactions = ObjectRange {
+            prefix: Bytes::from_static(TRANSACTION_PREFIX),
+            ..ObjectRange::default()
+        };
+        Ok(Selection::Objects(vec![objects, transactions]))
+    }
+}
+
+/// Reads a shard whose primary is on this node.
 pub async fn read_from_primary(
     node: &Node,
     shard: ShardId,
-    since: Option<LogEnd>,
+    selection: Selection,
 ) -> Result<SavedParts, Failure> {
     let permit = acquire_permit(node)?;
     let view = node.host.view(shard, ReadLevel::Primary).await;
@@ -168,7 +204,11 @@ pub async fn read_from_primary(
         // The replica may have been deleted since, or truncated under another primary. The stream then ends early,
         // and the client retries.
         let mut emit = |(shard, part)| has_at_least(&part, min_end) && emit((shard, part));
-        database.save_replica(shard, since, COPY_CHUNK_BYTES_MAX, &mut emit)
+        let bytes = COPY_CHUNK_BYTES_MAX;
+        match selection {
+            Selection::Replica(since) => database.save_replica(shard, since, bytes, &mut emit),
+            Selection::Objects(ranges) => database.save_objects(shard, &ranges, bytes, &mut emit),
+        }
     });
     Ok(receiver)
 }

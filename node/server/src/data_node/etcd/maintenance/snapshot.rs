@@ -7,7 +7,7 @@ use crate::backup_format::{
 };
 use crate::data_node::etcd::status::{failed, status};
 use crate::data_node::etcd::{NAMESPACE, caller::etcd_caller};
-use crate::data_node::services::backup::{SavedParts, read_from_primary};
+use crate::data_node::services::backup::{SavedParts, Selection, read_from_primary};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -61,7 +61,7 @@ impl MaintenanceService {
                 .relay_snapshot(primary, &caller.identity, request.metadata())
                 .await;
         }
-        let parts = read_from_primary(node, shard, None)
+        let parts = read_from_primary(node, shard, Selection::Replica(None))
             .await
             .map_err(refused)?;
         let (responses, receiver) = mpsc::channel(BLOBS_AHEAD);
