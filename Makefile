@@ -104,7 +104,7 @@ bench-shards: build
 memory-limit: build
 	@bash node/tests/memory-limit.sh $(or $(CARGO_TARGET_DIR),target)/release/understudy $(FLAGS)
 
-# Runs thirty shortened days of the reference deployment in an hour. Example: make soak FLAGS='--time 10m'
+# Runs thirty shortened days of the reference deployment in an hour. Example: make soak FLAGS='--seed 7'
 .PHONY: soak
 soak: $(if $(BINARY),,build)
 	@bash .ci/parts build_tools

@@ -8,6 +8,7 @@ use crate::note;
 use crate::run::HEAL_TIMEOUT;
 use crate::workload::bank::{ACCOUNTS, BALANCE};
 use anyhow::{Context, bail, ensure};
+use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -103,10 +104,15 @@ impl Understudy {
         Ok(balances)
     }
 
-    async fn run_command(&self, arguments: &[&str], dir: &Path) -> anyhow::Result<()> {
+    /// Runs the command line with `arguments` and `last`, and returns its standard output.
+    pub(super) async fn run_command(
+        &self,
+        arguments: &[&str],
+        last: impl AsRef<OsStr>,
+    ) -> anyhow::Result<Vec<u8>> {
         let endpoints = self.endpoints()?.join(",");
         let mut command = Command::new(&self.plan.binary);
-        command.args(arguments).arg(dir);
+        command.args(arguments).arg(last);
         command.args(["--endpoints", &endpoints]);
         // Like the servers, the command must not use the settings of the operator's own cluster.
         for (name, _) in std::env::vars_os() {
@@ -121,7 +127,7 @@ impl Understudy {
         let output = output.with_context(|| format!("cannot run {what}"))?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "{what}: {}", stderr.trim());
-        Ok(())
+        Ok(output.stdout)
     }
 }
 

@@ -264,11 +264,13 @@ impl Worker {
         let [from, to] = ["from", "to"].map(|name| self.account_key(&field(name)));
         let amount = field("amount").as_int().unwrap_or(0);
         let write = || {
-            self.namespace
-                .transaction()
-                .if_at_least(from.clone(), amount)
-                .add(from.clone(), "", -amount)
-                .add(to.clone(), "", amount)
+            let debit = self.namespace.add(from.clone(), "", -amount);
+            let debit = debit.if_at_least(from.clone(), amount);
+            // Some credits share their locks, and the others compete with them.
+            match amount % 3 {
+                0 => debit.add(to.clone(), "", amount),
+                _ => debit.add_no_result(to.clone(), amount),
+            }
         };
         let id = self.namespace.session().next_request_id();
         self.retry_until_known(op, id, write).await

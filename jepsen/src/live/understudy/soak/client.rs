@@ -23,7 +23,7 @@ const ACCOUNTS: &str = "account/";
 const JOBS: &str = "job/";
 const FEES: &str = "fees";
 const VISITS: &str = "visits";
-const COUNT: &str = "count";
+pub const COUNT: &str = "count";
 const ACCOUNTS_PER_REQUEST: usize = 100;
 
 pub struct Shopper {
@@ -92,7 +92,9 @@ impl Shopper {
             unreachable!("the workload gives a transfer three numbers");
         };
         let debit = self.ledger.add(account(from), COUNT, -amount - 1);
-        let write = debit.add(account(to), COUNT, amount).add(FEES, COUNT, 1);
+        let write = debit
+            .add(account(to), COUNT, amount)
+            .add_component_no_result(FEES, COUNT, 1);
         write.idempotency_key(number.to_string())
     }
 

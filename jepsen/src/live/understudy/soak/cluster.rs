@@ -1,5 +1,6 @@
 //! The marketplace's cluster as a system under test: Understudy in three zones, with scaled settings.
 
+use super::audit;
 use super::client::{SHOP, Shopper};
 use super::mirror::Prices;
 use super::resources::{Resources, SAMPLES_PER_DAY};
@@ -12,7 +13,7 @@ use crate::understudy::{COPIES, ClusterPlan, Mode, Understudy};
 use crate::workload::{Interface, Workload};
 use crate::{Lane, note, report};
 use anyhow::Context;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -22,6 +23,7 @@ use understudy_client::ReadLevel;
 
 /// Each zone has one manager and two nodes.
 const ZONES: [&str; 3] = ["zone-a", "zone-b", "zone-c"];
+const LEDGER_SHARDS: u32 = 16;
 const SHOP_SHARDS: u32 = 16;
 
 pub struct Cluster {
@@ -30,8 +32,8 @@ pub struct Cluster {
     operations: Arc<AtomicU64>,
     /// The origin of the history's clock.
     began: OnceLock<Instant>,
-    /// Set when the workload ends.
-    observed: Mutex<Option<(Resources, Prices)>>,
+    /// Set when the workload ends. The strings are the findings of the audits.
+    observed: Mutex<Option<(Resources, Prices, Vec<String>)>>,
 }
 
 impl Cluster {
@@ -41,7 +43,7 @@ impl Cluster {
             managers: ZONES.len(),
             nodes: 2 * ZONES.len(),
             mode: Mode::InSync,
-            shards: 1,
+            shards: LEDGER_SHARDS,
             interface: Interface::Bank,
             level: ReadLevel::Primary,
             mutant: None,
@@ -177,15 +179,16 @@ impl System for Cluster {
     ) -> BoxFuture<'a, anyhow::Result<()>> {
         Box::pin(async {
             let mut prices = Prices::new(self.servers.admin_client()?.namespace(SHOP));
-            let resources = tokio::select! {
-                resources = self.measure() => resources?,
+            let audits = audit::run(&self.servers, self.scale);
+            let (resources, findings) = tokio::select! {
+                (resources, findings) = join(self.measure(), audits) => (resources?, findings),
                 () = prices.follow(None) => unreachable!("the mirror has no end"),
             };
             std::fs::write(
                 store.join(report::CURVES),
                 serde_json::to_vec(&resources.curves())?,
             )?;
-            *self.observed.lock().await = Some((resources, prices));
+            *self.observed.lock().await = Some((resources, prices, findings));
             Ok(())
         })
     }
@@ -213,8 +216,9 @@ impl System for Cluster {
     fn inspect(&self) -> BoxFuture<'_, anyhow::Result<Vec<String>>> {
         Box::pin(async {
             let observed = self.observed.lock().await.take();
-            let (resources, mut prices) = observed.context("the workload did not finish")?;
-            let mut findings = resources.check();
+            let (resources, mut prices, mut findings) =
+                observed.context("the workload did not finish")?;
+            findings.extend(resources.check());
             findings.extend(prices.check().await?);
             findings.extend(self.servers.inspect().await?);
             let client = self.servers.admin_client()?;
