@@ -2,11 +2,12 @@
 
 use crate::payments::{ACCOUNT_PREFIX, BALANCE, PRICE, Payer, account_keys};
 use crate::subjects::CLIENTS;
-use crate::transfers::Teller;
+use crate::transfers::{FEE_KEY, Teller};
 use crate::understudy::{Mode, NODES, Understudy};
 use anyhow::{Context, ensure};
 use futures::stream::{StreamExt, TryStreamExt, iter};
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -23,9 +24,10 @@ pub struct HttpPayer {
 pub async fn payers(
     understudy: &Understudy,
     mode: Mode,
+    shards: u32,
     count: usize,
 ) -> anyhow::Result<Vec<HttpPayer>> {
-    understudy.create_namespace(NAMESPACE, mode, 0).await?;
+    understudy.create_namespace(NAMESPACE, mode, shards).await?;
     let client = understudy.client(Settings::default()).await?;
     let namespace = client.namespace(NAMESPACE);
     let created = iter(account_keys()).map(|key| namespace.add(key, "", BALANCE).send());
@@ -41,12 +43,17 @@ pub async fn payers(
     Ok(payers)
 }
 
-/// Returns the sum of all balances. No transfer may be in flight.
-pub async fn total(understudy: &Understudy) -> anyhow::Result<i64> {
+/// Returns all balances, with the fee account last. No transfer may be in flight.
+pub async fn balances(understudy: &Understudy) -> anyhow::Result<Vec<i64>> {
     let client = understudy.client(Settings::default()).await?;
     let accounts = client.namespace(NAMESPACE).scan().objects();
-    let balances = accounts.map_ok(|account| account.counter("").unwrap_or(0));
-    Ok(balances.try_collect::<Vec<i64>>().await?.iter().sum())
+    let accounts = accounts.map_ok(|it| (it.key.clone(), it.counter("").unwrap_or(0)));
+    let found: BTreeMap<_, _> = accounts.try_collect().await?;
+    let balance = |key: String| found.get(key.as_bytes()).copied().unwrap_or(0);
+    Ok(account_keys()
+        .chain([FEE_KEY.into()])
+        .map(balance)
+        .collect())
 }
 
 #[derive(Deserialize)]
@@ -58,7 +65,7 @@ struct Paid {
 
 #[derive(Deserialize)]
 struct Counter {
-    counter: i64,
+    counter: Option<i64>,
 }
 
 impl Payer for HttpPayer {
@@ -76,11 +83,18 @@ impl Teller for HttpPayer {
         &mut self,
         payer: &str,
         payee: &str,
+        fee: i64,
         idempotency_key: &str,
     ) -> anyhow::Result<i64> {
         let payer = format!(r#""key":"{ACCOUNT_PREFIX}{payer}""#);
         let debit = format!(r#"{{"op":"add",{payer},"delta":-{PRICE}}}"#);
-        let credit = format!(r#"{{"op":"add","key":"{ACCOUNT_PREFIX}{payee}","delta":{PRICE}}}"#);
+        let rest = PRICE - fee;
+        let mut credit =
+            format!(r#"{{"op":"add","key":"{ACCOUNT_PREFIX}{payee}","delta":{rest}}}"#);
+        if fee > 0 {
+            credit +=
+                &format!(r#",{{"op":"add","key":"{FEE_KEY}","delta":{fee},"no_result":true}}"#);
+        }
         let body = format!(
             r#"{{"conditions":[{{"if":"at_least",{payer},"bound":{PRICE}}}],"ops":[{debit},{credit}]}}"#
         );
@@ -104,7 +118,7 @@ impl HttpPayer {
             paid.copies_durable
         );
         let debited = paid.results.first().context("a payment has no result")?;
-        Ok(debited.counter)
+        debited.counter.context("a debit has no balance")
     }
 }
 

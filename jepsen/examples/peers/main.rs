@@ -1,7 +1,7 @@
 //! Compares Understudy with Redis, etcd and PostgreSQL on this machine, in one run. `make bench-peers` installs them and starts this program.
 //!
 //! ```text
-//! peers                    all rows of figures, with ratios; takes about 45 minutes
+//! peers                    all rows of figures, with ratios; takes about 50 minutes
 //! peers --rows 1,4 --json
 //! peers --baseline OLD     also measures the program OLD in every round
 //! peers at-rest            idle resource usage, also with many objects, shards and clients
@@ -89,8 +89,8 @@ enum Kind {
 
 #[derive(Args)]
 struct Compare {
-    /// Only these rows, 1 to 23
-    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=23))]
+    /// Only these rows, 1 to 25
+    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=25))]
     rows: Vec<u8>,
     /// Leases in row 14 and watches in row 15, in whole hundreds; rows 16 and 18 have ten times as many keys
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(100..=50_000))]

@@ -94,12 +94,14 @@ impl Postgres {
             "CREATE TABLE accounts (id integer PRIMARY KEY, balance bigint NOT NULL);
              CREATE TABLE payments (idempotency_key uuid PRIMARY KEY, balance bigint, created timestamptz DEFAULT now());
              INSERT INTO accounts SELECT generate_series(0, {ACCOUNTS} - 1), {BALANCE};
+             INSERT INTO accounts VALUES ({ACCOUNTS}, 0);
              ANALYZE accounts"
         );
         Connection::open(self.port).await?.query(&schema).await?;
-        // The function locks the account with the lower id first, so that transfers cannot deadlock.
+        // The function locks the account with the lower id first, so that transfers cannot deadlock. The fee account has the highest id.
+        // It is updated last, so that its lock is held as briefly as possible.
         let function = format!(
-            "CREATE FUNCTION transfer(payer integer, payee integer, request uuid) RETURNS bigint LANGUAGE plpgsql AS $$
+            "CREATE FUNCTION transfer(payer integer, payee integer, fee integer, request uuid) RETURNS bigint LANGUAGE plpgsql AS $$
              DECLARE remaining bigint;
              BEGIN
                  IF payee < payer THEN
@@ -107,14 +109,17 @@ impl Postgres {
                  END IF;
                  UPDATE accounts SET balance = balance - {PRICE} WHERE id = payer AND balance >= {PRICE} RETURNING balance INTO remaining;
                  IF FOUND THEN
-                     UPDATE accounts SET balance = balance + {PRICE} WHERE id = payee;
+                     UPDATE accounts SET balance = balance + {PRICE} - fee WHERE id = payee;
                  END IF;
                  INSERT INTO payments (idempotency_key, balance) VALUES (request, remaining);
+                 IF fee > 0 AND remaining IS NOT NULL THEN
+                     UPDATE accounts SET balance = balance + fee WHERE id = {ACCOUNTS};
+                 END IF;
                  RETURN remaining;
              END $$"
         );
         Connection::open(self.port).await?.query(&function).await?;
-        let transfer = "SELECT transfer($1, $2, $3)";
+        let transfer = "SELECT transfer($1, $2, $3, $4)";
         // For a retry the insert fails, which rolls the update back.
         let pay = format!(
             "WITH debited AS (UPDATE accounts SET balance = balance - {PRICE} WHERE id = $1 AND balance >= {PRICE} RETURNING balance)
@@ -132,13 +137,13 @@ impl Postgres {
         Ok(payers)
     }
 
-    /// Returns the sum of all balances.
-    pub async fn total(&self) -> anyhow::Result<i64> {
-        let mut connection = Connection::open(self.port).await?;
-        let total = connection
-            .query("SELECT sum(balance) FROM accounts")
-            .await?;
-        Ok(total.context("there are no accounts")?.parse()?)
+    /// Returns all balances, with the fee account last.
+    pub async fn balances(&self) -> anyhow::Result<Vec<i64>> {
+        let sql = "SELECT json_agg(balance ORDER BY id) FROM accounts";
+        let list = Connection::open(self.port).await?.query(sql).await?;
+        Ok(serde_json::from_str(
+            &list.context("there are no accounts")?,
+        )?)
     }
 
     /// Returns the CPU times so far. PostgreSQL does its work in child processes, one for each connection and background task.
@@ -232,9 +237,10 @@ impl Teller for PostgresPayer {
         &mut self,
         payer: &str,
         payee: &str,
+        fee: i64,
         idempotency_key: &str,
     ) -> anyhow::Result<i64> {
-        let values = [payer, payee, idempotency_key];
+        let values = [payer, payee, &fee.to_string(), idempotency_key];
         self.run_once("transfer", &values, idempotency_key).await
     }
 }

@@ -5,6 +5,7 @@ use crate::load::{Caller, Dataset, Latencies, Window, Worker, worker_rng};
 use crate::payments::{ACCOUNT_PREFIX, BALANCE, PRICE, Payer, account_keys};
 use crate::resp::{self, Reply};
 use crate::servers::{START_TIMEOUT, Servers};
+use crate::transfers::{FEE_KEY, Teller};
 use crate::usage::Usage;
 use anyhow::{bail, ensure};
 use bytes::{Buf, Bytes, BytesMut};
@@ -82,7 +83,7 @@ impl Redis {
         let balance = BALANCE.to_string();
         let keys: Vec<String> = account_keys().collect();
         let pairs = keys.iter().flat_map(|key| [key.as_str(), &balance]);
-        let command = ["MSET"].into_iter().chain(pairs);
+        let command = ["MSET", FEE_KEY, "0"].into_iter().chain(pairs);
         admin.push(&command.map(str::as_bytes).collect::<Vec<_>>());
         admin.flush().await?;
         admin.next(expect_ok).await?;
@@ -94,6 +95,15 @@ impl Redis {
             payers.push(RedisPayer { connection, digest });
         }
         Ok(payers)
+    }
+
+    /// Returns all balances, with the fee account last.
+    pub async fn balances(&self) -> anyhow::Result<Vec<i64>> {
+        let (mut admin, mut balances) = (self.admin.lock().await, Vec::new());
+        for key in account_keys().chain([FEE_KEY.into()]) {
+            balances.push(admin.text(&[b"GET", key.as_bytes()]).await?.parse()?);
+        }
+        Ok(balances)
     }
 
     /// Returns a worker that keeps `depth` writes in flight on one connection.
@@ -191,14 +201,19 @@ impl Caller for RedisCaller {
     }
 }
 
-/// Returns the Lua script of a payment. Its outcome, the remaining balance or -1, is kept for a day, as in Understudy.
+/// Returns the Lua script of a payment or a transfer. Its outcome, the remaining balance or -1, is kept for a day, as in Understudy.
 fn payment_script() -> String {
     format!(
-        "local account, idempotency_key = KEYS[1], KEYS[2]
+        "local account, idempotency_key, payee, fees = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
          local outcome = tonumber(redis.call('GET', idempotency_key))
          if not outcome then
              local has_enough = tonumber(redis.call('GET', account)) >= {PRICE}
              outcome = has_enough and redis.call('DECRBY', account, {PRICE}) or -1
+             if has_enough and payee then
+                 local fee = tonumber(ARGV[1])
+                 redis.call('INCRBY', payee, {PRICE} - fee)
+                 if fee > 0 then redis.call('INCRBY', fees, fee) end
+             end
              redis.call('SET', idempotency_key, outcome, 'EX', 24 * 3600)
          end
          return outcome"
@@ -214,9 +229,32 @@ pub struct RedisPayer {
 impl Payer for RedisPayer {
     async fn pay(&mut self, account: &str, idempotency_key: &str) -> anyhow::Result<i64> {
         let account = format!("{ACCOUNT_PREFIX}{account}");
-        let command = ["EVALSHA", &self.digest, "2", &account, idempotency_key];
+        self.run_script(&["2", &account, idempotency_key]).await
+    }
+}
+
+impl Teller for RedisPayer {
+    async fn transfer(
+        &mut self,
+        payer: &str,
+        payee: &str,
+        fee: i64,
+        idempotency_key: &str,
+    ) -> anyhow::Result<i64> {
+        let [payer, payee] = [payer, payee].map(|it| format!("{ACCOUNT_PREFIX}{it}"));
+        let fee = fee.to_string();
+        let arguments = ["4", &payer, idempotency_key, &payee, FEE_KEY, &fee];
+        self.run_script(&arguments).await
+    }
+}
+
+impl RedisPayer {
+    /// Runs the script, and waits until its writes are on three disks.
+    async fn run_script(&mut self, arguments: &[&str]) -> anyhow::Result<i64> {
+        let command = ["EVALSHA", &self.digest];
+        let command = command.iter().chain(arguments).map(|it| it.as_bytes());
         let connection = &mut self.connection;
-        connection.push(&command.map(str::as_bytes));
+        connection.push(&Vec::from_iter(command));
         connection.push(&[b"WAITAOF", b"1", b"2", WAIT_MS]);
         connection.flush().await?;
         let balance = connection.next(expect_balance).await?;

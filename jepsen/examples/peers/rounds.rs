@@ -4,7 +4,7 @@ use crate::load::Measured;
 use crate::runner::Runner;
 use crate::steal::CpuTimes;
 use crate::subjects::Subject;
-use crate::transfers::WrongTotal;
+use crate::transfers::WrongBalance;
 use anyhow::{Context, ensure};
 use understudy_jepsen::note;
 
@@ -116,7 +116,9 @@ async fn measure_series(
 async fn measure(runner: &mut Runner, subject: Subject) -> anyhow::Result<Measured> {
     let error = match runner.measure(subject).await {
         Ok(measured) => return Ok(measured),
-        Err(error) if error.is::<WrongTotal>() => return Err(error.context(format!("{subject:?}"))),
+        Err(error) if error.is::<WrongBalance>() => {
+            return Err(error.context(format!("{subject:?}")));
+        }
         Err(error) => error,
     };
     note!("{subject:?} failed, retrying on a new cluster: {error:#}");

@@ -4,8 +4,8 @@
 use crate::etcd_loads::Load;
 use crate::etcd_ranges::Read;
 use crate::figures::Figure;
-use crate::payments::ACCOUNTS;
 use crate::subjects::*;
+use crate::transfers::Transfers;
 
 pub struct Row {
     pub number: u8,
@@ -53,16 +53,20 @@ const fn side_by_side(load: Load) -> [(&'static str, Subject); 2] {
     [("understudy", ours(load)), ("etcd", theirs(load))]
 }
 
-/// Returns the lines that run transfers among this many accounts in both systems.
-const fn transfers(accounts: usize) -> [(&'static str, Subject); 2] {
+/// Returns the lines that run these transfers in all systems.
+const fn transfers(understudy: Bank, load: Transfers) -> [(&'static str, Subject); 3] {
     [
         (
             "understudy, HTTP to any node",
-            Subject::Transfers(Bank::Understudy, accounts),
+            Subject::Transfers(understudy, load),
         ),
         (
             "postgresql, two standbys",
-            Subject::Transfers(Bank::Postgres, accounts),
+            Subject::Transfers(Bank::Postgres, load),
+        ),
+        (
+            "redis, fsync always, WAITAOF",
+            Subject::Transfers(Bank::Redis, load),
         ),
     ]
 }
@@ -318,14 +322,14 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         number: 22,
-        title: "transfers among 10,000 accounts on three disks, 64 clients",
-        lines: &transfers(ACCOUNTS),
+        title: "transfers among 10,000 accounts on three disks, 16 shards, 64 clients",
+        lines: &transfers(SHARDED, NO_FEE),
         figures: SPEED,
     },
     Row {
         number: 23,
         title: "transfers among 10 accounts on three disks, 64 clients",
-        lines: &transfers(HOT_ACCOUNTS),
+        lines: &transfers(SHARDED, HOT_ACCOUNTS),
         figures: &[
             Figure::PerSecond,
             Figure::P50,
@@ -333,6 +337,18 @@ pub const ROWS: &[Row] = &[
             Figure::FewestOfClient,
             Figure::MostOfClient,
         ],
+    },
+    Row {
+        number: 24,
+        title: "transfers among 10,000 accounts with a fee account, 16 shards, 64 clients",
+        lines: &transfers(SHARDED, WITH_FEE),
+        figures: SPEED,
+    },
+    Row {
+        number: 25,
+        title: "transfers among 10,000 accounts with a fee account, one shard, 64 clients",
+        lines: &transfers(ONE_SHARD, WITH_FEE),
+        figures: SPEED,
     },
 ];
 

@@ -2,7 +2,8 @@
 #   bash jepsen/examples/peers/run.sh [FLAGS of the program, such as --rows 1,4 --json, or at-rest, or growth]
 # install.sh provides Redis and PostgreSQL. etcd is taken from PATH, or else installed from a Debian or Ubuntu package, whose service is then
 # disabled. The data directories are below the target directory, so that they are on a disk.
-# Everything is built in release mode. With PEERS_DRIVER=PROGRAM and --binary nothing is built: PROGRAM is a build of the example `peers`.
+# Everything is built in release mode. With PEERS_DRIVER=PROGRAM and --binary nothing is built: PROGRAM is a build of the example `peers`,
+# such as target/ci/examples/peers from `bash .ci/parts build_peers`.
 set -euo pipefail
 
 cd "$(dirname "${BASH_SOURCE[0]}")/../../.."

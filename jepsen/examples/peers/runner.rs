@@ -8,6 +8,7 @@ use crate::minimal::Minimal;
 use crate::postgres::Postgres;
 use crate::redis::{self, Redis};
 use crate::subjects::{Bank, CLIENTS, Ledger, Server, Subject};
+use crate::transfers::Transfers;
 use crate::understudy::{self, Mode, Understudy};
 use crate::usage::Usage;
 use crate::writer;
@@ -64,16 +65,20 @@ impl Runner {
         self.running = Running::default();
     }
 
-    /// Returns the subjects that the program supports. An older program has no transactions across shards.
+    /// Returns the subjects that the program supports. An older program has no transactions across shards, or no additions
+    /// without a result.
     pub async fn supported(&self, subjects: &[Subject]) -> anyhow::Result<Vec<Subject>> {
-        let mut command = tokio::process::Command::new(&self.paths.understudy);
-        let help = command
-            .args(["namespace", "create", "--help"])
-            .output()
-            .await?;
-        let has_transfers = String::from_utf8_lossy(&help.stdout).contains("--transactions");
-        let is_supported =
-            |subject: &Subject| has_transfers || !matches!(subject, Subject::Transfers(..));
+        let has_help = async |verb: &[&str], text: &str| {
+            let mut command = tokio::process::Command::new(&self.paths.understudy);
+            let help = command.args(verb).arg("--help").output().await?;
+            anyhow::Ok(String::from_utf8_lossy(&help.stdout).contains(text))
+        };
+        let has_transfers = has_help(&["namespace", "create"], "--transactions").await?;
+        let has_fees = has_help(&["txn"], "no_result").await?;
+        let is_supported = |subject: &Subject| match subject {
+            Subject::Transfers(_, load) => has_transfers && (load.fee == 0 || has_fees),
+            _ => true,
+        };
         Ok(subjects.iter().copied().filter(is_supported).collect())
     }
 
@@ -91,7 +96,7 @@ impl Runner {
             Subject::Etcd { clients, op } => self.etcd(clients, op).await,
             Subject::EtcdApi(server, load) => self.etcd_api(server, load).await,
             Subject::Payments(ledger) => self.payments(ledger).await,
-            Subject::Transfers(bank, accounts) => self.transfers(bank, accounts).await,
+            Subject::Transfers(bank, load) => self.transfers(bank, load).await,
             Subject::Native => self.native().await,
             Subject::Minimal => self.minimal().await,
             Subject::Writer { value_kib } => self.writer(value_kib * KIB).await,
@@ -214,7 +219,7 @@ impl Runner {
         match ledger {
             Ledger::Understudy => {
                 let understudy = Understudy::start(&paths.understudy, &paths.data).await?;
-                let payers = http_payer::payers(&understudy, Mode::InSync, CLIENTS).await?;
+                let payers = http_payer::payers(&understudy, Mode::InSync, 0, CLIENTS).await?;
                 payments::measure(payers, timing, || understudy.usage()).await
             }
             Ledger::Postgres => {
@@ -230,26 +235,29 @@ impl Runner {
         }
     }
 
-    /// Measures transfers among the first `accounts` accounts of a new cluster, and then checks the total.
-    async fn transfers(&mut self, bank: Bank, accounts: usize) -> anyhow::Result<Measured> {
+    /// Measures transfers on a new cluster.
+    async fn transfers(&mut self, bank: Bank, load: Transfers) -> anyhow::Result<Measured> {
         self.stop();
         let (paths, timing) = (&self.paths, self.timing);
-        let (measured, total) = match bank {
-            Bank::Understudy => {
+        match bank {
+            Bank::Understudy { shards } => {
                 let understudy = Understudy::start(&paths.understudy, &paths.data).await?;
-                let tellers = http_payer::payers(&understudy, Mode::Transactions, CLIENTS).await?;
-                let measured = transfers::measure(tellers, accounts, timing, || understudy.usage());
-                (measured.await?, http_payer::total(&understudy).await?)
+                let tellers =
+                    http_payer::payers(&understudy, Mode::Transactions, shards, CLIENTS).await?;
+                let balances = http_payer::balances(&understudy);
+                transfers::measure(tellers, load, timing, || understudy.usage(), balances).await
             }
             Bank::Postgres => {
                 let postgres = Postgres::start(&paths.postgres, &paths.data).await?;
-                let tellers = postgres.payers(CLIENTS).await?;
-                let measured = transfers::measure(tellers, accounts, timing, || postgres.usage());
-                (measured.await?, postgres.total().await?)
+                let (tellers, balances) = (postgres.payers(CLIENTS).await?, postgres.balances());
+                transfers::measure(tellers, load, timing, || postgres.usage(), balances).await
             }
-        };
-        transfers::check_total(total)?;
-        Ok(measured)
+            Bank::Redis => {
+                let redis = Redis::start(&paths.redis, &paths.data).await?;
+                let (tellers, balances) = (redis.payers(CLIENTS).await?, redis.balances());
+                transfers::measure(tellers, load, timing, || redis.usage(), balances).await
+            }
+        }
     }
 
     async fn native(&mut self) -> anyhow::Result<Measured> {

@@ -3,6 +3,7 @@
 use crate::etcd_loads::Load;
 use crate::etcd_ranges::Read;
 use crate::payments::ACCOUNTS;
+use crate::transfers::Transfers;
 use crate::{etcd_clients as etcd, redis, understudy};
 
 /// One measurement: a system, an operation and a number of clients.
@@ -37,8 +38,8 @@ pub enum Subject {
     EtcdApi(Server, Load),
     /// Payments by `CLIENTS` clients in a new cluster.
     Payments(Ledger),
-    /// Transfers among this many accounts by `CLIENTS` clients in a new cluster.
-    Transfers(Bank, usize),
+    /// Transfers by `CLIENTS` clients in a new cluster.
+    Transfers(Bank, Transfers),
     /// Puts by Understudy's own client into the namespace that backs the etcd API.
     Native,
     /// Lazy puts by `CLIENTS` clients to the minimal server, which shows the lowest cost of a replicated put.
@@ -58,7 +59,7 @@ impl Subject {
                 | Subject::UnderstudyLoaded { .. }
                 | Subject::EtcdApi(Server::Understudy, _)
                 | Subject::Payments(Ledger::Understudy)
-                | Subject::Transfers(Bank::Understudy, _)
+                | Subject::Transfers(Bank::Understudy { .. }, _)
                 | Subject::Native
         )
     }
@@ -89,12 +90,24 @@ pub enum Ledger {
 /// The system that keeps the accounts of transfers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bank {
-    Understudy,
+    Understudy { shards: u32 },
     Postgres,
+    Redis,
 }
 
-/// A number of accounts so small that most transfers wait for a lock.
-pub const HOT_ACCOUNTS: usize = 10;
+pub const SHARDED: Bank = Bank::Understudy { shards: 16 };
+pub const ONE_SHARD: Bank = Bank::Understudy { shards: 1 };
+
+pub const NO_FEE: Transfers = Transfers {
+    accounts: ACCOUNTS,
+    fee: 0,
+};
+pub const WITH_FEE: Transfers = Transfers { fee: 1, ..NO_FEE };
+/// So few accounts that most transfers wait for a lock.
+pub const HOT_ACCOUNTS: Transfers = Transfers {
+    accounts: 10,
+    fee: 0,
+};
 
 /// The default number of clients. Each has one request in flight.
 pub const CLIENTS: usize = 64;
@@ -153,7 +166,7 @@ pub const WRITER_256: Subject = Subject::Writer { value_kib: 256 };
 
 /// The order of measurement. Compared subjects are close together, with as few system starts as that allows. `LAZY` comes directly after a
 /// start, so that its byte counts exclude compaction.
-pub const ORDER: [Subject; 65] = [
+pub const ORDER: [Subject; 71] = [
     ETCD_PUT,
     REDIS_SET,
     LAZY,
@@ -175,10 +188,16 @@ pub const ORDER: [Subject; 65] = [
     Subject::Payments(Ledger::Postgres),
     Subject::Payments(Ledger::Understudy),
     Subject::Payments(Ledger::Redis),
-    Subject::Transfers(Bank::Postgres, ACCOUNTS),
-    Subject::Transfers(Bank::Understudy, ACCOUNTS),
+    Subject::Transfers(Bank::Redis, NO_FEE),
+    Subject::Transfers(Bank::Postgres, NO_FEE),
+    Subject::Transfers(SHARDED, NO_FEE),
+    Subject::Transfers(SHARDED, WITH_FEE),
+    Subject::Transfers(Bank::Postgres, WITH_FEE),
+    Subject::Transfers(Bank::Redis, WITH_FEE),
+    Subject::Transfers(ONE_SHARD, WITH_FEE),
     Subject::Transfers(Bank::Postgres, HOT_ACCOUNTS),
-    Subject::Transfers(Bank::Understudy, HOT_ACCOUNTS),
+    Subject::Transfers(SHARDED, HOT_ACCOUNTS),
+    Subject::Transfers(Bank::Redis, HOT_ACCOUNTS),
     LAZY_MILLION,
     WRITER_16,
     LAZY_16,
