@@ -79,7 +79,7 @@ impl Namespace {
             clocks: None,
             prefix,
         };
-        let call = call.over(ConnectionUse::OneStream);
+        let call = call.primary_first(shard).over(ConnectionUse::OneStream);
         let parts = any_server::call(shared, call, move |channel| {
             let request = request.clone();
             async move { stub(channel).read_shard(request).await }

@@ -121,6 +121,16 @@ impl Call {
         self
     }
 
+    /// Begins with the shard's primary, so that the call does not wait for an unrelated node that is frozen.
+    pub fn primary_first(mut self, shard: u32) -> Call {
+        let primary = self.route.as_deref().and_then(|route| {
+            let node = route.shards.get(shard as usize)?.primary?;
+            Some(&route.nodes.get(&node)?.address)
+        });
+        self.servers.sort_by_key(|address| Some(address) != primary);
+        self
+    }
+
     /// Sends the call over another connection than the one for ordinary requests.
     pub fn over(mut self, connection: ConnectionUse) -> Call {
         self.connection = connection;
@@ -405,4 +415,34 @@ fn redirect_address(error: &AttemptError) -> Option<String> {
     );
     let address = failure.metadata.get("address")?;
     (is_redirect && !address.is_empty()).then(|| address.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use understudy_proto::v1;
+
+    #[test]
+    fn the_primary_is_tried_first_if_the_route_names_it() {
+        let wire = v1::RouteResponse {
+            shard_count: 1,
+            shards: vec![v1::ShardRoute {
+                primary: 3,
+                ..Default::default()
+            }],
+            nodes: vec![v1::NodeAddress {
+                node: 3,
+                address: "c".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let route = Arc::new(Route::from_wire(&wire, "").unwrap());
+        for (shard, order) in [(0, ["c", "a", "b"]), (1, ["a", "b", "c"])] {
+            let servers = ["a", "b", "c"].map(String::from).into();
+            let call = Call::new(servers, Instant::now(), Idempotent::Read);
+            let call = call.with_route(route.clone()).primary_first(shard);
+            assert_eq!(call.servers, order);
+        }
+    }
 }
