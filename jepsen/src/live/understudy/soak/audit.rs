@@ -16,7 +16,13 @@ pub async fn run(servers: &Understudy, scale: Scale) -> Vec<String> {
     for number in 1..=EXPORTS {
         sleep_until(began + scale.time * number / (EXPORTS + 1)).await;
         let at = began.elapsed();
-        if let Err(error) = audit(servers, scale.accounts()).await {
+        let audited = audit(servers, scale.accounts()).await;
+        let took = began.elapsed() - at;
+        match &audited {
+            Ok(()) => note!("export {number} is exact, and took {took:.1?}"),
+            Err(error) => note!("export {number} failed: {error:#}"),
+        }
+        if let Err(error) = audited {
             findings.push(format!("export {number}, after {at:.1?}: {error:#}"));
             // Further timeouts would only prolong a run that has failed.
             if began.elapsed() > scale.time {
