@@ -292,8 +292,8 @@ pub const PENDING_WRITES_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Total size of the writes queued for a node's disk. The limit is lower while RocksDB's compactions lag.
 /// If exceeded: The node's shards pause until the queue shrinks.
 pub const WRITER_QUEUE_BYTES_MAX: usize = 2 * COMMIT_ROUND_BYTES_MAX;
-/// Transactions across shards in progress at one primary, together with the requests that wait for their locks.
-/// If exceeded: Further requests that need a lock get `OVERLOADED`.
+/// Requests that hold or wait for locks at one primary, and separately the transactions that it coordinates.
+/// If exceeded: Further requests that need a lock get `OVERLOADED`, and those for a contended key already at three quarters.
 pub const LOCK_REQUESTS_MAX: usize = 4_096;
 /// Reads that wait for one replica of a shard to catch up.
 /// If exceeded: Further reads that would have to wait get `OVERLOADED`.

@@ -81,6 +81,8 @@ pub struct Env {
     pub gateway: Option<RequestId>,
     /// The random stream of the nodes' choices in worlds with transactions across shards.
     pub transaction_rng: SeededRng,
+    /// The index of a shard that neither receives nor sends messages of transactions, except for its own `Prepare`.
+    pub silent_shard: Option<u32>,
 }
 
 /// A conflict, with the last write position of each of its objects when the conflict was found.
@@ -131,6 +133,7 @@ impl Env {
             distribution: None,
             former_node: None,
             gateway: None,
+            silent_shard: None,
             transaction_rng: Transactions::rng(seed),
         }
     }

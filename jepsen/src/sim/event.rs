@@ -157,6 +157,8 @@ pub enum Packet {
         call: u64,
         shard: ShardId,
         keys: Vec<Bytes>,
+        /// For a read without keys: the prefix of the scan that follows.
+        prefix: Option<Bytes>,
         level: ReadLevel,
         /// If set, replaces `level`: the freshness that the replica must reach, and the timeout for it in microseconds.
         freshness: Option<(Freshness, u64)>,

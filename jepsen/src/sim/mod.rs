@@ -30,6 +30,7 @@ mod network;
 mod node;
 mod permanent_fault;
 mod programs;
+mod progress;
 mod recovery;
 mod releases;
 mod seed_report;

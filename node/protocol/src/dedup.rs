@@ -67,6 +67,11 @@ impl DedupEntry {
         }
     }
 
+    /// Whether the entry shows that this shard has applied its part as a participant.
+    pub fn is_of_part(&self) -> bool {
+        self.fate == Fate::Unknown && self.conflicts.is_empty()
+    }
+
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(32);
         let format = match self.conflicts.is_empty() {

@@ -53,8 +53,11 @@ features! {
     Operations,
     /// The etcd namespace may hold range tombstones and the remaining times of leases, and compaction trims its log.
     EtcdAtScale,
-/// Dedup entries store the fate of an orphan.
-Fates,
+    /// Dedup entries store the fate of an orphan.
+    Fates,
+    /// Additions may have no result, a failed bound names a value that is no counter, and intents count the parts of their
+    /// transaction. The messages of transactions have deadlines, exact refusals and relays.
+    Ledgers,
 }
 
 /// A scrub also compares dedup entries.

@@ -181,6 +181,32 @@ mutants! {
     NoSharedLocks = "no-shared-locks";
     /// A write to a single shard ignores locks (I16).
     WriteIgnoresLocks = "write-ignores-locks";
+    /// An addition shares its lock although it returns the counter (I16).
+    AddKeepsResult = "add-keeps-result";
+    /// An addition shares its lock although the request also reads or tests the counter (I16).
+    AddHidesTest = "add-hides-test";
+    /// Additions share a lock although they may overflow together (I16).
+    AddIgnoresOverflow = "add-ignores-overflow";
+    /// A participant votes for an addition to a value that is no counter (I16).
+    AddIgnoresKind = "add-ignores-kind";
+    /// Two attempts of a part hold their locks together (I8).
+    AttemptsShareId = "attempts-share-id";
+    /// A read waits only for the first of the additions that it meets (I16).
+    ReadAwaitsOneAdd = "read-awaits-one-add";
+    /// New requests join the holders of a shared lock while a conflicting request waits (I13).
+    AddsOvertake = "adds-overtake";
+    /// New requests share the lock of a due object, which therefore never expires (I15).
+    ShareDueObject = "share-due-object";
+    /// Requests queue for a lock, and take it, although they will time out (I13).
+    QueueWithoutBound = "queue-without-bound";
+    /// An attempt keeps its locks while it waits for a failed shard (I13).
+    NoShardIsSilent = "no-shard-is-silent";
+    /// A request that waits for a key in doubt blocks its other keys (I13).
+    NeverPark = "never-park";
+    /// A scan waits for the intents outside its range (I13).
+    ScanAwaitsAll = "scan-awaits-all";
+    /// The messages of transactions use only the direct link (I13).
+    NoRelay = "no-relay";
     /// A read in a single shard ignores intents (I16).
     ReadIgnoresIntents = "read-ignores-intents";
     /// A transaction that only reads does not notice that a participant has lost its locks (I16).
@@ -223,11 +249,14 @@ impl Mutant {
         Mutant::RunAfterDeadline,
         // A participant refuses a delayed `Prepare`, unless the dedup entry of its part has expired.
         Mutant::CommitAnyIntent,
+        // The few simulated clients soon leave a gap for the waiting request.
+        Mutant::AddsOvertake,
         // Hundreds of seeds may pass before one detects the following mutants.
         Mutant::NewLeaderDoesNotWait,
         Mutant::CompareOnlyOutcomes,
         Mutant::FencedRuns,
         Mutant::CountWhatIsStaged,
+        Mutant::AttemptsShareId,
     ];
 
     /// The mutants that only the simulator's seeds with transactions across shards can trigger.
@@ -245,6 +274,19 @@ impl Mutant {
         Mutant::ResumeWithoutLocks,
         Mutant::NoSharedLocks,
         Mutant::WriteIgnoresLocks,
+        Mutant::AddKeepsResult,
+        Mutant::AddHidesTest,
+        Mutant::AddIgnoresOverflow,
+        Mutant::AddIgnoresKind,
+        Mutant::AttemptsShareId,
+        Mutant::ReadAwaitsOneAdd,
+        Mutant::AddsOvertake,
+        Mutant::ShareDueObject,
+        Mutant::QueueWithoutBound,
+        Mutant::NoShardIsSilent,
+        Mutant::NeverPark,
+        Mutant::ScanAwaitsAll,
+        Mutant::NoRelay,
         Mutant::ReadIgnoresIntents,
         Mutant::ConfirmLostLocks,
         Mutant::ReleaseBeforeCommit,

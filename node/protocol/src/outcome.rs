@@ -8,6 +8,7 @@
 //! | 2 | precondition failed | varint index |
 //! | 3 | operation failed | varint index; u8: 1 wrong kind, 2 overflow, 3 too large |
 //! | 4 | subscribers did not consent | u8: 1 a subscriber declined, 2 timed out, 3 cancelled; list of subscribers: id (16), name (bytes), reason (bytes, empty: no answer); varint: the number of further subscribers that are not listed |
+//! | 5 | a bound failed on bytes, from feature level 17 on | varint index |
 //!
 //! | tag | result | fields |
 //! |---|---|---|
@@ -15,7 +16,7 @@
 //! | 2 | existed before | - |
 //! | 3 | counter | signed: the counter after the add |
 //! | 4 | length | varint: the length after the append |
-//! | 5 | no object | - |
+//! | 5 | no object, or no result | - |
 //! | 6 | object | bytes: the object's stored form |
 
 use crate::codec::{Malformed, Put, Reader};
@@ -34,7 +35,8 @@ pub enum OpResult {
     Counter(i64),
     /// append: the length afterwards.
     Length(u64),
-    /// For get: the object, if it exists. The record, the dedup entry and the response share it.
+    /// For get: the object, if it exists. The record, the dedup entry and the response share it. An addition without
+    /// a result gets `None`, because released clients reject any new kind of result.
     Object(Option<Arc<Object>>),
 }
 
@@ -53,6 +55,9 @@ pub enum Outcome {
     Applied(Results),
     /// The precondition of this index did not hold.
     ConditionFailed(u32),
+    /// Like `ConditionFailed`, for a bound on a value that is no counter. Only a primary makes this distinction, because
+    /// it depends on the feature level.
+    NotACounter(u32),
     /// The operation of this index could not run.
     Failed(u32, FailedOp),
     /// Subscribers did not consent.
@@ -61,14 +66,15 @@ pub enum Outcome {
 
 /// The tag of `Outcome::Declined`.
 const TAG_DECLINED: u8 = 4;
+const TAG_NOT_A_COUNTER: u8 = 5;
 
 /// Returns whether the outcome at the reader's position is *external*: rerunning the request's operations would not
-/// reproduce it. That is so if subscribers declined, or if the outcome holds the return value of a server-side
+/// reproduce it. That is so for `Declined` and `NotACounter`, or if the outcome holds the return value of a server-side
 /// function, which is stored as a single object result. `reads` must be true if the request has a `Get`, because an
 /// object result then comes from that operation.
 pub(crate) fn is_external(reader: &mut Reader, reads: bool) -> bool {
     match reader.u8() {
-        Ok(TAG_DECLINED) => true,
+        Ok(TAG_DECLINED | TAG_NOT_A_COUNTER) => true,
         Ok(TAG_APPLIED) if !reads => reader.varint() == Ok(1) && reader.u8() == Ok(TAG_OBJECT),
         _ => false,
     }
@@ -99,6 +105,10 @@ impl Outcome {
                         .zip(others)
                         .all(|(mine, other)| mine.is_same_as(other))
             }
+            (
+                Outcome::ConditionFailed(mine) | Outcome::NotACounter(mine),
+                Outcome::ConditionFailed(other) | Outcome::NotACounter(other),
+            ) => mine == other,
             _ => self == other,
         }
     }
@@ -114,6 +124,10 @@ impl Outcome {
             }
             Outcome::ConditionFailed(index) => {
                 out.push(2);
+                out.put_varint(u64::from(*index));
+            }
+            Outcome::NotACounter(index) => {
+                out.push(TAG_NOT_A_COUNTER);
                 out.put_varint(u64::from(*index));
             }
             Outcome::Failed(index, why) => {
@@ -139,6 +153,7 @@ impl Outcome {
                 count => OneOrMany::Many(reader.elements(count, decode_result)?),
             })),
             2 => Outcome::ConditionFailed(index(reader)?),
+            TAG_NOT_A_COUNTER => Outcome::NotACounter(index(reader)?),
             3 => {
                 let index = index(reader)?;
                 let why = match reader.u8()? {

@@ -12,6 +12,7 @@
 //! | 6 | append | key, name, data |
 //! | 7 | get | key |
 //! | 8 | expire, from feature level 12 on | key, varint time to live, varint expiry time, flag *only if unset* |
+//! | 9 | add without a result, from feature level 17 on | as for 5, and fingerprints use that tag |
 //!
 //! | tag | precondition | fields |
 //! |---|---|---|
@@ -52,6 +53,8 @@ pub enum Op {
         key: Bytes,
         name: Bytes,
         delta: i64,
+        /// The caller waives the new value, so the addition can share its lock with others.
+        no_result: bool,
     },
     Append {
         key: Bytes,
@@ -129,12 +132,15 @@ impl Op {
         self.key().len() + rest
     }
 
-    fn encode(&self, out: &mut Vec<u8>) {
+    fn encode(&self, purpose: Purpose, out: &mut Vec<u8>) {
         out.push(match self {
             Op::Put { .. } => 1,
             Op::Delete { .. } => 2,
             Op::SetComponent { .. } => 3,
             Op::RemoveComponent { .. } => 4,
+            Op::Add {
+                no_result: true, ..
+            } if purpose == Purpose::Record => 9,
             Op::Add { .. } => 5,
             Op::Append { .. } => 6,
             Op::Get { .. } => 7,
@@ -187,10 +193,11 @@ impl Op {
                 key,
                 name: reader.bytes_field()?,
             },
-            5 => Op::Add {
+            5 | 9 => Op::Add {
                 key,
                 name: reader.bytes_field()?,
                 delta: reader.signed()?,
+                no_result: tag == 9,
             },
             6 => Op::Append {
                 key,
@@ -379,7 +386,7 @@ impl Request {
         let size: usize = sizes.map(|size| size + FIELD_OVERHEAD).sum();
         let mut content = Vec::with_capacity(size + 32);
         content.extend_from_slice(&namespace.0.to_be_bytes());
-        encode_content(&ops, &preconditions, &mut content);
+        encode_for(Purpose::Fingerprint, &ops, &preconditions, &mut content);
         let fingerprint = xxhash_rust::xxh3::xxh3_64(&content);
         Request {
             id,
@@ -418,9 +425,20 @@ impl Request {
 
 /// Encodes operations and preconditions as in a record.
 pub(crate) fn encode_content(ops: &[Op], preconditions: &[Precondition], out: &mut Vec<u8>) {
+    encode_for(Purpose::Record, ops, preconditions, out);
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Record,
+    /// Older nodes drop the flag `no_result`, and a retry through such a node must have the same fingerprint.
+    Fingerprint,
+}
+
+fn encode_for(purpose: Purpose, ops: &[Op], preconditions: &[Precondition], out: &mut Vec<u8>) {
     out.put_varint(ops.len() as u64);
     for op in ops {
-        op.encode(out);
+        op.encode(purpose, out);
     }
     out.put_varint(preconditions.len() as u64);
     for precondition in preconditions {

@@ -102,6 +102,7 @@ fn add(key: &'static str, delta: i64) -> Op {
         key: key.into(),
         name: "n".into(),
         delta,
+        no_result: false,
     }
 }
 

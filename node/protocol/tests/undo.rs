@@ -45,7 +45,12 @@ fn op() -> impl Strategy<Value = Op> {
             value
         }),
         (key(), name()).prop_map(|(key, name)| Op::RemoveComponent { key, name }),
-        (key(), name(), delta()).prop_map(|(key, name, delta)| Op::Add { key, name, delta }),
+        (key(), name(), delta()).prop_map(|(key, name, delta)| Op::Add {
+            key,
+            name,
+            delta,
+            no_result: delta % 2 == 0
+        }),
         (key(), name(), data()).prop_map(|(key, name, data)| Op::Append { key, name, data }),
         key().prop_map(|key| Op::Get { key }),
         (key(), 0..3u64, any::<bool>()).prop_map(|(key, at_ms, only_if_unset)| Op::Expire {

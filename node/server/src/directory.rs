@@ -212,6 +212,13 @@ impl Directory {
         self.nodes.get(&node)
     }
 
+    pub fn running_nodes(&self) -> Vec<NodeId> {
+        let running = self
+            .nodes()
+            .filter(|it| matches!(it.state, NodeState::Up | NodeState::Draining));
+        running.map(|it| it.id).collect()
+    }
+
     pub fn nodes(&self) -> impl Iterator<Item = &NodeRow> {
         self.nodes.values()
     }

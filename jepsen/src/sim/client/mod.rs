@@ -341,6 +341,7 @@ impl Client {
                             call,
                             shard,
                             keys: keys.clone(),
+                            prefix: None,
                             level: match level {
                                 Level::Primary => ReadLevel::Primary,
                                 _ => ReadLevel::Any,

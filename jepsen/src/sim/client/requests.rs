@@ -32,7 +32,7 @@ pub enum PreparedStep {
 impl ClusterLayout {
     /// The first half of the shards belongs to the first namespace and the rest to the second, so that their modes can
     /// differ. A namespace with transactions has all shards.
-    fn namespace_of(&self, shard: ShardId) -> NamespaceId {
+    pub fn namespace_of(&self, shard: ShardId) -> NamespaceId {
         if self.has_transactions {
             return NamespaceId(1);
         }
@@ -264,10 +264,16 @@ fn to_op(operation: &Operation) -> Op {
             key,
             component,
             delta,
+        }
+        | Operation::AddNoResult {
+            key,
+            component,
+            delta,
         } => Op::Add {
             key: bytes(key),
             name: bytes(component),
             delta: *delta,
+            no_result: matches!(operation, Operation::AddNoResult { .. }),
         },
         Operation::Append {
             key,

@@ -121,6 +121,7 @@ impl Running {
         call: u64,
         shard: ShardId,
         (keys, freshness, deadline): (Vec<bytes::Bytes>, Freshness, Instant),
+        prefix: Option<bytes::Bytes>,
         platform: &mut Platform,
     ) {
         let caller = self.add_call(PendingCall::Read {
@@ -132,6 +133,12 @@ impl Running {
             moment: platform.env.invariants.moment(),
         });
         let input = Input::Read(effect::Read {
+            range: prefix.map(|prefix| {
+                Box::new(effect::ObjectRange {
+                    prefix,
+                    ..Default::default()
+                })
+            }),
             caller,
             keys,
             freshness,
@@ -148,7 +155,7 @@ impl Running {
     pub fn probe_read(&mut self, shard: ShardId, platform: &mut Platform) {
         let freshness = Freshness::Bounded(Duration::from_millis(1_000));
         let read = (Vec::new(), freshness, platform.now());
-        self.on_fresh_read(Endpoint::Client(0), 0, shard, read, platform);
+        self.on_fresh_read(Endpoint::Client(0), 0, shard, read, None, platform);
     }
 
     /// Handles an outcome query as the service of a real node does.
@@ -257,7 +264,7 @@ impl Running {
             None => {
                 let deadline = platform.now() + DEFERRED_READ_TIMEOUT;
                 let read = (keys, Freshness::Unexpired, deadline);
-                self.on_fresh_read(from, call, shard, read, platform);
+                self.on_fresh_read(from, call, shard, read, None, platform);
             }
         }
     }

@@ -270,7 +270,12 @@ impl Running {
                     self.on_peer_shutdown(host, stage);
                 }
             }
-            Packet::Shard { shard, message } => {
+            Packet::Shard { shard, mut message } => {
+                if let Message::Transaction(relayed) = &mut message
+                    && relayed.route.on_arrival()
+                {
+                    return self.route_to_shard(shard, message, platform);
+                }
                 let Endpoint::Node(host) = from else { return };
                 let sender = platform
                     .env
@@ -329,16 +334,25 @@ impl Running {
                 keys,
                 level,
                 freshness: None,
+                ..
             } => self.on_read(from, call, shard, (keys, level), platform),
             Packet::Read {
                 call,
                 shard,
                 keys,
+                prefix,
                 freshness: Some((freshness, timeout_us)),
                 ..
             } => {
                 let deadline = platform.now() + Duration(timeout_us);
-                self.on_fresh_read(from, call, shard, (keys, freshness, deadline), platform);
+                self.on_fresh_read(
+                    from,
+                    call,
+                    shard,
+                    (keys, freshness, deadline),
+                    prefix,
+                    platform,
+                );
             }
             _ => {}
         }

@@ -44,10 +44,25 @@ impl Running {
                 invariants.on_transaction_message(self.id, shard, self.served_as, to, message);
             platform.env.check(checked);
         }
-        if let Some(primary) = self.rows.get(&to).and_then(|row| row.primary) {
-            echo(to, &message, platform.env.endpoint(primary.node), platform);
-            self.links.send(primary.node, to, message, platform);
+        self.route_to_shard(to, message, platform);
+    }
+
+    /// Sends a message of this node, or relays one.
+    pub fn route_to_shard(&mut self, to: ShardId, mut message: Message, platform: &mut Platform) {
+        let primary = self.rows.get(&to).and_then(|row| row.primary);
+        let (Some(primary), Message::Transaction(sent)) = (primary, &mut message) else {
+            return;
+        };
+        if let Some((silent, layout)) = platform.env.silent_shard.zip(self.clients.layout) {
+            let is_prepare = matches!(sent.kind, transaction::Kind::Prepare(_));
+            if to == layout.shard(silent) || (sent.from == silent && !is_prepare) {
+                return;
+            }
         }
+        let nodes = || platform.env.hosts.keys().copied().collect();
+        let next = sent.route.next_hop(self.id.node, primary.node, nodes);
+        echo(to, &message, platform.env.endpoint(next), platform);
+        self.links.send(next, to, message, platform);
     }
 
     /// Sometimes raises the record time of a primary, as the second pass of a backup does.

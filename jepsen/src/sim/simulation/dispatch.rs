@@ -133,7 +133,12 @@ impl Simulation {
     }
 
     fn deliver_to_client(&mut self, client: usize, packet: Packet) {
-        let client = &mut self.clients[client];
+        let Some(client) = self.clients.get_mut(client) else {
+            if let Packet::Answered { call, response } = packet {
+                self.trial.on_response(call, response);
+            }
+            return;
+        };
         match packet {
             Packet::Answered { call, response } => {
                 client.on_answered(call, response, &mut self.env, &mut self.history);

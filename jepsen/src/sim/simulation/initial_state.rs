@@ -123,6 +123,7 @@ impl Simulation {
             forced_promotions: BTreeMap::new(),
             unmanaged_acks: 0,
             lease_refusals: 0,
+            trial: Default::default(),
             agent_rng: SeededRng::new(seed, Purpose::Agents, 1),
             follow_ups: FollowUpState::new(seed),
             declared_lost: BTreeSet::new(),

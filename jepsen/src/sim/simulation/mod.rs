@@ -5,7 +5,7 @@
 //! 2. Optionally a permanent fault of one node (`permanent_fault`), during which the other nodes must serve.
 //! 3. Healing and convergence.
 //! 4. Optionally a full restart (`stop`), a second group of managers with older tables (`former`), and an idle phase
-//!    (`idle_check`).
+//!    (`idle_check`) or a trial of transactions (`progress`).
 //!
 //! Each event changes one component, and the checks then examine what it touched. Everything is checked periodically
 //! and at the end. The same seed gives the same events in the same order. A run can switch to an alternative *future*,
@@ -25,6 +25,7 @@ use super::history::History;
 use super::managers::Managers;
 use super::network::Endpoint;
 use super::node::Host;
+use super::progress::TrialCalls;
 use super::seed_report::{SeedReport, SeedResult, Statistics};
 use super::timeout::{CONVERGE_US, ConvergenceTimeout};
 use super::workload::{Operation, Step};
@@ -77,6 +78,7 @@ pub struct Simulation {
     pub(super) future: Option<Future>,
     pub(super) faults_until_us: u64,
     pub(super) distribution: Option<Distribution>,
+    pub(super) trial: TrialCalls,
 }
 
 impl Simulation {
@@ -202,6 +204,12 @@ impl Simulation {
         self.converge(false)?;
         if let Some(rest) = self.env.world.rest.clone().filter(|_| !self.is_over()) {
             self.run_idle(&rest);
+        }
+        if self.layout.has_transactions
+            && self.env.world.rest.is_none()
+            && self.run_progress_trial()?
+        {
+            self.converge(false)?;
         }
         if self.env.violation.is_none() {
             self.check_everything();

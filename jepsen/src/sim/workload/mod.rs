@@ -33,6 +33,11 @@ pub enum Operation {
         component: String,
         delta: i64,
     },
+    AddNoResult {
+        key: String,
+        component: String,
+        delta: i64,
+    },
     Append {
         key: String,
         component: String,
@@ -131,6 +136,7 @@ impl Operation {
             | Operation::Set { key, .. }
             | Operation::Remove { key, .. }
             | Operation::Add { key, .. }
+            | Operation::AddNoResult { key, .. }
             | Operation::Append { key, .. }
             | Operation::Expire { key, .. }
             | Operation::Get { key } => key,

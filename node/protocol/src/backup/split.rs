@@ -15,7 +15,7 @@ use crate::record::{Body, Record, RequestBody};
 use crate::request::Op;
 use crate::store::Orphan;
 use crate::tables::Reservation;
-use crate::transaction::is_transaction_key;
+use crate::transaction::{RecordRole, is_transaction_key};
 use crate::ttl::parse_index_key;
 use bytes::Bytes;
 use understudy_proto::ShardId;
@@ -92,7 +92,7 @@ impl Split {
         {
             let mut request = (**request).clone();
             // Participants may have applied their parts, so a decision is never discarded. A finish record has its intent.
-            let is_decision = request.is_part() && request.finished_intent().is_none();
+            let is_decision = request.role() == RecordRole::Decision;
             if request.is_part() {
                 request.keep_only_part();
             }

@@ -88,7 +88,12 @@ pub(super) fn run_op(
             }
             Ok(OpResult::Existed(at.is_ok()))
         }
-        Op::Add { name, delta, .. } => {
+        Op::Add {
+            name,
+            delta,
+            no_result,
+            ..
+        } => {
             let before = object.counter(name).ok_or(FailedOp::WrongKind)?;
             let after = before.checked_add(*delta).ok_or(FailedOp::Overflow)?;
             object.set(
@@ -97,7 +102,10 @@ pub(super) fn run_op(
                 last.pair,
                 ChangeKind::Add(*delta),
             )?;
-            Ok(OpResult::Counter(after))
+            Ok(match no_result {
+                true => OpResult::Object(None),
+                false => OpResult::Counter(after),
+            })
         }
         Op::Append { name, data, .. } => {
             let before = match object.value(name) {

@@ -46,7 +46,9 @@ pub(super) fn check_counters(
         }
         let is_first = counted.insert(body.id);
         for op in &body.ops {
-            if let Op::Add { key, name, delta } = op
+            if let Op::Add {
+                key, name, delta, ..
+            } = op
                 && is_first
                 && key.starts_with(sum_prefix)
             {

@@ -8,7 +8,7 @@
 //!   I8 checks that the client gets this outcome, and that a request has one decision.
 //! - A decision needs an intent in every participant, and a finish record needs a decision that names its intent. Such an
 //!   intent must not be dropped, and the decision must stay until all parts are finished. By I13, no decision stays for good.
-//! - No record uses a key against the lock of an intent.
+//! - No record uses a key against the lock of an intent. Only additions without a result may pass each other.
 //!
 //! `timeline` checks reads, `times` the consistent cuts, and `messages` the rule for sending. `log` has one shard's state.
 //!
@@ -33,7 +33,7 @@ use crate::record::{Body, Record, RequestBody};
 use crate::request::{Op, Request};
 use crate::transaction::{AttemptId, Decision, Intent, Layout, Stored, writes, writing_intent};
 use bytes::Bytes;
-use log::Log;
+use log::{Log, only_adds};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
 use timeline::Timeline;
@@ -226,6 +226,7 @@ impl Transactions {
             }
             self.logs.insert(shard, log);
         }
+        self.logs.values_mut().for_each(|log| log.promised.clear());
         for key in self.timeline.keys() {
             let object = self.logs[&self.shard_of(&key)].object(&key);
             self.timeline.set(&key, object);
@@ -282,7 +283,8 @@ impl Transactions {
                 let what = format!("{position} writes {key:?}, which belongs to another shard");
                 return Err(violation(shard, what));
             }
-            self.timeline.set(key, self.logs[&shard].object(key));
+            self.timeline
+                .set(key, self.logs[&shard].decided_object(key).as_ref());
         }
         Ok(())
     }
@@ -337,6 +339,9 @@ impl Transactions {
                 expected: self.objects_in(participant, &expected),
                 finish: None,
             };
+            let log = self.logs.get_mut(&participant).expect("in the namespace");
+            log.promised
+                .extend((!part.expected.is_empty()).then_some(intent));
             let entry = self.decided.entry((decision.attempt, participant));
             entry.or_insert(part);
         }
@@ -388,9 +393,16 @@ impl Transactions {
         if self.is_disturbed(part.request) {
             return Ok(());
         }
-        self.logs[&shard]
-            .check_objects(&part.expected)
-            .map_err(fail)?;
+        // Other additions may have been decided since. A forced promotion of a third shard takes all out of the timeline.
+        let (log, mut expected) = (&self.logs[&shard], part.expected.clone());
+        expected.retain(|key, object| {
+            if !only_adds(&intent.part.ops, &intent.part.preconditions, key) {
+                return true;
+            }
+            *object = self.timeline.at(key, self.moment()).cloned();
+            log.promised.contains(&stored_at)
+        });
+        log.check_objects(&expected).map_err(fail)?;
         let coordinator = self.layout.shard(attempt.coordinator);
         let checked = self.logs[&coordinator].check_precedes(part.decision, record.time_ms);
         checked.map_err(|what| fail(format!("shard {coordinator} {what}")))

@@ -26,7 +26,7 @@
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::is_external;
 use crate::request::{Op, decode_content, has_short_form};
-use crate::transaction::is_part;
+use crate::transaction::RecordRole;
 use bytes::{BufMut, Bytes};
 use understudy_proto::{Epoch, LogPosition, ShardId, Version};
 
@@ -243,7 +243,8 @@ impl EncodedRecord {
             reader.u64()?;
             let (ops, preconditions) = decode_content(reader)?;
             // The outcome of a transaction across shards depends on other shards.
-            is_repeatable = has_short_form(&ops, &preconditions) && !is_part(&preconditions);
+            is_repeatable = has_short_form(&ops, &preconditions)
+                && RecordRole::of(&preconditions) == RecordRole::Whole;
             reads = ops.iter().any(|op| matches!(op, Op::Get { .. }));
             Ok((time_ms, from))
         };

@@ -43,7 +43,7 @@ use super::operation_values::OperationValues;
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::Outcome;
 use crate::request::{INTERNAL, Op, Precondition, decode_content, encode_content};
-use crate::transaction::{is_finish_without_entry, is_part, is_transaction_key};
+use crate::transaction::RecordRole;
 use bytes::BufMut;
 use understudy_proto::{LogPosition, RequestId};
 
@@ -85,22 +85,33 @@ impl RequestBody {
         self.earlier.first().copied().unwrap_or(position)
     }
 
+    pub fn role(&self) -> RecordRole {
+        RecordRole::of(&self.preconditions)
+    }
+
     /// Whether the record is one shard's part of a transaction across shards: a decision or a finish record.
     pub fn is_part(&self) -> bool {
-        is_part(&self.preconditions)
+        self.role() != RecordRole::Whole
     }
 
     /// For a finish record, returns the position of the intent that it applies.
     pub fn finished_intent(&self) -> Option<LogPosition> {
-        match self.preconditions.last()? {
-            Precondition::WrittenAt { key, position } if is_transaction_key(key) => Some(*position),
+        match self.role() {
+            RecordRole::Finish { intent, .. } => Some(intent),
             _ => None,
         }
     }
 
     /// An internal request has no dedup entry. Nor does a finish record whose request id was not new in its shard.
     pub fn has_dedup_entry(&self) -> bool {
-        self.id.client != INTERNAL && !is_finish_without_entry(&self.preconditions)
+        self.id.client != INTERNAL
+            && !matches!(
+                self.role(),
+                RecordRole::Finish {
+                    has_entry: false,
+                    ..
+                }
+            )
     }
 
     /// Turns a part of a transaction into an ordinary request, as a conflict stores it.

@@ -75,8 +75,26 @@ pub struct Write {
 pub struct Read {
     pub caller: Caller,
     pub keys: Vec<Bytes>,
+    /// A read without keys precedes a scan of this range, or of the whole shard.
+    pub range: Option<Box<ObjectRange>>,
     pub freshness: Freshness,
     pub deadline: Instant,
+}
+
+/// The keys that have the prefix and lie in `start..end`.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ObjectRange {
+    pub prefix: Bytes,
+    pub start: Bytes,
+    pub end: Option<Bytes>,
+}
+
+impl ObjectRange {
+    pub fn contains(&self, key: &Bytes) -> bool {
+        key.starts_with(&self.prefix)
+            && *key >= self.start
+            && self.end.as_ref().is_none_or(|end| key < end)
+    }
 }
 
 /// A request of the managers' leader: the replica must promise to reject all epochs before `epoch`, as with a Raft

@@ -6,7 +6,7 @@
 //!
 //! | tag | message | fields |
 //! |---|---|---|
-//! | 1 | prepare | flag *may wait*, flag *is logged*, part |
+//! | 1 | prepare | flag *may wait*, flag *needs an intent*, part |
 //! | 2 | vote | position, outcome |
 //! | 3 | refuse | u8: the index of the `Refusal` |
 //! | 4 | ask | |
@@ -15,8 +15,11 @@
 //! | 7 | abort | u8: the index of the `Certainty` |
 //! | 8 | release | position |
 //! | 9 | released | flag |
+//! | 10 | prepare, from feature level 17 on | as for 1, varint number of parts, varint milliseconds left |
+//!
+//! From feature level 17 on, a message that takes a relay ends with the flag *was relayed* and the relay's varint node id.
 
-use super::{AttemptId, decode_part, encode_part, part_capacity};
+use super::{AttemptId, Route, decode_part, encode_part, part_capacity};
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::Outcome;
 use crate::request::Request;
@@ -31,6 +34,7 @@ pub struct TransactionMessage {
     /// The sender's record time. The receiver's later records get at least this time.
     pub time_ms: u64,
     pub kind: Kind,
+    pub route: Route,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -70,7 +74,17 @@ pub struct Prepare {
     /// Whether the part may queue for its locks.
     pub may_wait: bool,
     /// False if the whole transaction only reads. The locks are then only in memory.
-    pub is_logged: bool,
+    pub needs_intent: bool,
+    /// Set from feature level 17 on.
+    pub whole: Option<Whole>,
+}
+
+/// What a participant learns about the whole transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Whole {
+    /// The number of shards that log a part if the transaction is applied.
+    pub parts: u32,
+    pub time_left_ms: u32,
 }
 
 /// Why a participant did not lock its keys.
@@ -83,6 +97,23 @@ pub enum Refusal {
     TooFewInSync,
     /// The request id is not new in this shard, so an earlier attempt's part may have been applied.
     MayHaveRun,
+    /// This shard knows the request id with other content.
+    Reused,
+    /// A lookup has fenced the request id in this shard.
+    Fenced,
+    /// The part would wait for an unknown time, for example for a failed shard. The coordinator releases its locks, and retries.
+    Later,
+}
+
+impl Refusal {
+    /// Returns the closest refusal that a node of feature level 16 can read.
+    pub fn at_level_16(self) -> Refusal {
+        match self {
+            Refusal::Reused | Refusal::Fenced => Refusal::MayHaveRun,
+            Refusal::Later => Refusal::Overloaded,
+            known => known,
+        }
+    }
 }
 
 /// How the coordinator knows that a participant has nothing to apply.
@@ -119,8 +150,13 @@ impl TransactionMessage {
         out.put_varint(self.time_ms);
         match &self.kind {
             Kind::Prepare(prepare) => {
-                out.extend([1, prepare.may_wait.into(), prepare.is_logged.into()]);
+                let tag = if prepare.whole.is_some() { 10 } else { 1 };
+                out.extend([tag, prepare.may_wait.into(), prepare.needs_intent.into()]);
                 encode_part(&prepare.part, out);
+                if let Some(whole) = prepare.whole {
+                    out.put_varint(whole.parts.into());
+                    out.put_varint(whole.time_left_ms.into());
+                }
             }
             Kind::Vote { receipt, outcome } => {
                 out.push(2);
@@ -147,6 +183,7 @@ impl TransactionMessage {
             }
             Kind::Released { was_held } => out.extend([9, (*was_held).into()]),
         }
+        self.route.encode(out);
     }
 
     pub fn decode(bytes: Bytes) -> Result<TransactionMessage, Malformed> {
@@ -156,6 +193,7 @@ impl TransactionMessage {
             attempt: AttemptId::decode(&mut reader)?,
             time_ms: reader.varint()?,
             kind: decode_kind(&mut reader)?,
+            route: Route::decode(&mut reader)?,
         };
         reader.finish()?;
         Ok(message)
@@ -164,10 +202,17 @@ impl TransactionMessage {
 
 fn decode_kind(reader: &mut Reader) -> Result<Kind, Malformed> {
     Ok(match reader.u8()? {
-        1 => Kind::Prepare(Prepare {
+        tag @ (1 | 10) => Kind::Prepare(Prepare {
             may_wait: reader.bool()?,
-            is_logged: reader.bool()?,
+            needs_intent: reader.bool()?,
             part: decode_part(reader)?,
+            whole: match tag {
+                1 => None,
+                _ => Some(Whole {
+                    parts: reader.u32_varint()?,
+                    time_left_ms: reader.u32_varint()?,
+                }),
+            },
         }),
         2 => Kind::Vote {
             receipt: reader.log_position()?,
@@ -179,6 +224,9 @@ fn decode_kind(reader: &mut Reader) -> Result<Kind, Malformed> {
             2 => Refusal::DiskFull,
             3 => Refusal::TooFewInSync,
             4 => Refusal::MayHaveRun,
+            5 => Refusal::Reused,
+            6 => Refusal::Fenced,
+            7 => Refusal::Later,
             _ => return Err(Malformed("unknown refusal of a transaction")),
         }),
         4 => Kind::Ask,

@@ -9,30 +9,34 @@
 //!
 //! All are request records (kind 1), from feature level 16 on.
 //!
-//! | record | request id | operations | last condition |
-//! |---|---|---|---|
-//! | intent | internal | put of the intent | |
-//! | decision | the client's | the coordinator's part, and a put of the decision if a participant writes | the key `ff ff 70` is absent |
-//! | finish | the client's | a participant's part, and the deletion of its intent | the intent is at its log position |
-//! | abort, forgetting | internal | deletions of an intent or of decisions | |
+//! | record | request id | operations |
+//! |---|---|---|
+//! | intent | internal | put of the intent |
+//! | decision | the client's | the coordinator's part, and a put of the decision if a participant writes |
+//! | finish | the client's | a participant's part, and the deletion of its intent |
+//! | abort, forgetting | internal | deletions of an intent or of decisions |
 //!
 //! A decision record has the outcome of the whole transaction, and so does its dedup entry. A finish record has the outcome
 //! of its part, and a dedup entry without an outcome. If the request id gained an entry or fell below the floor after the
-//! intent, the finish record has no entry. Its last condition then follows the condition of a decision record.
+//! intent, the finish record has no entry. [`RecordRole`] tells these records apart.
 
 mod message;
 mod plan;
+mod role;
+mod route;
 mod stored;
 
-pub use message::{Certainty, Kind, Prepare, Refusal, TransactionMessage};
+pub use message::{Certainty, Kind, Prepare, Refusal, TransactionMessage, Whole};
 pub use plan::{Plan, PlannedPart, check_size};
+pub use role::RecordRole;
+pub use route::Route;
 pub use stored::{Decision, Intent, Slot, Stored};
 
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::Outcome;
 use crate::record::conflict::is_reserved;
 use crate::record::{Body, Record, RequestBody};
-use crate::request::{Op, Precondition, Request, decode_content, encode_content};
+use crate::request::{Op, Request, decode_content, encode_content};
 use bytes::{BufMut, Bytes};
 use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::{Epoch, Sequence, ShardId};
@@ -42,26 +46,6 @@ pub const TRANSACTION_PREFIX: &[u8] = &[0xff, 0xff, b'p'];
 
 pub fn is_transaction_key(key: &[u8]) -> bool {
     key.starts_with(TRANSACTION_PREFIX)
-}
-
-/// Returns the condition that marks a decision record.
-pub fn decision_marker() -> Precondition {
-    Precondition::Absent {
-        key: Bytes::from_static(TRANSACTION_PREFIX),
-        absent: true,
-    }
-}
-
-/// Whether a record with these conditions is a decision or a finish record.
-pub fn is_part(conditions: &[Precondition]) -> bool {
-    conditions
-        .last()
-        .is_some_and(|last| is_transaction_key(last.key()))
-}
-
-/// Whether these are the conditions of a finish record that has no dedup entry.
-pub fn is_finish_without_entry(conditions: &[Precondition]) -> bool {
-    matches!(conditions, [.., before_last, _] if is_transaction_key(before_last.key()))
 }
 
 /// Whether any operation may change an object.

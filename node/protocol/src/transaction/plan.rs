@@ -107,7 +107,7 @@ impl Plan {
     /// does not hold, and otherwise that of the first operation that fails.
     pub fn merge<'a>(&self, outcomes: impl Iterator<Item = &'a Outcome>) -> Outcome {
         let mut results = vec![None; self.ops];
-        let (mut unmet, mut failed) = (None::<u32>, None::<(u32, FailedOp)>);
+        let (mut unmet, mut failed) = (None::<(u32, bool)>, None::<(u32, FailedOp)>);
         for (part, outcome) in self.parts.iter().zip(outcomes) {
             match outcome {
                 Outcome::Applied(own) => {
@@ -115,8 +115,12 @@ impl Plan {
                         results[*at as usize] = Some(result);
                     }
                 }
-                Outcome::ConditionFailed(own) => {
-                    let at = part.condition_indexes.get(*own as usize).copied();
+                Outcome::ConditionFailed(own) | Outcome::NotACounter(own) => {
+                    let has_bytes = matches!(outcome, Outcome::NotACounter(_));
+                    let at = part
+                        .condition_indexes
+                        .get(*own as usize)
+                        .map(|at| (*at, has_bytes));
                     unmet = unmet.into_iter().chain(at).min();
                 }
                 Outcome::Failed(own, why) => {
@@ -130,8 +134,10 @@ impl Plan {
                 failed = Some((self.ops.saturating_sub(1) as u32, FailedOp::TooLarge));
             }
         }
-        if let Some(at) = unmet {
-            return Outcome::ConditionFailed(at);
+        match unmet {
+            Some((at, true)) => return Outcome::NotACounter(at),
+            Some((at, false)) => return Outcome::ConditionFailed(at),
+            None => {}
         }
         if let Some((at, why)) = failed {
             return Outcome::Failed(at, why);

@@ -12,6 +12,7 @@
 //! |---|---|---|
 //! | 1 | intent | attempt, varint time in milliseconds since 1970, part |
 //! | 2 | decision | attempt, request id, list of the participants that write: varint index, position of the intent |
+//! | 3 | intent, from feature level 17 on | as for 1, and the varint number of parts |
 //!
 //! An *attempt* is three varints: the coordinator's index, its epoch, and a number. A *part* is the request id, the
 //! fingerprint of the whole request (u64), operations and conditions.
@@ -25,6 +26,7 @@ use understudy_proto::{LogPosition, RequestId};
 
 const TAG_INTENT: u8 = 1;
 const TAG_DECISION: u8 = 2;
+const TAG_COUNTED_INTENT: u8 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Slot(pub u32);
@@ -49,6 +51,8 @@ pub struct Intent {
     /// The time of the record that wrote the intent.
     pub time_ms: u64,
     pub part: Request,
+    /// The number of shards that log a part if the transaction is applied.
+    pub parts: Option<u32>,
 }
 
 /// A coordinator's note that an attempt is committed. An aborted attempt has none.
@@ -69,12 +73,15 @@ pub enum Stored {
 
 impl Intent {
     /// Encodes an intent with these fields.
-    pub fn encode(attempt: AttemptId, time_ms: u64, part: &Request) -> Bytes {
+    pub fn encode(attempt: AttemptId, time_ms: u64, part: &Request, parts: Option<u32>) -> Bytes {
         let mut out = Vec::with_capacity(part_capacity(part));
-        out.push(TAG_INTENT);
+        out.push(parts.map_or(TAG_INTENT, |_| TAG_COUNTED_INTENT));
         attempt.encode(&mut out);
         out.put_varint(time_ms);
         encode_part(part, &mut out);
+        if let Some(parts) = parts {
+            out.put_varint(parts.into());
+        }
         out.into()
     }
 }
@@ -106,10 +113,13 @@ impl Stored {
         let mut reader = Reader::new(bytes);
         let (tag, attempt) = (reader.u8()?, AttemptId::decode(&mut reader)?);
         let stored = match tag {
-            TAG_INTENT => Stored::Intent(Intent {
+            TAG_INTENT | TAG_COUNTED_INTENT => Stored::Intent(Intent {
                 attempt,
                 time_ms: reader.varint()?,
                 part: decode_part(&mut reader)?,
+                parts: (tag == TAG_COUNTED_INTENT)
+                    .then(|| reader.u32_varint())
+                    .transpose()?,
             }),
             TAG_DECISION => Stored::Decision(Decision {
                 attempt,

@@ -74,7 +74,12 @@ fn op() -> impl Strategy<Value = Op> {
             value
         }),
         (data(), data()).prop_map(|(key, name)| Op::RemoveComponent { key, name }),
-        (data(), data(), any::<i64>()).prop_map(|(key, name, delta)| Op::Add { key, name, delta }),
+        (data(), data(), any::<i64>()).prop_map(|(key, name, delta)| Op::Add {
+            key,
+            name,
+            delta,
+            no_result: delta % 2 == 0
+        }),
         (data(), data(), data()).prop_map(|(key, name, data)| Op::Append { key, name, data }),
         data().prop_map(|key| Op::Get { key }),
     ]
@@ -421,6 +426,7 @@ fn put() -> Record {
                     key: key.clone(),
                     name: Bytes::from_static(b"n"),
                     delta: -2,
+                    no_result: false,
                 },
             ],
             preconditions: vec![Precondition::Absent {

@@ -12,8 +12,8 @@ use understudy_protocol::object::{LastWrite, Object, Value};
 use understudy_protocol::outcome::{OpResult, Outcome};
 use understudy_protocol::request::{Op, Precondition, Request};
 use understudy_protocol::transaction::{
-    AttemptId, Certainty, Decision, Intent, Kind, Prepare, Refusal, Slot, Stored,
-    TransactionMessage, decision_marker,
+    AttemptId, Certainty, Decision, Intent, Kind, Prepare, RecordRole, Refusal, Route, Slot,
+    Stored, TransactionMessage, Whole,
 };
 
 const ATTEMPT: AttemptId = AttemptId {
@@ -52,6 +52,7 @@ fn sample_part() -> Request {
         key: "k".into(),
         name: "n".into(),
         delta: -10,
+        no_result: false,
     };
     let condition = Precondition::AtLeast {
         key: "k".into(),
@@ -63,7 +64,9 @@ fn sample_part() -> Request {
 
 fn encode(stored: &Stored) -> Bytes {
     match stored {
-        Stored::Intent(intent) => Intent::encode(intent.attempt, intent.time_ms, &intent.part),
+        Stored::Intent(intent) => {
+            Intent::encode(intent.attempt, intent.time_ms, &intent.part, intent.parts)
+        }
         Stored::Decision(decision) => decision.encode(),
     }
 }
@@ -80,18 +83,25 @@ fn message_hex(kind: &str) -> String {
 
 #[test]
 fn the_bytes_of_intents_and_decisions_are_pinned() {
-    let intent = Stored::Intent(Intent {
-        attempt: ATTEMPT,
-        time_ms: 1_000,
-        part: sample_part(),
-    });
+    let intent = |parts| {
+        Stored::Intent(Intent {
+            parts,
+            attempt: ATTEMPT,
+            time_ms: 1_000,
+            part: sample_part(),
+        })
+    };
     let decision = Stored::Decision(Decision {
         attempt: ATTEMPT,
         request: REQUEST,
         writers: vec![(0, LogPosition::new(4, 5)), (128, LogPosition::new(6, 129))],
     });
     for (stored, expected) in [
-        (intent, ["01", ATTEMPT_HEX, "e807", PART_HEX].concat()),
+        (
+            intent(Some(3)),
+            ["03", ATTEMPT_HEX, "e807", PART_HEX, "03"].concat(),
+        ),
+        (intent(None), ["01", ATTEMPT_HEX, "e807", PART_HEX].concat()),
         (
             decision,
             ["02", ATTEMPT_HEX, REQUEST_HEX, "02", "000405", "8001068101"].concat(),
@@ -111,8 +121,25 @@ fn the_bytes_of_a_participants_dedup_entry_are_pinned() {
 }
 
 #[test]
-fn the_keys_of_slots_and_of_the_decision_marker_are_pinned() {
-    assert_eq!(hex(decision_marker().key()), "ffff70");
+fn the_keys_of_slots_and_of_roles_are_pinned() {
+    let finish = |has_entry| RecordRole::Finish {
+        intent: LogPosition::new(4, 5),
+        has_entry,
+    };
+    for (role, keys) in [
+        (RecordRole::Whole, &[][..]),
+        (RecordRole::Decision, &["ffff70"]),
+        (finish(true), &["ffff7000000102"]),
+        (finish(false), &["ffff70", "ffff7000000102"]),
+    ] {
+        let mut conditions = Vec::new();
+        role.encode(Slot(0x0102), &mut conditions);
+        assert_eq!(
+            Vec::from_iter(conditions.iter().map(|it| hex(it.key()))),
+            keys
+        );
+        assert_eq!(RecordRole::of(&conditions), role);
+    }
     assert_eq!(hex(&Slot(0x0102).key()), "ffff7000000102");
     assert_eq!(Slot::of_key(&unhex("ffff7000000102")), Ok(Slot(0x0102)));
     for key in [
@@ -129,23 +156,38 @@ fn the_keys_of_slots_and_of_the_decision_marker_are_pinned() {
 #[test]
 fn the_bytes_of_messages_are_pinned() {
     let (request, receipt) = (REQUEST, LogPosition::new(4, 5));
-    let prepare = |may_wait, is_logged| {
+    let prepare = |may_wait, needs_intent, whole| {
         Kind::Prepare(Prepare {
             part: sample_part(),
             may_wait,
-            is_logged,
+            needs_intent,
+            whole,
         })
     };
     let outcome = Outcome::Applied(OpResult::Counter(90).into());
     for (kind, expected) in [
-        (prepare(true, false), &*format!("010100{PART_HEX}")),
-        (prepare(false, true), &*format!("010001{PART_HEX}")),
+        (
+            prepare(
+                true,
+                true,
+                Some(Whole {
+                    parts: 3,
+                    time_left_ms: 1_000,
+                }),
+            ),
+            &*format!("0a0101{PART_HEX}03e807"),
+        ),
+        (prepare(true, false, None), &*format!("010100{PART_HEX}")),
+        (prepare(false, true, None), &*format!("010001{PART_HEX}")),
         (Kind::Vote { receipt, outcome }, "020405010103b401"),
         (Kind::Refuse(Refusal::Busy), "0300"),
         (Kind::Refuse(Refusal::Overloaded), "0301"),
         (Kind::Refuse(Refusal::DiskFull), "0302"),
         (Kind::Refuse(Refusal::TooFewInSync), "0303"),
         (Kind::Refuse(Refusal::MayHaveRun), "0304"),
+        (Kind::Refuse(Refusal::Reused), "0305"),
+        (Kind::Refuse(Refusal::Fenced), "0306"),
+        (Kind::Refuse(Refusal::Later), "0307"),
         (Kind::Ask, "04"),
         (
             Kind::Commit {
@@ -164,25 +206,40 @@ fn the_bytes_of_messages_are_pinned() {
         (Kind::Released { was_held: true }, "0901"),
     ] {
         let message = TransactionMessage {
+            route: Route::Direct,
             from: 1,
             attempt: ATTEMPT,
             time_ms: 1_000,
             kind,
         };
         let expected = message_hex(expected);
-        assert_eq!(hex(&message.encode()), expected);
-        assert_eq!(TransactionMessage::decode(unhex(&expected)), Ok(message));
+        let relay = understudy_proto::NodeId(7);
+        for (route, end) in [
+            (Route::Direct, ""),
+            (Route::Via(relay), "0007"),
+            (Route::RelayedBy(relay), "0107"),
+        ] {
+            let (message, bytes) = (
+                TransactionMessage {
+                    route,
+                    ..message.clone()
+                },
+                unhex(&format!("{expected}{end}")),
+            );
+            assert_eq!(message.encode(), bytes);
+            assert_eq!(TransactionMessage::decode(bytes), Ok(message));
+        }
     }
 }
 
 #[test]
 fn unknown_tags_and_numbers_out_of_range_are_rejected() {
     let wide_sender = format!("8080808010{ATTEMPT_HEX}e80704");
-    let kinds = ["00", "0a", "0305", "0703", "0902"].map(message_hex);
+    let kinds = ["00", "0b", "0308", "040207", "0703", "0902"].map(message_hex);
     for text in kinds.iter().chain([&wide_sender]) {
         assert!(TransactionMessage::decode(unhex(text)).is_err(), "{text}");
     }
-    for tag in ["00", "03"] {
+    for tag in ["00", "04"] {
         let text = [tag, ATTEMPT_HEX, REQUEST_HEX, "00"].concat();
         assert!(Stored::decode(unhex(&text)).is_err(), "{text}");
     }
@@ -194,7 +251,7 @@ fn only_an_object_with_a_plain_value_is_an_intent_or_a_decision() {
         pair: LogPosition::new(1, 2),
         request: REQUEST,
     };
-    let mut object = Object::plain(Intent::encode(ATTEMPT, 0, &sample_part()), last);
+    let mut object = Object::plain(Intent::encode(ATTEMPT, 0, &sample_part(), None), last);
     assert!(matches!(Stored::of_object(&object), Ok(Stored::Intent(_))));
     object.components[0].value = Value::Counter(1);
     assert!(Stored::of_object(&object).is_err());
@@ -225,7 +282,8 @@ fn stored() -> impl Strategy<Value = Stored> {
         intent.prop_map(|(attempt, time_ms, part)| Stored::Intent(Intent {
             attempt,
             time_ms,
-            part
+            part,
+            parts: (time_ms % 2 == 0).then_some(attempt.coordinator)
         })),
         decision.prop_map(|(attempt, request, writers)| Stored::Decision(Decision {
             attempt,
@@ -239,10 +297,11 @@ fn stored() -> impl Strategy<Value = Stored> {
 fn message() -> impl Strategy<Value = TransactionMessage> {
     let prepare = (part(), any::<bool>(), any::<bool>());
     let kind = prop_oneof![
-        prepare.prop_map(|(part, may_wait, is_logged)| Kind::Prepare(Prepare {
+        prepare.prop_map(|(part, may_wait, needs_intent)| Kind::Prepare(Prepare {
             part,
             may_wait,
-            is_logged
+            needs_intent,
+            whole: None
         })),
         (pair(), outcome()).prop_map(|(receipt, outcome)| Kind::Vote { receipt, outcome }),
         (id(), pair(), any::<bool>()).prop_map(|(request, receipt, is_doubtful)| Kind::Commit {
@@ -254,6 +313,7 @@ fn message() -> impl Strategy<Value = TransactionMessage> {
     ];
     let fields = (any::<u32>(), attempt(), any::<u64>(), kind);
     fields.prop_map(|(from, attempt, time_ms, kind)| TransactionMessage {
+        route: Route::Direct,
         from,
         attempt,
         time_ms,

@@ -264,6 +264,7 @@ fn reads_that_have_waited_are_served_in_steps() {
     let next = LogPosition::new(4, KEYS + 2);
     for number in 0..KEYS {
         pair.second.step(Input::Read(Read {
+            range: None,
             caller: Caller(number),
             keys: vec![number.to_string().into()],
             freshness: Freshness::Session(vec![next]),

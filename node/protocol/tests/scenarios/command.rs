@@ -233,6 +233,7 @@ fn op(args: &[&str]) -> Parsed<Op> {
             key: bytes(key),
             name: plain,
             delta: number(delta)?,
+            no_result: false,
         },
         ["append", key, data] => Op::Append {
             key: bytes(key),
@@ -243,6 +244,7 @@ fn op(args: &[&str]) -> Parsed<Op> {
             key: bytes(key),
             name: bytes(name),
             delta: number(delta)?,
+            no_result: false,
         },
         ["expire", key, after_ms] | ["expire", key, after_ms, "if-unset"] => Op::Expire {
             key: bytes(key),

@@ -608,8 +608,12 @@ fn op(op: &Op) -> String {
             format!("set {} {} {}", text(key), text(name), text(value))
         }
         Op::RemoveComponent { key, name } => format!("remove {} {}", text(key), text(name)),
-        Op::Add { key, name, delta } if name.is_empty() => format!("add {} {delta}", text(key)),
-        Op::Add { key, name, delta } => format!("add {} {} {delta}", text(key), text(name)),
+        Op::Add {
+            key, name, delta, ..
+        } if name.is_empty() => format!("add {} {delta}", text(key)),
+        Op::Add {
+            key, name, delta, ..
+        } => format!("add {} {} {delta}", text(key), text(name)),
         Op::Expire { key, at_ms: 0, .. } => format!("expire {} never", text(key)),
         Op::Expire {
             key,
@@ -737,7 +741,9 @@ pub fn outcome(outcome: &Outcome) -> String {
         // The protocol's internal requests have no results.
         Outcome::Applied(results) if results.is_empty() => "applied".to_string(),
         Outcome::Applied(results) => format!("applied ({})", list(results, ", ", result)),
-        Outcome::ConditionFailed(index) => format!("condition {} failed", index + 1),
+        Outcome::ConditionFailed(index) | Outcome::NotACounter(index) => {
+            format!("condition {} failed", index + 1)
+        }
         Outcome::Failed(index, why) => {
             let why = match why {
                 FailedOp::WrongKind => "wrong kind of value",

@@ -320,6 +320,7 @@ impl World {
         self.step(
             node,
             Input::Read(effect::Read {
+                range: None,
                 caller,
                 keys,
                 freshness,

@@ -148,6 +148,7 @@ pub(super) fn start(
         managers,
         channels,
         links,
+        unreachable: Default::default(),
         peers,
         pace,
         stall: StallDetector::new(1 + threads, clock::now()),

@@ -155,6 +155,8 @@ fn check_managers(node: &Node, admin: &Admin, started_at: Instant, leaderless: &
 /// Publishes the broken links. The leader detects them, because that needs the observations of both ends.
 fn check_links(node: &Node, admin: &Admin) {
     let links = node.control().broken_links().to_vec();
+    let ends = links.iter().flat_map(|link| [link.from, link.to]);
+    *node.unreachable.write() = ends.filter(|it| *it != node.me.node).collect();
     if links.is_empty() {
         admin.clear(REPLICATION);
         return;

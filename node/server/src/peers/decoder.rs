@@ -189,6 +189,7 @@ mod tests {
         let (key, value) = ("key".into(), vec![7; bytes].into());
         let part = internal_request(LogPosition::new(1, 1), vec![Op::Put { key, value }]);
         Message::Transaction(Box::new(TransactionMessage {
+            route: Default::default(),
             from: 1,
             attempt: AttemptId {
                 coordinator: 1,
@@ -199,7 +200,8 @@ mod tests {
             kind: transaction::Kind::Prepare(Prepare {
                 part,
                 may_wait: true,
-                is_logged: true,
+                needs_intent: true,
+                whole: None,
             }),
         }))
     }

@@ -12,6 +12,7 @@ use understudy_protocol::consent::Consent;
 use understudy_protocol::control::message as control;
 use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::request::Request;
+use understudy_protocol::shard::effect::ObjectRange;
 use understudy_protocol::shard::effect::{Report, SealedReplica};
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::subscriber_call::{
@@ -46,6 +47,8 @@ pub enum ReadMode {
     /// The read waits until the replica is fresh enough, at most until the given deadline. An `Unexpired` read waits only
     /// if it meets an object whose time to live is over, meets a transaction across shards, or has keys of other shards.
     Fresh(Freshness, Instant),
+    /// Like `Fresh`, for a read without keys that precedes a scan of this range.
+    BeforeScan(Freshness, Instant, Box<ObjectRange>),
 }
 
 impl ReadMode {

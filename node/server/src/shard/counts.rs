@@ -94,13 +94,15 @@ pub enum ReadKind {
 impl From<&ReadMode> for ReadKind {
     fn from(mode: &ReadMode) -> ReadKind {
         match mode {
-            ReadMode::Now(ReadLevel::Primary)
-            | ReadMode::Fresh(Freshness::Unexpired | Freshness::PrimaryAt(_), _) => {
-                ReadKind::Primary
-            }
+            ReadMode::Now(ReadLevel::Primary) => ReadKind::Primary,
             ReadMode::Now(ReadLevel::Any) => ReadKind::Any,
-            ReadMode::Fresh(Freshness::Session(_), _) => ReadKind::Session,
-            ReadMode::Fresh(Freshness::Bounded(_), _) => ReadKind::Bounded,
+            ReadMode::Fresh(freshness, _) | ReadMode::BeforeScan(freshness, ..) => {
+                match freshness {
+                    Freshness::Unexpired | Freshness::PrimaryAt(_) => ReadKind::Primary,
+                    Freshness::Session(_) => ReadKind::Session,
+                    Freshness::Bounded(_) => ReadKind::Bounded,
+                }
+            }
         }
     }
 }

@@ -16,6 +16,8 @@ pub struct TransactionMix {
     /// The weights of transfers, deposits, other transactions, those that only read, reads of several keys, and reads of
     /// one account.
     weights: [u32; 6],
+    /// The share of the requests whose additions have no result.
+    no_result_permille: u32,
 }
 
 impl TransactionMix {
@@ -23,6 +25,7 @@ impl TransactionMix {
         TransactionMix {
             share_permille: *rng.pick(&[400, 700, 900]),
             weights: [30, 10, 30, 15, 15, 15].map(|max| rng.between(2, max) as u32),
+            no_result_permille: *rng.pick(&[200, 700, 950]),
         }
     }
 }
@@ -34,7 +37,7 @@ impl MixedWorkload {
         if !self.rng.permille(mix.share_permille) {
             return None;
         }
-        let (operations, conditions) = match self.rng.weighted(&mix.weights) {
+        let (mut operations, conditions) = match self.rng.weighted(&mix.weights) {
             0 => self.transfer(),
             1 => (vec![add(self.account(), AMOUNT_MAX as i64)], Vec::new()),
             2 => self.any_transaction(),
@@ -53,6 +56,9 @@ impl MixedWorkload {
                 return Some(Step::Read { keys, level });
             }
         };
+        if self.rng.permille(mix.no_result_permille) {
+            operations = operations.into_iter().map(without_result).collect();
+        }
         let step = Step::Update {
             operations,
             conditions,
@@ -62,12 +68,23 @@ impl MixedWorkload {
         Some(step)
     }
 
-    /// Pays one or two accounts, if the balance allows it.
+    /// Pays one or two accounts, if the balance allows it. Most transfers also pay a fee into a hot account, or into a
+    /// counter that is about to overflow.
     fn transfer(&mut self) -> (Vec<Operation>, Vec<Condition>) {
         let (from, amount) = (self.account(), self.rng.between(1, AMOUNT_MAX) as i64);
         let payees = 1 + i64::from(self.rng.permille(300));
         let mut operations = vec![add(from.clone(), -amount * payees)];
         operations.extend((0..payees).map(|_| add(self.account(), amount)));
+        let nearly_full = format!("full{{{}}}", self.tags[0]);
+        match self.rng.below(10) {
+            0..4 => operations.push(add(account(1, &self.tags[0]), 1)),
+            4..7 => operations.push(add(nearly_full, 1)),
+            7 => {
+                let key = nearly_full.clone();
+                operations.extend([Operation::Delete { key }, add(nearly_full, i64::MAX - 1)]);
+            }
+            _ => {}
+        }
         let covered = Condition::AtLeast {
             key: from,
             component: COUNTER.to_string(),
@@ -91,6 +108,15 @@ impl MixedWorkload {
                     component: "a".to_string(),
                     delta: 1,
                 }),
+                (6, _) => {
+                    let tag = self.any_tag();
+                    let (key, component) = (self.key(&tag), "a".to_string());
+                    operations.push(Operation::Add {
+                        key,
+                        component,
+                        delta: 1,
+                    });
+                }
                 (2..=5, Some(ttl_max_ms)) => operations.push(Operation::Expire {
                     key,
                     ttl_ms: self.rng.between(1, ttl_max_ms),
@@ -155,5 +181,20 @@ fn add(key: String, delta: i64) -> Operation {
         key,
         component: COUNTER.to_string(),
         delta,
+    }
+}
+
+fn without_result(operation: Operation) -> Operation {
+    match operation {
+        Operation::Add {
+            key,
+            component,
+            delta,
+        } => Operation::AddNoResult {
+            key,
+            component,
+            delta,
+        },
+        other => other,
     }
 }

@@ -2,14 +2,17 @@
 
 use super::super::Violation;
 use super::super::i5_fold::fold;
+use super::timeline::{content, promised};
 use super::{Checked, Objects, RequestKey, describe, violation};
+use crate::evaluate::evaluate;
 use crate::object::Object;
 use crate::record::conflict::is_reserved;
 use crate::record::{Record, RequestBody};
-use crate::request::{Op, Request};
+use crate::request::{Op, Precondition, Request, internal_request};
 use crate::transaction::{Decision, Intent, Stored, is_transaction_key, writes};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use understudy_proto::LogPosition;
 
 #[derive(Debug, Default)]
@@ -19,6 +22,8 @@ pub(super) struct Log {
     objects: BTreeMap<Bytes, Object>,
     /// The content of each slot, with the position of the record that wrote it.
     slots: BTreeMap<Bytes, (LogPosition, Stored)>,
+    /// The intents that the timeline already includes, by position.
+    pub promised: BTreeSet<LogPosition>,
 }
 
 impl Log {
@@ -40,6 +45,20 @@ impl Log {
 
     pub fn object(&self, key: &[u8]) -> Option<&Object> {
         self.objects.get(key)
+    }
+
+    /// Returns the object together with the additions that are decided, and not finished yet.
+    pub fn decided_object(&self, key: &Bytes) -> Option<Object> {
+        let decided = self.intents().filter(|it| self.promised.contains(&it.0));
+        let ops = decided
+            .flat_map(|it| &it.1.part.ops)
+            .filter(|op| op.key() == key && is_bare_add(op));
+        let request = internal_request(promised(), ops.cloned().collect());
+        let Ok(added) = evaluate(&request, promised(), |key| {
+            Ok::<_, Infallible>(self.object(key).cloned())
+        });
+        let added = added.written.after.into_iter().find(|it| it.0 == key);
+        added.map_or_else(|| self.object(key).cloned(), |it| it.1)
     }
 
     pub fn intents(&self) -> impl Iterator<Item = (LogPosition, &Intent)> {
@@ -87,17 +106,31 @@ impl Log {
         }
         let position = record.position;
         let changes = body.changes.iter().filter(|it| !is_reserved(&it.key));
-        let mut used = Vec::from_iter(changes.map(|it| (&it.key, it.is_write())));
+        let mut used = Vec::from_iter(changes.map(|it| {
+            (
+                &it.key,
+                it.is_write(),
+                only_adds(&body.ops, &body.preconditions, &it.key),
+            )
+        }));
         for (_, intent) in self.intents().filter(|it| it.0 == position) {
             let part = &intent.part;
-            used.extend(part.keys().map(|key| (key, writes_key(part, key))));
+            used.extend(part.keys().map(|key| {
+                (
+                    key,
+                    writes_key(part, key),
+                    only_adds(&part.ops, &part.preconditions, key),
+                )
+            }));
         }
         for (at, intent) in self.intents().filter(|it| it.0 != position) {
             let (attempt, part) = (intent.attempt, &intent.part);
-            let conflicts = |(key, is_write): &&(&Bytes, bool)| {
-                writes_key(part, key) || (*is_write && part.keys().any(|it| it == *key))
+            let conflicts = |(key, is_write, adds): &&(&Bytes, bool, bool)| {
+                let commutes = *adds && only_adds(&part.ops, &part.preconditions, key);
+                !commutes
+                    && (writes_key(part, key) || (*is_write && part.keys().any(|it| it == *key)))
             };
-            if let Some((key, _)) = used.iter().find(conflicts) {
+            if let Some((key, ..)) = used.iter().find(conflicts) {
                 let part = describe(part);
                 let what = format!(
                     "{position} uses {key:?}, which is locked by the intent {at} of {attempt:?}, {part}"
@@ -116,15 +149,10 @@ impl Log {
         }
     }
 
-    /// Compares the objects' values, and whether they expire. Their positions are not known in advance.
     pub fn check_objects(&self, expected: &Objects) -> Result<(), String> {
-        let content = |object: &Object| {
-            let values = object.visible_components().iter();
-            let values = Vec::from_iter(values.map(|it| (it.name.clone(), it.value.clone())));
-            (values, object.expires_at_ms().is_some())
-        };
         for (key, expected) in expected {
-            let actual = self.object(key).map(content);
+            let actual = self.decided_object(key);
+            let actual = actual.as_ref().map(content);
             let expected = expected.as_ref().map(content);
             if actual != expected {
                 return Err(format!(
@@ -152,4 +180,20 @@ impl Log {
 fn writes_key(part: &Request, key: &Bytes) -> bool {
     let mut ops = part.ops.iter();
     ops.any(|op| op.key() == key && !matches!(op, Op::Get { .. }))
+}
+
+fn is_bare_add(op: &Op) -> bool {
+    matches!(
+        op,
+        Op::Add {
+            no_result: true,
+            ..
+        }
+    )
+}
+
+/// Whether a request that names the key only adds to it, without a result.
+pub fn only_adds(ops: &[Op], conditions: &[Precondition], key: &Bytes) -> bool {
+    conditions.iter().all(|it| it.key() != key)
+        && ops.iter().filter(|it| it.key() == key).all(is_bare_add)
 }

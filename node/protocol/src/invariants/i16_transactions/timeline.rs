@@ -5,7 +5,7 @@
 
 use super::Objects;
 use crate::evaluate::{Evaluated, evaluate};
-use crate::object::Object;
+use crate::object::{Object, Value};
 use crate::outcome::Outcome;
 use crate::record::conflict::is_reserved;
 use crate::request::Request;
@@ -25,8 +25,17 @@ pub(super) struct Timeline {
 }
 
 /// Returns the position of a write that is decided, and whose record has not been seen yet.
-fn promised() -> LogPosition {
+pub fn promised() -> LogPosition {
     LogPosition::new(u64::MAX, u64::MAX)
+}
+
+/// Returns the object's values, and whether it expires. Its positions are not known in advance.
+pub fn content(object: &Object) -> (Vec<(&Bytes, &Value)>, bool) {
+    let values = object.visible_components().iter();
+    (
+        values.map(|it| (&it.name, &it.value)).collect(),
+        object.expires_at_ms().is_some(),
+    )
 }
 
 impl Timeline {
@@ -42,12 +51,16 @@ impl Timeline {
         self.states.keys().cloned().collect()
     }
 
-    /// Sets the object's state. If a state was promised, this one replaces it from the moment of the promise on.
+    /// Sets the object's state. If the same content was promised, this one replaces it from the moment of the promise on.
     pub fn set(&mut self, key: &Bytes, object: Option<&Object>) {
         let states = self.states.entry(key.clone()).or_default();
         match states.last_mut() {
             Some((_, last)) if last.as_ref() == object => {}
-            Some((_, last)) if last.as_ref().is_some_and(|it| it.last.pair == promised()) => {
+            Some((_, last))
+                if last.as_ref().is_some_and(|it| {
+                    it.last.pair == promised() && Some(content(it)) == object.map(content)
+                }) =>
+            {
                 *last = object.cloned();
             }
             _ => states.push((self.now, object.cloned())),
@@ -61,7 +74,7 @@ impl Timeline {
         &states[begun.saturating_sub(1)..]
     }
 
-    fn at(&self, key: &Bytes, moment: u64) -> Option<&Object> {
+    pub fn at(&self, key: &Bytes, moment: u64) -> Option<&Object> {
         let (from, object) = self.states_since(key, moment).first()?;
         object.as_ref().filter(|_| *from <= moment)
     }

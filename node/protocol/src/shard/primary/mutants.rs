@@ -5,7 +5,6 @@
 //! the place. The part in backticks becomes the hook's arguments, with a semicolon after the first.
 
 use super::Primary;
-use super::locks::{Access, Wanted};
 use super::log::Log;
 use crate::dedup::{DedupEntry, Fate};
 use crate::fence::is_fenced;
@@ -172,14 +171,6 @@ pub fn is_computed(is_computed: bool) -> bool {
 // in distribution/open_updates.rs: match `missing == 0; self.accepted` {
 pub fn is_accepted(all: bool, accepted: usize) -> bool {
     all || (accepted > 0 && Mutant::DecideWithoutAll.on())
-}
-
-// in locks.rs: `Wanted::of_keys(of_ops.chain(tested.map(|it| (it.key(), Access::Shared))))`
-pub fn locks_of_request(mut wanted: Wanted) -> Wanted {
-    if let Wanted::Keys(keys) = &mut wanted {
-        keys.retain(|(_, access)| *access == Access::Exclusive || !Mutant::NoSharedLocks.on());
-    }
-    wanted
 }
 
 /// Returns the time by which objects are due.

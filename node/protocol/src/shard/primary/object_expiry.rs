@@ -12,6 +12,7 @@
 //!
 //! A due object stays while the primary cannot log its deletion: without the managers' time, on a full disk, while an open
 //! update or a transaction across shards depends on the object, or while the namespace's expiry is paused. It then behaves like any other object.
+//! No request shares the lock of a due object (`transactions/admission.rs`), so only the present holders delay the deletion.
 //!
 //! The size and the timing of sweeps only decide how late an object goes. Sweeps may overlap, because the newest state includes
 //! the records that are not settled yet.

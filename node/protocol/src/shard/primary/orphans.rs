@@ -41,6 +41,7 @@ impl Primary {
             self.sweeps.on_reconciled(context.now);
         }
         progress.on_reconciled(&new);
+        self.queue_orphan(local, context.now, !new.is_empty());
         reconciled.extend(new);
         let response = Submitted {
             epoch: submit.epoch,
@@ -70,6 +71,7 @@ impl Primary {
         let progressed =
             self.reconciler
                 .reconcile_own(local, context, log, on_all, distribution, out)?;
+        self.queue_orphan(local, context.now, progressed);
         if progressed {
             self.expiry.on_reconciled();
             self.sweeps.on_reconciled(context.now);

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | The record is in the primary's log | nothing to do |
 //! | It finishes a transaction across shards whose intent survived a forced promotion | nothing to do, because the intent is decided here |
+//! | It is a participant's part that another attempt has applied here | nothing to do |
 //! | It is an intent or any other part of such a transaction, and changes objects | conflict, `cannot-be-told`, under every policy. The other parts may or may not be applied |
 //! | Its id has a dedup entry with the same content, outcome and effect (`reconcile/same_effect.rs`), unless the entry is from an earlier use of an idempotency key | nothing to do |
 //! | Its id has a different dedup entry | conflict, `outcome-conflict`. Under `Merge` it is discarded, if it has no conditions and a retry has made the same changes here |
@@ -74,6 +75,7 @@ pub use append::log_conflict;
 pub use resolve::{fate_record, prepare_take};
 
 use super::distribution::Distribution;
+use super::locks::{Access, Wanted, id_lock};
 use super::log::Log;
 use super::object_expiry::delete_due;
 use crate::features;
@@ -102,6 +104,8 @@ pub struct Reconciler {
     /// them.
     own: OrphanProgress,
     own_batch: u64,
+    /// The orphan that has just met a lock, and its keys.
+    pub blocked: Option<(LogPosition, Wanted)>,
 }
 
 impl Reconciler {
@@ -194,11 +198,17 @@ impl Reconciler {
         out: &mut Vec<Effect>,
     ) -> Result<Option<Reconciliation>, StoreError> {
         let record = decode_without_index(orphan);
-        let is_locked = record
-            .changes()
-            .iter()
-            .any(|it| log.locks().is_held(&it.key));
-        if is_locked || distribution.blocks_orphan(&record) {
+        let keys = record.changes().iter().map(|it| &it.key);
+        if keys.clone().any(|key| log.locks().is_held(key)) {
+            let wanted = Wanted::of_keys(keys.map(|key| (key, Access::Exclusive)));
+            self.blocked = Some((record.position, wanted));
+            return Ok(None);
+        }
+        // A part in doubt needs its id's dedup entry. An orphaned fence in that place would say that the part never ran.
+        let is_in_doubt = record
+            .request_id()
+            .is_some_and(|id| log.locks().is_held(&id_lock(id)));
+        if is_in_doubt || distribution.blocks_orphan(&record) {
             return Ok(None);
         }
         let (position, policy) = (record.position, policy_in_force(local, context));

@@ -4,6 +4,8 @@ use super::distribution::{self, Distribution};
 use super::responses::{LoggedResponse, ReplyTo};
 use super::write::Admission;
 use super::{Primary, write};
+use crate::features::Feature;
+use crate::request::Op;
 use crate::shard::effect::{Context, Effect, ScrubPage, SubscriberCall, Write};
 use crate::shard::local::{LocalReplica, storage_failure};
 use crate::shard::subscriber_call::DistributionReport;
@@ -52,9 +54,15 @@ impl Primary {
             write::refuse(write.caller, failure, out);
             return Ok(());
         }
-        let Some(write) = self.hand_over.hold(write) else {
+        let Some(mut write) = self.hand_over.hold(write) else {
             return Ok(());
         };
+        for op in &mut write.request.ops {
+            // Below this level, the addition runs as it does on an older node, and returns its result.
+            if let Op::Add { no_result, .. } = op {
+                *no_result = *no_result && context.stored.may_use(Feature::Ledgers);
+            }
+        }
         if !self.must_defer(local, context, &write) {
             return self.run_write(local, context, write, out);
         }

@@ -23,7 +23,7 @@ use crate::dedup::{DedupEntry, Fate};
 use crate::evaluate::{Written, perform, perform_computed};
 use crate::features::{COUNTER_BOUNDS, Feature};
 use crate::fence::{is_fence, is_fenced};
-use crate::object::{LastWrite, Object};
+use crate::object::{LastWrite, Object, Value};
 use crate::outcome::Outcome;
 use crate::record::conflict::is_reserved;
 use crate::record::{Body, PlainPut};
@@ -249,25 +249,32 @@ fn check_same_content(
         let why = "an outcome lookup fenced this request id, and the fence has not reached every copy yet; retry";
         return Err(Failure::no(Reason::Starting, why));
     }
-    let why = match is_fenced(entry) {
-        true if request.id.client.is_keyed() => {
-            "an outcome lookup fenced this idempotency key; retry with a new key"
-        }
-        true => "an outcome lookup fenced this request id, so it never runs; retry with a new id",
-        false if request.id.client.is_keyed() => {
-            "this idempotency key was used before with other content"
-        }
-        false => "this request id was used before with other content",
-    };
-    let mut failure = Failure::no(Reason::RequestIdReused, why);
+    let mut failure = reused(request.id, is_fenced(entry));
     // An old primary may have executed this content under the same id, in a record that this log lacks. The error then
     // says that only this attempt did not run, and that an earlier one may have: the argument of `for_this_attempt` is
     // `earlier_may_have_run`.
-    let may_have_run = has_open_cut_before(local, entry.position) || !entry.conflicts.is_empty();
-    if may_have_run && !is_fence(request) {
+    if may_hide_other_content(local, entry) && !is_fence(request) {
         failure = failure.for_this_attempt(true);
     }
     Err(failure.with("first_pair", entry.position.to_string()))
+}
+
+/// Returns the refusal of a request whose id belongs to another request or to a fence.
+pub fn reused(id: RequestId, is_fenced: bool) -> Failure {
+    let why = match is_fenced {
+        true if id.client.is_keyed() => {
+            "an outcome lookup fenced this idempotency key; retry with a new key"
+        }
+        true => "an outcome lookup fenced this request id, so it never runs; retry with a new id",
+        false if id.client.is_keyed() => "this idempotency key was used before with other content",
+        false => "this request id was used before with other content",
+    };
+    Failure::no(Reason::RequestIdReused, why)
+}
+
+/// Whether a request with other content may have run under the entry's id, on another branch of the log.
+pub fn may_hide_other_content(local: &LocalReplica, entry: &DedupEntry) -> bool {
+    has_open_cut_before(local, entry.position) || !entry.conflicts.is_empty()
 }
 
 /// Whether a failover that may still have orphans diverged before `position`.
@@ -426,7 +433,7 @@ fn execute_and_log(
         _ => reject_if_no_space,
     };
     let plain_key = PlainPut::operands(&request).map(|(key, _)| key.clone());
-    let (body, written) = match (call_result, plain_key) {
+    let (mut body, written) = match (call_result, plain_key) {
         (None, Some(key)) if log.takes_plain_puts() => {
             let mut before = local.newest(context, &key)?;
             let header = local.build_record(context, position.epoch, ());
@@ -452,6 +459,7 @@ fn execute_and_log(
             None => local.newest(context, key),
         })?,
     };
+    explain_failed_bound(local, context, &body.preconditions, &mut body.outcome)?;
     if let Some(failure) = reject(context.stored.disk_space(), &body) {
         return Err(failure.into());
     }
@@ -466,6 +474,26 @@ fn execute_and_log(
         batch,
         response: answer,
     })
+}
+
+/// Makes the outcome say so if a bound has just failed because the value is no counter.
+#[inline]
+pub fn explain_failed_bound(
+    local: &LocalReplica,
+    context: &Context<'_>,
+    conditions: &[Precondition],
+    outcome: &mut Outcome,
+) -> Result<(), StoreError> {
+    if let Outcome::ConditionFailed(index) = *outcome
+        && let Precondition::AtLeast { key, name, .. } | Precondition::AtMost { key, name, .. } =
+            &conditions[index as usize]
+        && context.stored.may_use(Feature::Ledgers)
+        && let Some(object) = local.newest(context, key)?
+        && let Some(Value::Data(_)) = object.component(name).map(|it| &it.value)
+    {
+        *outcome = Outcome::NotACounter(index);
+    }
+    Ok(())
 }
 
 fn log_put(

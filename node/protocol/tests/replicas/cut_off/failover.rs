@@ -57,6 +57,7 @@ fn ops(number: u64, acts: &[Act]) -> Vec<Op> {
                 key,
                 name: "n".into(),
                 delta: number as i64,
+                no_result: false,
             },
             Act::Append => Op::Append {
                 key,

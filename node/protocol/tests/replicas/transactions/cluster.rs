@@ -36,6 +36,7 @@ pub struct Sent {
 impl Sent {
     fn label(&self) -> String {
         let kind = match self.message.kind {
+            _ if self.message.attempt.number == 0 => "probe",
             Kind::Prepare(_) => "prepare",
             Kind::Vote { .. } => "vote",
             Kind::Refuse(_) => "refuse",
@@ -106,6 +107,12 @@ impl Cluster {
         cluster
     }
 
+    pub fn set_level(&mut self, level: u32) {
+        for node in &mut self.nodes {
+            node.env.store.feature_level.0 = level;
+        }
+    }
+
     pub fn primary(&self, shard: u32) -> usize {
         let id = self.assignments[shard as usize].primary;
         self.nodes.iter().position(|it| Some(it.id) == id).unwrap()
@@ -153,9 +160,16 @@ impl Cluster {
                     self.nodes[at ^ 1].inbox.push_back(message);
                 }
                 Effect::SendToShard { shard, message } => {
-                    let Message::Transaction(message) = message else {
+                    let Message::Transaction(mut message) = message else {
                         panic!("{message:?} is not for another shard");
                     };
+                    // The third shard's node relays at once.
+                    let node = |index| NodeId(u64::from(2 * index + 1_u32));
+                    let (from, to) = (node(message.from), node(LAYOUT.index(shard)));
+                    message
+                        .route
+                        .next_hop(from, to, || (0..LAYOUT.shards).map(node).collect());
+                    message.route.on_arrival();
                     self.in_flight.push(Sent {
                         to: LAYOUT.index(shard),
                         message: TransactionMessage::decode(message.encode()).unwrap(),
@@ -465,6 +479,7 @@ impl Cluster {
             caller,
             keys: names.iter().map(|name| key(name)).collect(),
             freshness,
+            range: None,
             deadline: self.deadline(),
         };
         self.input(at, Input::Read(read));

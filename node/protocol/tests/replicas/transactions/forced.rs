@@ -127,7 +127,10 @@ fn a_retry_does_not_apply_a_part_again_after_the_coordinator_has_lost_the_outcom
         }
         let retry = cluster.submit(&transfer);
         cluster.settle();
-        let refused = (Reason::RequestExpired, Applied::Unknown);
+        let refused = match case {
+            "other order" => (Reason::RequestIdReused, Applied::No),
+            _ => (Reason::RequestExpired, Applied::Unknown),
+        };
         assert_eq!(cluster.error(retry), refused, "{case}");
         assert_eq!(cluster.balances(), [100, 111, 100], "{case}");
     }
@@ -216,13 +219,53 @@ fn an_intent_that_returns_before_the_commit_message_keeps_its_operations() {
 }
 
 #[test]
-fn a_decision_from_before_a_forced_promotion_that_finds_no_intent_is_reported() {
+fn a_decision_from_before_a_forced_promotion_is_reported_only_if_its_part_was_aborted() {
+    for is_applied in [true, false] {
+        let mut cluster = Cluster::new();
+        let (transfer, _) = cluster.begin_transfer();
+        let mut sent = cluster.run_until("commit 0>1");
+        if !is_applied {
+            sent.message.kind = Kind::Abort(Certainty::Presumed);
+        }
+        cluster.deliver(sent);
+        cluster.in_flight.clear();
+        cluster.force_promotion(0);
+        cluster.settle();
+        match is_applied {
+            true => assert_eq!(cluster.log(1), ["intent", "finish"]),
+            false => assert_conflict(&cluster, 1, &transfer, &[]),
+        }
+    }
+}
+
+#[test]
+fn an_orphaned_intent_is_no_conflict_if_its_part_was_applied_since() {
     let mut cluster = Cluster::new();
-    let (transfer, _) = cluster.begin_transfer();
-    cluster.run_until("done 1>0");
-    cluster.force_promotion(0);
+    cluster.lose_secondary(1);
+    cluster.begin_transfer();
+    cluster.run_until("vote 1>0");
+    cluster.force_promotion(1);
     cluster.settle();
-    assert_conflict(&cluster, 1, &transfer, &[]);
+    cluster.rejoin(1);
+    assert_eq!(cluster.log(1), ["intent", "finish"]);
+}
+
+#[test]
+fn an_orphaned_fence_does_not_hide_a_part_that_runs() {
+    let mut cluster = Cluster::new();
+    let transfer = cluster.transfer("a0", "b1", 10);
+    cluster.lose_secondary(1);
+    cluster.submit_to(1, &fence(transfer.id));
+    cluster.force_promotion(1);
+    cluster.submit(&transfer);
+    cluster.run_until("commit 0>1");
+    cluster.begin_rejoin(1);
+    cluster.wait(1_000);
+    cluster.settle();
+    cluster.wait(1_000);
+    let lookup = cluster.submit_to(1, &fence(transfer.id));
+    assert_eq!(cluster.balance("b1"), 110);
+    assert!(cluster.replies[&lookup].is_err());
 }
 
 #[test]

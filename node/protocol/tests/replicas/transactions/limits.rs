@@ -176,30 +176,40 @@ fn results_that_are_too_large_together_fail_the_transaction_or_the_read() {
 }
 
 #[test]
-fn a_full_lock_table_refuses_only_requests_that_need_it() {
+fn a_hot_key_leaves_a_quarter_of_the_lock_table_to_other_keys() {
     let mut cluster = Cluster::new();
-    let lock = cluster.lock("b1");
-    for _ in 1..LOCK_REQUESTS_MAX {
+    let (lock, share) = (cluster.lock("b1"), LOCK_REQUESTS_MAX / 4 * 3);
+    for _ in 1..share {
         let caller = cluster.write(vec![add("b1", 1)]);
         assert!(cluster.is_waiting(caller));
     }
-    let refused = [
+    let mut refused = vec![
         cluster.write(vec![add("b1", 1)]),
+        cluster.write(vec![add("b1", 1), add("e2", 1)]),
+        cluster.write(vec![add("a0", 1), add("b1", 1)]),
+    ];
+    cluster.run();
+    let others =
+        Vec::from_iter((share..LOCK_REQUESTS_MAX).map(|it| cluster.lock(&format!("k{it}-1"))));
+    refused.extend([
         cluster.read(&["b1"]),
         cluster.write(vec![add("d1", 1), add("e2", 1)]),
         cluster.write(vec![add("a0", 1), add("d1", 1)]),
-    ];
+    ]);
     cluster.run();
-    for caller in refused {
-        assert_eq!(cluster.error(caller), (Reason::Overloaded, Applied::No));
+    for caller in &refused {
+        assert_eq!(cluster.error(*caller), (Reason::Overloaded, Applied::No));
     }
-    assert_eq!(cluster.blocking_shard(refused[3]), "1");
+    assert_eq!(cluster.blocking_shard(refused[5]), "1");
     let unrelated = cluster.write(vec![add("d1", 1)]);
     assert_eq!(cluster.outcome(unrelated), counters(&[1]));
 
-    cluster.deliver(lock);
+    others
+        .into_iter()
+        .chain([lock])
+        .for_each(|it| cluster.deliver(it));
     cluster.settle();
-    assert_eq!(cluster.balance("b1"), 109 + LOCK_REQUESTS_MAX as i64);
+    assert_eq!(cluster.balance("b1"), 109 + share as i64);
 }
 
 #[test]

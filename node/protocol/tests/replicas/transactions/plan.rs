@@ -35,7 +35,12 @@ fn op() -> impl Strategy<Value = Op> {
         1 => Op::Delete { key },
         2 => Op::SetComponent { key, name, value },
         3 => Op::RemoveComponent { key, name },
-        4 => Op::Add { key, name, delta },
+        4 => Op::Add {
+            key,
+            name,
+            delta,
+            no_result: delta % 2 == 0,
+        },
         5 => Op::Append {
             key,
             name,

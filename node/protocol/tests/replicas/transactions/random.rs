@@ -1,7 +1,7 @@
 //! Runs transfers and reads among few accounts, with failovers and with messages that are lost, repeated and reordered.
 
 use super::cluster::Cluster;
-use super::requests::{add, at_least};
+use super::requests::{add, add_no_result, at_least};
 use understudy_protocol::outcome::Outcome;
 use understudy_protocol::request::{Op, Request};
 use understudy_protocol::shard::effect::Caller;
@@ -45,7 +45,9 @@ impl Run {
         let from = ACCOUNTS[self.below(ACCOUNTS.len())];
         let (amount, payees) = (1 + self.below(30) as i64, 1 + self.below(2) as i64);
         let mut ops = vec![add(from, -amount * payees)];
-        ops.extend((0..payees).map(|_| add(ACCOUNTS[self.below(ACCOUNTS.len())], amount)));
+        ops.extend(
+            (0..payees).map(|_| add_no_result(ACCOUNTS[self.below(ACCOUNTS.len())], amount)),
+        );
         let request = self
             .cluster
             .request(ops, vec![at_least(from, amount * payees)]);

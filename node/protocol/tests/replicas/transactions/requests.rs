@@ -24,7 +24,22 @@ pub fn key(name: &str) -> Bytes {
 
 pub fn add(name: &str, delta: i64) -> Op {
     let (key, name) = (key(name), Bytes::new());
-    Op::Add { key, name, delta }
+    Op::Add {
+        key,
+        name,
+        delta,
+        no_result: false,
+    }
+}
+
+pub fn add_no_result(name: &str, delta: i64) -> Op {
+    let (key, name) = (key(name), Bytes::new());
+    Op::Add {
+        key,
+        name,
+        delta,
+        no_result: true,
+    }
 }
 
 pub fn get(name: &str) -> Op {

@@ -40,7 +40,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::NAME_BYTES_MAX;
-use understudy_proto::{ClusterId, ProcessId, v1};
+use understudy_proto::{ClusterId, NodeId, ProcessId, v1};
 use understudy_protocol::features::{Feature, FeatureLevel, TRANSACTIONS};
 use understudy_protocol::shard::effect::Lease;
 use understudy_protocol::store::Stored;
@@ -92,6 +92,8 @@ pub struct Node {
     pub managers: Arc<ManagerClient>,
     pub channels: Channels,
     pub links: Links,
+    /// The nodes to or from which the managers report the network as broken.
+    pub unreachable: RwLock<Vec<NodeId>>,
     pub sessions: Sessions,
     pub peers: Arc<Peers>,
     pub pace: Arc<NodePace>,

@@ -21,6 +21,16 @@ impl Node {
             .filter(|primary| *primary != self.me.node)
     }
 
+    /// Returns a third node through which to reach `to`, if the link to that node is broken.
+    pub(in crate::data_node) fn relay_to(&self, to: NodeId) -> Option<NodeId> {
+        let unreachable = self.unreachable.read();
+        if !unreachable.contains(&to) {
+            return None;
+        }
+        let mut others = self.directory.read().running_nodes().into_iter();
+        others.find(|it| *it != self.me.node && !unreachable.contains(it))
+    }
+
     /// Returns the node to which a refused request can be forwarded: the primary, if that is another node and nothing
     /// ran here. The local replica may be behind, or on a failed disk.
     pub(in crate::data_node) fn forward_target(

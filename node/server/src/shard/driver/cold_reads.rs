@@ -117,8 +117,13 @@ impl Driver {
         }
     }
 
-    /// Handles the message, or parks it.
-    pub(super) fn receive_or_park(&mut self, shard: ShardId, from: NodeId, message: Message) {
+    /// Handles the message, parks it, or relays it to another node.
+    pub(super) fn receive_or_park(&mut self, shard: ShardId, from: NodeId, mut message: Message) {
+        if let Message::Transaction(relayed) = &mut message
+            && relayed.route.on_arrival()
+        {
+            return self.router.send(shard, message);
+        }
         let reads = matches!(message, Message::Records(_) | Message::Transaction(_));
         let missing = match reads && self.cold_reads.is_check_due() {
             true => self.missing(shard, |generation| {

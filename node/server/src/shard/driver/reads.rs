@@ -26,6 +26,10 @@ impl Driver {
         let kind = ReadKind::from(&mode);
         let response = match mode {
             ReadMode::Now(level) => self.read(shard, &keys, level),
+            ReadMode::BeforeScan(freshness, deadline, range) => {
+                let pending = PendingReply::Read(responder, kind);
+                return self.fresh_read(shard, keys, Some(range), freshness, deadline, pending);
+            }
             ReadMode::Fresh(freshness, deadline) => {
                 // Most reads at the primary meet no due object and no transaction, and so need not wait in the replica.
                 let response = matches!(freshness, Freshness::Unexpired)
@@ -35,7 +39,7 @@ impl Driver {
                     Some(Err(failure)) if !self.must_defer_read(shard, &keys) => Err(failure),
                     _ => {
                         let pending = PendingReply::Read(responder, kind);
-                        return self.fresh_read(shard, keys, freshness, deadline, pending);
+                        return self.fresh_read(shard, keys, None, freshness, deadline, pending);
                     }
                 }
             }
@@ -90,6 +94,7 @@ impl Driver {
         &mut self,
         shard: ShardId,
         keys: Vec<Bytes>,
+        range: Option<Box<effect::ObjectRange>>,
         freshness: Freshness,
         deadline: Instant,
         pending: PendingReply,
@@ -104,6 +109,7 @@ impl Driver {
         let input = Input::Read(effect::Read {
             caller,
             keys,
+            range,
             freshness,
             deadline,
         });

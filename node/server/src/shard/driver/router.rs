@@ -37,14 +37,20 @@ impl Router {
     }
 
     /// Drops the message if the shard has no primary. The sender repeats it.
-    pub fn send(&mut self, shard: ShardId, message: Message) {
-        match self.primary(shard) {
-            Some(primary) if primary == self.me => {
-                self.local.push(shard, message);
-                self.has_local = true;
-            }
-            Some(primary) => self.peers.send(primary, shard, message, true),
-            None => {}
+    pub fn send(&mut self, shard: ShardId, mut message: Message) {
+        let Some(mut to) = self.primary(shard) else {
+            return;
+        };
+        if let Message::Transaction(message) = &mut message {
+            to = message
+                .route
+                .next_hop(self.me, to, || self.directory.read().running_nodes());
+        }
+        if to == self.me {
+            self.local.push(shard, message);
+            self.has_local = true;
+        } else {
+            self.peers.send(to, shard, message, true);
         }
     }
 

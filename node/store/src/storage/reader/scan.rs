@@ -8,13 +8,7 @@ use understudy_proto::{LogPosition, ShardId};
 use understudy_protocol::object::Object;
 use understudy_protocol::store::{Generation, Page, StoreError};
 
-/// Selects the objects whose keys have the prefix and lie in `start..end`.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct ObjectRange {
-    pub prefix: Bytes,
-    pub start: Bytes,
-    pub end: Option<Bytes>,
-}
+pub use understudy_protocol::shard::effect::ObjectRange;
 
 /// The result of reading a range, with the state from which it was read.
 #[derive(Debug)]

@@ -20,7 +20,7 @@ use understudy_protocol::startup::{self, Window};
 use understudy_protocol::store::{Contents, Stored};
 use understudy_protocol::tables::{Namespace, NamespaceSettings, Reservation};
 use understudy_protocol::testing::History;
-use understudy_protocol::transaction::{AttemptId, Decision, Intent, Slot, decision_marker};
+use understudy_protocol::transaction::{AttemptId, Decision, Intent, RecordRole, Slot};
 use understudy_protocol::ttl::index_key;
 
 const FIRST: u64 = 100;
@@ -217,7 +217,7 @@ fn intents_prevent_a_split_and_decisions_stay_in_the_first_target() {
     // The snapshot has an intent, whose slot gets a decision at the time 20. Another intent exists from 30 to 40.
     let mut history = History::new(SHARD);
     history.start_epoch();
-    history.put(Slot(0).key(), Intent::encode(attempt, 0, &part));
+    history.put(Slot(0).key(), Intent::encode(attempt, 0, &part, None));
     let head_of = |history: &History, base: LogEnd, is_incremental| {
         let last = history.records.last().unwrap();
         let end = LogEnd {
@@ -247,7 +247,7 @@ fn intents_prevent_a_split_and_decisions_stay_in_the_first_target() {
         history.put(Slot(slot).key(), decision.encode());
     }
     history.time_ms = 30;
-    history.put(Slot(8).key(), Intent::encode(attempt, 30, &part));
+    history.put(Slot(8).key(), Intent::encode(attempt, 30, &part, None));
     history.time_ms = 40;
     history.run(vec![Op::Delete { key: Slot(8).key() }], Vec::new());
     parts.extend([
@@ -297,7 +297,9 @@ fn only_applied_orphans_with_separated_keys_become_conflicts() {
         assert!(matches!(body, Body::Conflict(body) if body.change.is_some() == is_kept));
     }
     // The policy does not apply to the decision of a transaction across shards.
-    history.run(puts.to_vec(), vec![decision_marker()]);
+    let mut conditions = Vec::new();
+    RecordRole::Decision.encode(Slot(0), &mut conditions);
+    history.run(puts.to_vec(), conditions);
     let (_, part) = relocate_last(&history, ConflictPolicy::Discard);
     assert!(matches!(part, Body::Conflict(body) if body.change.is_some()));
     history.run(

@@ -107,6 +107,7 @@ fn transaction() -> BoxedStrategy<Message> {
     let fields = (any::<u32>(), number(), number(), position());
     let messages = fields.prop_map(|(from, number, time_ms, receipt)| {
         Message::Transaction(Box::new(TransactionMessage {
+            route: Default::default(),
             from,
             attempt: AttemptId {
                 coordinator: from,

@@ -27,18 +27,20 @@ impl DedupExpiry {
         }
     }
 
-    /// Whether a request id that another shard has admitted has no entry here, and cannot have had one.
-    pub fn is_new(
+    /// Returns the entry of a request id that another shard has admitted. Fails if there is none, but may have been one.
+    pub fn entry_of_part(
         &mut self,
         local: &LocalReplica,
         context: &Context<'_>,
         id: RequestId,
-    ) -> Result<bool, StoreError> {
-        if self.check_not_forgotten(local, context, id)?.is_err() {
-            return Ok(false);
+    ) -> Result<Result<Option<DedupEntry>, Failure>, StoreError> {
+        let checked = self.check_not_forgotten(local, context, id)?;
+        if (id.client.is_keyed() || self.sequences.may_have_entry(local, context, id)?)
+            && let Some((_, entry)) = local.dedup(context, id)?
+        {
+            return Ok(Ok(Some(entry)));
         }
-        let may_have = id.client.is_keyed() || self.sequences.may_have_entry(local, context, id)?;
-        Ok(!may_have || local.dedup(context, id)?.is_none())
+        Ok(checked.map(|()| None))
     }
 
     /// Checks that a request without a dedup entry may run. It may not if it could have run before and its entry

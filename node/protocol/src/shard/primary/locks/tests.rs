@@ -1,7 +1,8 @@
 //! Compares the lock table with a list of requests that is searched in full.
 
 use super::*;
-use crate::request::{Call, Precondition, internal_request};
+use crate::computed::DELETE_PREFIX;
+use crate::request::{Call, Op, Precondition, internal_request};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
@@ -29,8 +30,10 @@ impl Ask {
         }
     }
 
-    fn has(&self, key: &str, access: Access) -> bool {
-        matches!(self, Ask::Keys(keys) if keys.contains(&(key, access)))
+    fn access(&self, key: &str) -> Option<Access> {
+        let Ask::Keys(keys) = self else { return None };
+        let accesses = keys.iter().filter(|it| it.0 == key).map(|it| it.1);
+        accesses.reduce(|one, other| if one == other { one } else { Access::Exclusive })
     }
 
     fn conflicts_with(&self, other: &Ask) -> bool {
@@ -41,29 +44,41 @@ impl Ask {
                 keys.iter().any(|(key, _)| key.starts_with(prefix))
             }
             (Ask::Keys(keys), _) => keys.iter().any(|(key, access)| {
-                other.has(key, Access::Exclusive)
-                    || (*access == Access::Exclusive && other.has(key, Access::Shared))
+                other
+                    .access(key)
+                    .is_some_and(|it| it == Access::Exclusive || it != *access)
             }),
         }
     }
 }
 
-/// The requests in the order of their arrival, and whether each holds its locks.
+/// The requests in the order of their turns, and whether each holds its locks.
 #[derive(Default)]
 struct Model(Vec<(Ticket, Ask, bool)>);
 
 impl Model {
-    fn is_blocked(&self, ask: &Ask, before: usize) -> bool {
-        self.0[..before].iter().any(|it| it.1.conflicts_with(ask))
+    fn is_blocked(&self, locks: &Locks, ask: &Ask, before: usize) -> bool {
+        let mut others = self.0.iter().enumerate();
+        others.any(|(at, it)| {
+            (it.2 || (at < before && !locks.is_parked(it.0))) && it.1.conflicts_with(ask)
+        })
     }
 
-    fn next_turn(&self) -> Option<usize> {
-        (0..self.0.len()).find(|at| !self.0[*at].2 && !self.is_blocked(&self.0[*at].1, *at))
+    fn next_turn(&self, locks: &Locks) -> Option<usize> {
+        let free = (0..self.0.len())
+            .filter(|at| !self.0[*at].2 && !self.is_blocked(locks, &self.0[*at].1, *at));
+        free.min_by_key(|at| self.0[*at].0)
     }
 
-    fn holder(&self, key: &str, access: Access) -> Option<Ticket> {
-        let holder = self.0.iter().find(|it| it.2 && it.1.has(key, access));
-        holder.map(|it| it.0)
+    /// A reader of one key follows the first reader that waits for that key.
+    fn place_for(&self, locks: &Locks, ticket: Ticket, ask: &Ask) -> Option<usize> {
+        let [key] = Vec::from_iter(KEYS.iter().filter(|it| ask.access(it).is_some()))[..] else {
+            return None;
+        };
+        let reads =
+            |ticket, ask: &Ask| ask.access(key) == Some(Access::Shared) && !locks.is_parked(ticket);
+        let first = self.0.iter().position(|it| !it.2 && reads(it.0, &it.1))?;
+        (reads(ticket, ask) && locks.prefixes.is_empty()).then_some(first + 1)
     }
 }
 
@@ -73,12 +88,13 @@ enum Step {
     Release(Index),
     Grant,
     Postpone,
+    SetStuck(Index),
 }
 
 fn step() -> impl Strategy<Value = Step> {
     let key = (
         select(&KEYS[..]),
-        select(vec![Access::Exclusive, Access::Shared]),
+        select(vec![Access::Exclusive, Access::Shared, Access::Add]),
     );
     prop_oneof![
         4 => vec(key, 0..4).prop_map(|keys| Step::Enqueue(Ask::Keys(keys))),
@@ -86,24 +102,37 @@ fn step() -> impl Strategy<Value = Step> {
         4 => any::<Index>().prop_map(Step::Release),
         6 => Just(Step::Grant),
         1 => Just(Step::Postpone),
+        1 => any::<Index>().prop_map(Step::SetStuck),
     ]
 }
 
 fn apply(step: Step, locks: &mut Locks, model: &mut Model) {
     match step {
         Step::Enqueue(ask) => {
-            let is_blocked = model.is_blocked(&ask, model.0.len());
+            let is_blocked = model.is_blocked(locks, &ask, model.0.len());
             assert_eq!(locks.would_wait(&ask.wanted()), is_blocked);
-            model.0.push((locks.enqueue(ask.wanted(), 10), ask, false));
+            let ticket = locks.enqueue(ask.wanted(), 10, true);
+            let at = model
+                .place_for(locks, ticket, &ask)
+                .unwrap_or(model.0.len());
+            model.0.insert(at, (ticket, ask, false));
         }
-        Step::Release(_) if model.0.is_empty() => {}
+        Step::Release(_) | Step::SetStuck(_) if model.0.is_empty() => {}
+        Step::SetStuck(index) => {
+            let stuck = Some(index.get(&model.0)).filter(|it| it.2);
+            locks.set_stuck(stuck.map(|it| it.0).as_slice());
+            for (ticket, ask, is_held) in &model.0 {
+                let is_parked = !is_held && stuck.is_some_and(|it| it.1.conflicts_with(ask));
+                assert_eq!(locks.is_parked(*ticket), is_parked);
+            }
+        }
         Step::Release(index) => {
             let (ticket, ..) = model.0.remove(index.index(model.0.len()));
             locks.release(ticket);
             assert!(!locks.requests.contains_key(&ticket));
         }
         Step::Grant | Step::Postpone => {
-            let at = model.next_turn();
+            let at = model.next_turn(locks);
             assert!(at.is_none() || locks.has_candidates());
             assert_eq!(locks.next_turn(), at.map(|at| model.0[at].0));
             let Some(at) = at else { return };
@@ -134,10 +163,8 @@ proptest! {
             apply(step, &mut locks, &mut model);
             prop_assert_eq!(locks.len(), model.0.len());
             for key in KEYS {
-                let writer = model.holder(key, Access::Exclusive);
-                let holder = writer.or(model.holder(key, Access::Shared));
-                prop_assert_eq!(locks.writer(key.as_bytes()), writer);
-                prop_assert_eq!(locks.is_held(key.as_bytes()), holder.is_some());
+                let held_as = model.0.iter().filter(|it| it.2).find_map(|it| it.1.access(key));
+                prop_assert_eq!(locks.holders(key.as_bytes()).map(|it| it.0), held_as);
             }
         }
         model.0.iter().for_each(|it| locks.release(it.0));

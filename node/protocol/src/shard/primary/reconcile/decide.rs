@@ -379,12 +379,18 @@ impl OrphanCheck<'_> {
         }
         let position = intent.unwrap_or(record.position);
         let entry = self.local.dedup(self.context, part.id)?.map(|it| it.1);
+        // Another attempt may have applied the part since.
+        let is_applied = |it: &DedupEntry| {
+            it.is_of_part() && it.fingerprint == part.fingerprint && it.position > self.diverged_at
+        };
         // Only the conflict of a lost intent has no fingerprint.
         let is_needed = match self.object(&conflict_key(part.id, position))? {
             Some(object) => {
                 Conflict::of_object(&object).is_ok_and(|it| it.request().fingerprint == 0)
             }
-            None => !entry.iter().any(|it| it.conflicts.contains(&position)),
+            None => !entry
+                .iter()
+                .any(|it| it.conflicts.contains(&position) || is_applied(it)),
         };
         if !is_needed {
             return Ok(Decision::Present(

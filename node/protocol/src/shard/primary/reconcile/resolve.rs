@@ -40,7 +40,7 @@ fn writes(ops: &[Op]) -> impl Iterator<Item = &Op> {
         .filter(|op| !is_reserved(op.key()) && !matches!(op, Op::Get { .. }))
 }
 
-/// Returns the operation as a client sent it.
+/// Returns the operation as a client of any version sends it.
 fn as_sent(op: &Op) -> Op {
     let mut op = op.clone();
     if let Op::Expire {
@@ -50,6 +50,9 @@ fn as_sent(op: &Op) -> Op {
     } = &mut op
     {
         *at_ms = 0;
+    }
+    if let Op::Add { no_result, .. } = &mut op {
+        *no_result = false;
     }
     op
 }
@@ -167,7 +170,8 @@ pub fn fate_record(
     let is_kept = writes(&body.ops).next().is_none();
     let is_taken = writes(&body.ops)
         .filter(is_value)
-        .eq(writes(&orphan.ops).filter(is_value))
+        .map(as_sent)
+        .eq(writes(&orphan.ops).filter(is_value).map(as_sent))
         && has_changes_of(body, orphan);
     let was_applied = matches!(entry.outcome, Outcome::Applied(_));
     let fate = match entry.fate {

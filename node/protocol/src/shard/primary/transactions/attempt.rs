@@ -1,14 +1,23 @@
 //! One attempt of a coordinator to lock all parts of a transaction: the progress of each part, and the callers that wait.
+//!
+//! ```text
+//! Paused --> Locking --> Complete --> decided, by a record
+//!               '--> Releasing --^    (if the transaction only reads)
+//! ```
+//!
+//! An attempt can be abandoned in any phase. Its transaction then fails, or continues in a new attempt with a new id.
 
 use super::retry::Retry;
+use crate::features::Feature;
 use crate::outcome::{FailedOp, Outcome};
-use crate::shard::effect::{Effect, Read, Write};
+use crate::request::Request;
+use crate::shard::effect::{Context, Effect, Read, Write};
 use crate::shard::primary::locks::Ticket;
 use crate::shard::primary::pending_bytes::with_overhead;
 use crate::shard::primary::write::refuse;
 use crate::shard::reads;
 use crate::time::Instant;
-use crate::transaction::{AttemptId, Kind, Plan, Prepare, writes};
+use crate::transaction::{AttemptId, Kind, Plan, Prepare, Whole, writes};
 use understudy_proto::LogPosition;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::TRANSACTION_BYTES_MAX;
@@ -50,8 +59,35 @@ pub enum Progress {
     Released,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Phase {
+    /// The attempt has asked for no lock. It begins at `until`, or later if it would have to wait for a failed shard.
+    Paused {
+        until: Instant,
+        blocking_shard: u32,
+    },
+    Locking,
+    /// The transaction only reads, and waits for the participants to confirm their locks.
+    Releasing,
+    /// Every participant has voted, and the attempt waits for its record.
+    Complete,
+}
+
+/// The reasons for which the transaction's earlier attempts were abandoned.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Setbacks {
+    /// A key was locked. Otherwise several participants are asked at once, which is faster.
+    pub met_lock: bool,
+    /// Each silent shard doubles the patience, so that a large part also passes a slow link.
+    pub silences: u32,
+    /// Each refusal doubles the next pause.
+    pub refusals: u32,
+}
+
 #[derive(Debug)]
 pub struct Attempt {
+    phase: Phase,
+    pub setbacks: Setbacks,
     pub id: AttemptId,
     pub plan: Plan,
     pub callers: Callers,
@@ -62,9 +98,11 @@ pub struct Attempt {
     /// Whether the shards are locked one by one, in ascending order. Otherwise all are asked at once, and none waits.
     pub is_ordered: bool,
     pub reads_only: bool,
+    /// The coordinator and the participants that write.
+    logged_parts: u32,
     /// For each part of the plan.
-    pub progress: Vec<Progress>,
-    pub outcomes: Vec<Option<Outcome>>,
+    progress: Vec<Progress>,
+    outcomes: Vec<Option<Outcome>>,
     /// The size of the outcomes.
     outcome_bytes: usize,
     /// The size of the request.
@@ -73,16 +111,26 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    pub fn new(id: AttemptId, plan: Plan, callers: Callers, is_ordered: bool) -> Attempt {
+    pub fn new(id: AttemptId, plan: Plan, callers: Callers, setbacks: Setbacks) -> Attempt {
         let parts = || plan.parts.iter().map(|part| &part.request);
+        let logged = plan
+            .parts
+            .iter()
+            .filter(|it| it.index == id.coordinator || writes(&it.request.ops));
         Attempt {
             id,
+            logged_parts: logged.count() as u32,
             callers,
             own: plan
                 .find(id.coordinator)
                 .expect("the coordinator has a part"),
             ticket: None,
-            is_ordered,
+            is_ordered: true,
+            setbacks,
+            phase: Phase::Paused {
+                until: Instant::ZERO,
+                blocking_shard: id.coordinator,
+            },
             reads_only: !parts().any(|part| writes(&part.ops)),
             progress: vec![Progress::NotAsked; plan.parts.len()],
             outcomes: vec![None; plan.parts.len()],
@@ -91,6 +139,50 @@ impl Attempt {
             retry: Retry::default(),
             plan,
         }
+    }
+
+    pub fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    pub fn enter(&mut self, next: Phase) {
+        let is_allowed = match (self.phase, next) {
+            (Phase::Paused { .. }, Phase::Paused { .. } | Phase::Locking) => true,
+            (Phase::Locking, Phase::Releasing) => self.is_locked() && self.reads_only,
+            (Phase::Locking, Phase::Complete) => self.is_locked() && !self.reads_only,
+            (Phase::Releasing, Phase::Complete) => self.is_released(),
+            _ => false,
+        };
+        assert!(
+            is_allowed,
+            "{:?} goes from {:?} to {next:?}",
+            self.id, self.phase
+        );
+        self.phase = next;
+    }
+
+    pub fn progress(&self, at: usize) -> Progress {
+        self.progress[at]
+    }
+
+    pub fn advance(&mut self, at: usize, next: Progress) {
+        let step = (self.phase, self.progress[at], next);
+        let is_allowed = matches!(
+            step,
+            (Phase::Locking, Progress::NotAsked, Progress::Asked)
+                | (Phase::Locking, Progress::Asked, Progress::Locked(_))
+                | (Phase::Releasing, Progress::Locked(_), Progress::Released)
+        );
+        assert!(
+            is_allowed,
+            "a part of {:?} takes the step {step:?}",
+            self.id
+        );
+        self.progress[at] = next;
+    }
+
+    pub fn own_part(&self) -> &Request {
+        &self.plan.parts[self.own].request
     }
 
     pub fn bytes(&self) -> usize {
@@ -133,9 +225,33 @@ impl Attempt {
         progress.all(|it| matches!(it, Progress::Locked(_)))
     }
 
-    /// Whether the transaction only reads, and waits for the participants to confirm their locks.
-    pub fn is_releasing(&self) -> bool {
-        self.progress[self.own] == Progress::Released
+    pub fn is_released(&self) -> bool {
+        self.progress.iter().all(|it| *it == Progress::Released)
+    }
+
+    /// Returns the shards without which the attempt cannot end.
+    pub fn needed_shards(&self) -> impl Iterator<Item = u32> {
+        let open = self
+            .participants()
+            .filter(|it| it.2 == Progress::NotAsked || self.awaits(it.2));
+        let own = (!self.reads_only).then_some(self.id.coordinator);
+        open.map(|(_, (shard, _), _)| shard).chain(own)
+    }
+
+    fn awaits(&self, progress: Progress) -> bool {
+        match progress {
+            Progress::Asked => true,
+            Progress::Locked(_) => self.phase == Phase::Releasing,
+            Progress::NotAsked | Progress::Released => false,
+        }
+    }
+
+    pub fn overdue_shards(&self) -> impl Iterator<Item = u32> {
+        let is_overdue = self.retry.is_overdue() || matches!(self.phase, Phase::Paused { .. });
+        is_overdue
+            .then(|| self.needed_shards())
+            .into_iter()
+            .flatten()
     }
 
     /// Returns each participant's place in the plan, its address and its progress.
@@ -144,11 +260,17 @@ impl Attempt {
         places.map(|at| (at, (self.plan.parts[at].index, self.id), self.progress[at]))
     }
 
-    pub fn prepare(&self, at: usize) -> Kind {
+    pub fn prepare(&self, context: &Context<'_>, at: usize) -> Kind {
+        let left_ms = self.deadline().since(context.now).0 / 1_000;
+        let whole = Whole {
+            parts: self.logged_parts,
+            time_left_ms: left_ms.try_into().unwrap_or(u32::MAX),
+        };
         Kind::Prepare(Prepare {
             part: self.plan.parts[at].request.clone(),
             may_wait: self.is_ordered,
-            is_logged: !self.reads_only,
+            needs_intent: !self.reads_only,
+            whole: context.stored.may_use(Feature::Ledgers).then_some(whole),
         })
     }
 
@@ -160,12 +282,10 @@ impl Attempt {
 
     /// Returns the index of a shard for which the attempt waits.
     pub fn awaited_shard(&self) -> u32 {
-        let is_awaited = |it: &Progress| match it {
-            Progress::Asked => true,
-            Progress::Locked(_) => self.is_releasing(),
-            Progress::NotAsked | Progress::Released => false,
-        };
-        let at = self.progress.iter().position(is_awaited);
+        if let Phase::Paused { blocking_shard, .. } = self.phase {
+            return blocking_shard;
+        }
+        let at = self.progress.iter().position(|it| self.awaits(*it));
         self.plan.parts[at.unwrap_or(self.own)].index
     }
 

@@ -1,32 +1,29 @@
-//! A shard's role as a coordinator, from a client's request to the decision.
+//! A shard's role as a coordinator, from a client's request to the last vote.
 
 use super::Owner;
-use super::attempt::{Attempt, Callers, Progress};
+use super::admission::too_many_waiting;
+use super::attempt::{Attempt, Callers, Phase, Progress, Setbacks};
 use super::retry::Retry;
-use crate::evaluate::{Written, evaluate, perform};
+use crate::evaluate::evaluate;
 use crate::outcome::{OpResult, Outcome};
-use crate::record::Body;
 use crate::request::{Op, Request, internal_request};
 use crate::shard::effect::{Context, Effect, Read, ShardReadResponse, Write};
-use crate::shard::local::disk_space::reject_if_no_space;
-use crate::shard::local::{LocalReplica, storage_failure};
+use crate::shard::local::LocalReplica;
 use crate::shard::primary::Primary;
 use crate::shard::primary::locks::{Ticket, Wanted};
 use crate::shard::primary::object_expiry::{delete_due, set_expiry_times};
-use crate::shard::primary::responses::{LoggedResponse, ReplyTo};
-use crate::shard::primary::write::{new_response, refuse};
+use crate::shard::primary::write::{explain_failed_bound, refuse, reused};
 use crate::store::StoreError;
 use crate::time::Duration;
-use crate::transaction::{
-    AttemptId, Certainty, Decision, Kind, Plan, Refusal, check_size, decision_marker,
-    is_transaction_key, writes,
-};
-use crate::ttl::is_index_key;
+use crate::transaction::{AttemptId, Certainty, Kind, Plan, Refusal, check_size};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::TRANSACTION_BYTES_MAX;
-use understudy_proto::{LogPosition, RequestId};
+use understudy_proto::{Epoch, LogPosition, RequestId};
+
+const PAUSE_DOUBLINGS_MAX: u32 = 4;
+const PATIENCE_DOUBLINGS_MAX: u32 = 10;
 
 /// The attempts that are not decided yet. A step takes an attempt out, and puts it back unless the attempt has ended.
 #[derive(Debug, Default)]
@@ -54,9 +51,48 @@ impl Attempts {
         !self.complete.is_empty()
     }
 
+    /// Returns the attempt that owns a ticket.
+    pub fn get(&self, number: u64) -> &Attempt {
+        &self.by_number[&number]
+    }
+
+    pub fn overdue_shards(&self) -> impl Iterator<Item = u32> {
+        self.by_number.values().flat_map(|it| it.overdue_shards())
+    }
+
+    /// Takes out the oldest attempt that has all its votes.
+    pub fn take_complete(&mut self) -> Option<Box<Attempt>> {
+        let number = self.complete.pop_first()?;
+        self.take(number)
+    }
+
+    fn create(
+        &mut self,
+        (coordinator, epoch): (u32, Epoch),
+        plan: Plan,
+        callers: Callers,
+        setbacks: Setbacks,
+    ) -> Box<Attempt> {
+        self.last_number += 1;
+        let number = self.last_number;
+        let id = AttemptId {
+            coordinator,
+            epoch,
+            number,
+        };
+        let attempt = Box::new(Attempt::new(id, plan, callers, setbacks));
+        if let Callers::Writes(_) = attempt.callers {
+            self.by_request.insert(key_of(attempt.own_part()), number);
+        }
+        attempt
+    }
+
     fn put(&mut self, attempt: Box<Attempt>) {
         self.callers += attempt.callers.len();
         self.bytes += attempt.bytes();
+        if attempt.phase() == Phase::Complete {
+            self.complete.insert(attempt.id.number);
+        }
         self.by_number.insert(attempt.id.number, attempt);
     }
 
@@ -87,8 +123,16 @@ impl Primary {
         mut write: Write,
         out: &mut Vec<Effect>,
     ) {
+        let running = self
+            .transactions
+            .attempts
+            .by_request
+            .get(&key_of(&write.request))
+            .copied();
+        if running.is_some() && !self.has_room_to_wait(local, true) {
+            return refuse(write.caller, too_many_waiting(), out);
+        }
         let attempts = &mut self.transactions.attempts;
-        let running = attempts.by_request.get(&key_of(&write.request)).copied();
         if let Some(mut attempt) = running.and_then(|number| attempts.take(number)) {
             if let Callers::Writes(writes) = &mut attempt.callers {
                 writes.push(write);
@@ -98,14 +142,7 @@ impl Primary {
         let plan = set_expiry_times(context, &mut write.request)
             .and_then(|()| self.plan(local, context, &write.request));
         match plan {
-            Ok(plan) => self.begin_attempt(
-                local,
-                context,
-                plan,
-                Callers::Writes(vec![write]),
-                true,
-                out,
-            ),
+            Ok(plan) => self.begin_attempt(local, context, plan, Callers::Writes(vec![write]), out),
             Err(failure) => refuse(write.caller, failure, out),
         }
     }
@@ -121,7 +158,7 @@ impl Primary {
         let gets = read.keys.iter().map(|key| Op::Get { key: key.clone() });
         let request = internal_request(LogPosition::ZERO, gets.collect());
         match self.plan(local, context, &request) {
-            Ok(plan) => self.begin_attempt(local, context, plan, Callers::Read(read), true, out),
+            Ok(plan) => self.begin_attempt(local, context, plan, Callers::Read(read), out),
             Err(failure) => Callers::Read(read).refuse(&failure, out),
         }
     }
@@ -141,34 +178,112 @@ impl Primary {
         Ok((own, Plan::new(request, layout.shards, own)))
     }
 
-    /// Begins an attempt. If `is_hopeful`, several participants are asked at once, which is faster unless a key is locked.
+    /// Begins a transaction's first attempt, unless this shard is overloaded.
     fn begin_attempt(
         &mut self,
         local: &mut LocalReplica,
         context: &Context<'_>,
         (coordinator, plan): (u32, Plan),
         callers: Callers,
-        is_hopeful: bool,
         out: &mut Vec<Effect>,
     ) {
         local.raise_clock(context, 0);
-        let attempts = &mut self.transactions.attempts;
-        attempts.last_number += 1;
-        let id = AttemptId {
-            coordinator,
-            epoch: self.log.epoch(),
-            number: attempts.last_number,
+        let own = (coordinator, self.epoch());
+        let attempt = self
+            .transactions
+            .attempts
+            .create(own, plan, callers, Setbacks::default());
+        let wanted = Wanted::of(attempt.own_part());
+        let has_room = match self.blocking_shard(local, &attempt, &wanted) {
+            Some(_) => self.has_room_to_wait(local, true),
+            None => self.may_queue(local, context.now, &wanted, Some(attempt.deadline())),
         };
-        let mut attempt = Box::new(Attempt::new(id, plan, callers, true));
-        let own = &attempt.plan.parts[attempt.own].request;
-        if let Callers::Writes(_) = attempt.callers {
-            attempts.by_request.insert(key_of(own), id.number);
+        match has_room {
+            true => self.start_or_pause(local, context, attempt, &wanted, out),
+            false => self.fail(local, context, attempt, &too_many_waiting(), out),
         }
-        if is_hopeful && attempt.plan.parts.len() > 2 {
-            attempt.is_ordered = self.log.locks().would_wait(&Wanted::of(own));
+    }
+
+    /// Returns a shard in which the attempt would wait for a failure to end. `wanted` has the coordinator's own locks.
+    fn blocking_shard(
+        &self,
+        local: &LocalReplica,
+        attempt: &Attempt,
+        wanted: &Wanted,
+    ) -> Option<u32> {
+        let contacts = &self.transactions.contacts;
+        let silent = attempt
+            .needed_shards()
+            .find(|it| contacts.is_silent(local, *it, 1));
+        let is_stuck = self.log.locks().meets_stuck_holder(wanted);
+        silent.or(is_stuck.then_some(attempt.id.coordinator))
+    }
+
+    fn start_or_pause(
+        &mut self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        mut attempt: Box<Attempt>,
+        wanted: &Wanted,
+        out: &mut Vec<Effect>,
+    ) {
+        if let Some(blocking_shard) = self.blocking_shard(local, &attempt, wanted) {
+            let until = context.now + local.interval();
+            attempt.enter(Phase::Paused {
+                until,
+                blocking_shard,
+            });
+        } else {
+            attempt.is_ordered = attempt.setbacks.met_lock
+                || attempt.plan.parts.len() <= 2
+                || self.log.locks().would_wait(wanted);
+            attempt.enter(Phase::Locking);
+            self.ask_next(local, context, &mut attempt, out);
         }
-        self.ask_next(local, context, &mut attempt, out);
         self.transactions.attempts.put(attempt);
+    }
+
+    /// Releases all locks of the attempt, and continues its transaction in a new one. That attempt first pauses if a shard
+    /// has asked for a later retry.
+    fn restart(
+        &mut self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        mut old: Box<Attempt>,
+        postponed_by: Option<u32>,
+        out: &mut Vec<Effect>,
+    ) {
+        self.abandon(local, context, &mut old, out);
+        old.setbacks.met_lock = true;
+        let (attempts, own) = (
+            &mut self.transactions.attempts,
+            (old.id.coordinator, old.id.epoch),
+        );
+        let mut attempt = attempts.create(own, old.plan, old.callers, old.setbacks);
+        let Some(blocking_shard) = postponed_by else {
+            let wanted = Wanted::of(attempt.own_part());
+            return self.start_or_pause(local, context, attempt, &wanted, out);
+        };
+        let intervals = 1 << attempt.setbacks.refusals.min(PAUSE_DOUBLINGS_MAX);
+        let until = context.now + local.interval().scale(intervals, 1);
+        attempt.setbacks.refusals += 1;
+        attempt.enter(Phase::Paused {
+            until,
+            blocking_shard,
+        });
+        attempts.put(attempt);
+    }
+
+    fn fail(
+        &mut self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        mut attempt: Box<Attempt>,
+        failure: &Failure,
+        out: &mut Vec<Effect>,
+    ) {
+        self.abandon(local, context, &mut attempt, out);
+        attempt.callers.refuse(failure, out);
     }
 
     /// Asks for the locks that the attempt may ask for now.
@@ -181,15 +296,13 @@ impl Primary {
     ) {
         let mut has_sent = false;
         while let Some(at) = attempt.next_to_ask() {
-            attempt.progress[at] = Progress::Asked;
+            attempt.advance(at, Progress::Asked);
             let part = &attempt.plan.parts[at];
             if at == attempt.own {
-                let ticket = self.log.locks_mut().enqueue(Wanted::of(&part.request), 0);
                 let owner = Owner::Attempt(attempt.id.number);
-                self.transactions.owners.insert(ticket, owner);
-                attempt.ticket = Some(ticket);
+                attempt.ticket = Some(self.enqueue(owner, Wanted::of(&part.request), 0));
             } else {
-                let (to, prepare) = ((part.index, attempt.id), attempt.prepare(at));
+                let (to, prepare) = ((part.index, attempt.id), attempt.prepare(context, at));
                 self.transactions.send(local, context, to, prepare, out);
                 has_sent = true;
             }
@@ -209,7 +322,7 @@ impl Primary {
         out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
         let attempt = &self.transactions.attempts.by_number[&number];
-        let own = &attempt.plan.parts[attempt.own].request;
+        let own = attempt.own_part();
         let may_go_on = match self.is_writable(local, context) {
             true => {
                 self.has_room(local) && delete_due(local, context, &mut self.log, own.keys(), out)?
@@ -219,10 +332,14 @@ impl Primary {
         if !may_go_on {
             return Ok(false);
         }
-        self.log.locks_mut().hold(ticket);
         let attempt = self.transactions.attempts.take(number);
         let mut attempt = attempt.expect("a ticket's owner exists");
-        attempt.progress[attempt.own] = Progress::Locked(LogPosition::ZERO);
+        if self.is_turn_wasted(context.now, ticket, attempt.deadline()) {
+            self.fail(local, context, attempt, &too_many_waiting(), out);
+            return Ok(true);
+        }
+        self.log.locks_mut().hold(ticket);
+        attempt.advance(attempt.own, Progress::Locked(LogPosition::ZERO));
         let result = self.on_locked(local, context, &mut attempt, out);
         self.transactions.attempts.put(attempt);
         result.map(|()| true)
@@ -241,14 +358,15 @@ impl Primary {
             return Ok(());
         }
         if !attempt.reads_only {
-            let attempts = &mut self.transactions.attempts;
-            attempts.complete.insert(attempt.id.number);
+            attempt.enter(Phase::Complete);
             return Ok(());
         }
-        let own = &attempt.plan.parts[attempt.own].request;
-        let read = evaluate(own, local.position(), |key| local.newest(context, key))?;
+        let own = attempt.own_part();
+        let mut read = evaluate(own, local.position(), |key| local.newest(context, key))?;
+        explain_failed_bound(local, context, &own.preconditions, &mut read.outcome)?;
         attempt.set_outcome(attempt.own, read.outcome);
-        attempt.progress[attempt.own] = Progress::Released;
+        attempt.enter(Phase::Releasing);
+        attempt.advance(attempt.own, Progress::Released);
         if let Some(ticket) = attempt.ticket.take() {
             self.release(local, ticket);
         }
@@ -289,48 +407,28 @@ impl Primary {
         let at = attempt.plan.find(from.0).ok();
         let at = at.filter(|at| *at != attempt.own);
         let mut result = Ok(());
-        match (at.map(|at| (at, attempt.progress[at])), kind) {
+        let is_releasing = attempt.phase() == Phase::Releasing;
+        match (at.map(|at| (at, attempt.progress(at))), kind) {
             (Some((at, Progress::Asked)), Kind::Vote { receipt, outcome }) => {
-                attempt.progress[at] = Progress::Locked(receipt);
+                attempt.advance(at, Progress::Locked(receipt));
                 attempt.set_outcome(at, outcome);
                 result = self.on_locked(local, context, &mut attempt, out);
             }
-            (Some((_, Progress::Asked)), Kind::Refuse(Refusal::Busy))
-            | (Some((_, Progress::Locked(_))), Kind::Released { was_held: false }) => {
-                self.abandon(local, context, &mut attempt, out);
-                let plan = (attempt.id.coordinator, attempt.plan);
-                self.begin_attempt(local, context, plan, attempt.callers, false, out);
-                return Ok(());
-            }
-            // Without a lease, a successor may have run a retry, and have its outcome.
-            (_, Kind::Refuse(Refusal::MayHaveRun)) if !self.may_respond(local, context) => {}
             (Some((_, Progress::Asked)), Kind::Refuse(refusal)) => {
-                self.abandon(local, context, &mut attempt, out);
-                let failure = refused_by(from.0, refusal);
-                let (Refusal::MayHaveRun, Callers::Writes(writes)) = (refusal, &attempt.callers)
-                else {
-                    attempt.callers.refuse(&failure, out);
-                    return Ok(());
-                };
-                // This shard may have stored an entry for the id meanwhile, which gives a more exact response.
-                for write in writes {
-                    match self.admit(local, context, write, out) {
-                        Ok(true) => refuse(write.caller, failure.clone(), out),
-                        Ok(false) => {}
-                        Err(error) => result = Err(error),
-                    }
-                }
-                return result;
+                return self.on_refused(local, context, attempt, (from.0, refusal), out);
             }
-            (Some((at, Progress::Locked(_))), Kind::Released { was_held: true }) => {
-                attempt.progress[at] = Progress::Released;
-                if attempt.progress.iter().all(|it| *it == Progress::Released) {
+            (Some((at, Progress::Locked(_))), Kind::Released { was_held }) if is_releasing => {
+                if !was_held {
+                    self.restart(local, context, attempt, None, out);
+                    return Ok(());
+                }
+                attempt.advance(at, Progress::Released);
+                if attempt.is_released() {
+                    attempt.enter(Phase::Complete);
                     if let Callers::Read(read) = &attempt.callers {
                         out.push(read_effect(local, read, attempt.outcome()));
                         return Ok(());
                     }
-                    let attempts = &mut self.transactions.attempts;
-                    attempts.complete.insert(attempt.id.number);
                 }
             }
             _ => {}
@@ -339,11 +437,51 @@ impl Primary {
         result
     }
 
+    fn on_refused(
+        &mut self,
+        local: &mut LocalReplica,
+        context: &Context<'_>,
+        mut attempt: Box<Attempt>,
+        (shard, refusal): (u32, Refusal),
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        if let Refusal::Busy | Refusal::Later = refusal {
+            let postponed_by = (refusal == Refusal::Later).then_some(shard);
+            self.restart(local, context, attempt, postponed_by, out);
+            return Ok(());
+        }
+        let is_about_id = matches!(
+            refusal,
+            Refusal::MayHaveRun | Refusal::Reused | Refusal::Fenced
+        );
+        if is_about_id && !self.may_respond(local, context) {
+            // Without a lease, a successor may have run a retry, and have its outcome.
+            self.transactions.attempts.put(attempt);
+            return Ok(());
+        }
+        self.abandon(local, context, &mut attempt, out);
+        let failure = refused_by(local, attempt.own_part().id, shard, refusal);
+        let (true, Callers::Writes(writes)) = (is_about_id, &attempt.callers) else {
+            attempt.callers.refuse(&failure, out);
+            return Ok(());
+        };
+        // This shard may have stored an entry for the id meanwhile, which gives a more exact response.
+        let mut result = Ok(());
+        for write in writes {
+            match self.admit(local, context, write, out) {
+                Ok(true) => refuse(write.caller, failure.clone(), out),
+                Ok(false) => {}
+                Err(error) => result = Err(error),
+            }
+        }
+        result
+    }
+
     /// Forgets an attempt that was taken out, and releases the coordinator's own locks.
-    fn close(&mut self, local: &LocalReplica, attempt: &mut Attempt) {
+    pub(super) fn close(&mut self, local: &LocalReplica, attempt: &mut Attempt) {
         let attempts = &mut self.transactions.attempts;
         attempts.complete.remove(&attempt.id.number);
-        let own = &attempt.plan.parts[attempt.own].request;
+        let own = attempt.own_part();
         attempts.by_request.remove(&key_of(own));
         if let Some(ticket) = attempt.ticket.take() {
             self.release(local, ticket);
@@ -351,7 +489,7 @@ impl Primary {
     }
 
     /// Ends an attempt without a record. No other primary can decide it, so the participants may unlock at once.
-    fn abandon(
+    pub(super) fn abandon(
         &mut self,
         local: &LocalReplica,
         context: &Context<'_>,
@@ -367,124 +505,7 @@ impl Primary {
         }
     }
 
-    /// Logs the outcome of the oldest attempt that has all its votes, unless the request must not run any more.
-    pub(super) fn decide_next(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        let attempts = &mut self.transactions.attempts;
-        let attempt = attempts.complete.pop_first();
-        let Some(mut attempt) = attempt.and_then(|number| attempts.take(number)) else {
-            return Ok(());
-        };
-        let Callers::Writes(writes) = &mut attempt.callers else {
-            unreachable!("a read needs no record")
-        };
-        let mut writes = std::mem::take(writes);
-        writes.sort_by_key(|write| write.deadline);
-        let write = writes.pop().expect("an attempt has a caller");
-        let is_logged = self.decide(local, context, &mut attempt, &write, out);
-        match is_logged {
-            Ok(true) => self.close(local, &mut attempt),
-            Ok(false) | Err(_) => self.abandon(local, context, &mut attempt, out),
-        }
-        // The other callers get the stored outcome like any retry, or start another attempt.
-        let mut result = is_logged.map(drop);
-        for write in writes {
-            match &result {
-                Ok(()) => result = self.submit_write(local, context, write, out),
-                Err(error) => refuse(write.caller, storage_failure(error), out),
-            }
-        }
-        result
-    }
-
-    /// Responds to the write, or queues its response. Returns whether the attempt's record was logged.
-    fn decide(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        attempt: &mut Attempt,
-        write: &Write,
-        out: &mut Vec<Effect>,
-    ) -> Result<bool, StoreError> {
-        if !self.admit(local, context, write, out)? {
-            return Ok(false);
-        }
-        let logged = self.log_outcome(local, context, attempt, out);
-        let (failure, result) = match logged {
-            Ok(Ok(LoggedResponse {
-                batch,
-                response: answer,
-            })) => {
-                self.expiry.on_decided(write.request.id);
-                let reply_to = ReplyTo::for_write(write);
-                self.responses.push(local, reply_to, batch, answer);
-                return Ok(true);
-            }
-            Ok(Err(failure)) => (failure, Ok(false)),
-            Err(error) => (storage_failure(&error), Err(error)),
-        };
-        refuse(write.caller, failure, out);
-        result
-    }
-
-    /// Logs the decision record, and queues the messages to the participants.
-    fn log_outcome(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        attempt: &mut Attempt,
-        out: &mut Vec<Effect>,
-    ) -> Result<Result<LoggedResponse, Failure>, StoreError> {
-        let mut own = attempt.plan.parts[attempt.own].request.clone();
-        let slot = self.transactions.slots.lowest_free();
-        let mut decision = decision_of(attempt, own.id);
-        if let Some(decision) = &decision {
-            let (key, value) = (slot.key(), decision.encode());
-            own.ops.push(Op::Put { key, value });
-        }
-        let position = self.log.next_position(local);
-        let (mut body, mut written) =
-            perform(own, position, |key| match is_transaction_key(key) {
-                true => Ok(None),
-                false => local.newest(context, key),
-            })?;
-        // A transaction that only reads has evaluated its own part earlier, while it held all locks.
-        if !attempt.reads_only {
-            attempt.set_outcome(attempt.own, body.outcome);
-        }
-        body.outcome = attempt.outcome();
-        body.preconditions.push(decision_marker());
-        if !matches!(body.outcome, Outcome::Applied(_)) {
-            (decision, written) = (None, Written::default());
-            body.ops.retain(|op| !is_transaction_key(op.key()));
-            body.changes
-                .retain(|it| !is_transaction_key(&it.key) && !is_index_key(&it.key));
-            body.changes.iter_mut().for_each(|it| it.components.clear());
-        }
-        if let Some(failure) = reject_if_no_space(context.stored.disk_space(), &body) {
-            return Ok(Err(failure));
-        }
-        let response = new_response(body.outcome.clone(), position);
-        let record = local.build_record(context, position.epoch, Body::Request(Box::new(body)));
-        let batch = self.log.append(local, context, record, written, out);
-        for (at, to, progress) in attempt.participants() {
-            let applies = decision.is_some() && writes(&attempt.plan.parts[at].request.ops);
-            if !applies && progress != Progress::Released {
-                let abort = Kind::Abort(Certainty::Known);
-                self.transactions.send_committed(local, to, abort);
-            }
-        }
-        if let Some(decision) = decision {
-            self.on_decided(local, context, slot, decision);
-        }
-        Ok(Ok(LoggedResponse { batch, response }))
-    }
-
-    /// Ends the attempts whose callers have given up, and repeats unanswered messages.
+    /// Ends the attempts whose callers have given up, and continues the others.
     pub(super) fn sweep_attempts(
         &mut self,
         local: &LocalReplica,
@@ -497,8 +518,7 @@ impl Primary {
             let mut attempt = attempt.expect("no other attempt ends meanwhile");
             let awaited = attempt.awaited_shard();
             if now >= attempt.deadline() {
-                self.abandon(local, context, &mut attempt, out);
-                attempt.callers.refuse(&timed_out(awaited), out);
+                self.fail(local, context, attempt, &timed_out(awaited), out);
                 continue;
             }
             if let Callers::Writes(writes) = &mut attempt.callers {
@@ -512,12 +532,44 @@ impl Primary {
                     );
                 }
             }
-            let bytes = attempt.asked_bytes();
-            if attempt.retry.take_due(now, local.interval(), bytes) {
-                self.repeat(local, context, &attempt, out);
-            }
-            self.transactions.attempts.put(attempt);
+            self.continue_attempt(local, context, attempt, out);
         }
+    }
+
+    /// Ends a pause, releases the locks of an attempt that waits for a failed shard, or repeats unanswered messages.
+    fn continue_attempt(
+        &mut self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        mut attempt: Box<Attempt>,
+        out: &mut Vec<Effect>,
+    ) {
+        let (contacts, locks) = (&self.transactions.contacts, self.log.locks());
+        let patience = 1 << attempt.setbacks.silences.min(PATIENCE_DOUBLINGS_MAX);
+        let meets_silence = attempt
+            .needed_shards()
+            .any(|it| contacts.is_silent(local, it, patience));
+        let must_not_wait = |it| locks.is_parked(it) || (!attempt.is_ordered && locks.waits(it));
+        match attempt.phase() {
+            Phase::Paused { until, .. } if context.now < until => {}
+            Phase::Paused { .. } => {
+                let wanted = Wanted::of(attempt.own_part());
+                return self.start_or_pause(local, context, attempt, &wanted, out);
+            }
+            Phase::Locking | Phase::Complete
+                if meets_silence || attempt.ticket.is_some_and(must_not_wait) =>
+            {
+                attempt.setbacks.silences += u32::from(meets_silence);
+                return self.restart(local, context, attempt, None, out);
+            }
+            Phase::Locking | Phase::Releasing | Phase::Complete => {
+                let bytes = attempt.asked_bytes();
+                if attempt.retry.take_due(context.now, local.interval(), bytes) {
+                    self.repeat(local, context, &attempt, out);
+                }
+            }
+        }
+        self.transactions.attempts.put(attempt);
     }
 
     fn repeat(
@@ -527,32 +579,16 @@ impl Primary {
         attempt: &Attempt,
         out: &mut Vec<Effect>,
     ) {
-        if attempt.is_releasing() {
+        if attempt.phase() == Phase::Releasing {
             return self.send_releases(local, attempt);
         }
         for (at, to, progress) in attempt.participants() {
             if progress == Progress::Asked {
-                let prepare = attempt.prepare(at);
+                let prepare = attempt.prepare(context, at);
                 self.transactions.send(local, context, to, prepare, out);
             }
         }
     }
-}
-
-/// Returns the decision to store if the attempt commits, or `None` if no participant writes.
-fn decision_of(attempt: &Attempt, request: RequestId) -> Option<Decision> {
-    let writer = |(at, (index, _), progress): (usize, (u32, AttemptId), Progress)| match progress {
-        Progress::Locked(receipt) if writes(&attempt.plan.parts[at].request.ops) => {
-            Some((index, receipt))
-        }
-        _ => None,
-    };
-    let writers = Vec::from_iter(attempt.participants().filter_map(writer));
-    (!writers.is_empty()).then_some(Decision {
-        attempt: attempt.id,
-        request,
-        writers,
-    })
 }
 
 fn read_effect(local: &LocalReplica, read: &Read, outcome: Outcome) -> Effect {
@@ -582,13 +618,21 @@ fn read_effect(local: &LocalReplica, read: &Read, outcome: Outcome) -> Effect {
     }
 }
 
-fn refused_by(index: u32, refusal: Refusal) -> Failure {
+fn refused_by(local: &LocalReplica, id: RequestId, index: u32, refusal: Refusal) -> Failure {
     let (reason, why) = match refusal {
-        Refusal::Busy | Refusal::Overloaded => {
+        Refusal::Busy | Refusal::Later | Refusal::Overloaded => {
             (Reason::Overloaded, "has too many waiting requests")
         }
         Refusal::DiskFull => (Reason::StorageFull, "is on a disk that is nearly full"),
         Refusal::TooFewInSync => (Reason::InSyncTooFew, "has too few copies in sync"),
+        Refusal::Reused | Refusal::Fenced => {
+            let failure = reused(id, refusal == Refusal::Fenced);
+            return match local.assignment().oldest_open_cut {
+                // A store that a forced promotion left behind may hold the decision of an earlier attempt.
+                Some(_) => failure.for_this_attempt(true),
+                None => failure,
+            };
+        }
         Refusal::MayHaveRun => {
             let message = format!(
                 "shard {index} of the namespace has seen this request id before: the id was used for another request, or the outcome has expired or was lost in a forced promotion; the transaction may have run, and will not run again"

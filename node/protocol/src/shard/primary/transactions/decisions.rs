@@ -51,6 +51,11 @@ impl Decisions {
         self.open.is_empty() && self.done.is_empty()
     }
 
+    pub fn overdue_shards(&self) -> impl Iterator<Item = u32> {
+        let overdue = self.open.values().filter(|it| it.retry.is_overdue());
+        overdue.flat_map(|it| &it.decision.writers).map(|it| it.0)
+    }
+
     /// Adds a decision that an earlier primary logged.
     pub fn resume(&mut self, slot: Slot, decision: Decision) {
         let open = Open {

@@ -5,22 +5,26 @@
 //! |---|---|---|
 //! | a decision, perhaps | the coordinator has none for an attempt from before its promotion | has the part |
 //! | a finish record, perhaps | the coordinator has no decision for an intent from before the participant's promotion | has the part |
-//! | an abort, perhaps | `Commit` is of an attempt from before the coordinator's promotion, and finds no intent | has no operations |
+//! | an abort, perhaps | `Commit` is of an attempt from before the coordinator's promotion, and finds neither an intent nor the dedup entry of an applied part | has no operations |
 //! | an intent | `Commit` names a position that is not in the log | has no operations |
 //!
 //! If the lost records return as orphans, `reconcile/decide.rs` turns them into conflicts too. So does a
 //! returning intent, which may be the only copy of an acknowledged part. It replaces a conflict without operations.
 
+use crate::dedup::DedupEntry;
+use crate::evaluate::perform;
+use crate::outcome::Outcome;
 use crate::record::RequestBody;
 use crate::record::conflict::{Conflict, ConflictReason, conflict_key};
 use crate::request::{Request, internal_request};
+use crate::shard::branch;
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalReplica;
 use crate::shard::message::Reconciliation;
 use crate::shard::primary::Primary;
 use crate::shard::primary::reconcile::log_conflict;
 use crate::store::StoreError;
-use crate::transaction::unevaluated;
+use crate::transaction::{AttemptId, Certainty, unevaluated, writes};
 use understudy_proto::{LogPosition, RequestId};
 
 impl Primary {
@@ -54,19 +58,57 @@ impl Primary {
         Ok(())
     }
 
-    /// Reports a part of a committed transaction whose intent is lost, so that its operations are unknown.
-    pub(super) fn report_lost_part(
+    /// Reports the part of a committed attempt that has no intent here, unless the part is known to be applied. Its
+    /// operations are unknown.
+    pub(super) fn report_if_lost(
         &mut self,
         local: &mut LocalReplica,
         context: &Context<'_>,
-        id: RequestId,
-        intent: LogPosition,
+        (id, intent): (RequestId, LogPosition),
+        is_doubtful: bool,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
+        let was_logged = branch::contains(local.epoch_starts(), local.position(), intent);
+        let proves_finish = |(_, it): (u64, DedupEntry)| it.is_of_part() && it.position > intent;
+        if was_logged && (!is_doubtful || local.dedup(context, id)?.is_some_and(proves_finish)) {
+            return Ok(());
+        }
         let part = unevaluated(Request {
             id,
             ..internal_request(intent, Vec::new())
         });
         self.report_part(local, context, part, intent, out)
+    }
+
+    /// Reports a part that is about to be aborted, if its transaction may have been committed.
+    pub(super) fn report_if_doubtful(
+        &mut self,
+        local: &mut LocalReplica,
+        context: &Context<'_>,
+        (attempt, intent): (AttemptId, LogPosition),
+        certainty: Certainty,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        let part = &self.transactions.parts.get(attempt).request;
+        let is_doubtful = match certainty {
+            Certainty::Known => false,
+            // The finish record may have been lost, after the coordinator learned of it.
+            Certainty::Presumed => local.predates_forced_promotion(intent.epoch),
+            Certainty::Doubtful => true,
+        };
+        if !is_doubtful || !writes(&part.ops) {
+            return Ok(());
+        }
+        let body = match perform(part.clone(), intent, |key| local.newest(context, key)) {
+            Ok((body, _)) => body,
+            Err(error) => local
+                .ignore_if_damaged(error)
+                .map(|()| unevaluated(part.clone()))?,
+        };
+        // A part that fails was voted as failed, so its transaction was not committed.
+        match body.outcome {
+            Outcome::Applied(_) => self.report_part(local, context, body, intent, out),
+            _ => Ok(()),
+        }
     }
 }

@@ -10,17 +10,18 @@
 //! A transaction that only reads logs no intents. After the last vote, the participants unlock and confirm that they still
 //! held their locks. If one did not, the coordinator starts again.
 //!
-//! `coordinator` and `attempt` have steps 1 and 2 of the coordinator, and `decisions` has step 4. `participant` has the
-//! other side, and `doubt` what it does after a forced promotion. `waiting` queues requests to a single shard behind the
-//! locks. This file dispatches the events, and holds back messages until the log is committed.
+//! `coordinator` and `attempt` have step 1 of the coordinator, `decide` step 2, and `decisions` step 4. `participant` and `part`
+//! have the other side, and `doubt` its work after a forced promotion. `waiting` queues requests to a single shard behind the
+//! locks, `admission` limits the queues, and `contacts` detects failed shards and links. This file dispatches the events,
+//! and holds back messages until the log is committed.
 //!
 //! # Why the invariants hold
 //!
 //! Four rules apply:
 //!
 //! - **A message leaves only under a lease, and when the log that it reflects is committed.** By I6, every later primary
-//!   then agrees with it. Only messages that reflect no record leave at once: `Prepare`, `Refuse`, `Ask`, and the `Abort` of
-//!   an attempt that logged nothing.
+//!   then agrees with it. Only messages that reflect no record leave at once: `Prepare`, `Ask`, probes, a `Refuse` that
+//!   promises nothing, and the `Abort` of an attempt that logged nothing.
 //! - **A participant never drops an intent on its own.** A new primary locks the keys of all intents before it serves.
 //! - **`Commit` names the position of the intent.** A delayed `Prepare` can create an intent again after the first one
 //!   was applied and its dedup entry has expired. That intent has another position, and is aborted.
@@ -35,36 +36,49 @@
 //! and the dedup entry are one record, and the step that logs it checks the dedup entry and the floor again. A fence or
 //! another attempt therefore aborts this one. A forced promotion can lose the coordinator's entry. So a finish record has a
 //! dedup entry too, which expires like any other, and a participant refuses to write under an id that has an entry or may
-//! have had one. Two attempts of a part cannot both pass that check, because the first one holds its locks until its finish record.
-//! A participant refuses a new fence of the id meanwhile, because a lookup would read that entry as "never ran". A fence that
-//! returns as an orphan can still take the entry's place, so forced promotions of both shards can make a lookup wrong.
+//! have had one. Two attempts of a part cannot both pass that check, because the first one locks the id until its finish record.
+//! Meanwhile a new fence of the id is refused, and an orphan with the id waits. A lookup would read a fence's entry as "never ran".
 //!
 //! **Serial order (I16).** When the decision commits, every participant holds its locks, and the coordinator's part is
 //! ordered by its log. A request for a locked key waits, and a read also waits until the finish is committed. So every
 //! request that starts after the response sees the transaction. A transaction that only reads holds all its locks
 //! at the moment before it releases the first one, which the participants confirm under their leases.
 //!
+//! **Additions without a result** share a lock, and may finish in another order than they were decided. No request can tell:
+//!
+//! - Each succeeds in any order. A request shares the lock only if, at its turn, its counters exist and are too far from
+//!   their limits for all holders together (`locks/wanted.rs`). So kinds and sizes stay the same. Any other request takes
+//!   the lock exclusively, and succeeds or fails alone. A new primary applies the same test to the intents.
+//! - No outcome contains the counter. Every request for named keys that reads or tests the counter waits until no holder is
+//!   left, and later additions queue behind that request. Waiting only for the present holders would not be enough,
+//!   because the request could then see a later addition without an earlier one.
+//!
 //! **Progress (I13).** An attempt waits for locks only in a higher shard than all those in which it holds locks, so no
-//! cycle forms, and the queues are fair. An attempt with several participants first asks all at once, but then waits
-//! nowhere. Every unanswered message is repeated. An attempt ends at its callers' deadline, or with its primary.
+//! cycle forms, and the queues are fair. An attempt with several participants first asks all at once, and starts again in
+//! order if a part has to wait. Every unanswered message is repeated. An attempt ends at its callers' deadline, or with its
+//! primary. An undecided attempt may be abandoned at any time. So an attempt that needs a silent shard, or a key that is in
+//! doubt because of one, releases its locks and pauses. Only the intents of a silent coordinator stay.
 //!
 //! **Other features.** Locked objects do not expire (I15), and orphans wait for them. Trimming needs no rule, because a new
 //! primary reads only objects. `local/clock.rs` explains why a backup has whole transactions.
 
+mod admission;
 mod attempt;
+mod contacts;
 mod coordinator;
+mod decide;
 mod decisions;
 mod doubt;
 #[cfg(feature = "mutants")]
 mod mutants;
+mod part;
 mod participant;
 mod retry;
 mod slots;
 mod waiting;
 
 use super::Primary;
-use super::locks::Ticket;
-use super::pending_bytes;
+use super::locks::{Ticket, Wanted};
 use crate::features::TRANSACTIONS;
 use crate::fence::is_fence;
 use crate::request::Request;
@@ -74,17 +88,18 @@ use crate::shard::message::Message;
 use crate::store::StoreError;
 use crate::time::{Duration, Instant};
 use crate::transaction::{
-    AttemptId, Kind, Layout, Slot, Stored, TRANSACTION_PREFIX, TransactionMessage,
+    AttemptId, Kind, Layout, Route, Slot, Stored, TRANSACTION_PREFIX, TransactionMessage,
 };
+use contacts::Contacts;
 use coordinator::Attempts;
 use decisions::Decisions;
-use participant::Parts;
+use part::Parts;
 use slots::Slots;
 use std::collections::{BTreeMap, VecDeque};
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::LOCK_REQUESTS_MAX;
-use waiting::Barriers;
+use waiting::{Barriers, OrphanTurn};
 
 /// The longest interval between two checks of deadlines and unanswered messages.
 const SWEEP_EVERY: Duration = Duration::from_millis(50);
@@ -116,6 +131,8 @@ pub struct Transactions {
     parts: Parts,
     slots: Slots,
     barriers: Barriers,
+    orphan: Option<OrphanTurn>,
+    contacts: Contacts,
     /// What waits for the log to be committed, each with the batch and the position to wait for.
     outbox: VecDeque<(u64, LogPosition, Outgoing)>,
     next_sweep: Instant,
@@ -129,6 +146,7 @@ enum Owner {
     /// The coordinator's own part of the attempt with this number.
     Attempt(u64),
     Part(AttemptId),
+    Orphan,
 }
 
 #[derive(Debug)]
@@ -142,6 +160,7 @@ enum Outgoing {
     Vote(AttemptId, Ticket),
     /// The response to a read, and the locks that the read holds until then.
     Read(Read, Option<Ticket>),
+    ProbeResponse(AttemptId, Route),
 }
 
 impl Transactions {
@@ -161,6 +180,18 @@ impl Transactions {
         &self,
         local: &LocalReplica,
         context: &Context<'_>,
+        to: (u32, AttemptId),
+        kind: Kind,
+        out: &mut Vec<Effect>,
+    ) {
+        self.send_on(self.contacts.route(to.0), local, context, to, kind, out);
+    }
+
+    fn send_on(
+        &self,
+        route: Route,
+        local: &LocalReplica,
+        context: &Context<'_>,
         (to, attempt): (u32, AttemptId),
         kind: Kind,
         out: &mut Vec<Effect>,
@@ -173,6 +204,7 @@ impl Transactions {
             attempt,
             time_ms: local.record_time(context),
             kind,
+            route,
         };
         out.push(Effect::SendToShard {
             shard: layout.shard(to),
@@ -244,7 +276,9 @@ impl Primary {
             local.raise_clock(context, 0);
             self.transactions.slots.mark_used(slot);
             match stored {
-                Stored::Intent(intent) => self.resume_intent(slot, position, intent),
+                Stored::Intent(intent) => {
+                    self.resume_intent(local, context, (slot, position), intent)
+                }
                 Stored::Decision(decision) => self.transactions.decisions.resume(slot, decision),
             }
         }
@@ -270,18 +304,6 @@ impl Primary {
         self.log.locks().bytes() + self.transactions.attempts.bytes()
     }
 
-    /// Whether the limits allow one more transaction, part or waiting request. Records are admitted without regard to this
-    /// memory, because only records free it.
-    fn has_room_to_wait(&self, local: &LocalReplica) -> bool {
-        let state = &self.transactions;
-        let count = self.log.locks().len() + state.attempts.callers() + state.barriers.len();
-        let own = self.pending_bytes() + self.transaction_bytes();
-        let limit = local.settings().steps.pending_bytes;
-        count < LOCK_REQUESTS_MAX
-            && state.outbox.len() < OUTBOX_MAX
-            && pending_bytes::has_room(own, self.other_pending_bytes, limit)
-    }
-
     /// Handles a message from the primary of another shard.
     pub fn on_transaction_message(
         &mut self,
@@ -303,7 +325,10 @@ impl Primary {
         local.raise_clock(context, message.time_ms);
         let end = local.position();
         let is_own = attempt.coordinator == layout.index(local.shard());
+        self.log.locks_mut().set_time(context.now);
+        let is_probe = self.on_contact(local, context.now, &message);
         let result = match is_own {
+            _ if is_probe => Ok(()),
             true => self.on_participant_message(local, context, (from, attempt), message.kind, out),
             false => self.on_coordinator_message(local, context, attempt, message.kind, out),
         };
@@ -339,6 +364,7 @@ impl Primary {
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let (end, mut postponed) = (local.position(), Vec::new());
+        self.log.locks_mut().set_time(context.now);
         loop {
             let result = if let Some(outgoing) = self.transactions.next_committed(local) {
                 self.deliver(local, context, outgoing, out)
@@ -373,12 +399,20 @@ impl Primary {
                 state.send(local, context, (to, attempt), kind, out)
             }
             Outgoing::Vote(attempt, ticket) => self.vote(local, context, (attempt, ticket), out)?,
+            Outgoing::ProbeResponse(probe, route) => {
+                let (to, kind) = (
+                    (probe.coordinator, probe),
+                    Kind::Released { was_held: false },
+                );
+                self.transactions
+                    .send_on(route, local, context, to, kind, out)
+            }
             Outgoing::Read(read, ticket) => self.respond_to_read(local, context, read, ticket, out),
         }
         Ok(())
     }
 
-    /// Gives a request its turn. Returns false if the request cannot proceed yet.
+    /// Gives a request its turn. Returns false if the primary cannot serve the request yet, and has to try again.
     fn grant(
         &mut self,
         local: &mut LocalReplica,
@@ -386,12 +420,24 @@ impl Primary {
         ticket: Ticket,
         out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
+        if self.upgrade_locks(local, context, ticket) && self.log.locks().waits(ticket) {
+            return Ok(true);
+        }
         match self.transactions.owners[&ticket] {
+            // The ticket keeps the keys free until the orphan is submitted again.
+            Owner::Orphan => Ok(true),
             Owner::Write(_) => self.grant_write(local, context, ticket, out),
             Owner::Read(_) => self.grant_read(local, context, ticket, out),
             Owner::Attempt(number) => self.grant_own_part(local, context, ticket, number, out),
             Owner::Part(attempt) => self.grant_part(local, context, attempt, out),
         }
+    }
+
+    fn enqueue(&mut self, owner: Owner, wanted: Wanted, bytes: usize) -> Ticket {
+        let takes_time = !matches!(owner, Owner::Write(_));
+        let ticket = self.log.locks_mut().enqueue(wanted, bytes, takes_time);
+        self.transactions.owners.insert(ticket, owner);
+        ticket
     }
 
     /// Unlocks, and wakes the reads that waited for these locks. Returns the ticket's owner.
@@ -429,9 +475,11 @@ impl Primary {
         if std::mem::take(&mut self.transactions.is_unreadable) {
             self.load_transactions(local, context)?;
         }
+        self.log.locks_mut().set_time(context.now);
+        self.sweep_contacts(local, context, out);
         self.expire_waiting(local, context.now, out);
         self.sweep_attempts(local, context, out);
-        self.ask_coordinators(local, context, out);
+        self.sweep_parts(local, context, out);
         let forgotten = self.sweep_decisions(local, context, out);
         forgotten.or_else(|error| local.ignore_if_damaged(error))?;
         self.advance_transactions(local, context, out)

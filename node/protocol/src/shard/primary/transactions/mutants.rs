@@ -6,10 +6,13 @@
 
 use super::{Outgoing, Owner, Transactions};
 use crate::mutant::Mutant;
+use crate::outcome::{FailedOp, OpResult, Outcome};
+use crate::request::Op;
 use crate::shard::effect::{Caller, Context, Effect, WriteResponse};
 use crate::shard::local::LocalReplica;
 use crate::shard::primary::Primary;
 use crate::shard::primary::locks::Wanted;
+use crate::time::Duration;
 use crate::transaction::{AttemptId, Certainty, Kind, Slot, Stored, TransactionMessage};
 use understudy_proto::{Epoch, LogPosition};
 
@@ -71,7 +74,7 @@ pub(super) fn on_message(
 }
 
 /// Runs after a participant has asked about its waiting parts.
-// in mod.rs: `self.ask_coordinators(local, context, out); self, local, context, out`;
+// in mod.rs: `self.sweep_parts(local, context, out); self, local, context, out`;
 pub(super) fn on_asked(
     _: (),
     primary: &mut Primary,
@@ -110,7 +113,7 @@ pub(super) fn on_message_for_attempt(
     at
 }
 
-// in coordinator.rs: if !`||self.admit(local, context, write, out)`? {
+// in decide.rs: if !`||self.admit(local, context, write, out)`? {
 pub(super) fn may_decide<E>(admit: impl FnOnce() -> Result<bool, E>) -> Result<bool, E> {
     match Mutant::DecideDespiteFence.on() {
         true => Ok(true),
@@ -118,7 +121,7 @@ pub(super) fn may_decide<E>(admit: impl FnOnce() -> Result<bool, E>) -> Result<b
     }
 }
 
-// in coordinator.rs: self.responses.push(local, reply_to, batch, `answer; write.caller, out`);
+// in decide.rs: self.responses.push(local, reply_to, batch, `answer; write.caller, out`);
 pub(super) fn response_to_queue(
     response: WriteResponse,
     caller: Caller,
@@ -143,13 +146,13 @@ pub(super) fn are_all_done(are_all_done: bool) -> bool {
 }
 
 /// Returns the position of the intent to apply. `held` is that of the attempt's present intent.
-// in participant.rs: let commit = (request, `receipt; self.transactions.parts.by_attempt.get(&attempt).and_then(|it| it.receipt)`, is_doubtful);
+// in participant.rs: let commit = (request, `receipt; self.transactions.parts.intent_of(attempt).map(|it| it.position)`, is_doubtful);
 pub(super) fn intent_to_apply(named: LogPosition, held: Option<LogPosition>) -> LogPosition {
     held.filter(|_| Mutant::CommitAnyIntent.on())
         .unwrap_or(named)
 }
 
-// in participant.rs: let wanted = `Wanted::of(&intent.part)`;
+// in participant.rs: let wanted = `Wanted::of_part(&intent.part)`;
 pub(super) fn locks_to_resume(wanted: Wanted) -> Wanted {
     match Mutant::ResumeWithoutLocks.on() {
         true => Wanted::Keys(Vec::new()),
@@ -157,12 +160,12 @@ pub(super) fn locks_to_resume(wanted: Wanted) -> Wanted {
     }
 }
 
-// in participant.rs: let was_held = `part.is_some_and(|part| part.receipt == Some(receipt))`;
+// in participant.rs: let was_held = `part.and_then(|part| part.receipt(self.epoch())) == Some(receipt)`;
 pub(super) fn was_held(was_held: bool) -> bool {
     was_held || Mutant::ConfirmLostLocks.on()
 }
 
-// in waiting.rs: `locks.would_wait(&Wanted::of(request))`
+// in waiting.rs: && `meets_lock()`
 pub(super) fn write_meets_lock(meets_lock: bool) -> bool {
     meets_lock && !Mutant::WriteIgnoresLocks.on()
 }
@@ -170,4 +173,52 @@ pub(super) fn write_meets_lock(meets_lock: bool) -> bool {
 // in waiting.rs: && `meets_intent()`
 pub(super) fn read_meets_intent(meets_intent: bool) -> bool {
     meets_intent && !Mutant::ReadIgnoresIntents.on()
+}
+
+// in participant.rs: let vote = `Kind::Vote { receipt, outcome }; &part.request.ops`;
+pub(super) fn vote(mut vote: Kind, ops: &[Op]) -> Kind {
+    if let (
+        Kind::Vote { outcome, .. },
+        [
+            Op::Add {
+                no_result: true, ..
+            },
+        ],
+    ) = (&mut vote, ops)
+        && *outcome == Outcome::Failed(0, FailedOp::WrongKind)
+        && Mutant::AddIgnoresKind.on()
+    {
+        *outcome = Outcome::Applied(OpResult::Object(None).into());
+    }
+    vote
+}
+
+// in waiting.rs: `access == Access::Exclusive && holders.len() == 1`
+pub(super) fn holds_alone(is_alone: bool) -> bool {
+    is_alone || Mutant::ReadAwaitsOneAdd.on()
+}
+
+// in waiting.rs: `it.contains(op.key())`
+pub(super) fn is_in_range(is_in_range: bool) -> bool {
+    is_in_range || Mutant::ScanAwaitsAll.on()
+}
+
+// in admission.rs: `must_expire` ||
+pub(super) fn must_expire(must_expire: bool) -> bool {
+    must_expire && !Mutant::ShareDueObject.on()
+}
+
+// in admission.rs: `expected.scale(TIME_MARGIN, 1)`
+pub(super) fn time_needed(time: Duration) -> Duration {
+    time.scale(u64::from(!Mutant::QueueWithoutBound.on()), 1)
+}
+
+// in coordinator.rs: `contacts.is_silent(local, it, patience)`
+pub(super) fn is_silent(is_silent: bool) -> bool {
+    is_silent && !Mutant::NoShardIsSilent.on()
+}
+
+// in contacts.rs: `context.stored.may_use(Feature::Ledgers)`
+pub(super) fn may_relay(may_relay: bool) -> bool {
+    may_relay && !Mutant::NoRelay.on()
 }

@@ -1,12 +1,14 @@
 //! A shard's role as a participant: it locks its part, votes, and applies or drops the part as the coordinator says.
 
+use super::part::{LoggedIntent, Part, PartState, Terms};
 use super::retry::Retry;
 use super::{Outgoing, Owner};
 use crate::evaluate::{evaluate, perform};
+use crate::features::Feature;
+use crate::fence::is_fenced;
 use crate::outcome::Outcome;
 use crate::record::Body;
-use crate::request::{Op, Precondition, Request};
-use crate::shard::branch;
+use crate::request::{INTERNAL, Op, Request};
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalReplica;
 use crate::shard::local::disk_space::reject_cleanup;
@@ -15,65 +17,18 @@ use crate::shard::primary::locks::{Ticket, Wanted};
 use crate::shard::primary::object_expiry::delete_due;
 use crate::shard::primary::own_records::log_internal;
 use crate::shard::primary::pending_bytes::with_overhead;
+use crate::shard::primary::write::{explain_failed_bound, may_hide_other_content};
 use crate::store::StoreError;
-use crate::time::Instant;
+use crate::time::Duration;
 use crate::transaction::{
-    AttemptId, Certainty, Intent, Kind, Prepare, Refusal, Slot, decision_marker, unevaluated,
-    writes,
+    AttemptId, Certainty, Intent, Kind, Prepare, RecordRole, Refusal, Slot, unevaluated, writes,
 };
-use bytes::Bytes;
-use std::collections::BTreeMap;
-use understudy_proto::{LogPosition, RequestId, Version};
+use understudy_proto::failure::Reason;
+use understudy_proto::{LogPosition, RequestId};
 
 /// A part without an intent is dropped this many heartbeat intervals after the last `Prepare`, so that a coordinator that
 /// is down blocks no keys for a read. A running coordinator repeats `Prepare`, or learns from `Released` of the lost locks.
 const UNLOGGED_INTERVALS_MAX: u64 = 50;
-
-/// The parts that wait for their locks, or hold them.
-#[derive(Debug, Default)]
-pub struct Parts {
-    by_attempt: BTreeMap<AttemptId, Part>,
-    /// The position of the newest finish record.
-    last_finish: LogPosition,
-}
-
-#[derive(Debug)]
-struct Part {
-    request: Request,
-    ticket: Ticket,
-    is_logged: bool,
-    /// Set once the part holds its locks.
-    receipt: Option<LogPosition>,
-    /// The slot of the intent and its time, once it is logged.
-    intent: Option<(Slot, u64)>,
-    is_vote_queued: bool,
-    ask: Retry,
-    /// The arrival of the last `Prepare`.
-    prepared_at: Instant,
-}
-
-impl Parts {
-    pub fn intent_times(&self) -> impl Iterator<Item = u64> {
-        let parts = self.by_attempt.values();
-        parts.filter_map(|part| Some(part.intent?.1))
-    }
-
-    pub fn has_request(&self, id: RequestId) -> bool {
-        self.by_attempt.values().any(|part| part.request.id == id)
-    }
-
-    /// Whether the attempt has an intent that will change objects.
-    pub fn is_writing(&self, attempt: AttemptId) -> bool {
-        let part = self.by_attempt.get(&attempt);
-        part.is_some_and(|part| part.intent.is_some() && writes(&part.request.ops))
-    }
-
-    /// Whether a finish record is not visible to reads yet, although its keys are unlocked.
-    #[inline]
-    pub fn is_finishing(&self, local: &LocalReplica) -> bool {
-        local.committed().is_some_and(|at| at < self.last_finish)
-    }
-}
 
 impl Primary {
     pub(super) fn on_coordinator_message(
@@ -98,9 +53,7 @@ impl Primary {
                     self.transactions.send_committed(local, to, Kind::Done);
                 }
             }
-            Kind::Abort(certainty) => {
-                self.abort_part(local, context, attempt, certainty, out)?;
-            }
+            Kind::Abort(certainty) => self.abort_part(local, context, attempt, certainty, out)?,
             Kind::Release { receipt } => self.on_release(local, attempt, receipt),
             _ => {}
         }
@@ -108,12 +61,24 @@ impl Primary {
     }
 
     /// Locks the keys of an intent that an earlier primary logged.
-    pub(super) fn resume_intent(&mut self, slot: Slot, position: LogPosition, intent: Intent) {
-        let wanted = Wanted::of(&intent.part);
-        let part = self.add_part(intent.attempt, intent.part, wanted, Retry::default());
-        (part.is_logged, part.receipt) = (true, Some(position));
-        part.intent = Some((slot, intent.time_ms));
-        let ticket = part.ticket;
+    pub(super) fn resume_intent(
+        &mut self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        (slot, position): (Slot, LogPosition),
+        intent: Intent,
+    ) {
+        let wanted = Wanted::of_part(&intent.part);
+        let time_ms = intent.time_ms;
+        let state = PartState::Prepared(LoggedIntent {
+            position,
+            slot,
+            time_ms,
+        });
+        let ticket = self
+            .add_part(intent.attempt, intent.part, wanted, state)
+            .ticket;
+        self.upgrade_locks(local, context, ticket);
         self.log.locks_mut().hold(ticket);
     }
 
@@ -122,31 +87,46 @@ impl Primary {
         id: AttemptId,
         request: Request,
         wanted: Wanted,
-        ask: Retry,
+        state: PartState,
     ) -> &mut Part {
-        let bytes = with_overhead(request.size());
-        let ticket = self.log.locks_mut().enqueue(wanted, bytes);
-        self.transactions.owners.insert(ticket, Owner::Part(id));
-        let part = Part {
-            request,
-            ticket,
-            is_logged: false,
-            receipt: None,
-            intent: None,
-            is_vote_queued: false,
-            ask,
-            prepared_at: Instant::ZERO,
-        };
-        self.transactions.parts.by_attempt.entry(id).or_insert(part)
+        let ticket = self.enqueue(Owner::Part(id), wanted, with_overhead(request.size()));
+        self.transactions.parts.add(id, request, ticket, state)
     }
 
-    fn remove_part(&mut self, local: &LocalReplica, attempt: AttemptId) {
+    /// Forgets the part, and unlocks. `deleted` is the part's intent, which the caller has just deleted.
+    fn end_part(
+        &mut self,
+        local: &LocalReplica,
+        attempt: AttemptId,
+        deleted: Option<LoggedIntent>,
+    ) {
         if let Some(part) = self.transactions.parts.by_attempt.remove(&attempt) {
-            if let Some((slot, _)) = part.intent {
-                self.transactions.slots.mark_free(slot);
+            assert_eq!(part.intent(), deleted, "a part ends with its intent");
+            if let Some(intent) = deleted {
+                self.transactions.slots.mark_free(intent.slot);
             }
             self.release(local, part.ticket);
         }
+    }
+
+    fn refuse_part(
+        &mut self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        attempt: AttemptId,
+        refusal: Refusal,
+        out: &mut Vec<Effect>,
+    ) {
+        let refusal = match context.stored.may_use(Feature::Ledgers) {
+            true => refusal,
+            false => refusal.at_level_16(),
+        };
+        let (to, kind) = ((attempt.coordinator, attempt), Kind::Refuse(refusal));
+        match refusal {
+            Refusal::Reused | Refusal::Fenced => self.transactions.send_committed(local, to, kind),
+            _ => self.transactions.send(local, context, to, kind, out),
+        }
+        self.end_part(local, attempt, None);
     }
 
     fn on_prepare(
@@ -157,28 +137,41 @@ impl Primary {
         prepare: Prepare,
         out: &mut Vec<Effect>,
     ) {
+        let time_left = prepare
+            .whole
+            .map(|it| Duration::from_millis(it.time_left_ms.into()));
+        let terms = Terms {
+            needs_intent: prepare.needs_intent,
+            may_wait: prepare.may_wait,
+            deadline: time_left.map(|left| context.now + left),
+            parts: prepare.whole.map(|it| it.parts),
+        };
         if let Some(part) = self.transactions.parts.by_attempt.get_mut(&attempt) {
-            part.prepared_at = context.now;
-            return self.queue_vote(local, attempt);
+            part.asked_at = context.now;
+            return match part.state() {
+                PartState::Waiting(_) => part.enter(PartState::Waiting(terms)),
+                PartState::Reading | PartState::Prepared(_) => self.queue_vote(local, attempt),
+            };
         }
-        let wanted = Wanted::of(&prepare.part);
-        let refusal = if !local.is_in_sync() || (prepare.is_logged && local.too_few_in_sync()) {
+        let wanted = Wanted::of_part(&prepare.part);
+        let refusal = if !local.is_in_sync() || (terms.needs_intent && local.too_few_in_sync()) {
             Refusal::TooFewInSync
-        } else if !self.has_room_to_wait(local) {
+        } else if self.log.locks().meets_stuck_holder(&wanted) {
+            Refusal::Later
+        } else if !self.may_queue(local, context.now, &wanted, terms.deadline) {
             Refusal::Overloaded
-        } else if !prepare.may_wait && self.log.locks().would_wait(&wanted) {
+        } else if !terms.may_wait && self.log.locks().would_wait(&wanted) {
             Refusal::Busy
         } else {
-            let ask = Retry::after_sending(context.now, local.interval(), 0);
-            let part = self.add_part(attempt, prepare.part, wanted, ask);
-            (part.is_logged, part.prepared_at) = (prepare.is_logged, context.now);
+            let part = self.add_part(attempt, prepare.part, wanted, PartState::Waiting(terms));
+            part.ask = Retry::after_sending(context.now, local.interval(), 0);
+            part.asked_at = context.now;
             return;
         };
-        let (to, kind) = ((attempt.coordinator, attempt), Kind::Refuse(refusal));
-        self.transactions.send(local, context, to, kind, out);
+        self.refuse_part(local, context, attempt, refusal, out);
     }
 
-    /// Deletes the part's due objects, takes its locks, and logs its intent.
+    /// Deletes the part's due objects, takes its locks, and logs its intent. Returns false if that is not possible yet.
     pub(super) fn grant_part(
         &mut self,
         local: &mut LocalReplica,
@@ -186,59 +179,108 @@ impl Primary {
         attempt: AttemptId,
         out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
-        let (is_writable, has_room) = (self.is_writable(local, context), self.has_room(local));
-        let (state, log) = (&mut self.transactions, &mut self.log);
-        let part = state.parts.by_attempt.get_mut(&attempt);
-        let part = part.expect("a ticket's owner exists");
-        let may_go_on = match is_writable {
-            true => has_room && delete_due(local, context, log, part.request.keys(), out)?,
-            false => !part.is_logged,
+        let part = self.transactions.parts.get(attempt);
+        let (PartState::Waiting(terms), ticket) = (part.state(), part.ticket) else {
+            unreachable!("only a waiting part gets a turn")
+        };
+        let may_go_on = match self.is_writable(local, context) {
+            true => {
+                self.has_room(local)
+                    && delete_due(local, context, &mut self.log, part.request.keys(), out)?
+            }
+            false => !terms.needs_intent,
         };
         if !may_go_on {
             return Ok(false);
         }
-        let mut receipt = LogPosition {
-            epoch: log.epoch(),
-            version: Version(part.ticket.0),
+        let is_late = terms
+            .deadline
+            .is_some_and(|at| self.is_turn_wasted(context.now, ticket, at));
+        let next = match self.check_request_id(local, context, attempt)? {
+            Some(refusal) => Err(refusal),
+            None if is_late => Err(Refusal::Overloaded),
+            None if terms.needs_intent => self.log_intent(local, context, attempt, terms, out)?,
+            None => Ok(PartState::Reading),
         };
-        if part.is_logged {
-            let (slot, time_ms) = (state.slots.lowest_free(), local.record_time(context));
-            let put = Op::Put {
-                key: slot.key(),
-                value: Intent::encode(attempt, time_ms, &part.request),
-            };
-            let may_have_run = writes(&part.request.ops)
-                && !self.expiry.is_new(local, context, part.request.id)?;
-            let logged = match may_have_run {
-                true => Err(Refusal::MayHaveRun),
-                false => log_internal(local, context, log, vec![put], out)?
-                    .map_err(|_| Refusal::DiskFull),
-            };
-            let position = match logged {
-                Ok((_, position)) => position,
-                Err(refusal) => {
-                    let (to, kind) = ((attempt.coordinator, attempt), Kind::Refuse(refusal));
-                    state.send(local, context, to, kind, out);
-                    self.remove_part(local, attempt);
-                    return Ok(true);
-                }
-            };
-            state.slots.mark_used(slot);
-            (part.intent, receipt) = (Some((slot, time_ms)), position);
+        match next {
+            Ok(next) => {
+                let part = self.transactions.parts.by_attempt.get_mut(&attempt);
+                part.expect("a ticket's owner exists").enter(next);
+                self.log.locks_mut().hold(ticket);
+                self.queue_vote(local, attempt);
+            }
+            Err(refusal) => self.refuse_part(local, context, attempt, refusal, out),
         }
-        part.receipt = Some(receipt);
-        log.locks_mut().hold(part.ticket);
-        self.queue_vote(local, attempt);
         Ok(true)
     }
 
-    /// Votes once the log is committed, if the part holds its locks.
+    /// Refuses a part whose request id this shard knows with other content, or that may have been applied before.
+    fn check_request_id(
+        &mut self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        attempt: AttemptId,
+    ) -> Result<Option<Refusal>, StoreError> {
+        let part = &self.transactions.parts.get(attempt).request;
+        let is_writer = writes(&part.ops);
+        if part.id.client == INTERNAL || !(is_writer || context.stored.may_use(Feature::Ledgers)) {
+            return Ok(None);
+        }
+        Ok(match self.expiry.entry_of_part(local, context, part.id)? {
+            Ok(None) => None,
+            Ok(Some(entry))
+                if entry.fingerprint != part.fingerprint
+                    && !may_hide_other_content(local, &entry) =>
+            {
+                Some(if is_fenced(&entry) {
+                    Refusal::Fenced
+                } else {
+                    Refusal::Reused
+                })
+            }
+            _ if !is_writer => None,
+            Err(failure) if failure.reason == Reason::Starting => Some(Refusal::Later),
+            Ok(Some(_)) | Err(_) => Some(Refusal::MayHaveRun),
+        })
+    }
+
+    fn log_intent(
+        &mut self,
+        local: &mut LocalReplica,
+        context: &Context<'_>,
+        attempt: AttemptId,
+        terms: Terms,
+        out: &mut Vec<Effect>,
+    ) -> Result<Result<PartState, Refusal>, StoreError> {
+        let state = &mut self.transactions;
+        let (slot, time_ms) = (state.slots.lowest_free(), local.record_time(context));
+        let put = Op::Put {
+            key: slot.key(),
+            value: Intent::encode(
+                attempt,
+                time_ms,
+                &state.parts.get(attempt).request,
+                terms.parts,
+            ),
+        };
+        let Ok((_, position)) = log_internal(local, context, &mut self.log, vec![put], out)? else {
+            return Ok(Err(Refusal::DiskFull));
+        };
+        state.slots.mark_used(slot);
+        Ok(Ok(PartState::Prepared(LoggedIntent {
+            position,
+            slot,
+            time_ms,
+        })))
+    }
+
+    /// Votes once the log is committed.
     fn queue_vote(&mut self, local: &LocalReplica, attempt: AttemptId) {
         let state = &mut self.transactions;
         if let Some(part) = state.parts.by_attempt.get_mut(&attempt)
-            && part.receipt.is_some()
-            && !std::mem::replace(&mut part.is_vote_queued, true)
+            && !part.is_vote_queued
         {
+            part.is_vote_queued = true;
             let vote = Outgoing::Vote(attempt, part.ticket);
             state.after_commit(local, vote);
         }
@@ -253,17 +295,22 @@ impl Primary {
     ) -> Result<(), StoreError> {
         // A delayed `Prepare` may have created the part again since, with an intent that is not committed yet.
         let part = self.transactions.parts.by_attempt.get_mut(&attempt);
-        let part = part.filter(|part| part.ticket == ticket);
-        let Some((receipt, part)) = part.and_then(|part| Some((part.receipt?, part))) else {
+        let Some(part) = part.filter(|part| part.ticket == ticket) else {
             return Ok(());
         };
         part.is_vote_queued = false;
-        let outcome = evaluate(&part.request, receipt, |key| local.newest(context, key))?.outcome;
-        let (to, kind) = (
-            (attempt.coordinator, attempt),
-            Kind::Vote { receipt, outcome },
-        );
-        self.transactions.send(local, context, to, kind, out);
+        let receipt = part
+            .receipt(self.log.epoch())
+            .expect("a part votes only with its locks");
+        // The position of the finish record is not known yet, so the objects that the part writes and reads get none.
+        let mut outcome = evaluate(&part.request, LogPosition::ZERO, |key| {
+            local.newest(context, key)
+        })?
+        .outcome;
+        explain_failed_bound(local, context, &part.request.preconditions, &mut outcome)?;
+        let vote = Kind::Vote { receipt, outcome };
+        self.transactions
+            .send(local, context, (attempt.coordinator, attempt), vote, out);
         Ok(())
     }
 
@@ -279,34 +326,35 @@ impl Primary {
         if receipt.epoch > self.epoch() || !self.may_log(local, context) {
             return Ok(false);
         }
-        let part = self.transactions.parts.by_attempt.get(&attempt);
-        let part = part.filter(|part| part.receipt == Some(receipt));
-        let Some(((slot, _), part)) = part.and_then(|part| Some((part.intent?, part))) else {
-            if is_doubtful || !branch::contains(local.epoch_starts(), local.position(), receipt) {
-                self.report_lost_part(local, context, request, receipt, out)?;
-            }
-            return self.abort_part(local, context, attempt, Certainty::Known, out);
+        let intent = self.transactions.parts.intent_of(attempt);
+        let Some(intent) = intent.filter(|it| it.position == receipt) else {
+            self.report_if_lost(local, context, (request, receipt), is_doubtful, out)?;
+            // Any part that the attempt has now is from a delayed `Prepare`.
+            return self.drop_part(local, context, attempt, out);
         };
-        let (mut finish, key) = (part.request.clone(), slot.key());
-        finish.ops.push(Op::Delete { key: key.clone() });
-        let is_new = self.expiry.is_new(local, context, request);
-        let is_new = is_new.or_else(|error| local.ignore_if_damaged(error).map(|()| false))?;
-        finish.preconditions.extend((!is_new).then(decision_marker));
-        finish.preconditions.push(Precondition::WrittenAt {
-            key,
-            position: receipt,
-        });
+        let part = &self.transactions.parts.get(attempt).request;
+        let has_entry = match self.expiry.entry_of_part(local, context, request) {
+            Ok(entry) => matches!(entry, Ok(None)),
+            Err(error) => local.ignore_if_damaged(error).map(|()| false)?,
+        };
+        let (mut finish, key) = (part.clone(), intent.slot.key());
+        finish.ops.push(Op::Delete { key });
+        let role = RecordRole::Finish {
+            intent: receipt,
+            has_entry,
+        };
+        role.encode(intent.slot, &mut finish.preconditions);
         let position = self.log.next_position(local);
         let (body, written) = match perform(finish, position, |key| local.newest(context, key)) {
             Ok(performed) if matches!(performed.0.outcome, Outcome::Applied(_)) => performed,
-            // The locks keep the objects as they were at the vote, so only damage can have changed them.
+            // The locks keep the outcome as it was at the vote, so only damage can have changed it.
             failed => {
                 failed
                     .map(drop)
                     .or_else(|error| local.ignore_if_damaged(error))?;
-                let body = unevaluated(part.request.clone());
+                let body = unevaluated(part.clone());
                 self.report_part(local, context, body, receipt, out)?;
-                return self.abort_part(local, context, attempt, Certainty::Known, out);
+                return self.drop_part(local, context, attempt, out);
             }
         };
         if reject_cleanup(context.stored.disk_space(), &body).is_some() {
@@ -315,14 +363,14 @@ impl Primary {
         let body = Body::Request(Box::new(body));
         self.transactions.parts.last_finish =
             self.log.append_own(local, context, body, written, out);
-        if is_new {
+        if has_entry {
             self.expiry.on_decided(request);
         }
-        self.remove_part(local, attempt);
+        self.end_part(local, attempt, Some(intent));
         Ok(true)
     }
 
-    /// Drops the attempt's part, if there is one. Returns false if that is not possible yet.
+    /// If the primary cannot log now, the intent stays, and the participant asks again.
     fn abort_part(
         &mut self,
         local: &mut LocalReplica,
@@ -330,76 +378,91 @@ impl Primary {
         attempt: AttemptId,
         certainty: Certainty,
         out: &mut Vec<Effect>,
-    ) -> Result<bool, StoreError> {
-        if let Some(part) = self.transactions.parts.by_attempt.get(&attempt)
-            && let (Some((slot, _)), Some(receipt)) = (part.intent, part.receipt)
-        {
+    ) -> Result<(), StoreError> {
+        if let Some(intent) = self.transactions.parts.intent_of(attempt) {
             if !self.may_log(local, context) {
-                return Ok(false);
+                return Ok(());
             }
-            let is_in_doubt = match certainty {
-                Certainty::Known => false,
-                // The finish record may have been lost, after the coordinator learned of it.
-                Certainty::Presumed => local.predates_forced_promotion(receipt.epoch),
-                Certainty::Doubtful => true,
-            };
-            if is_in_doubt && writes(&part.request.ops) {
-                let lookup = |key: &Bytes| local.newest(context, key);
-                let body = match perform(part.request.clone(), receipt, lookup) {
-                    Ok((body, _)) => body,
-                    Err(error) => {
-                        local.ignore_if_damaged(error)?;
-                        unevaluated(part.request.clone())
-                    }
-                };
-                // A part that fails was voted as failed, so its transaction was not committed.
-                if matches!(body.outcome, Outcome::Applied(_)) {
-                    self.report_part(local, context, body, receipt, out)?;
-                }
-            }
-            let delete = vec![Op::Delete { key: slot.key() }];
-            if log_internal(local, context, &mut self.log, delete, out)?.is_err() {
-                return Ok(false);
-            }
+            self.report_if_doubtful(local, context, (attempt, intent.position), certainty, out)?;
         }
-        self.remove_part(local, attempt);
+        self.drop_part(local, context, attempt, out).map(drop)
+    }
+
+    /// Ends the attempt's part without applying it. Returns false if the disk is too full to delete the intent.
+    fn drop_part(
+        &mut self,
+        local: &mut LocalReplica,
+        context: &Context<'_>,
+        attempt: AttemptId,
+        out: &mut Vec<Effect>,
+    ) -> Result<bool, StoreError> {
+        let intent = self.transactions.parts.intent_of(attempt);
+        if let Some(key) = intent.map(|it| it.slot.key())
+            && log_internal(local, context, &mut self.log, vec![Op::Delete { key }], out)?.is_err()
+        {
+            return Ok(false);
+        }
+        self.end_part(local, attempt, intent);
         Ok(true)
     }
 
     fn on_release(&mut self, local: &LocalReplica, attempt: AttemptId, receipt: LogPosition) {
         let part = self.transactions.parts.by_attempt.get(&attempt);
-        if part.is_some_and(|part| part.is_logged) {
+        if part.is_some_and(|part| part.intent().is_some()) {
             return;
         }
-        let was_held = part.is_some_and(|part| part.receipt == Some(receipt));
-        self.remove_part(local, attempt);
+        let was_held = part.and_then(|part| part.receipt(self.epoch())) == Some(receipt);
+        self.end_part(local, attempt, None);
         let (to, kind) = ((attempt.coordinator, attempt), Kind::Released { was_held });
         self.transactions.send_committed(local, to, kind);
     }
 
-    /// Asks about the parts that have waited for a while. Their coordinators may have failed, or a message may be lost.
-    pub(super) fn ask_coordinators(
+    /// Ends the parts that must not wait any longer, and asks about the others. Their coordinators may have failed, or a
+    /// message may be lost.
+    pub(super) fn sweep_parts(
         &mut self,
         local: &LocalReplica,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {
         let patience = local.interval().scale(UNLOGGED_INTERVALS_MAX, 1);
-        let is_abandoned =
-            |part: &Part| part.intent.is_none() && context.now.since(part.prepared_at) >= patience;
-        let parts = self.transactions.parts.by_attempt.iter();
-        let abandoned = parts.filter_map(|(attempt, part)| is_abandoned(part).then_some(*attempt));
-        for attempt in Vec::from_iter(abandoned) {
-            self.remove_part(local, attempt);
+        let (state, locks) = (&mut self.transactions, self.log.locks());
+        let (mut dropped, mut refused, mut stuck, mut due) = (vec![], vec![], vec![], vec![]);
+        for (&attempt, part) in &mut state.parts.by_attempt {
+            let is_silent =
+                part.ask.is_overdue() && state.contacts.is_silent(local, attempt.coordinator, 1);
+            let is_abandoned = context.now.since(part.asked_at) >= patience;
+            match part.state() {
+                PartState::Waiting(_) | PartState::Reading if is_abandoned => dropped.push(attempt),
+                PartState::Waiting(_) if is_silent => dropped.push(attempt),
+                PartState::Waiting(_) if locks.is_parked(part.ticket) => {
+                    refused.push((attempt, Refusal::Later))
+                }
+                PartState::Waiting(terms) if !terms.may_wait && locks.waits(part.ticket) => {
+                    refused.push((attempt, Refusal::Busy))
+                }
+                _ => {
+                    stuck.extend(is_silent.then_some(part.ticket));
+                    let is_due = part.ask.take_due(context.now, local.interval(), 0);
+                    due.extend(is_due.then_some(attempt));
+                }
+            }
         }
-        let parts = self.transactions.parts.by_attempt.iter_mut();
-        let due = parts.filter_map(|(attempt, part)| {
-            let is_due = part.ask.take_due(context.now, local.interval(), 0);
-            is_due.then_some(*attempt)
-        });
-        for attempt in Vec::from_iter(due) {
-            let to = (attempt.coordinator, attempt);
-            self.transactions.send(local, context, to, Kind::Ask, out);
+        for attempt in due {
+            state.send(
+                local,
+                context,
+                (attempt.coordinator, attempt),
+                Kind::Ask,
+                out,
+            );
         }
+        for attempt in dropped {
+            self.end_part(local, attempt, None);
+        }
+        for (attempt, refusal) in refused {
+            self.refuse_part(local, context, attempt, refusal, out);
+        }
+        self.log.locks_mut().set_stuck(&stuck);
     }
 }

@@ -23,6 +23,11 @@ impl Retry {
         retry
     }
 
+    /// Whether the message has been repeated.
+    pub fn is_overdue(&self) -> bool {
+        self.intervals > 1
+    }
+
     /// Whether the message must be repeated now. If so, schedules the next repetition.
     pub fn take_due(&mut self, now: Instant, interval: Duration, bytes: usize) -> bool {
         if now < self.due {

@@ -3,13 +3,15 @@
 //! A write waits for its turn, and then runs like a new one. A read waits only for intents, because the coordinator's own
 //! part becomes visible together with the decision:
 //!
-//! - A read of one key waits for the intent that it met. Whatever it reads afterwards was the value at some time during
-//!   the read, so it need not queue behind the waiting writers.
-//! - A read without keys precedes a scan. It waits for all intents that it met, from the highest ticket down.
-//! - A read of several keys takes shared locks, because the values must be those of one moment.
+//! - A read of one key that meets an exclusive intent waits for that intent. Whatever it reads afterwards was the value at
+//!   some time during the read, because its response precedes the vote of any later intent.
+//! - A read without keys precedes a scan. It waits for all intents that it met in its range, from the highest ticket down.
+//! - Any other read takes shared locks, because the values must be those of one moment.
 
+use super::admission::too_many_waiting;
 use super::{Outgoing, Owner};
-use crate::shard::effect::{Caller, Context, Effect, Read, Write};
+use crate::request::Op;
+use crate::shard::effect::{Caller, Context, Effect, ObjectRange, Read, Write};
 use crate::shard::local::LocalReplica;
 use crate::shard::primary::Primary;
 use crate::shard::primary::locks::{Access, Ticket, Wanted};
@@ -21,14 +23,21 @@ use crate::store::StoreError;
 use crate::time::Instant;
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 
 /// The reads that wait for an intent, by its ticket.
 pub type Barriers = BTreeMap<(Ticket, Caller), Read>;
 
-pub fn too_many_waiting() -> Failure {
-    let why = "too many requests of this shard wait for transactions across shards; retry";
-    Failure::no(Reason::Overloaded, why)
+/// An orphan loses its place if it is not submitted again within this many heartbeat intervals.
+const ORPHAN_INTERVALS_MAX: u64 = 10;
+
+/// The place of an orphan in the queues of its keys.
+#[derive(Debug)]
+pub struct OrphanTurn {
+    orphan: LogPosition,
+    ticket: Ticket,
+    until: Instant,
 }
 
 impl Primary {
@@ -41,8 +50,13 @@ impl Primary {
     ) -> bool {
         let (request, locks) = (&write.request, self.log.locks());
         let has_several_keys = request.ops.len() + request.preconditions.len() > 1;
+        let meets_lock = || {
+            let wanted = Wanted::of(request);
+            let unsharable = || self.unsharable_keys(local, context, &wanted, &request.ops);
+            locks.would_wait(&wanted) || unsharable().iter().any(|key| locks.is_held(key))
+        };
         (has_several_keys && self.spans_shards(local, context, request.keys()))
-            || (!locks.is_empty() && locks.would_wait(&Wanted::of(request)))
+            || (!locks.is_empty() && meets_lock())
     }
 
     fn spans_shards<'a>(
@@ -63,17 +77,43 @@ impl Primary {
         write: Write,
         out: &mut Vec<Effect>,
     ) {
-        if !self.has_room_to_wait(local) {
-            return refuse(write.caller, too_many_waiting(), out);
-        }
         if self.spans_shards(local, context, write.request.keys()) {
             return self.coordinate_write(local, context, write, out);
         }
         let bytes = with_overhead(write.request.size());
         let wanted = Wanted::of(&write.request);
-        let ticket = self.log.locks_mut().enqueue(wanted, bytes);
-        let owner = Owner::Write(Box::new(write));
-        self.transactions.owners.insert(ticket, owner);
+        if !self.may_queue(local, context.now, &wanted, Some(write.deadline)) {
+            return refuse(write.caller, too_many_waiting(), out);
+        }
+        self.enqueue(Owner::Write(Box::new(write)), wanted, bytes);
+    }
+
+    /// Gives the orphan that has just met a lock a place in the queues, because a busy key is never free by chance.
+    pub(in crate::shard::primary) fn queue_orphan(
+        &mut self,
+        local: &LocalReplica,
+        now: Instant,
+        has_progressed: bool,
+    ) {
+        if let Some(turn) = self.transactions.orphan.take_if(|_| has_progressed) {
+            self.release(local, turn.ticket);
+        }
+        let until = now + local.interval().scale(ORPHAN_INTERVALS_MAX, 1);
+        match (
+            self.reconciler.blocked.take(),
+            &mut self.transactions.orphan,
+        ) {
+            (Some((orphan, wanted)), None) => {
+                let ticket = self.enqueue(Owner::Orphan, wanted, 0);
+                self.transactions.orphan = Some(OrphanTurn {
+                    orphan,
+                    ticket,
+                    until,
+                });
+            }
+            (Some((orphan, _)), Some(turn)) if turn.orphan == orphan => turn.until = until,
+            _ => {}
+        }
     }
 
     pub(super) fn grant_write(
@@ -103,10 +143,10 @@ impl Primary {
         let state = &self.transactions;
         let is_finishing = state.parts.is_finishing(local);
         let is_stale = |key: &Bytes| {
-            self.intent_on(key).is_some() || (is_finishing && local.has_uncommitted_write(key))
+            self.has_intent_on(key) || (is_finishing && local.has_uncommitted_write(key))
         };
         let meets_intent = || match keys {
-            [] => is_finishing || self.writing_intent_before(Ticket(u64::MAX)).is_some(),
+            [] => is_finishing || self.writing_intent_before(Ticket(u64::MAX), None).is_some(),
             keys => keys.iter().any(is_stale),
         };
         state.is_unreadable
@@ -114,10 +154,18 @@ impl Primary {
             || ((is_finishing || !self.log.locks().is_empty()) && meets_intent())
     }
 
-    /// Returns the ticket of the intent that will write the key.
-    fn intent_on(&self, key: &[u8]) -> Option<Ticket> {
-        let ticket = self.log.locks().writer(key)?;
-        matches!(self.transactions.owners.get(&ticket), Some(Owner::Part(_))).then_some(ticket)
+    /// Whether an intent may write the key.
+    fn has_intent_on(&self, key: &[u8]) -> bool {
+        let is_part = |it| matches!(self.transactions.owners.get(it), Some(Owner::Part(_)));
+        let holders = self.log.locks().holders(key);
+        holders.is_some_and(|(access, it)| access != Access::Shared && it.iter().any(is_part))
+    }
+
+    /// Returns the ticket of the intent that holds the key alone.
+    fn exclusive_intent_on(&self, key: &[u8]) -> Option<Ticket> {
+        let (access, holders) = self.log.locks().holders(key)?;
+        let is_alone = access == Access::Exclusive && holders.len() == 1;
+        (is_alone && self.has_intent_on(key)).then(|| holders[0])
     }
 
     /// Serves a read once the transactions allow it.
@@ -128,39 +176,62 @@ impl Primary {
         read: Read,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let has_room = self.has_room_to_wait(local).then_some(());
         let checked = self.check_serving(local, context);
-        let checked = checked.and(self.transactions.check_readable());
-        if let Err(failure) = checked.and(has_room.ok_or_else(too_many_waiting)) {
+        if let Err(failure) = checked.and(self.transactions.check_readable()) {
             reads::refuse(read, failure, out);
-            return Ok(());
-        }
-        let intent = read.keys.first().and_then(|key| self.intent_on(key));
-        match &read.keys[..] {
-            [] => self.await_intent(local, read, self.writing_intent_before(Ticket(u64::MAX))),
-            [_] if intent.is_some() => self.await_intent(local, read, intent),
-            keys if self.spans_shards(local, context, keys.iter()) => {
-                self.coordinate_read(local, context, read, out)
-            }
-            keys => {
-                let bytes = with_overhead(keys.iter().map(Bytes::len).sum());
-                let wanted = Wanted::of_keys(keys.iter().map(|key| (key, Access::Shared)));
-                let ticket = self.log.locks_mut().enqueue(wanted, bytes);
-                let owner = Owner::Read(Box::new(read));
-                self.transactions.owners.insert(ticket, owner);
-            }
+        } else if self.spans_shards(local, context, read.keys.iter()) {
+            self.coordinate_read(local, context, read, out);
+        } else {
+            self.queue_read(local, context.now, read, out);
         }
         self.advance_transactions(local, context, out)
     }
 
-    /// Returns the highest ticket below `ticket` whose intent will change objects.
-    fn writing_intent_before(&self, ticket: Ticket) -> Option<Ticket> {
-        let state = &self.transactions;
-        let mut owners = state.owners.range(..ticket).rev();
-        owners.find_map(|(ticket, owner)| match owner {
-            Owner::Part(attempt) => state.parts.is_writing(*attempt).then_some(*ticket),
+    fn queue_read(
+        &mut self,
+        local: &LocalReplica,
+        now: Instant,
+        read: Read,
+        out: &mut Vec<Effect>,
+    ) {
+        let intent = match &read.keys[..] {
+            [] => self.writing_intent_before(Ticket(u64::MAX), read.range.as_deref()),
+            [key] => self.exclusive_intent_on(key),
             _ => None,
+        };
+        let wanted = Wanted::of_keys(read.keys.iter().map(|key| (key, Access::Shared)));
+        let has_room = match intent {
+            Some(ticket) => self.has_room_to_wait(local, self.barriers_of(ticket).next().is_some()),
+            None => self.may_queue(local, now, &wanted, Some(read.deadline)),
+        };
+        if !has_room {
+            reads::refuse(read, too_many_waiting(), out);
+        } else if intent.is_some() || read.keys.is_empty() {
+            self.await_intent(local, read, intent);
+        } else {
+            let bytes = with_overhead(read.keys.iter().map(Bytes::len).sum());
+            self.enqueue(Owner::Read(Box::new(read)), wanted, bytes);
+        }
+    }
+
+    /// Returns the highest ticket below `ticket` whose intent will change objects in the range, or anywhere without a range.
+    fn writing_intent_before(&self, ticket: Ticket, range: Option<&ObjectRange>) -> Option<Ticket> {
+        let state = &self.transactions;
+        let matters =
+            |op: &Op| !matches!(op, Op::Get { .. }) && range.is_none_or(|it| it.contains(op.key()));
+        let mut owners = state.owners.range(..ticket).rev();
+        owners.find_map(|(ticket, owner)| {
+            let Owner::Part(attempt) = owner else {
+                return None;
+            };
+            let part = state.parts.get(*attempt);
+            (part.intent().is_some() && part.request.ops.iter().any(matters)).then_some(*ticket)
         })
+    }
+
+    fn barriers_of(&self, ticket: Ticket) -> impl Iterator<Item = (Ticket, Caller)> {
+        let of_ticket = (ticket, Caller(0))..=(ticket, Caller(u64::MAX));
+        self.transactions.barriers.range(of_ticket).map(|it| *it.0)
     }
 
     /// Queues the read behind the intent. Without an intent, the read only waits for the commit.
@@ -173,17 +244,13 @@ impl Primary {
     }
 
     pub(super) fn wake_barriers(&mut self, local: &LocalReplica, ticket: Ticket) {
-        let of_ticket = (ticket, Caller(0))..=(ticket, Caller(u64::MAX));
-        let barriers = self.transactions.barriers.range(of_ticket);
-        let woken = Vec::from_iter(barriers.map(|(key, _)| *key));
-        if woken.is_empty() {
-            return;
-        }
-        let next = self.writing_intent_before(ticket);
-        for key in woken {
+        for key in Vec::from_iter(self.barriers_of(ticket)) {
             let read = self.transactions.barriers.remove(&key);
             let read = read.expect("the key was just found");
-            let next = next.filter(|_| read.keys.is_empty());
+            let next = match read.keys.is_empty() {
+                true => self.writing_intent_before(ticket, read.range.as_deref()),
+                false => None,
+            };
             self.await_intent(local, read, next);
         }
     }
@@ -238,6 +305,9 @@ impl Primary {
         let failure =
             |deadline| (now >= deadline).then(|| Failure::no(Reason::DeadlinePassed, why));
         self.refuse_waiting(local, failure, out);
+        if let Some(turn) = self.transactions.orphan.take_if(|it| now >= it.until) {
+            self.release(local, turn.ticket);
+        }
     }
 
     /// Refuses each waiting request for whose deadline `failure` returns an error.

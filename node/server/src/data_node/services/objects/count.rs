@@ -173,7 +173,7 @@ async fn count_part(
 ) -> Result<KeyCount, Failure> {
     let until = Instant::now() + Duration::from_millis(deadline_ms(request.deadline_ms));
     let keys = range::user_keys(&request.prefix, &request.start, &request.end);
-    let after = cursor.after.clone();
+    let (after, awaited) = (cursor.after.clone(), keys.clone());
     let read = move |database: &Database| {
         database.count_keys(
             shard,
@@ -183,7 +183,7 @@ async fn count_part(
             COUNT_BYTES_MAX,
         )
     };
-    let failure = match range::read_local(node, shard, level, until, read).await {
+    let failure = match range::read_local(node, shard, &awaited, level, until, read).await {
         Ok(counted) => return Ok(counted.result),
         Err(failure) => failure,
     };

@@ -1,5 +1,8 @@
 //! Forwards a write or a read to the primary of its shard: on a [link](crate::data_node::links) if one takes it, and
 //! otherwise in a call of its own.
+//!
+//! If the managers report the network to the primary's node as broken, a third node forwards the request once more. That node
+//! gets half of the time, so two nodes that both cannot reach the primary do not pass a request back and forth for long.
 
 use super::write::{RESPONSE_MARGIN, Trace, time_left};
 use crate::data_node::etcd;
@@ -56,13 +59,20 @@ impl ForwardedWrite<'_> {
         Box::pin(self.call_while_primary(request, broke)).await
     }
 
+    /// A function call depends on the node that has built it, and takes no relay.
+    fn relay(&self, request: &v1::ExecuteRequest) -> Option<NodeId> {
+        self.node
+            .relay_to(self.to)
+            .filter(|_| request.call.is_none())
+    }
+
     fn send_on_link(&self, request: &mut v1::ExecuteRequest) -> Result<Option<Response>, Failure> {
         let context = self.node.tracer.without_span(self.trace.parent);
         if self.trace.span.is_some() || context.is_some_and(|context| context.sampled) {
             // The trace context is a header of the call.
             return Ok(None);
         }
-        if may_return_much_data(request) {
+        if may_return_much_data(request) || self.relay(request).is_some() {
             return Ok(None);
         }
         let route = Route {
@@ -120,9 +130,10 @@ impl ForwardedWrite<'_> {
         is_retry: bool,
     ) -> Result<v1::ExecuteResponse, Failure> {
         let timeout = time_left(self.deadline, clock::now())?;
+        let relay = self.relay(request);
         let client = self
             .node
-            .objects_client_for(self.to, request.encoded_len())?;
+            .objects_client_for(relay.unwrap_or(self.to), request.encoded_len())?;
         let span = self.trace.span.as_ref();
         let span = span.map(|span| span.handle().begin("forward", Kind::Client));
         let context = match &span {
@@ -135,8 +146,8 @@ impl ForwardedWrite<'_> {
         let mut is_first = !is_retry;
         let execute = || {
             let mut request = v1::ExecuteRequest {
-                refuse_forwarding: true,
-                deadline_ms: primary_deadline_ms(timeout),
+                refuse_forwarding: relay.is_none(),
+                deadline_ms: primary_deadline_ms(relay.map_or(timeout, |_| timeout / 2)),
                 ..request.clone()
             };
             if let Some(call) = &mut request.call {
@@ -182,15 +193,21 @@ pub(super) async fn read(
 ) -> Result<v1::ReadResponse, Failure> {
     request.refuse_forwarding = true;
     let deadline = arrived + CoreDuration::from_millis(deadline_ms(request.deadline_ms));
+    let relay = node.relay_to(to);
+    if relay.is_some() {
+        request.refuse_forwarding = false;
+        request.deadline_ms = primary_deadline_ms(time_left(deadline, clock::now())? / 2);
+    }
     let route = Route {
         to,
         caller,
         is_unsampled: false,
     };
     let mut failure = None;
-    if let Some(response) = node
-        .links
-        .send(&route, &Item::read(request, clock::now(), deadline))
+    if relay.is_none()
+        && let Some(response) = node
+            .links
+            .send(&route, &Item::read(request, clock::now(), deadline))
     {
         match response.await {
             Ok(ResponseKind::Read(response)) => return Ok(response),
@@ -202,7 +219,16 @@ pub(super) async fn read(
     }
     let result = match failure {
         Some(failure) => Err(failure),
-        None => Box::pin(call_read(node, caller, to, request, deadline)).await,
+        None => {
+            Box::pin(call_read(
+                node,
+                caller,
+                relay.unwrap_or(to),
+                request,
+                deadline,
+            ))
+            .await
+        }
     };
     result.map_err(|failure| Failure {
         applied: Applied::No,

@@ -66,6 +66,7 @@ pub(super) async fn check_before(
     node: &Node,
     level: ReadLevel,
     shards: &[(ShardId, LogPosition)],
+    range: &ObjectRange,
     until: Instant,
 ) -> Result<Vec<Result<(), Failure>>, Failure> {
     let ids = Vec::from_iter(shards.iter().map(|(shard, _)| *shard));
@@ -77,7 +78,7 @@ pub(super) async fn check_before(
             // The store may not yet contain all committed, and thus acknowledged, writes.
             let required = match level {
                 ReadLevel::Primary if view.has_intents => {
-                    wait_for_intents(node, shard, until).await?
+                    wait_for_intents(node, shard, range, until).await?
                 }
                 ReadLevel::Primary => view.report.committed,
                 ReadLevel::Any => minimum,
@@ -152,11 +153,12 @@ pub(super) async fn check_after(
 pub(super) async fn read_local<T: Send + 'static>(
     node: &Node,
     shard: ShardId,
+    range: &ObjectRange,
     level: ReadLevel,
     until: Instant,
     read: impl FnOnce(&Database) -> Result<Scanned<T>, StoreError> + Send + 'static,
 ) -> Result<Scanned<T>, Failure> {
-    let checked = check_before(node, level, &[(shard, LogPosition::ZERO)], until).await?;
+    let checked = check_before(node, level, &[(shard, LogPosition::ZERO)], range, until).await?;
     checked.into_iter().collect::<Result<(), _>>()?;
     let scanned = node.read_replica(shard, read).await?;
     let scanned = scanned.map_err(|error| store_failure(&error))?;
@@ -179,16 +181,18 @@ pub(super) async fn wait_until_fresh(
     Ok(response.token)
 }
 
-/// Waits until the primary has applied or dropped the parts of transactions that it has in doubt now. A transaction is
-/// acknowledged before all its parts are applied. Returns the committed position at that time.
+/// Waits until the primary has applied or dropped the parts of transactions that it has in doubt in the range now. A
+/// transaction is acknowledged before all its parts are applied. Returns the committed position at that time.
 async fn wait_for_intents(
     node: &Node,
     shard: ShardId,
+    range: &ObjectRange,
     until: Instant,
 ) -> Result<LogPosition, Failure> {
     let left = until.saturating_duration_since(Instant::now());
     let deadline = clock::now() + CoreDuration(left.as_micros() as u64);
-    wait_until_fresh(node, shard, ReadMode::Fresh(Freshness::Unexpired, deadline)).await
+    let mode = ReadMode::BeforeScan(Freshness::Unexpired, deadline, Box::new(range.clone()));
+    wait_until_fresh(node, shard, mode).await
 }
 
 /// Waits until the replica knows that `position` is durable.

@@ -30,6 +30,7 @@ use understudy_protocol::shard::{Freshness, ReadLevel};
 use understudy_protocol::time::Duration as CoreDuration;
 use understudy_runtime::access::Principal;
 use understudy_runtime::clock;
+use understudy_store::storage::ObjectRange;
 use understudy_wire as wire;
 use understudy_wire::deadline::deadline_ms;
 
@@ -64,7 +65,13 @@ impl ScanLevel {
         Ok(level)
     }
 
-    fn read_mode(&self, request: &v1::ScanRequest, index: u32, wait: Duration) -> ReadMode {
+    fn read_mode(
+        &self,
+        request: &v1::ScanRequest,
+        index: u32,
+        keys: &ObjectRange,
+        wait: Duration,
+    ) -> ReadMode {
         let freshness = match self {
             ScanLevel::Now(level) => return ReadMode::Now(*level),
             ScanLevel::Bounded(freshness) => freshness.clone(),
@@ -78,7 +85,7 @@ impl ScanLevel {
             }
         };
         let wait = CoreDuration::from_millis(wait.as_millis() as u64);
-        ReadMode::Fresh(freshness, clock::now() + wait)
+        ReadMode::BeforeScan(freshness, clock::now() + wait, Box::new(keys.clone()))
     }
 }
 

@@ -91,7 +91,12 @@ impl History for Branch {
 
 fn add(name: &'static str, delta: i64) -> Op {
     let (key, name) = (KEY, name.into());
-    Op::Add { key, name, delta }
+    Op::Add {
+        no_result: false,
+        key,
+        name,
+        delta,
+    }
 }
 
 fn set(name: &'static str, value: &'static str) -> Op {

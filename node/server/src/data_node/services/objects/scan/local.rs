@@ -14,7 +14,7 @@ use understudy_proto::failure::Failure;
 use understudy_proto::{LogPosition, ShardId, v1};
 use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::store::StoreError;
-use understudy_store::storage::Database;
+use understudy_store::storage::{Database, ObjectRange};
 use understudy_wire as wire;
 
 /// The shards of a group, sorted by whether the local replica can serve them.
@@ -37,19 +37,26 @@ pub(super) async fn read(
         readable: Vec::from_iter(shards.iter().map(|shard| (*shard, LogPosition::ZERO))),
         refused: Vec::new(),
     };
+    let last = Direction::of(&query).parse_token(&query.page_token)?;
+    let mut keys = range::user_keys(&query.prefix, &query.start, &query.end);
+    match (&last, Direction::of(&query)) {
+        (Some(last), Direction::Forward) => keys.start = keys.start.max(last.clone()),
+        (Some(_), Direction::Reverse) => keys.end = keys.end.min(last.clone()),
+        (None, _) => {}
+    }
     let level = match scan.level {
         ScanLevel::Now(level) => level,
         ScanLevel::Session | ScanLevel::Bounded(_) => {
-            selection.wait_until_fresh().await?;
+            selection.wait_until_fresh(&keys).await?;
             ReadLevel::Any
         }
     };
     let required = selection.readable.iter();
     let required = Vec::from_iter(required.map(|((_, shard), minimum)| (*shard, *minimum)));
-    selection.retain(range::check_before(node, level, &required, until).await?)?;
+    selection.retain(range::check_before(node, level, &required, &keys, until).await?)?;
     loop {
         let (readable, query) = (selection.readable.clone(), query.clone());
-        let last = Direction::of(&query).parse_token(&query.page_token)?;
+        let last = last.clone();
         let read =
             move |database: &Database| Ok(merge(database, &readable, &query, last.as_deref()));
         let merged = node.read_store(read).await?;
@@ -76,7 +83,7 @@ impl Selection<'_> {
 
     /// Waits, like reads of no keys, until the replicas are fresh enough for a bounded or session scan. After that, the
     /// scan only checks that the position that a replica reached is still in its log.
-    async fn wait_until_fresh(&mut self) -> Result<(), Failure> {
+    async fn wait_until_fresh(&mut self, keys: &ObjectRange) -> Result<(), Failure> {
         let scan = self.scan;
         let mut waits = Vec::with_capacity(self.readable.len());
         for &((index, shard), _) in &self.readable {
@@ -84,7 +91,7 @@ impl Selection<'_> {
                 true => scan.timeout() / LOCAL_WAIT_DIVISOR,
                 false => scan.timeout(),
             };
-            let mode = scan.level.read_mode(&scan.request, index, wait);
+            let mode = scan.level.read_mode(&scan.request, index, keys, wait);
             waits.push(range::wait_until_fresh(scan.node, shard, mode));
         }
         let reached = join_all(waits).await;

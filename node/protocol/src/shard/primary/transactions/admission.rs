@@ -1,0 +1,116 @@
+//! Decides whether a request may wait for its locks, and whether it may share them when its turn comes.
+
+use super::{OUTBOX_MAX, Owner};
+use crate::request::Op;
+use crate::shard::effect::Context;
+use crate::shard::local::LocalReplica;
+use crate::shard::primary::locks::{Access, Ticket, Wanted, has_room_to_add};
+use crate::shard::primary::object_expiry::{deletion_time, is_due};
+use crate::shard::primary::{Primary, pending_bytes};
+use crate::time::{Duration, Instant};
+use bytes::Bytes;
+use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::limits::LOCK_REQUESTS_MAX;
+
+/// A key with this many requests is *contended*.
+const CONTENDED_REQUESTS: usize = 8;
+/// A request needs this many times its expected wait, because the estimate is rough and other shards take time too.
+const TIME_MARGIN: u64 = 2;
+
+fn lacks_time(expected: Duration, left: Duration) -> bool {
+    expected.scale(TIME_MARGIN, 1) > left
+}
+
+pub fn too_many_waiting() -> Failure {
+    let why = "too many requests wait for the locks of transactions across shards; retry";
+    Failure::no(Reason::Overloaded, why)
+}
+
+impl Primary {
+    /// Whether the limits allow one more transaction, part or waiting request. Records are admitted without regard to this
+    /// memory, because only records free it.
+    ///
+    /// Requests that will wait for long get three quarters of each limit, so that they leave room for the others.
+    pub(super) fn has_room_to_wait(&self, local: &LocalReplica, waits_long: bool) -> bool {
+        let share = |limit: usize| if waits_long { limit / 4 * 3 } else { limit };
+        let state = &self.transactions;
+        let waiting = self.log.locks().len() + state.barriers.len();
+        let own = self.pending_bytes() + self.transaction_bytes();
+        let limit = share(local.settings().steps.pending_bytes);
+        waiting.max(state.attempts.callers()) < share(LOCK_REQUESTS_MAX)
+            && state.outbox.len() < OUTBOX_MAX
+            && pending_bytes::has_room(own, self.other_pending_bytes, limit)
+    }
+
+    /// Whether there is room for the request, and its turn will probably come well before its deadline.
+    pub(super) fn may_queue(
+        &self,
+        local: &LocalReplica,
+        now: Instant,
+        wanted: &Wanted,
+        deadline: Option<Instant>,
+    ) -> bool {
+        let (requests, wait) = self.log.locks().contention(wanted);
+        let is_contended = requests >= CONTENDED_REQUESTS;
+        let is_late = deadline.is_some_and(|at| lacks_time(wait, at.since(now)));
+        !(is_contended && is_late) && self.has_room_to_wait(local, is_contended)
+    }
+
+    /// Whether the request would probably time out during its turn, and so block others in vain.
+    pub(super) fn is_turn_wasted(&self, now: Instant, ticket: Ticket, deadline: Instant) -> bool {
+        lacks_time(self.log.locks().cost_of_turn(ticket), deadline.since(now))
+    }
+
+    /// Returns the keys that the request cannot share in their present state: due objects, which must be deleted first, and
+    /// counters on which the order of additions may matter. An unreadable object is not shared either.
+    pub(super) fn unsharable_keys(
+        &self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        wanted: &Wanted,
+        ops: &[Op],
+    ) -> Vec<Bytes> {
+        let may_expire = self.log.upcoming().earliest_ms();
+        let time =
+            may_expire.and_then(|at| deletion_time(local, context).filter(|it| it.has_reached(at)));
+        let is_unsharable = |(key, access): &&(Bytes, Access)| {
+            let time = time.filter(|_| *access == Access::Add || self.log.locks().is_held(key));
+            if *access == Access::Exclusive || (*access == Access::Shared && time.is_none()) {
+                return false;
+            }
+            let Ok(object) = local.newest(context, key) else {
+                return true;
+            };
+            let object = object.as_ref();
+            let lacks_room = |op: &Op| match op {
+                Op::Add { name, .. } => op.key() == key && !has_room_to_add(object, name),
+                _ => false,
+            };
+            let must_expire = object.zip(time).is_some_and(|(it, time)| is_due(it, time));
+            must_expire || ops.iter().any(lacks_room)
+        };
+        let keys = wanted.keys().iter().filter(is_unsharable);
+        keys.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// Makes a waiting request want its unsharable keys exclusively. Returns whether it had any.
+    pub(super) fn upgrade_locks(
+        &mut self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        ticket: Ticket,
+    ) -> bool {
+        let state = &self.transactions;
+        let ops = match &state.owners[&ticket] {
+            Owner::Write(write) => &write.request.ops[..],
+            Owner::Attempt(number) => &state.attempts.get(*number).own_part().ops,
+            Owner::Part(attempt) => &state.parts.get(*attempt).request.ops,
+            Owner::Read(_) | Owner::Orphan => &[],
+        };
+        let keys = self.unsharable_keys(local, context, self.log.locks().wanted(ticket), ops);
+        for key in &keys {
+            self.log.locks_mut().upgrade(ticket, key);
+        }
+        !keys.is_empty()
+    }
+}

@@ -1,0 +1,145 @@
+//! Finds out which shards of the namespace respond, and on which route.
+//!
+//! A primary probes each shard whose response is overdue. A probe is a `Release` of attempt number 0, which never exists.
+//! Every version responds to that message, but only under a lease and once its log is committed. So a shard is *silent* if
+//! it is down, is unreachable, or cannot commit.
+//!
+//! If direct probes fail, further ones try the other nodes as relays. A relay that works carries all messages to the
+//! shard, until a direct probe succeeds again. No invariant but progress depends on this file.
+
+use super::{Outgoing, SWEEP_EVERY};
+use crate::features::Feature;
+use crate::shard::effect::{Context, Effect};
+use crate::shard::local::LocalReplica;
+use crate::shard::primary::Primary;
+use crate::time::{Duration, Instant};
+use crate::transaction::{AttemptId, Kind, Route, TransactionMessage};
+use std::collections::{BTreeMap, BTreeSet};
+use understudy_proto::LogPosition;
+
+// These times are in heartbeat intervals.
+const PROBE_EVERY: u64 = 2;
+const TRY_RELAYS_AFTER: u64 = 4;
+const SILENT_AFTER: u64 = 10;
+
+const PROBE_NUMBER: u64 = 0;
+
+/// The shards that have ever been overdue, by index.
+#[derive(Debug, Default)]
+pub struct Contacts(BTreeMap<u32, Contact>);
+
+#[derive(Debug, Default)]
+struct Contact {
+    /// The time for which the shard has been awaited since its last response to a probe. Only sweeps add to this time, so
+    /// a pause of this process makes no shard silent.
+    silence: Duration,
+    next_probe: Instant,
+    probes: usize,
+    route: Route,
+    /// Until then, relayed messages are taken for late ones, because a direct probe has succeeded.
+    direct_until: Instant,
+}
+
+impl Contacts {
+    /// Whether the shard has been silent for `factor` times the usual patience.
+    pub fn is_silent(&self, local: &LocalReplica, shard: u32, factor: u64) -> bool {
+        let contact = self.0.get(&shard);
+        contact.is_some_and(|it| it.silence >= local.interval().scale(SILENT_AFTER * factor, 1))
+    }
+
+    pub fn route(&self, shard: u32) -> Route {
+        self.0.get(&shard).map_or(Route::Direct, |it| it.route)
+    }
+}
+
+impl Primary {
+    /// Learns from the message's route. Returns true if the message was a probe or the response to one, and is handled.
+    pub(super) fn on_contact(
+        &mut self,
+        local: &LocalReplica,
+        now: Instant,
+        message: &TransactionMessage,
+    ) -> bool {
+        let (is_probe, back) = (
+            message.attempt.number == PROBE_NUMBER,
+            message.route.reversed(),
+        );
+        if !is_probe && back == Route::Direct {
+            return false;
+        }
+        let contact = self
+            .transactions
+            .contacts
+            .0
+            .entry(message.from)
+            .or_default();
+        match message.kind {
+            Kind::Release { .. } if is_probe => {
+                let response = Outgoing::ProbeResponse(message.attempt, back);
+                self.transactions.after_commit(local, response);
+                return true;
+            }
+            _ if back == Route::Direct => {
+                contact.direct_until = now + local.interval().scale(SILENT_AFTER, 1);
+                contact.route = back;
+            }
+            _ if now >= contact.direct_until => contact.route = back,
+            _ => {}
+        }
+        if is_probe {
+            contact.silence = Duration::ZERO;
+        }
+        is_probe
+    }
+
+    /// Probes the overdue shards, and those that are reached through a relay. This shard is silent while it cannot log.
+    pub(super) fn sweep_contacts(
+        &mut self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        out: &mut Vec<Effect>,
+    ) {
+        let (may_log, epoch) = (self.may_log(local, context), self.epoch());
+        let state = &mut self.transactions;
+        let Some(own) = state.layout.map(|it| it.index(local.shard())) else {
+            return;
+        };
+        let mut overdue = BTreeSet::from_iter(state.attempts.overdue_shards());
+        overdue.extend(state.parts.overdue_shards());
+        overdue.extend(state.decisions.overdue_shards());
+        overdue.insert(own);
+        for shard in &overdue {
+            let contact = state.contacts.0.entry(*shard).or_default();
+            contact.silence = match *shard == own && may_log {
+                true => Duration::ZERO,
+                false => contact.silence + SWEEP_EVERY.min(local.interval()),
+            };
+        }
+        let mut probes = Vec::new();
+        for (&shard, contact) in &mut state.contacts.0 {
+            let is_needed = overdue.contains(&shard) || contact.route != Route::Direct;
+            if shard == own || !is_needed || context.now < contact.next_probe {
+                continue;
+            }
+            contact.next_probe = context.now + local.interval().scale(PROBE_EVERY, 1);
+            probes.push((shard, Route::Direct));
+            if contact.silence >= local.interval().scale(TRY_RELAYS_AFTER, 1)
+                && context.stored.may_use(Feature::Ledgers)
+            {
+                contact.probes += 1;
+                probes.push((shard, Route::ViaAny(contact.probes + own as usize)));
+            }
+        }
+        let attempt = AttemptId {
+            coordinator: own,
+            epoch,
+            number: PROBE_NUMBER,
+        };
+        for (shard, route) in probes {
+            let probe = Kind::Release {
+                receipt: LogPosition::ZERO,
+            };
+            state.send_on(route, local, context, (shard, attempt), probe, out);
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Tests that a busy key, an overloaded key or a failed shard does not stop other requests.
+
+use super::cluster::{Cluster, Sent};
+use super::requests::{add, add_no_result, counters};
+use understudy_proto::NodeId;
+use understudy_proto::failure::Reason;
+use understudy_protocol::transaction::Route;
+
+/// Lets time pass. Each message takes 10 ms, unless `arrives` rejects it.
+fn run_for(cluster: &mut Cluster, ms: u64, arrives: impl Fn(&Sent) -> bool) {
+    for _ in 0..ms / 10 {
+        for sent in std::mem::take(&mut cluster.in_flight)
+            .into_iter()
+            .filter(&arrives)
+        {
+            cluster.deliver(sent);
+        }
+        cluster.wait(10);
+    }
+}
+
+fn without(shard: u32) -> impl Fn(&Sent) -> bool {
+    move |sent| sent.to != shard && sent.message.from != shard
+}
+
+#[test]
+fn a_transaction_waits_for_a_failed_shard_without_its_locks() {
+    for (level, is_reachable) in [(16, false), (17, false), (17, true)] {
+        let mut cluster = Cluster::new();
+        cluster.set_level(level);
+        cluster.pause(2);
+        let transfer = cluster.write(vec![add("a0", -1), add("b1", -1), add("c2", 2)]);
+        let read = cluster.read(&["a0", "c2"]);
+        run_for(&mut cluster, 1_500, |it| is_reachable || without(2)(it));
+        cluster.write(vec![add("a0", -1), add("c2", 1)]);
+        for name in ["a0", "b1"] {
+            let deposit = cluster.write(vec![add(name, 5)]);
+            assert_eq!(cluster.outcome(deposit), counters(&[105]));
+        }
+        cluster.resume(2);
+        cluster.settle();
+        assert!(cluster.replies[&transfer].is_ok() && cluster.reads[&read].is_ok());
+        assert_eq!(cluster.balances(), [103, 104, 103]);
+    }
+}
+
+#[test]
+fn requests_that_wait_for_a_key_in_doubt_block_no_other_key_and_no_addition() {
+    let mut cluster = Cluster::new();
+    cluster.write(vec![add("A2", -1), add_no_result("b1", 1)]);
+    cluster.run_until("vote 1>2");
+    let read = cluster.read(&["b1"]);
+    for other in ["a0", "d0", "d1"] {
+        cluster.write(vec![add(other, 1), add("b1", 1)]);
+    }
+    run_for(&mut cluster, 1_500, without(2));
+    let healthy = cluster.write(vec![
+        add("a0", 1),
+        add("d0", 1),
+        add("d1", 1),
+        add_no_result("b1", 1),
+    ]);
+    run_for(&mut cluster, 100, without(2));
+    assert!(cluster.replies[&healthy].is_ok() && cluster.is_waiting(read));
+    cluster.settle();
+    assert_eq!(cluster.balances(), [102, 105, 100]);
+}
+
+#[test]
+fn a_shard_whose_commits_outlast_the_patience_still_completes_transactions() {
+    let mut cluster = Cluster::new();
+    let (_, caller) = cluster.begin_transfer();
+    for _ in 0..4 {
+        cluster.pause(1);
+        run_for(&mut cluster, 1_500, |_| true);
+        cluster.resume(1);
+    }
+    assert_eq!(cluster.outcome(caller), counters(&[90, 110]));
+}
+
+#[test]
+fn messages_take_a_relay_only_while_the_link_is_broken() {
+    for broken_from in [&[0][..], &[1], &[0, 1]] {
+        let mut cluster = Cluster::new();
+        let (_, caller) = cluster.begin_transfer();
+        let is_relayed = |it: &Sent| it.message.route == Route::RelayedBy(NodeId(5));
+        run_for(&mut cluster, 2_000, |it| {
+            is_relayed(it) || !broken_from.contains(&it.message.from)
+        });
+        assert_eq!(cluster.outcome(caller), counters(&[90, 110]));
+        for round in 0..8 {
+            cluster.begin_transfer();
+            run_for(&mut cluster, 200, |it| {
+                assert!(round < 4 || !is_relayed(it));
+                true
+            });
+        }
+        assert_eq!(cluster.balances(), [10, 190, 100]);
+    }
+}
+
+#[test]
+fn a_key_keeps_its_capacity_at_three_times_that_load() {
+    // The hot key is at the coordinator or at a participant. A turn takes two messages of 10 ms.
+    for hot in ["a0", "z0", "z2"] {
+        let mut cluster = Cluster::new();
+        cluster.timeout_ms = 1_000;
+        let mut callers = Vec::new();
+        for number in 0..750 {
+            callers.push(cluster.write(vec![add(&format!("payer{number}-1"), -1), add(hot, 1)]));
+            run_for(&mut cluster, 10 * (number % 3).min(1), |_| true);
+        }
+        run_for(&mut cluster, 1_100, |_| true);
+        let refusals = callers[450..]
+            .iter()
+            .filter_map(|it| cluster.replies[it].as_ref().err());
+        let reasons = Vec::from_iter(refusals.map(|it| it.reason));
+        assert!(
+            (180..=220).contains(&reasons.len()),
+            "{hot}: {}",
+            reasons.len()
+        );
+        assert!(reasons.iter().all(|it| *it == Reason::Overloaded), "{hot}");
+    }
+}
+
+#[test]
+fn an_orphan_gets_a_turn_at_a_key_that_is_never_free() {
+    let mut cluster = Cluster::new();
+    cluster.lose_secondary(1);
+    cluster.write(vec![add("b1", -100)]);
+    cluster.force_promotion(1);
+    for number in 0..200 {
+        cluster.write(vec![
+            add(&format!("a{number}-0"), -1),
+            add_no_result("b1", 1),
+        ]);
+        run_for(&mut cluster, 10, |_| true);
+        if number == 5 {
+            cluster.begin_rejoin(1);
+        }
+    }
+    assert_eq!(cluster.conflicts(1).len(), 1);
+    cluster.settle();
+    assert_eq!(cluster.balance("b1"), 300);
+}
