@@ -59,11 +59,13 @@ fn if_absent(key: &Bytes, absent: bool) -> Vec<Precondition> {
 impl Simulation {
     /// Runs the seed's trial, and returns whether it has one.
     pub(super) fn run_progress_trial(&mut self) -> Result<bool, String> {
+        // Some worlds have memory for only one or two requests in a shard.
+        let has_memory = self.env.world.cluster.steps.pending_bytes >= 1 << 20;
         let result = match self.env.seed % 32 {
             0 | 12 | 24 => self.try_broken_link(),
-            4 | 16 | 28 => self.try_silent_shard(),
+            4 | 16 | 28 if has_memory => self.try_silent_shard(),
             8 => self.try_busy_offer(),
-            20 => self.try_overload(),
+            20 if has_memory => self.try_overload(),
             _ => return Ok(false),
         };
         self.env.network.heal();

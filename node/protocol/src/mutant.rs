@@ -256,6 +256,7 @@ impl Mutant {
         Mutant::CompareOnlyOutcomes,
         Mutant::FencedRuns,
         Mutant::CountWhatIsStaged,
+        Mutant::ReadAwaitsOneAdd,
         Mutant::AttemptsShareId,
     ];
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 use understudy_client::{
     Expiry, Found, LogPosition, Object, ObjectWithExpiry, ReadLevel, Value as ObjectValue,
 };
+use understudy_proto::shard_of_key::shard_index;
 use understudy_wire::json::found_json;
 
 #[derive(Debug, clap::Args)]
@@ -112,14 +113,25 @@ pub async fn run(args: Args) -> CommandResult {
 type Response = (Found, Vec<Option<Expiry>>);
 
 /// Divides the response to a read of several keys into one response for each key.
-fn split((mut found, expiries): Response) -> Vec<Response> {
+///
+/// The response's token belongs to the shard of the smallest key. In any other shard, only the object's own position is known.
+fn split((mut found, expiries): Response, keys: &[Bytes], shards: u32) -> Vec<Response> {
     let objects = std::mem::take(&mut found.objects);
-    let of_key = |(object, expiry)| {
+    let coordinator = keys.iter().min().map(|key| shard_index(key, shards));
+    let of_key = |((object, expiry), key): ((Option<Object>, _), &Bytes)| {
         let mut found = found.clone();
+        if Some(shard_index(key, shards)) != coordinator {
+            found.token = object.as_ref().map_or(LogPosition::ZERO, |it| it.pair);
+        }
         found.objects.push(object);
         (found, vec![expiry])
     };
-    objects.into_iter().zip(expiries).map(of_key).collect()
+    objects
+        .into_iter()
+        .zip(expiries)
+        .zip(keys)
+        .map(of_key)
+        .collect()
 }
 
 /// Returns the object of a response for one key.
@@ -155,7 +167,11 @@ impl Args {
             let route =
                 route.map_err(|error| CommandError::of(describe("read", &keys[0]), &error))?;
             if route.transactions {
-                return self.get(context, keys).await.map(split);
+                return Ok(split(
+                    self.get(context, keys).await?,
+                    keys,
+                    route.shard_count(),
+                ));
             }
         }
         try_join_all(keys.chunks(1).map(|key| self.get(context, key))).await

@@ -28,6 +28,20 @@ pub fn is_unfinished(beginning: &[u8]) -> bool {
     beginnings.any(|begins| beginning.starts_with(begins))
 }
 
+/// Reads the start of an import's input, and returns it unless the input is an unfinished export.
+pub fn reject_unfinished(input: impl Read) -> io::Result<Vec<u8>> {
+    let mut beginning = Vec::new();
+    input
+        .take(PREFIX_BYTES as u64)
+        .read_to_end(&mut beginning)?;
+    match is_unfinished(&beginning) {
+        true => Err(io::Error::other(
+            "it is an export that did not finish: export again",
+        )),
+        false => Ok(beginning),
+    }
+}
+
 impl UnfinishedExport {
     /// Opens a file that is absent, is empty, or is an unfinished export that no process is writing.
     pub fn create(path: &Path) -> io::Result<UnfinishedExport> {

@@ -148,7 +148,7 @@ pub(super) fn start(
         managers,
         channels,
         links,
-        unreachable: Default::default(),
+        suspects: Default::default(),
         peers,
         pace,
         stall: StallDetector::new(1 + threads, clock::now()),

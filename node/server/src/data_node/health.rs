@@ -35,6 +35,10 @@ const LEASES: &str = "leases";
 const REPLICATION: &str = "replication";
 
 pub(super) async fn run(node: Arc<Node>, admin: Admin) {
+    tokio::join!(node.probe_suspects(), check(node.clone(), admin));
+}
+
+async fn check(node: Arc<Node>, admin: Admin) {
     let started_at = clock::now();
     let (mut disk_stall, mut leaderless) = (Debounce::new(started_at), Debounce::new(started_at));
     let mut lease_loss = Debounce::new(started_at);
@@ -155,8 +159,6 @@ fn check_managers(node: &Node, admin: &Admin, started_at: Instant, leaderless: &
 /// Publishes the broken links. The leader detects them, because that needs the observations of both ends.
 fn check_links(node: &Node, admin: &Admin) {
     let links = node.control().broken_links().to_vec();
-    let ends = links.iter().flat_map(|link| [link.from, link.to]);
-    *node.unreachable.write() = ends.filter(|it| *it != node.me.node).collect();
     if links.is_empty() {
         admin.clear(REPLICATION);
         return;

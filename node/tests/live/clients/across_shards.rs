@@ -1,6 +1,7 @@
 //! Tests the servers' side of transactions across shards: through every node and protocol, across a failover, and under
 //! permissions.
 
+mod failures;
 mod half_applied;
 mod responses;
 
@@ -369,6 +370,15 @@ fn commands_take_any_keys(bank: &Bank) {
     let found = &bank.run(&["get", &other, &one], "")[0]["objects"];
     assert_eq!(found[0]["value"], other);
     assert_eq!(found[1]["value"], one);
+    let of_participant = &found[usize::from(one > other)];
+    assert_eq!(of_participant["read"]["token"], of_participant["pair"]);
+    let endpoints = bank.cluster.endpoints().join(",");
+    let import = ask(&endpoints, &["import", "-n", "bank"], b"!\"expires_at");
+    assert!(
+        import.stderr.contains("did not finish"),
+        "{}",
+        import.stderr
+    );
 }
 
 async fn the_size_is_limited(objects: &mut Objects) {

@@ -10,7 +10,7 @@ use super::expiry::is_expiry_field;
 use super::fields::fields;
 use super::foreign;
 use super::table::{self, Format, VALUE, object_ops};
-use crate::commands::unfinished::is_unfinished;
+use crate::commands::unfinished::reject_unfinished;
 use bytes::Bytes;
 use prost::Message;
 use std::collections::BTreeMap;
@@ -95,19 +95,18 @@ fn read_each(mut input: impl BufRead, options: &ReadOptions, emit: &mut dyn FnMu
     let result = match skip_whitespace(&mut input) {
         Ok(None) => Ok(()),
         Ok(Some((b'{', line, _))) => read_lines(Lines::new(input), key, line, Vec::new(), emit),
-        Ok(Some((b'!', line, _))) if input.fill_buf().is_ok_and(is_unfinished) => {
-            let why = "it is an export that did not finish: export again";
-            Err((line, io::Error::other(why)))
-        }
         Ok(Some((b'[', line, _))) => Array::new(input, line).read(key, emit),
-        Ok(Some((byte, line, tabs))) => reject_redis_dump(&mut input, byte)
-            .map_err(|error| (line, error))
-            .and_then(|head| {
-                // Restore the leading tabs: each one ends a header cell without a title.
-                let tabs = vec![b'\t'; tabs.min(ENTRY_BYTES_MAX)];
-                let input = tabs.as_slice().chain(head.as_slice()).chain(input);
-                read_table(Lines::new(input), options, line, emit)
-            }),
+        Ok(Some((byte, line, tabs))) => match byte {
+            b'!' => reject_unfinished(&mut input),
+            _ => reject_redis_dump(&mut input, byte),
+        }
+        .map_err(|error| (line, error))
+        .and_then(|head| {
+            // Restore the leading tabs: each one ends a header cell without a title.
+            let tabs = vec![b'\t'; tabs.min(ENTRY_BYTES_MAX)];
+            let input = tabs.as_slice().chain(head.as_slice()).chain(input);
+            read_table(Lines::new(input), options, line, emit)
+        }),
         Err(error) => Err((1, error)),
     };
     // The rest of the file cannot be parsed, so this error is the last entry.

@@ -157,7 +157,10 @@ impl Fork<'_> {
             return Err("it is merged, and has failed");
         };
         let reads = first.ops.iter().any(|op| matches!(op, Op::Get { .. }));
-        let is_computed = !reads && original.iter().any(|it| matches!(it, OpResult::Object(_)));
+        let is_computed = !reads
+            && original
+                .iter()
+                .any(|it| matches!(it, OpResult::Object(Some(_))));
         if !first.preconditions.is_empty()
             || is_computed
             || first.ops.iter().any(|op| is_reserved(op.key()))

@@ -49,7 +49,7 @@ impl Primary {
             .and_then(|()| self.check_capacity(local))
             .and_then(|()| self.check_room(local))
             .and_then(|()| self.transactions.check_readable())
-            .and_then(|()| self.transactions.check_fence(&write.request))
+            .and_then(|()| self.transactions.check_id_is_free(&write.request))
         {
             write::refuse(write.caller, failure, out);
             return Ok(());

@@ -54,6 +54,15 @@ fn a_request_that_can_see_the_counter_waits_for_all_additions() {
 }
 
 #[test]
+fn a_read_sees_every_acknowledged_addition() {
+    let mut cluster = Cluster::new();
+    let commits = [("a0", 1), ("aa0", 2)].map(|(payer, delta)| decide(&mut cluster, payer, delta));
+    let read = cluster.read(&["b1"]);
+    commits.into_iter().for_each(|it| cluster.deliver(it));
+    assert_eq!(cluster.values(read), [103]);
+}
+
+#[test]
 fn readers_share_one_turn_that_later_additions_do_not_delay() {
     let mut cluster = Cluster::new();
     let commit = decide(&mut cluster, "a0", 1);

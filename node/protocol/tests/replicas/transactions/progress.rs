@@ -4,6 +4,7 @@ use super::cluster::{Cluster, Sent};
 use super::requests::{add, add_no_result, counters};
 use understudy_proto::NodeId;
 use understudy_proto::failure::Reason;
+use understudy_proto::limits::LOCK_REQUESTS_MAX;
 use understudy_protocol::transaction::Route;
 
 /// Lets time pass. Each message takes 10 ms, unless `arrives` rejects it.
@@ -143,4 +144,39 @@ fn an_orphan_gets_a_turn_at_a_key_that_is_never_free() {
     assert_eq!(cluster.conflicts(1).len(), 1);
     cluster.settle();
     assert_eq!(cluster.balance("b1"), 300);
+}
+
+#[test]
+fn a_transaction_that_a_busy_key_refuses_logs_nothing_in_other_shards() {
+    let mut cluster = Cluster::new();
+    cluster.lock("b1");
+    for number in 0..5 {
+        cluster.write(vec![
+            add(&format!("a{number}-0"), -2),
+            add("b1", 1),
+            add(&format!("c{number}-2"), 1),
+        ]);
+        cluster.run();
+    }
+    assert_eq!(cluster.log(2), ["intent", "forget"]);
+    cluster.settle();
+    assert_eq!(cluster.balance("b1"), 115);
+}
+
+#[test]
+fn the_backlog_of_a_failed_shard_leaves_room_for_a_hot_account() {
+    let mut cluster = Cluster::new();
+    let pay = |cluster: &mut Cluster, number: usize, shard: u32| {
+        cluster.write(vec![
+            add_no_result("a0", 1),
+            add(&format!("p{number}-{shard}"), -1),
+        ])
+    };
+    for number in 0..LOCK_REQUESTS_MAX {
+        pay(&mut cluster, number, 2);
+    }
+    run_for(&mut cluster, 1_500, without(2));
+    let healthy = Vec::from_iter((0..64).map(|number| pay(&mut cluster, number, 1)));
+    run_for(&mut cluster, 100, without(2));
+    assert!(healthy.iter().all(|it| cluster.replies[it].is_ok()));
 }

@@ -93,3 +93,23 @@ fn each_part_has_the_number_of_parts_in_all_logs() {
         assert_eq!(parts, vec![expected; expected as usize]);
     }
 }
+
+#[test]
+fn a_shard_knows_the_key_of_a_part_that_is_acknowledged_and_not_finished() {
+    let id = RequestId::from_idempotency_key(b"order");
+    for ops in [
+        vec![add("d1", 1)],
+        vec![add("d1", 1), add("e2", 1)],
+        vec![add("c2", 1), get("d1")],
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.submit(&request(id, vec![add("a0", -1), add("b1", 1)], vec![]));
+        cluster.run_until("commit 0>1");
+        let second = cluster.submit(&request(id, ops, vec![]));
+        cluster.settle();
+        assert_eq!(
+            cluster.error(second),
+            (Reason::RequestIdReused, Applied::No)
+        );
+    }
+}

@@ -8,6 +8,7 @@
 
 mod forwarding;
 mod other_nodes;
+mod relays;
 mod store;
 
 pub(super) use forwarding::{
@@ -15,6 +16,7 @@ pub(super) use forwarding::{
     without_redirect,
 };
 pub(super) use other_nodes::{distribution_client, request_log_client};
+pub(super) use relays::relayed_deadline_ms;
 pub(super) use store::store_failure;
 
 use super::inventory::InventorySource;
@@ -40,7 +42,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::NAME_BYTES_MAX;
-use understudy_proto::{ClusterId, NodeId, ProcessId, v1};
+use understudy_proto::{ClusterId, ProcessId, v1};
 use understudy_protocol::features::{Feature, FeatureLevel, TRANSACTIONS};
 use understudy_protocol::shard::effect::Lease;
 use understudy_protocol::store::Stored;
@@ -92,8 +94,7 @@ pub struct Node {
     pub managers: Arc<ManagerClient>,
     pub channels: Channels,
     pub links: Links,
-    /// The nodes to or from which the managers report the network as broken.
-    pub unreachable: RwLock<Vec<NodeId>>,
+    pub suspects: relays::Suspects,
     pub sessions: Sessions,
     pub peers: Arc<Peers>,
     pub pace: Arc<NodePace>,

@@ -21,16 +21,6 @@ impl Node {
             .filter(|primary| *primary != self.me.node)
     }
 
-    /// Returns a third node through which to reach `to`, if the link to that node is broken.
-    pub(in crate::data_node) fn relay_to(&self, to: NodeId) -> Option<NodeId> {
-        let unreachable = self.unreachable.read();
-        if !unreachable.contains(&to) {
-            return None;
-        }
-        let mut others = self.directory.read().running_nodes().into_iter();
-        others.find(|it| *it != self.me.node && !unreachable.contains(it))
-    }
-
     /// Returns the node to which a refused request can be forwarded: the primary, if that is another node and nothing
     /// ran here. The local replica may be behind, or on a failed disk.
     pub(in crate::data_node) fn forward_target(
@@ -87,12 +77,15 @@ impl Node {
         }
     }
 
-    /// Adds the address to the failure of a node that was not reached or did not respond.
+    /// Adds the address to the failure of a node that was not reached or did not respond, and suspects the link to it.
     pub(in crate::data_node) fn with_address(&self, node: NodeId, failure: Failure) -> Failure {
         let no_answer = matches!(
             failure.reason,
             Reason::PeerUnreachable | Reason::DeadlinePassed
         );
+        if no_answer {
+            self.suspects.write().entry(node).or_default();
+        }
         let directory = self.directory.read();
         let address = directory.public_address(node, directory.site());
         match address.filter(|address| no_answer && !failure.message.contains(address)) {

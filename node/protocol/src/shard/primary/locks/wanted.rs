@@ -3,7 +3,7 @@
 use crate::computed::DELETE_PREFIX;
 use crate::object::{Object, Value};
 use crate::record::conflict::is_reserved;
-use crate::request::{Op, Request};
+use crate::request::{INTERNAL, Op, Request};
 use crate::transaction::{TRANSACTION_PREFIX, writes};
 use bytes::Bytes;
 use understudy_proto::RequestId;
@@ -63,21 +63,24 @@ pub fn id_lock(id: RequestId) -> Bytes {
 }
 
 impl Wanted {
-    /// A request that shares a key with other writers also locks its id, so that two attempts of it exclude each other.
+    /// A client's request also waits for a part with the same id, so that it then finds the part's dedup entry.
     pub fn of(request: &Request) -> Wanted {
-        let wanted = Wanted::of_objects(request);
-        let adds = wanted.keys().iter().any(|it| it.1 == Access::Add);
-        wanted.with_id(adds.then_some(request.id))
+        let id = (request.id.client != INTERNAL).then_some(request.id);
+        Wanted::of_objects(request).with_id(id, Access::Shared)
     }
 
-    /// A participant that writes always locks the id, because its finish record will need the dedup entry.
+    /// A participant that writes locks the id exclusively, because its finish record will need the dedup entry. So two attempts
+    /// of a part exclude each other, even if they could share their keys.
     pub fn of_part(part: &Request) -> Wanted {
-        Wanted::of_objects(part).with_id(writes(&part.ops).then_some(part.id))
+        match writes(&part.ops) {
+            true => Wanted::of_objects(part).with_id(Some(part.id), Access::Exclusive),
+            false => Wanted::of(part),
+        }
     }
 
-    fn with_id(mut self, id: Option<RequestId>) -> Wanted {
+    fn with_id(mut self, id: Option<RequestId>, access: Access) -> Wanted {
         if let Wanted::Keys(keys) = &mut self {
-            keys.extend(id.map(|id| (id_lock(id), Access::Exclusive)));
+            keys.extend(id.map(|id| (id_lock(id), access)));
         }
         self
     }

@@ -17,6 +17,14 @@ const CONTENDED_REQUESTS: usize = 8;
 /// A request needs this many times its expected wait, because the estimate is rough and other shards take time too.
 const TIME_MARGIN: u64 = 2;
 
+/// What a request waits for, with the quarters of each limit that such requests may fill. Each kind leaves room for the next.
+#[derive(Clone, Copy)]
+pub enum Wait {
+    FailedShard = 2,
+    ContendedKey = 3,
+    Brief = 4,
+}
+
 fn lacks_time(expected: Duration, left: Duration) -> bool {
     expected.scale(TIME_MARGIN, 1) > left
 }
@@ -29,10 +37,8 @@ pub fn too_many_waiting() -> Failure {
 impl Primary {
     /// Whether the limits allow one more transaction, part or waiting request. Records are admitted without regard to this
     /// memory, because only records free it.
-    ///
-    /// Requests that will wait for long get three quarters of each limit, so that they leave room for the others.
-    pub(super) fn has_room_to_wait(&self, local: &LocalReplica, waits_long: bool) -> bool {
-        let share = |limit: usize| if waits_long { limit / 4 * 3 } else { limit };
+    pub(super) fn has_room_to_wait(&self, local: &LocalReplica, wait: Wait) -> bool {
+        let share = |limit: usize| limit / 4 * wait as usize;
         let state = &self.transactions;
         let waiting = self.log.locks().len() + state.barriers.len();
         let own = self.pending_bytes() + self.transaction_bytes();
@@ -53,7 +59,16 @@ impl Primary {
         let (requests, wait) = self.log.locks().contention(wanted);
         let is_contended = requests >= CONTENDED_REQUESTS;
         let is_late = deadline.is_some_and(|at| lacks_time(wait, at.since(now)));
-        !(is_contended && is_late) && self.has_room_to_wait(local, is_contended)
+        !(is_contended && is_late)
+            && self.has_room_to_wait(local, self.kind_of_wait(wanted, is_contended))
+    }
+
+    pub(super) fn kind_of_wait(&self, wanted: &Wanted, is_contended: bool) -> Wait {
+        match self.log.locks().meets_stuck_holder(wanted) {
+            true => Wait::FailedShard,
+            false if is_contended => Wait::ContendedKey,
+            false => Wait::Brief,
+        }
     }
 
     /// Whether the request would probably time out during its turn, and so block others in vain.

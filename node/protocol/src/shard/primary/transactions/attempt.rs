@@ -97,6 +97,8 @@ pub struct Attempt {
     pub ticket: Option<Ticket>,
     /// Whether the shards are locked one by one, in ascending order. Otherwise all are asked at once, and none waits.
     pub is_ordered: bool,
+    /// If the attempt is not ordered: a part that will probably be refused, and is therefore asked before the others.
+    pub first: Option<usize>,
     pub reads_only: bool,
     /// The coordinator and the participants that write.
     logged_parts: u32,
@@ -126,6 +128,7 @@ impl Attempt {
                 .expect("the coordinator has a part"),
             ticket: None,
             is_ordered: true,
+            first: None,
             setbacks,
             phase: Phase::Paused {
                 until: Instant::ZERO,
@@ -216,7 +219,9 @@ impl Attempt {
             Progress::Asked => self.is_ordered,
             Progress::Locked(_) | Progress::Released => false,
         };
-        let at = self.progress.iter().position(is_open)?;
+        let at = self
+            .first
+            .or_else(|| self.progress.iter().position(is_open))?;
         (self.progress[at] == Progress::NotAsked).then_some(at)
     }
 

@@ -100,6 +100,7 @@ impl Primary {
         out: &mut Vec<Effect>,
     ) {
         let (may_log, epoch) = (self.may_log(local, context), self.epoch());
+        let has_lease = self.may_respond(local, context);
         let state = &mut self.transactions;
         let Some(own) = state.layout.map(|it| it.index(local.shard())) else {
             return;
@@ -118,7 +119,7 @@ impl Primary {
         let mut probes = Vec::new();
         for (&shard, contact) in &mut state.contacts.0 {
             let is_needed = overdue.contains(&shard) || contact.route != Route::Direct;
-            if shard == own || !is_needed || context.now < contact.next_probe {
+            if shard == own || !has_lease || !is_needed || context.now < contact.next_probe {
                 continue;
             }
             contact.next_probe = context.now + local.interval().scale(PROBE_EVERY, 1);

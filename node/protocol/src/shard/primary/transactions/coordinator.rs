@@ -1,8 +1,9 @@
 //! A shard's role as a coordinator, from a client's request to the last vote.
 
 use super::Owner;
-use super::admission::too_many_waiting;
+use super::admission::{Wait, too_many_waiting};
 use super::attempt::{Attempt, Callers, Phase, Progress, Setbacks};
+use super::busy_keys::BusyKeys;
 use super::retry::Retry;
 use crate::evaluate::evaluate;
 use crate::outcome::{OpResult, Outcome};
@@ -34,6 +35,7 @@ pub struct Attempts {
     by_request: BTreeMap<(RequestId, u64), u64>,
     /// The attempts that only wait for their record to be logged.
     complete: BTreeSet<u64>,
+    busy_keys: BusyKeys,
     callers: usize,
     bytes: usize,
 }
@@ -51,7 +53,7 @@ impl Attempts {
         !self.complete.is_empty()
     }
 
-    /// Returns the attempt that owns a ticket.
+    /// Returns an attempt that is known to be running.
     pub fn get(&self, number: u64) -> &Attempt {
         &self.by_number[&number]
     }
@@ -129,7 +131,13 @@ impl Primary {
             .by_request
             .get(&key_of(&write.request))
             .copied();
-        if running.is_some() && !self.has_room_to_wait(local, true) {
+        let wait = running.map(
+            |number| match self.transactions.attempts.get(number).phase() {
+                Phase::Paused { .. } => Wait::FailedShard,
+                _ => Wait::ContendedKey,
+            },
+        );
+        if wait.is_some_and(|wait| !self.has_room_to_wait(local, wait)) {
             return refuse(write.caller, too_many_waiting(), out);
         }
         let attempts = &mut self.transactions.attempts;
@@ -194,11 +202,7 @@ impl Primary {
             .attempts
             .create(own, plan, callers, Setbacks::default());
         let wanted = Wanted::of(attempt.own_part());
-        let has_room = match self.blocking_shard(local, &attempt, &wanted) {
-            Some(_) => self.has_room_to_wait(local, true),
-            None => self.may_queue(local, context.now, &wanted, Some(attempt.deadline())),
-        };
-        match has_room {
+        match self.may_queue(local, context.now, &wanted, Some(attempt.deadline())) {
             true => self.start_or_pause(local, context, attempt, &wanted, out),
             false => self.fail(local, context, attempt, &too_many_waiting(), out),
         }
@@ -228,18 +232,42 @@ impl Primary {
         out: &mut Vec<Effect>,
     ) {
         if let Some(blocking_shard) = self.blocking_shard(local, &attempt, wanted) {
-            let until = context.now + local.interval();
-            attempt.enter(Phase::Paused {
-                until,
-                blocking_shard,
-            });
-        } else {
-            attempt.is_ordered = attempt.setbacks.met_lock
-                || attempt.plan.parts.len() <= 2
-                || self.log.locks().would_wait(wanted);
-            attempt.enter(Phase::Locking);
-            self.ask_next(local, context, &mut attempt, out);
+            return self.pause(local, context, attempt, (blocking_shard, 1), out);
         }
+        attempt.is_ordered = attempt.setbacks.met_lock
+            || attempt.plan.parts.len() <= 2
+            || self.log.locks().would_wait(wanted);
+        if !attempt.is_ordered {
+            let (busy, mut parts) = (
+                &self.transactions.attempts.busy_keys,
+                attempt.plan.parts.iter(),
+            );
+            attempt.first = parts
+                .position(|it| it.index != attempt.id.coordinator && busy.has_key_of(&it.request));
+        }
+        attempt.enter(Phase::Locking);
+        self.ask_next(local, context, &mut attempt, out);
+        self.transactions.attempts.put(attempt);
+    }
+
+    /// Lets the attempt wait for this many heartbeat intervals, unless too many requests wait.
+    fn pause(
+        &mut self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        mut attempt: Box<Attempt>,
+        (blocking_shard, intervals): (u32, u64),
+        out: &mut Vec<Effect>,
+    ) {
+        if !self.has_room_to_wait(local, Wait::FailedShard) {
+            let failure = too_many_waiting().with("blocking_shard", blocking_shard.to_string());
+            return self.fail(local, context, attempt, &failure, out);
+        }
+        let until = context.now + local.interval().scale(intervals, 1);
+        attempt.enter(Phase::Paused {
+            until,
+            blocking_shard,
+        });
         self.transactions.attempts.put(attempt);
     }
 
@@ -265,13 +293,8 @@ impl Primary {
             return self.start_or_pause(local, context, attempt, &wanted, out);
         };
         let intervals = 1 << attempt.setbacks.refusals.min(PAUSE_DOUBLINGS_MAX);
-        let until = context.now + local.interval().scale(intervals, 1);
         attempt.setbacks.refusals += 1;
-        attempt.enter(Phase::Paused {
-            until,
-            blocking_shard,
-        });
-        attempts.put(attempt);
+        self.pause(local, context, attempt, (blocking_shard, intervals), out);
     }
 
     fn fail(
@@ -412,9 +435,23 @@ impl Primary {
             (Some((at, Progress::Asked)), Kind::Vote { receipt, outcome }) => {
                 attempt.advance(at, Progress::Locked(receipt));
                 attempt.set_outcome(at, outcome);
+                if attempt.first.take().is_some() {
+                    self.transactions
+                        .attempts
+                        .busy_keys
+                        .remove(&attempt.plan.parts[at].request);
+                    if self.log.locks().would_wait(&Wanted::of(attempt.own_part())) {
+                        self.restart(local, context, attempt, None, out);
+                        return Ok(());
+                    }
+                }
                 result = self.on_locked(local, context, &mut attempt, out);
             }
-            (Some((_, Progress::Asked)), Kind::Refuse(refusal)) => {
+            (Some((at, Progress::Asked)), Kind::Refuse(refusal)) => {
+                self.transactions
+                    .attempts
+                    .busy_keys
+                    .insert(&attempt.plan.parts[at].request);
                 return self.on_refused(local, context, attempt, (from.0, refusal), out);
             }
             (Some((at, Progress::Locked(_))), Kind::Released { was_held }) if is_releasing => {

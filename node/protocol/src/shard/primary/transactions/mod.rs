@@ -37,7 +37,7 @@
 //! another attempt therefore aborts this one. A forced promotion can lose the coordinator's entry. So a finish record has a
 //! dedup entry too, which expires like any other, and a participant refuses to write under an id that has an entry or may
 //! have had one. Two attempts of a part cannot both pass that check, because the first one locks the id until its finish record.
-//! Meanwhile a new fence of the id is refused, and an orphan with the id waits. A lookup would read a fence's entry as "never ran".
+//! Meanwhile a new fence of the id is refused, and a write or an orphan with the id waits. A lookup would read a fence's entry as "never ran".
 //!
 //! **Serial order (I16).** When the decision commits, every participant holds its locks, and the coordinator's part is
 //! ordered by its log. A request for a locked key waits, and a read also waits until the finish is committed. So every
@@ -64,6 +64,7 @@
 
 mod admission;
 mod attempt;
+mod busy_keys;
 mod contacts;
 mod coordinator;
 mod decide;
@@ -235,12 +236,18 @@ impl Transactions {
         self.outbox.pop_front().map(|(_, _, outgoing)| outgoing)
     }
 
-    /// Refuses a fence of a transaction that has a part here. The fence would hide from a later lookup that the part has run.
+    /// Refuses a fence or a function call under the id of a part in this shard. Other requests wait for the lock on the id.
+    /// Another dedup entry would hide from a later lookup that the part has run.
     #[inline]
-    pub fn check_fence(&self, request: &Request) -> Result<(), Failure> {
-        let why = "this shard waits for the decision of the transaction; look it up again";
-        match is_fence(request) && self.parts.has_request(request.id) {
-            true => Err(Failure::no(Reason::NotAllowed, why)),
+    pub fn check_id_is_free(&self, request: &Request) -> Result<(), Failure> {
+        let reason = match request.call {
+            Some(_) => Reason::Starting,
+            None if is_fence(request) => Reason::NotAllowed,
+            None => return Ok(()),
+        };
+        let why = "this shard waits for the decision of a transaction with this id; retry";
+        match self.parts.has_request(request.id) {
+            true => Err(Failure::no(reason, why)),
             false => Ok(()),
         }
     }

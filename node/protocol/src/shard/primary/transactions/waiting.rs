@@ -201,7 +201,13 @@ impl Primary {
         };
         let wanted = Wanted::of_keys(read.keys.iter().map(|key| (key, Access::Shared)));
         let has_room = match intent {
-            Some(ticket) => self.has_room_to_wait(local, self.barriers_of(ticket).next().is_some()),
+            Some(ticket) => {
+                let is_contended = self.barriers_of(ticket).next().is_some();
+                self.has_room_to_wait(
+                    local,
+                    self.kind_of_wait(self.log.locks().wanted(ticket), is_contended),
+                )
+            }
             None => self.may_queue(local, now, &wanted, Some(read.deadline)),
         };
         if !has_room {

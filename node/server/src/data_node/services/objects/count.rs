@@ -6,7 +6,7 @@
 //! shards therefore take few round trips, and few parts of large shards are counted in vain.
 
 use super::range;
-use crate::data_node::node::{Node, forwarded_with_retry};
+use crate::data_node::node::{Node, forwarded_with_retry, relayed_deadline_ms};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use std::time::{Duration, Instant};
@@ -192,14 +192,17 @@ async fn count_part(
         return Err(node.local_refusal(shard, failure, !request.refuse_forwarding));
     };
     let wait = until.saturating_duration_since(Instant::now());
+    let relay = node.relay_to(primary);
     let onward = v1::CountRequest {
         page_token: cursor.token(),
-        deadline_ms: (wait.as_millis() as u32).max(1),
+        deadline_ms: relay.map_or((wait.as_millis() as u32).max(1), |_| {
+            relayed_deadline_ms(wait)
+        }),
         shard: Some(cursor.index),
-        refuse_forwarding: true,
+        refuse_forwarding: relay.is_none(),
         ..request.clone()
     };
-    let client = node.objects_client(primary)?;
+    let client = node.objects_client(relay.unwrap_or(primary))?;
     let count = || {
         let (mut client, call) = (client.clone(), caller.forwarded(onward.clone()));
         async move { client.count(call).await }

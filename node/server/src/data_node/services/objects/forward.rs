@@ -1,13 +1,12 @@
 //! Forwards a write or a read to the primary of its shard: on a [link](crate::data_node::links) if one takes it, and
 //! otherwise in a call of its own.
-//!
-//! If the managers report the network to the primary's node as broken, a third node forwards the request once more. That node
-//! gets half of the time, so two nodes that both cannot reach the primary do not pass a request back and forth for long.
 
 use super::write::{RESPONSE_MARGIN, Trace, time_left};
 use crate::data_node::etcd;
 use crate::data_node::links::{Item, LinkError, Response, Route};
-use crate::data_node::node::{ForwardError, Node, forwarded_with_retry, primary_replaced};
+use crate::data_node::node::{
+    ForwardError, Node, forwarded_with_retry, primary_replaced, relayed_deadline_ms,
+};
 use prost::Message;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -147,7 +146,9 @@ impl ForwardedWrite<'_> {
         let execute = || {
             let mut request = v1::ExecuteRequest {
                 refuse_forwarding: relay.is_none(),
-                deadline_ms: primary_deadline_ms(relay.map_or(timeout, |_| timeout / 2)),
+                deadline_ms: relay.map_or(primary_deadline_ms(timeout), |_| {
+                    relayed_deadline_ms(timeout)
+                }),
                 ..request.clone()
             };
             if let Some(call) = &mut request.call {
@@ -196,7 +197,7 @@ pub(super) async fn read(
     let relay = node.relay_to(to);
     if relay.is_some() {
         request.refuse_forwarding = false;
-        request.deadline_ms = primary_deadline_ms(time_left(deadline, clock::now())? / 2);
+        request.deadline_ms = relayed_deadline_ms(time_left(deadline, clock::now())?);
     }
     let route = Route {
         to,

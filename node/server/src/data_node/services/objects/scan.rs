@@ -12,7 +12,7 @@ mod page;
 use super::range;
 use super::read::bounded;
 use super::shard_list::{self, Group, Shard};
-use crate::data_node::node::{Node, forwarded_with_retry};
+use crate::data_node::node::{Node, forwarded_with_retry, relayed_deadline_ms};
 use crate::shard::ReadMode;
 use direction::Direction;
 use futures::StreamExt;
@@ -163,6 +163,15 @@ pub(super) async fn run(
         may_forward,
         at_primaries,
     };
+    let mut primaries = shards.iter().filter_map(|it| node.other_primary(it.1));
+    if may_forward
+        && at_primaries
+        && let Some(relay) = primaries.find_map(|it| node.relay_to(it))
+    {
+        let mut query = scan.request.clone();
+        query.deadline_ms = relayed_deadline_ms(scan.timeout());
+        return scan.call(relay, None, query).await;
+    }
     scan.assemble(shards, Page::new(full, direction)).await
 }
 
@@ -285,20 +294,26 @@ impl Scan<'_> {
         };
         match group.primary {
             None => local::read(self, &group.shards, query).await,
-            Some(primary) => Ok((self.call(primary, &group.shards, query).await?, Vec::new())),
+            Some(primary) => Ok((
+                self.call(primary, Some(&group.shards), query).await?,
+                Vec::new(),
+            )),
         }
     }
 
+    /// Lets another node read these shards, or else the whole page.
     async fn call(
         &self,
         primary: NodeId,
-        shards: &[Shard],
+        shards: Option<&[Shard]>,
         query: v1::ScanRequest,
     ) -> Result<v1::ScanResponse, Failure> {
         let client = self.node.objects_client(primary)?;
         let scan = || {
             let (mut client, mut request) = (client.clone(), self.caller.forwarded(query.clone()));
-            shard_list::attach(&mut request, shards);
+            if let Some(shards) = shards {
+                shard_list::attach(&mut request, shards);
+            }
             async move { client.scan(request).await }
         };
         let page = forwarded_with_retry(self.timeout(), scan).await;
