@@ -5,7 +5,8 @@ use super::inspect::role;
 use super::requests::{add, counters, request};
 use understudy_proto::RequestId;
 use understudy_proto::failure::{Applied, Reason};
-use understudy_protocol::request::Request;
+use understudy_protocol::computed::DELETE_PREFIX;
+use understudy_protocol::request::{Call, Request};
 use understudy_protocol::time::Duration;
 use understudy_protocol::transaction::{Certainty, Kind};
 
@@ -225,18 +226,27 @@ fn an_intent_that_a_delayed_prepare_creates_again_is_not_applied() {
 }
 
 #[test]
-fn a_write_that_reuses_the_id_before_the_finish_record_keeps_its_entry() {
+fn a_write_that_reuses_the_id_before_the_finish_record_does_not_take_its_entry() {
     let mut cluster = Cluster::new();
     let (transfer, _) = cluster.begin_transfer();
     let commit = cluster.run_until("commit 0>1");
-    cluster.submit(&request(transfer.id, vec![add("z1", 1)], vec![]));
+    let reuse = cluster.submit(&request(transfer.id, vec![add("z1", 1)], vec![]));
+    let mut deletion = request(transfer.id, vec![], vec![]);
+    deletion.call = Some(Box::new(Call {
+        function: DELETE_PREFIX.into(),
+        input: "z".into(),
+        first_attempt: false,
+    }));
+    let deletion = cluster.submit_to(1, &deletion);
+    assert_eq!(cluster.error(deletion), (Reason::Starting, Applied::No));
     cluster.deliver(commit);
     assert_once_after_retry(&mut cluster, &transfer, true);
     let finish = cluster
         .records(1)
         .into_iter()
         .find(|it| role(it) == "finish");
-    assert_eq!(finish.unwrap().dedup(), None);
+    assert!(finish.unwrap().dedup().unwrap().1.is_of_part());
+    assert_eq!(cluster.error(reuse), (Reason::RequestIdReused, Applied::No));
 }
 
 #[test]
