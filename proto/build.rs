@@ -28,6 +28,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     fs::write(out.join("calls.rs"), calls(&descriptors))?;
     let grpc = env::var_os("CARGO_FEATURE_GRPC").is_some();
     tonic_prost_build::configure()
+        .enum_attribute(
+            ".understudy.v1.GetOutcomeResponse.Part.Fate",
+            "#[non_exhaustive]",
+        )
         .bytes(".")
         .codec_path("crate::codec::Messages")
         .build_client(grpc)

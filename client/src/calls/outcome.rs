@@ -50,7 +50,7 @@ pub struct Explained {
     /// In a namespace with transactions across shards, the request's fate in each shard that may have a trace of it.
     pub parts: Vec<v1::get_outcome_response::Part>,
     /// The shard and position of each trace in which a bound found bytes.
-    not_counters: Vec<(u32, LogPosition)>,
+    pub not_counters: Vec<(u32, LogPosition)>,
 }
 
 impl Explained {

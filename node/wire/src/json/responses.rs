@@ -302,8 +302,8 @@ pub fn parts_json(parts: &[Part]) -> Value {
             Fate::Conflict => "conflict",
             Fate::Discarded => "discarded",
             Fate::Failed => "failed",
-            Fate::Unknown | Fate::Unspecified => "unknown",
             Fate::Unreachable => "unreachable",
+            _ => "unknown",
         };
         json!({ "shard": part.shard, "fate": fate })
     };
