@@ -152,6 +152,14 @@ mod tests {
     }
 
     #[test]
+    fn coordinators_with_full_memory_do_not_refuse_each_other_for_ever() {
+        for seed in [FIRST_SEED + 1_367, FIRST_SEED + 1_891] {
+            let report = seeds::run(seed, TraceMode::Nothing);
+            assert_eq!(report.result, SeedResult::Clean, "seed {seed}");
+        }
+    }
+
+    #[test]
     fn a_seed_with_transactions_replays() {
         let hash = || seeds::run(FIRST_SEED + 1, TraceMode::Hash).hash;
         let first = hash();

@@ -154,11 +154,14 @@ impl Primary {
             };
         }
         let wanted = Wanted::of_part(&prepare.part);
+        // The attempts of this shard may fill its memory while they wait for this part's transaction. So one part always fits.
         let refusal = if !local.is_in_sync() || (terms.needs_intent && local.too_few_in_sync()) {
             Refusal::TooFewInSync
         } else if self.log.locks().meets_stuck_holder(&wanted) {
             Refusal::Later
-        } else if !self.may_queue(local, context.now, &wanted, terms.deadline) {
+        } else if !self.log.locks().is_empty()
+            && !self.may_queue(local, context.now, &wanted, terms.deadline)
+        {
             Refusal::Overloaded
         } else if !terms.may_wait && self.log.locks().would_wait(&wanted) {
             Refusal::Busy
