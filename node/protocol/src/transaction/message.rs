@@ -79,7 +79,7 @@ pub struct Prepare {
     pub whole: Option<Whole>,
 }
 
-/// What a participant learns about the whole transaction.
+/// The properties of the whole transaction that a participant needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Whole {
     /// The number of shards that log a part if the transaction is applied.

@@ -17,7 +17,7 @@ const CONTENDED_REQUESTS: usize = 8;
 /// A request needs this many times its expected wait, because the estimate is rough and other shards take time too.
 const TIME_MARGIN: u64 = 2;
 
-/// What a request waits for, with the quarters of each limit that such requests may fill. Each kind leaves room for the next.
+/// The cause of a request's wait, with the quarters of each limit that such requests may fill. Each kind leaves room for the next.
 #[derive(Clone, Copy)]
 pub enum Wait {
     FailedShard = 2,

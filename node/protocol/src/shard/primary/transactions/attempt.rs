@@ -78,7 +78,7 @@ pub enum Phase {
 pub struct Setbacks {
     /// A key was locked. Otherwise several participants are asked at once, which is faster.
     pub met_lock: bool,
-    /// Each silent shard doubles the patience, so that a large part also passes a slow link.
+    /// Each silent shard doubles the timeout, so that a large part also passes a slow link.
     pub silences: u32,
     /// Each refusal doubles the next pause.
     pub refusals: u32,

@@ -41,7 +41,7 @@ struct Contact {
 }
 
 impl Contacts {
-    /// Whether the shard has been silent for `factor` times the usual patience.
+    /// Whether the shard has been silent for `factor` times the usual timeout.
     pub fn is_silent(&self, local: &LocalReplica, shard: u32, factor: u64) -> bool {
         let contact = self.0.get(&shard);
         contact.is_some_and(|it| it.silence >= local.interval().scale(SILENT_AFTER * factor, 1))

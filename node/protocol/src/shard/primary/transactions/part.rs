@@ -25,7 +25,7 @@ pub enum PartState {
     Prepared(LoggedIntent),
 }
 
-/// What the coordinator's last `Prepare` has asked for.
+/// The terms of the coordinator's last `Prepare`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Terms {
     pub needs_intent: bool,
