@@ -224,14 +224,20 @@ impl Committed {
             // A replaced primary has learned of a commit that its successor already reported.
             return Ok(());
         }
-        let path = branches.path(shard, position);
-        let path = path.map_err(|at| violation(shard, format!("{at} was never formed")))?;
+        let (mut added, mut common) = (Vec::new(), position);
+        while !log.contains(common) {
+            let known = branches.get(shard, common);
+            let known =
+                known.ok_or_else(|| violation(shard, format!("{common} was never formed")))?;
+            added.push(common);
+            common = known.record.previous;
+        }
         let end = log.end();
-        if path.get(..log.path.len()) != Some(&log.path[..]) {
+        if common != end {
             let what = format!("{position} is committed on a branch without the committed {end}");
             return Err(violation(shard, what));
         }
-        for at in path.into_iter().skip(log.path.len()) {
+        for at in added.into_iter().rev() {
             log.fold(shard, at, branches);
             log.path.push(at);
         }
