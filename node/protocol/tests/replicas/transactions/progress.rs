@@ -101,6 +101,38 @@ fn messages_take_a_relay_only_while_the_link_is_broken() {
 }
 
 #[test]
+fn a_shard_leaves_its_relay_after_the_other_shard_has_done_so() {
+    let mut cluster = Cluster::new();
+    cluster.begin_transfer();
+    run_for(&mut cluster, 3_000, |it| it.message.route != Route::Direct);
+    for round in 0..8 {
+        cluster.begin_transfer();
+        run_for(&mut cluster, 200, |it| {
+            let (attempt, is_direct) = (it.message.attempt, it.message.route == Route::Direct);
+            assert!(round < 7 || is_direct, "{it:?}");
+            let is_probe_of_coordinator = (attempt.coordinator, attempt.number) == (0, 0);
+            round >= 4 || !is_probe_of_coordinator
+        });
+    }
+    assert_eq!(cluster.balances(), [10, 190, 100]);
+}
+
+#[test]
+fn a_shard_behind_a_relay_is_not_probed_while_no_transaction_needs_it() {
+    let mut cluster = Cluster::new();
+    let (_, caller) = cluster.begin_transfer();
+    run_for(&mut cluster, 3_000, |it| it.message.route != Route::Direct);
+    assert_eq!(cluster.outcome(caller), counters(&[90, 110]));
+    for _ in 0..20 {
+        cluster.write(vec![add("a0", -1), add("c2", 1)]);
+        run_for(&mut cluster, 50, |it| {
+            assert_ne!(it.to, 1, "{it:?}");
+            true
+        });
+    }
+}
+
+#[test]
 fn a_key_keeps_its_capacity_at_three_times_that_load() {
     // The hot key is at the coordinator or at a participant. A turn takes two messages of 10 ms.
     for hot in ["a0", "z0", "z2"] {

@@ -5,7 +5,9 @@
 //! it is down, is unreachable, or cannot commit.
 //!
 //! If direct probes fail, further ones try the other nodes as relays. A relay that works carries all messages to the
-//! shard, until a direct probe succeeds again. No invariant but progress depends on this file.
+//! shard, until a direct probe succeeds again. Such a probe is sent only while transactions use the shard, so the
+//! number of probes grows with the transactions, and not with the pairs of shards. No invariant but progress depends on this
+//! file.
 
 use super::{Outgoing, SWEEP_EVERY};
 use crate::features::Feature;
@@ -38,6 +40,8 @@ struct Contact {
     route: Route,
     /// Until then, relayed messages are taken for late ones, because a direct probe has succeeded.
     direct_until: Instant,
+    /// Whether the shard has sent a transaction's message since the last probe, on any route.
+    is_in_use: bool,
 }
 
 impl Contacts {
@@ -65,6 +69,9 @@ impl Primary {
             message.route.reversed(),
         );
         if !is_probe && back == Route::Direct {
+            if let Some(contact) = self.transactions.contacts.0.get_mut(&message.from) {
+                contact.is_in_use = true;
+            }
             return false;
         }
         let contact = self
@@ -86,8 +93,9 @@ impl Primary {
             _ if now >= contact.direct_until => contact.route = back,
             _ => {}
         }
-        if is_probe {
-            contact.silence = Duration::ZERO;
+        match is_probe {
+            true => contact.silence = Duration::ZERO,
+            false => contact.is_in_use = true,
         }
         is_probe
     }
@@ -118,11 +126,13 @@ impl Primary {
         }
         let mut probes = Vec::new();
         for (&shard, contact) in &mut state.contacts.0 {
-            let is_needed = overdue.contains(&shard) || contact.route != Route::Direct;
+            let is_needed =
+                overdue.contains(&shard) || (contact.route != Route::Direct && contact.is_in_use);
             if shard == own || !has_lease || !is_needed || context.now < contact.next_probe {
                 continue;
             }
             contact.next_probe = context.now + local.interval().scale(PROBE_EVERY, 1);
+            contact.is_in_use = false;
             probes.push((shard, Route::Direct));
             if contact.silence >= local.interval().scale(TRY_RELAYS_AFTER, 1)
                 && context.stored.may_use(Feature::Ledgers)
