@@ -526,7 +526,7 @@ impl Invariants {
             Kind::Prepare(_)
                 | Kind::Refuse(_)
                 | Kind::Ask
-                | Kind::Commit { .. }
+                | Kind::Commit(_)
                 | Kind::Abort(Certainty::Known)
         );
         if !needs_no_lease {

@@ -16,6 +16,7 @@
 //! | 8 | release | position |
 //! | 9 | released | flag |
 //! | 10 | prepare, from feature level 17 on | as for 1, varint number of parts, varint milliseconds left |
+//! | 11 | commit, from feature level 17 on | as for 5, fingerprint (u64) |
 //!
 //! From feature level 17 on, a message that takes a relay ends with the flag *was relayed* and the relay's varint node id.
 
@@ -23,7 +24,7 @@ use super::{AttemptId, Route, decode_part, encode_part, part_capacity};
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::Outcome;
 use crate::request::Request;
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use understudy_proto::{LogPosition, RequestId};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,13 +52,8 @@ pub enum Kind {
     Refuse(Refusal),
     /// To the coordinator: requests the outcome of the attempt.
     Ask,
-    /// To a participant: apply the intent at this position.
-    Commit {
-        request: RequestId,
-        receipt: LogPosition,
-        /// Whether a forced promotion may have revived the decision, after another primary had aborted the attempt.
-        is_doubtful: bool,
-    },
+    /// To a participant: apply an intent.
+    Commit(Commit),
     /// To the coordinator: the part is applied.
     Done,
     /// To a participant: unlock, and apply nothing.
@@ -77,6 +73,18 @@ pub struct Prepare {
     pub needs_intent: bool,
     /// Set from feature level 17 on.
     pub whole: Option<Whole>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Commit {
+    pub request: RequestId,
+    /// The position of the intent.
+    pub receipt: LogPosition,
+    /// Whether a forced promotion may have revived the decision, after another primary had aborted the attempt.
+    pub is_doubtful: bool,
+    /// The request's fingerprint, if the decision is doubtful and the coordinator still has its dedup entry. Set from feature
+    /// level 17 on.
+    pub fingerprint: Option<u64>,
 }
 
 /// The properties of the whole transaction that a participant needs.
@@ -165,15 +173,14 @@ impl TransactionMessage {
             }
             Kind::Refuse(refusal) => out.extend([3, *refusal as u8]),
             Kind::Ask => out.push(4),
-            Kind::Commit {
-                request,
-                receipt,
-                is_doubtful,
-            } => {
-                out.push(5);
-                out.put_request_id(*request);
-                out.put_log_position(*receipt);
-                out.push((*is_doubtful).into());
+            Kind::Commit(commit) => {
+                out.push(if commit.fingerprint.is_some() { 11 } else { 5 });
+                out.put_request_id(commit.request);
+                out.put_log_position(commit.receipt);
+                out.push(commit.is_doubtful.into());
+                if let Some(fingerprint) = commit.fingerprint {
+                    out.put_u64(fingerprint);
+                }
             }
             Kind::Done => out.push(6),
             Kind::Abort(certainty) => out.extend([7, *certainty as u8]),
@@ -230,11 +237,12 @@ fn decode_kind(reader: &mut Reader) -> Result<Kind, Malformed> {
             _ => return Err(Malformed("unknown refusal of a transaction")),
         }),
         4 => Kind::Ask,
-        5 => Kind::Commit {
+        tag @ (5 | 11) => Kind::Commit(Commit {
             request: reader.request_id()?,
             receipt: reader.log_position()?,
             is_doubtful: reader.bool()?,
-        },
+            fingerprint: (tag == 11).then(|| reader.u64()).transpose()?,
+        }),
         6 => Kind::Done,
         7 => Kind::Abort(match reader.u8()? {
             0 => Certainty::Known,

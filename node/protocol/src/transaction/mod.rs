@@ -26,7 +26,7 @@ mod role;
 mod route;
 mod stored;
 
-pub use message::{Certainty, Kind, Prepare, Refusal, TransactionMessage, Whole};
+pub use message::{Certainty, Commit, Kind, Prepare, Refusal, TransactionMessage, Whole};
 pub use plan::{Plan, PlannedPart, check_size};
 pub use role::RecordRole;
 pub use route::Route;

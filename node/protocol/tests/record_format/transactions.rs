@@ -12,8 +12,8 @@ use understudy_protocol::object::{LastWrite, Object, Value};
 use understudy_protocol::outcome::{OpResult, Outcome};
 use understudy_protocol::request::{Op, Precondition, Request};
 use understudy_protocol::transaction::{
-    AttemptId, Certainty, Decision, Intent, Kind, Prepare, RecordRole, Refusal, Route, Slot,
-    Stored, TransactionMessage, Whole,
+    AttemptId, Certainty, Commit, Decision, Intent, Kind, Prepare, RecordRole, Refusal, Route,
+    Slot, Stored, TransactionMessage, Whole,
 };
 
 const ATTEMPT: AttemptId = AttemptId {
@@ -165,6 +165,12 @@ fn the_bytes_of_messages_are_pinned() {
         })
     };
     let outcome = Outcome::Applied(OpResult::Counter(90).into());
+    let commit = Commit {
+        request,
+        receipt,
+        is_doubtful: true,
+        fingerprint: None,
+    };
     for (kind, expected) in [
         (
             prepare(
@@ -189,13 +195,13 @@ fn the_bytes_of_messages_are_pinned() {
         (Kind::Refuse(Refusal::Fenced), "0306"),
         (Kind::Refuse(Refusal::Later), "0307"),
         (Kind::Ask, "04"),
+        (Kind::Commit(commit), &*format!("05{REQUEST_HEX}040501")),
         (
-            Kind::Commit {
-                request,
-                receipt,
-                is_doubtful: true,
-            },
-            &*format!("05{REQUEST_HEX}040501"),
+            Kind::Commit(Commit {
+                fingerprint: Some(0x0707_0707_0707_0707),
+                ..commit
+            }),
+            &*format!("0b{REQUEST_HEX}0405010707070707070707"),
         ),
         (Kind::Done, "06"),
         (Kind::Abort(Certainty::Known), "0700"),
@@ -235,7 +241,7 @@ fn the_bytes_of_messages_are_pinned() {
 #[test]
 fn unknown_tags_and_numbers_out_of_range_are_rejected() {
     let wide_sender = format!("8080808010{ATTEMPT_HEX}e80704");
-    let kinds = ["00", "0b", "0308", "040207", "0703", "0902"].map(message_hex);
+    let kinds = ["00", "0c", "0308", "040207", "0703", "0902"].map(message_hex);
     for text in kinds.iter().chain([&wide_sender]) {
         assert!(TransactionMessage::decode(unhex(text)).is_err(), "{text}");
     }
@@ -304,11 +310,14 @@ fn message() -> impl Strategy<Value = TransactionMessage> {
             whole: None
         })),
         (pair(), outcome()).prop_map(|(receipt, outcome)| Kind::Vote { receipt, outcome }),
-        (id(), pair(), any::<bool>()).prop_map(|(request, receipt, is_doubtful)| Kind::Commit {
-            request,
-            receipt,
-            is_doubtful
-        }),
+        (id(), pair(), any::<(bool, Option<u64>)>()).prop_map(
+            |(request, receipt, (is_doubtful, fingerprint))| Kind::Commit(Commit {
+                request,
+                receipt,
+                is_doubtful,
+                fingerprint,
+            })
+        ),
         pair().prop_map(|receipt| Kind::Release { receipt }),
     ];
     let fields = (any::<u32>(), attempt(), any::<u64>(), kind);

@@ -3,7 +3,7 @@
 
 use super::super::{Branches, Checked};
 use super::{Transactions, violation};
-use crate::transaction::{Kind, TransactionMessage, writing_intent};
+use crate::transaction::{Commit, Kind, TransactionMessage, writing_intent};
 use understudy_proto::{Epoch, ShardId};
 
 impl Transactions {
@@ -25,7 +25,7 @@ impl Transactions {
                 (is_logged && !self.logs[&shard].contains(*receipt))
                     .then(|| format!("votes before its intent {receipt} is committed"))
             }
-            Kind::Commit { receipt, .. } => {
+            Kind::Commit(Commit { receipt, .. }) => {
                 let part = self.decided.get(&(attempt, to));
                 part.is_none_or(|part| part.intent != *receipt).then(|| {
                     format!("tells shard {to} to apply {receipt} without a committed decision")

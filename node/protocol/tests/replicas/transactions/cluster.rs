@@ -41,7 +41,7 @@ impl Sent {
             Kind::Vote { .. } => "vote",
             Kind::Refuse(_) => "refuse",
             Kind::Ask => "ask",
-            Kind::Commit { .. } => "commit",
+            Kind::Commit(_) => "commit",
             Kind::Done => "done",
             Kind::Abort(_) => "abort",
             Kind::Release { .. } => "release",

@@ -239,6 +239,23 @@ fn a_decision_from_before_a_forced_promotion_is_reported_only_if_its_part_was_ab
 }
 
 #[test]
+fn another_transaction_with_the_same_id_does_not_hide_an_aborted_part() {
+    let mut cluster = Cluster::new();
+    let (transfer, _) = cluster.begin_transfer();
+    let mut sent = cluster.run_until("commit 0>1");
+    sent.message.kind = Kind::Abort(Certainty::Presumed);
+    cluster.deliver(sent);
+    cluster.in_flight.clear();
+    let other = request(transfer.id, vec![add("A2", -1), add("b1", 1)], vec![]);
+    cluster.submit(&other);
+    cluster.run();
+    assert_eq!(cluster.balance("b1"), 101);
+    cluster.force_promotion(0);
+    cluster.settle();
+    assert_conflict(&cluster, 1, &transfer, &[]);
+}
+
+#[test]
 fn an_orphaned_intent_is_no_conflict_if_its_part_was_applied_since() {
     let mut cluster = Cluster::new();
     cluster.lose_secondary(1);

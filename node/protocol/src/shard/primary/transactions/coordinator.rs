@@ -1,120 +1,25 @@
-//! A shard's role as a coordinator, from a client's request to the last vote.
+//! A shard's role as a coordinator: it starts an attempt for a client's request, asks for the locks, and pauses, restarts or
+//! ends the attempt.
 
 use super::Owner;
 use super::admission::{Wait, too_many_waiting};
 use super::attempt::{Attempt, Callers, Phase, Progress, Setbacks};
-use super::busy_keys::BusyKeys;
 use super::retry::Retry;
 use crate::evaluate::evaluate;
-use crate::outcome::{OpResult, Outcome};
 use crate::request::{Op, Request, internal_request};
-use crate::shard::effect::{Context, Effect, Read, ShardReadResponse, Write};
+use crate::shard::effect::{Context, Effect, Read, Write};
 use crate::shard::local::LocalReplica;
 use crate::shard::primary::Primary;
 use crate::shard::primary::locks::{Ticket, Wanted};
 use crate::shard::primary::object_expiry::{delete_due, set_expiry_times};
-use crate::shard::primary::write::{explain_failed_bound, refuse, reused};
+use crate::shard::primary::write::{explain_failed_bound, refuse};
 use crate::store::StoreError;
-use crate::time::Duration;
-use crate::transaction::{AttemptId, Certainty, Kind, Plan, Refusal, check_size};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use crate::transaction::{Certainty, Kind, Plan, check_size};
+use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::limits::TRANSACTION_BYTES_MAX;
-use understudy_proto::{Epoch, LogPosition, RequestId};
 
 const PAUSE_DOUBLINGS_MAX: u32 = 4;
 const PATIENCE_DOUBLINGS_MAX: u32 = 10;
-
-/// The attempts that are not decided yet. A step takes an attempt out, and puts it back unless the attempt has ended.
-#[derive(Debug, Default)]
-pub struct Attempts {
-    last_number: u64,
-    by_number: BTreeMap<u64, Box<Attempt>>,
-    /// The number of the attempt for each request id and fingerprint.
-    by_request: BTreeMap<(RequestId, u64), u64>,
-    /// The attempts that only wait for their record to be logged.
-    complete: BTreeSet<u64>,
-    busy_keys: BusyKeys,
-    callers: usize,
-    bytes: usize,
-}
-
-impl Attempts {
-    pub fn callers(&self) -> usize {
-        self.callers
-    }
-
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    pub fn has_complete(&self) -> bool {
-        !self.complete.is_empty()
-    }
-
-    /// Returns an attempt that is known to be running.
-    pub fn get(&self, number: u64) -> &Attempt {
-        &self.by_number[&number]
-    }
-
-    pub fn overdue_shards(&self) -> impl Iterator<Item = u32> {
-        self.by_number.values().flat_map(|it| it.overdue_shards())
-    }
-
-    /// Takes out the oldest attempt that has all its votes.
-    pub fn take_complete(&mut self) -> Option<Box<Attempt>> {
-        let number = self.complete.pop_first()?;
-        self.take(number)
-    }
-
-    fn create(
-        &mut self,
-        (coordinator, epoch): (u32, Epoch),
-        plan: Plan,
-        callers: Callers,
-        setbacks: Setbacks,
-    ) -> Box<Attempt> {
-        self.last_number += 1;
-        let number = self.last_number;
-        let id = AttemptId {
-            coordinator,
-            epoch,
-            number,
-        };
-        let attempt = Box::new(Attempt::new(id, plan, callers, setbacks));
-        if let Callers::Writes(_) = attempt.callers {
-            self.by_request.insert(key_of(attempt.own_part()), number);
-        }
-        attempt
-    }
-
-    fn put(&mut self, attempt: Box<Attempt>) {
-        self.callers += attempt.callers.len();
-        self.bytes += attempt.bytes();
-        if attempt.phase() == Phase::Complete {
-            self.complete.insert(attempt.id.number);
-        }
-        self.by_number.insert(attempt.id.number, attempt);
-    }
-
-    fn take(&mut self, number: u64) -> Option<Box<Attempt>> {
-        let attempt = self.by_number.remove(&number)?;
-        self.callers -= attempt.callers.len();
-        self.bytes -= attempt.bytes();
-        Some(attempt)
-    }
-
-    pub fn refuse_all(self, failure: &Failure, out: &mut Vec<Effect>) {
-        for attempt in self.by_number.into_values() {
-            attempt.callers.refuse(failure, out);
-        }
-    }
-}
-
-fn key_of(request: &Request) -> (RequestId, u64) {
-    (request.id, request.fingerprint)
-}
 
 impl Primary {
     /// Starts a transaction. A retry waits for the attempt that is running.
@@ -125,12 +30,7 @@ impl Primary {
         mut write: Write,
         out: &mut Vec<Effect>,
     ) {
-        let running = self
-            .transactions
-            .attempts
-            .by_request
-            .get(&key_of(&write.request))
-            .copied();
+        let running = self.transactions.attempts.number_of(&write.request);
         let wait = running.map(
             |number| match self.transactions.attempts.get(number).phase() {
                 Phase::Paused { .. } => Wait::FailedShard,
@@ -273,7 +173,7 @@ impl Primary {
 
     /// Releases all locks of the attempt, and continues its transaction in a new one. That attempt first pauses if a shard
     /// has asked for a later retry.
-    fn restart(
+    pub(super) fn restart(
         &mut self,
         local: &LocalReplica,
         context: &Context<'_>,
@@ -344,7 +244,7 @@ impl Primary {
         number: u64,
         out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
-        let attempt = &self.transactions.attempts.by_number[&number];
+        let attempt = self.transactions.attempts.get(number);
         let own = attempt.own_part();
         let may_go_on = match self.is_writable(local, context) {
             true => {
@@ -369,7 +269,7 @@ impl Primary {
     }
 
     /// Continues after one more part was locked.
-    fn on_locked(
+    pub(super) fn on_locked(
         &mut self,
         local: &LocalReplica,
         context: &Context<'_>,
@@ -408,118 +308,9 @@ impl Primary {
         }
     }
 
-    pub(super) fn on_participant_message(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        from: (u32, AttemptId),
-        kind: Kind,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        let is_of_epoch = from.1.epoch == self.epoch();
-        let attempts = &mut self.transactions.attempts;
-        let running = is_of_epoch.then(|| attempts.take(from.1.number));
-        let Some(mut attempt) = running.flatten() else {
-            match kind {
-                Kind::Done => self.transactions.decisions.on_done(from),
-                Kind::Ask | Kind::Vote { .. } => self.tell_result(local, from),
-                _ => {}
-            }
-            return Ok(());
-        };
-        let at = attempt.plan.find(from.0).ok();
-        let at = at.filter(|at| *at != attempt.own);
-        let mut result = Ok(());
-        let is_releasing = attempt.phase() == Phase::Releasing;
-        match (at.map(|at| (at, attempt.progress(at))), kind) {
-            (Some((at, Progress::Asked)), Kind::Vote { receipt, outcome }) => {
-                attempt.advance(at, Progress::Locked(receipt));
-                attempt.set_outcome(at, outcome);
-                if attempt.first.take().is_some() {
-                    self.transactions
-                        .attempts
-                        .busy_keys
-                        .remove(&attempt.plan.parts[at].request);
-                    if self.log.locks().would_wait(&Wanted::of(attempt.own_part())) {
-                        self.restart(local, context, attempt, None, out);
-                        return Ok(());
-                    }
-                }
-                result = self.on_locked(local, context, &mut attempt, out);
-            }
-            (Some((at, Progress::Asked)), Kind::Refuse(refusal)) => {
-                self.transactions
-                    .attempts
-                    .busy_keys
-                    .insert(&attempt.plan.parts[at].request);
-                return self.on_refused(local, context, attempt, (from.0, refusal), out);
-            }
-            (Some((at, Progress::Locked(_))), Kind::Released { was_held }) if is_releasing => {
-                if !was_held {
-                    self.restart(local, context, attempt, None, out);
-                    return Ok(());
-                }
-                attempt.advance(at, Progress::Released);
-                if attempt.is_released() {
-                    attempt.enter(Phase::Complete);
-                    if let Callers::Read(read) = &attempt.callers {
-                        out.push(read_effect(local, read, attempt.outcome()));
-                        return Ok(());
-                    }
-                }
-            }
-            _ => {}
-        }
-        self.transactions.attempts.put(attempt);
-        result
-    }
-
-    fn on_refused(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        mut attempt: Box<Attempt>,
-        (shard, refusal): (u32, Refusal),
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        if let Refusal::Busy | Refusal::Later = refusal {
-            let postponed_by = (refusal == Refusal::Later).then_some(shard);
-            self.restart(local, context, attempt, postponed_by, out);
-            return Ok(());
-        }
-        let is_about_id = matches!(
-            refusal,
-            Refusal::MayHaveRun | Refusal::Reused | Refusal::Fenced
-        );
-        if is_about_id && !self.may_respond(local, context) {
-            // Without a lease, a successor may have run a retry, and have its outcome.
-            self.transactions.attempts.put(attempt);
-            return Ok(());
-        }
-        self.abandon(local, context, &mut attempt, out);
-        let failure = refused_by(local, attempt.own_part().id, shard, refusal);
-        let (true, Callers::Writes(writes)) = (is_about_id, &attempt.callers) else {
-            attempt.callers.refuse(&failure, out);
-            return Ok(());
-        };
-        // This shard may have stored an entry for the id meanwhile, which gives a more exact response.
-        let mut result = Ok(());
-        for write in writes {
-            match self.admit(local, context, write, out) {
-                Ok(true) => refuse(write.caller, failure.clone(), out),
-                Ok(false) => {}
-                Err(error) => result = Err(error),
-            }
-        }
-        result
-    }
-
     /// Forgets an attempt that was taken out, and releases the coordinator's own locks.
     pub(super) fn close(&mut self, local: &LocalReplica, attempt: &mut Attempt) {
-        let attempts = &mut self.transactions.attempts;
-        attempts.complete.remove(&attempt.id.number);
-        let own = attempt.own_part();
-        attempts.by_request.remove(&key_of(own));
+        self.transactions.attempts.forget(attempt);
         if let Some(ticket) = attempt.ticket.take() {
             self.release(local, ticket);
         }
@@ -549,8 +340,8 @@ impl Primary {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {
-        let (now, numbers) = (context.now, self.transactions.attempts.by_number.keys());
-        for number in Vec::from_iter(numbers.copied()) {
+        let now = context.now;
+        for number in self.transactions.attempts.numbers() {
             let attempt = self.transactions.attempts.take(number);
             let mut attempt = attempt.expect("no other attempt ends meanwhile");
             let awaited = attempt.awaited_shard();
@@ -626,59 +417,6 @@ impl Primary {
             }
         }
     }
-}
-
-fn read_effect(local: &LocalReplica, read: &Read, outcome: Outcome) -> Effect {
-    let object = |result| match result {
-        OpResult::Object(object) => object.map(Arc::unwrap_or_clone),
-        _ => None,
-    };
-    let response = match outcome {
-        Outcome::Applied(results) => Ok(ShardReadResponse {
-            objects: results.into_iter().map(object).collect(),
-            token: local.objects_upto(),
-            age: Some(Duration::ZERO),
-        }),
-        _ => {
-            let limit = TRANSACTION_BYTES_MAX;
-            let why = format!(
-                "a read across shards returns at most {limit} bytes; read fewer keys at once, or scan"
-            );
-            let failure = Failure::no(Reason::TooLarge, why).with("field", "keys");
-            Err(failure.with("limit", limit.to_string()))
-        }
-    };
-    Effect::Read {
-        caller: read.caller,
-        response,
-        as_primary: true,
-    }
-}
-
-fn refused_by(local: &LocalReplica, id: RequestId, index: u32, refusal: Refusal) -> Failure {
-    let (reason, why) = match refusal {
-        Refusal::Busy | Refusal::Later | Refusal::Overloaded => {
-            (Reason::Overloaded, "has too many waiting requests")
-        }
-        Refusal::DiskFull => (Reason::StorageFull, "is on a disk that is nearly full"),
-        Refusal::TooFewInSync => (Reason::InSyncTooFew, "has too few copies in sync"),
-        Refusal::Reused | Refusal::Fenced => {
-            let failure = reused(id, refusal == Refusal::Fenced);
-            return match local.assignment().oldest_open_cut {
-                // A store that a forced promotion left behind may hold the decision of an earlier attempt.
-                Some(_) => failure.for_this_attempt(true),
-                None => failure,
-            };
-        }
-        Refusal::MayHaveRun => {
-            let message = format!(
-                "shard {index} of the namespace has seen this request id before: the id was used for another request, or the outcome has expired or was lost in a forced promotion; the transaction may have run, and will not run again"
-            );
-            return Failure::no(Reason::RequestExpired, message).for_this_attempt(true);
-        }
-    };
-    let message = format!("shard {index} of the namespace {why}; the transaction did not run");
-    Failure::no(reason, message).with("blocking_shard", index.to_string())
 }
 
 fn timed_out(index: u32) -> Failure {

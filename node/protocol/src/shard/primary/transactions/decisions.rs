@@ -2,13 +2,14 @@
 //! when all participants have applied their parts. A decision never expires by age.
 
 use super::retry::Retry;
+use crate::features::Feature;
 use crate::request::Op;
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalReplica;
 use crate::shard::primary::Primary;
 use crate::shard::primary::own_records::log_internal;
 use crate::store::StoreError;
-use crate::transaction::{AttemptId, Certainty, Decision, Kind, Slot};
+use crate::transaction::{AttemptId, Certainty, Commit, Decision, Kind, Slot};
 use std::collections::BTreeMap;
 use understudy_proto::LogPosition;
 use understudy_proto::limits::OPS_PER_REQUEST_MAX;
@@ -27,6 +28,8 @@ struct Open {
     decision: Decision,
     /// The position of the decision's record, or zero if an earlier primary logged it.
     position: LogPosition,
+    /// The value for [`Commit::fingerprint`].
+    fingerprint: Option<u64>,
     retry: Retry,
 }
 
@@ -36,11 +39,12 @@ impl Open {
         let writers = self.decision.writers.iter();
         let is_doubtful = local.predates_forced_promotion(attempt.epoch);
         writers.map(move |&(to, receipt)| {
-            let commit = Kind::Commit {
+            let commit = Kind::Commit(Commit {
                 request,
                 receipt,
                 is_doubtful,
-            };
+                fingerprint: self.fingerprint,
+            });
             ((to, attempt), commit)
         })
     }
@@ -56,17 +60,6 @@ impl Decisions {
         overdue.flat_map(|it| &it.decision.writers).map(|it| it.0)
     }
 
-    /// Adds a decision that an earlier primary logged.
-    pub fn resume(&mut self, slot: Slot, decision: Decision) {
-        let open = Open {
-            slot,
-            decision,
-            position: LogPosition::ZERO,
-            retry: Retry::default(),
-        };
-        self.open.insert(open.decision.attempt, open);
-    }
-
     pub fn on_done(&mut self, (from, attempt): (u32, AttemptId)) {
         let Some(open) = self.open.get_mut(&attempt) else {
             return;
@@ -80,6 +73,30 @@ impl Decisions {
 }
 
 impl Primary {
+    /// Adds a decision that an earlier primary logged at `position`.
+    pub(super) fn resume_decision(
+        &mut self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        (slot, position): (Slot, LogPosition),
+        decision: Decision,
+    ) {
+        let needs_fingerprint = local.predates_forced_promotion(decision.attempt.epoch)
+            && context.stored.may_use(Feature::Ledgers);
+        // An unreadable entry must not keep the participants locked.
+        let entry = needs_fingerprint.then(|| local.dedup(context, decision.request).ok()?);
+        let entry = entry.flatten().filter(|(_, it)| it.position == position);
+        let open = Open {
+            slot,
+            decision,
+            position: LogPosition::ZERO,
+            fingerprint: entry.map(|(_, it)| it.fingerprint),
+            retry: Retry::default(),
+        };
+        let decisions = &mut self.transactions.decisions;
+        decisions.open.insert(open.decision.attempt, open);
+    }
+
     /// Adds the decision that was just logged.
     pub(super) fn on_decided(
         &mut self,
@@ -93,6 +110,7 @@ impl Primary {
             slot,
             decision,
             position: local.position(),
+            fingerprint: None,
             retry: Retry::after_sending(context.now, local.interval(), 0),
         };
         for (to, commit) in open.commits(local) {

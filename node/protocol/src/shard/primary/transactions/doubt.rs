@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | a decision, perhaps | the coordinator has none for an attempt from before its promotion | has the part |
 //! | a finish record, perhaps | the coordinator has no decision for an intent from before the participant's promotion | has the part |
-//! | an abort, perhaps | `Commit` is of an attempt from before the coordinator's promotion, and finds neither an intent nor the dedup entry of an applied part | has no operations |
+//! | an abort, perhaps | `Commit` is of an attempt from before the coordinator's promotion, and finds neither an intent nor the dedup entry of an applied part of the same request | has no operations |
 //! | an intent | `Commit` names a position that is not in the log | has no operations |
 //!
 //! If the lost records return as orphans, `reconcile/decide.rs` turns them into conflicts too. So does a
@@ -24,8 +24,8 @@ use crate::shard::message::Reconciliation;
 use crate::shard::primary::Primary;
 use crate::shard::primary::reconcile::log_conflict;
 use crate::store::StoreError;
-use crate::transaction::{AttemptId, Certainty, unevaluated, writes};
-use understudy_proto::{LogPosition, RequestId};
+use crate::transaction::{AttemptId, Certainty, Commit, unevaluated, writes};
+use understudy_proto::LogPosition;
 
 impl Primary {
     /// Logs a part as a conflict, unless that has happened. `intent` is the position of the part's intent.
@@ -64,13 +64,19 @@ impl Primary {
         &mut self,
         local: &mut LocalReplica,
         context: &Context<'_>,
-        (id, intent): (RequestId, LogPosition),
-        is_doubtful: bool,
+        commit: Commit,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
+        let (id, intent) = (commit.request, commit.receipt);
         let was_logged = branch::contains(local.epoch_starts(), local.position(), intent);
-        let proves_finish = |(_, it): (u64, DedupEntry)| it.is_of_part() && it.position > intent;
-        if was_logged && (!is_doubtful || local.dedup(context, id)?.is_some_and(proves_finish)) {
+        // An aborted part leaves no dedup entry, so another transaction may have used the id since.
+        let proves_finish = |(_, entry): (u64, DedupEntry)| {
+            let is_same = commit.fingerprint.is_none_or(|it| it == entry.fingerprint);
+            entry.is_of_part() && entry.position > intent && is_same
+        };
+        if was_logged
+            && (!commit.is_doubtful || local.dedup(context, id)?.is_some_and(proves_finish))
+        {
             return Ok(());
         }
         let part = unevaluated(Request {

@@ -10,10 +10,10 @@
 //! A transaction that only reads logs no intents. After the last vote, the participants unlock and confirm that they still
 //! held their locks. If one did not, the coordinator starts again.
 //!
-//! `coordinator` and `attempt` have step 1 of the coordinator, `decide` step 2, and `decisions` step 4. `participant` and `part`
-//! have the other side, and `doubt` its work after a forced promotion. `waiting` queues requests to a single shard behind the
-//! locks, `admission` limits the queues, and `contacts` detects failed shards and links. This file dispatches the events,
-//! and holds back messages until the log is committed.
+//! `coordinator`, `votes`, `attempt` and `attempts` have step 1 of the coordinator, `decide` step 2, and `decisions` step 4.
+//! `participant` and `part` have the other side, and `doubt` its work after a forced promotion. `waiting` queues requests to
+//! a single shard behind the locks, `admission` limits the queues, and `contacts` detects failed shards and links. This file
+//! dispatches the events, and holds back messages until the log is committed.
 //!
 //! # Why the invariants hold
 //!
@@ -64,6 +64,7 @@
 
 mod admission;
 mod attempt;
+mod attempts;
 mod busy_keys;
 mod contacts;
 mod coordinator;
@@ -76,6 +77,7 @@ mod part;
 mod participant;
 mod retry;
 mod slots;
+mod votes;
 mod waiting;
 
 use super::Primary;
@@ -91,8 +93,8 @@ use crate::time::{Duration, Instant};
 use crate::transaction::{
     AttemptId, Kind, Layout, Route, Slot, Stored, TRANSACTION_PREFIX, TransactionMessage,
 };
+use attempts::Attempts;
 use contacts::Contacts;
-use coordinator::Attempts;
 use decisions::Decisions;
 use part::Parts;
 use slots::Slots;
@@ -286,7 +288,9 @@ impl Primary {
                 Stored::Intent(intent) => {
                     self.resume_intent(local, context, (slot, position), intent)
                 }
-                Stored::Decision(decision) => self.transactions.decisions.resume(slot, decision),
+                Stored::Decision(decision) => {
+                    self.resume_decision(local, context, (slot, position), decision)
+                }
             }
         }
         Ok(())

@@ -27,7 +27,7 @@ pub(super) fn may_leave(is_settled: bool, first: Option<&Outgoing>) -> bool {
     let is_early = match first {
         Some(Outgoing::Vote(..)) => Mutant::VoteBeforeCommit.on(),
         Some(Outgoing::Message { kind, .. }) => match kind {
-            Kind::Commit { .. } => Mutant::CommitBeforeDecision.on(),
+            Kind::Commit(_) => Mutant::CommitBeforeDecision.on(),
             Kind::Done => Mutant::DoneBeforeFinish.on(),
             Kind::Release { .. } => Mutant::ReleaseBeforeCommit.on(),
             _ => false,
@@ -99,7 +99,7 @@ pub(super) fn on_asked(
 }
 
 /// Runs when a participant's message for a running attempt arrives.
-// in coordinator.rs: let at = `attempt.plan.find(from.0).ok(); &mut self.transactions, local, from, &kind`;
+// in votes.rs: let at = `attempt.plan.find(from.0).ok(); &mut self.transactions, local, from, &kind`;
 pub(super) fn on_message_for_attempt(
     at: Option<usize>,
     state: &mut Transactions,
@@ -146,7 +146,7 @@ pub(super) fn are_all_done(are_all_done: bool) -> bool {
 }
 
 /// Returns the position of the intent to apply. `held` is that of the attempt's present intent.
-// in participant.rs: let commit = (request, `receipt; self.transactions.parts.intent_of(attempt).map(|it| it.position)`, is_doubtful);
+// in participant.rs: (commit.request, `commit.receipt; self.transactions.parts.intent_of(attempt).map(|it| it.position)`);
 pub(super) fn intent_to_apply(named: LogPosition, held: Option<LogPosition>) -> LogPosition {
     held.filter(|_| Mutant::CommitAnyIntent.on())
         .unwrap_or(named)

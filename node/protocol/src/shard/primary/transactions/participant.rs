@@ -21,10 +21,11 @@ use crate::shard::primary::write::{explain_failed_bound, may_hide_other_content}
 use crate::store::StoreError;
 use crate::time::Duration;
 use crate::transaction::{
-    AttemptId, Certainty, Intent, Kind, Prepare, RecordRole, Refusal, Slot, unevaluated, writes,
+    AttemptId, Certainty, Commit, Intent, Kind, Prepare, RecordRole, Refusal, Slot, unevaluated,
+    writes,
 };
+use understudy_proto::LogPosition;
 use understudy_proto::failure::Reason;
-use understudy_proto::{LogPosition, RequestId};
 
 /// A part without an intent is dropped this many heartbeat intervals after the last `Prepare`, so that a coordinator that
 /// is down blocks no keys for a read. A running coordinator repeats `Prepare`, or learns from `Released` of the lost locks.
@@ -41,12 +42,7 @@ impl Primary {
     ) -> Result<(), StoreError> {
         match kind {
             Kind::Prepare(prepare) => self.on_prepare(local, context, attempt, prepare, out),
-            Kind::Commit {
-                request,
-                receipt,
-                is_doubtful,
-            } => {
-                let commit = (request, receipt, is_doubtful);
+            Kind::Commit(commit) => {
                 let is_done = self.commit_part(local, context, attempt, commit, out)?;
                 if is_done {
                     let to = (attempt.coordinator, attempt);
@@ -317,21 +313,22 @@ impl Primary {
         Ok(())
     }
 
-    /// Applies the intent at `receipt`, unless that has happened. Returns false if `Commit` has to be repeated.
+    /// Applies the intent that `commit` names, unless that has happened. Returns false if `Commit` has to be repeated.
     fn commit_part(
         &mut self,
         local: &mut LocalReplica,
         context: &Context<'_>,
         attempt: AttemptId,
-        (request, receipt, is_doubtful): (RequestId, LogPosition, bool),
+        commit: Commit,
         out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
+        let (request, receipt) = (commit.request, commit.receipt);
         if receipt.epoch > self.epoch() || !self.may_log(local, context) {
             return Ok(false);
         }
         let intent = self.transactions.parts.intent_of(attempt);
         let Some(intent) = intent.filter(|it| it.position == receipt) else {
-            self.report_if_lost(local, context, (request, receipt), is_doubtful, out)?;
+            self.report_if_lost(local, context, commit, out)?;
             // Any part that the attempt has now is from a delayed `Prepare`.
             return self.drop_part(local, context, attempt, out);
         };
