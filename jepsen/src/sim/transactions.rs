@@ -152,6 +152,12 @@ mod tests {
     }
 
     #[test]
+    fn a_damaged_primary_may_respond_to_a_read_in_the_step_of_its_hand_over() {
+        let report = seeds::run(FIRST_SEED + 3_129, TraceMode::Nothing);
+        assert_eq!(report.result, SeedResult::Clean);
+    }
+
+    #[test]
     fn coordinators_with_full_memory_do_not_refuse_each_other_for_ever() {
         for seed in [FIRST_SEED + 1_367, FIRST_SEED + 1_891] {
             let report = seeds::run(seed, TraceMode::Nothing);

@@ -394,8 +394,9 @@ impl Running {
         };
         platform.env.check(fresh);
         platform.env.check(committed);
-        // A primary may serve corrupt data, because no better replica is available.
-        if self.copies.claim(shard).is_none() {
+        // A primary may serve corrupt data, because no better replica is available. Its role may have ended later in the
+        // same step, and I2 has checked that a read `as_primary` had a lease.
+        if !as_primary && self.copies.claim(shard).is_none() {
             platform.env.check(self.damage.check_read(self.id, shard));
         }
     }
