@@ -421,7 +421,7 @@ impl Primary {
 
 fn timed_out(index: u32) -> Failure {
     let message = format!(
-        "the deadline passed while the transaction waited for shard {index} of the namespace; it did not run"
+        "the deadline passed while the transaction waited for shard {index} of the namespace; this attempt did not run"
     );
     Failure::no(Reason::DeadlinePassed, message).with("blocking_shard", index.to_string())
 }

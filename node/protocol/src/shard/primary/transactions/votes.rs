@@ -172,6 +172,6 @@ fn refused_by(local: &LocalReplica, id: RequestId, index: u32, refusal: Refusal)
             return Failure::no(Reason::RequestExpired, message).for_this_attempt(true);
         }
     };
-    let message = format!("shard {index} of the namespace {why}; the transaction did not run");
+    let message = format!("shard {index} of the namespace {why}; this attempt did not run");
     Failure::no(reason, message).with("blocking_shard", index.to_string())
 }

@@ -307,7 +307,7 @@ impl Primary {
         now: Instant,
         out: &mut Vec<Effect>,
     ) {
-        let why = "the deadline passed while a transaction across shards had locked a key; the request did not run";
+        let why = "the deadline passed while a transaction across shards had locked a key; this attempt did not run";
         let failure =
             |deadline| (now >= deadline).then(|| Failure::no(Reason::DeadlinePassed, why));
         self.refuse_waiting(local, failure, out);
