@@ -161,7 +161,7 @@ async fn list(context: &Context, limit: usize, shard: Option<u32>) -> CommandRes
     }
     listing.finish(&json!({ "more": more, "unserved_shards": unserved }))?;
     for shard in &unserved {
-        note!("shard {shard} has no primary at the moment; whether it has conflicts is unknown");
+        note!("no primary of shard {shard} responded; whether it has conflicts is unknown");
     }
     if more {
         note!("there are more; raise --limit");
@@ -440,7 +440,7 @@ async fn earlier_decision(
     let lookup = lookup.map_err(|error| CommandError::of("asking for the request", &error))?;
     if lookup.unserved_shards.contains(&id.shard) {
         let what = format!("whether {request} ran is unknown");
-        let why = format!("shard {} has no primary at the moment", id.shard);
+        let why = format!("no primary of shard {} responded", id.shard);
         return Err(CommandError::new(Exit::Unavailable, what, why, "try again"));
     }
     let logged = lookup.found.into_iter();

@@ -283,7 +283,7 @@ impl Tally {
             note!("error: {} more failures", self.failed - REPORTED_MAX);
         }
         for shard in &self.unserved_shards {
-            note!("shard {shard} has no primary at the moment; its conflicts remain open");
+            note!("no primary of shard {shard} responded; its conflicts remain open");
         }
         if self.skipped > 0 {
             note!(

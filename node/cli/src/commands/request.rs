@@ -93,7 +93,7 @@ pub async fn run(args: Args) -> CommandResult {
     }
     if reasons.is_empty() && open.is_none() {
         for shard in &traces.unserved_shards {
-            note!("shard {shard} has no primary at the moment, so what its log has is unknown");
+            note!("no primary of shard {shard} responded, so what its log has is unknown");
         }
     }
     let certain = traces.is_complete() && !args.look_only;

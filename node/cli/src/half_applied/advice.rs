@@ -30,11 +30,12 @@ impl Advice {
 impl Evidence {
     pub fn advice(&self) -> Advice {
         let elsewhere = |fate| self.is_elsewhere(fate);
+        let may_change = |it: &ShardFate| matches!(it.fate(), Fate::Unreachable | Fate::InProgress);
         match (self.is_applied_here, self.part) {
             (Some(true), _) => Advice::AppliedHere,
             (Some(false), Part::Known) if elsewhere(Fate::Applied) => Advice::Take,
             (Some(false), Part::Lost) if elsewhere(Fate::Applied) => Advice::Repair,
-            _ if self.fates.iter().any(|it| it.fate() == Fate::Unreachable) => Advice::Wait,
+            _ if self.fates.iter().any(may_change) => Advice::Wait,
             // A lost part belongs to a committed transaction, so some shard has forgotten its own part.
             (None, _) | (_, Part::Lost) => Advice::Compare,
             _ if self.fates.is_empty()
@@ -62,7 +63,7 @@ impl Evidence {
                  returns. If that disk is gone for good, write the missing changes with `--write-lines`"
             }
             Advice::Wait => {
-                "A shard cannot be reached. Decide nothing yet, and look again when every shard has a primary"
+                "A shard cannot be reached, or has not finished its part. Decide nothing yet, and look again when every shard has a primary"
             }
             Advice::Compare => {
                 "The cluster cannot tell which parts were applied, because a shard has forgotten the request or could not be searched. \
@@ -105,6 +106,7 @@ impl Evidence {
 pub fn fates_text(fates: &[ShardFate]) -> String {
     let names = [
         (Fate::Applied, "applied"),
+        (Fate::InProgress, "in progress"),
         (Fate::Conflict, "in conflict"),
         (Fate::Discarded, "discarded"),
         (Fate::Failed, "failed"),
@@ -156,6 +158,7 @@ mod tests {
         assert_eq!(known(no, &[Conflict, Failed]), Advice::NoneApplied);
         assert_eq!(known(no, &[Conflict, Failed, Unknown]), Advice::Compare);
         assert_eq!(known(no, &[Conflict, Unreachable]), Advice::Wait);
+        assert_eq!(known(no, &[Conflict, InProgress]), Advice::Wait);
         assert_eq!(known(no, &[]), Advice::Compare);
         assert_eq!(lost(no, &[Conflict, Applied]), Advice::Repair);
         assert_eq!(lost(yes, &[Conflict, Applied]), Advice::AppliedHere);

@@ -7,6 +7,7 @@ use super::role::Role;
 use super::subscriber_call::DistributionReport;
 use crate::assignment::Assignment;
 use crate::dedup::DedupEntry;
+use crate::fence::is_fenced;
 use crate::record::expiry::{ClientState, ShardState, client_state_id, shard_state_id};
 use crate::shard::effect::{ClientSession, Context, ReadLevel, Report, ShardReadResponse};
 use crate::store::{Meta, StoreError};
@@ -172,6 +173,15 @@ impl Replica {
         };
         let fate = self.local.fate(context, id, &entry)?;
         Ok(Some(DedupEntry { fate, ..entry }))
+    }
+
+    /// Whether the request is an unfinished transaction across shards, or has a record that is not settled yet.
+    pub fn is_in_progress(&self, context: &Context<'_>, id: RequestId) -> Result<bool, StoreError> {
+        let is_unsettled = |(batch, entry): (u64, DedupEntry)| {
+            !self.local.is_settled(batch, entry.position) && !is_fenced(&entry)
+        };
+        Ok(self.as_primary().is_some_and(|it| it.has_transaction(id))
+            || self.local.dedup(context, id)?.is_some_and(is_unsettled))
     }
 
     /// Whether a request without a dedup entry may have run and then expired: its sequence number is at or below the

@@ -68,6 +68,8 @@ pub enum DedupLookup {
     Entry(Box<DedupEntry>),
     /// There is no entry, but an entry for the request may have existed and expired.
     Forgotten,
+    /// There is no entry yet, but the shard is working on the request.
+    InProgress,
     /// There is no entry, and none can have expired.
     Nothing,
 }

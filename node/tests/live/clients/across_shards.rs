@@ -218,6 +218,7 @@ async fn a_transfer_runs_once_and_is_visible_through_every_node() {
     responses::additions_can_omit_their_result(&bank);
     responses::a_bound_on_bytes_names_the_wrong_kind(&bank);
     responses::an_unknown_position_is_omitted(&bank).await;
+    responses::a_lookup_during_a_transfer_reports_true_fates(&bank);
 }
 
 /// Leaves 300 in the payer's account, and 200 in the payee's.

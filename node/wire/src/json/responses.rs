@@ -303,6 +303,7 @@ pub fn parts_json(parts: &[Part]) -> Value {
             Fate::Discarded => "discarded",
             Fate::Failed => "failed",
             Fate::Unreachable => "unreachable",
+            Fate::InProgress => "in_progress",
             _ => "unknown",
         };
         json!({ "shard": part.shard, "fate": fate })

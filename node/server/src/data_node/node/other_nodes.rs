@@ -79,13 +79,7 @@ impl Node {
 
     /// Adds the address to the failure of a node that was not reached or did not respond, and suspects the link to it.
     pub(in crate::data_node) fn with_address(&self, node: NodeId, failure: Failure) -> Failure {
-        let no_answer = matches!(
-            failure.reason,
-            Reason::PeerUnreachable | Reason::DeadlinePassed
-        );
-        if no_answer {
-            self.suspects.write().entry(node).or_default();
-        }
+        let no_answer = self.suspect_link(node, &failure);
         let directory = self.directory.read();
         let address = directory.public_address(node, directory.site());
         match address.filter(|address| no_answer && !failure.message.contains(address)) {

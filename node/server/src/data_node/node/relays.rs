@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use understudy_proto::NodeId;
+use understudy_proto::failure::{Failure, Reason};
 use understudy_runtime::clock;
 
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
@@ -27,6 +28,18 @@ pub fn relayed_deadline_ms(left: Duration) -> u32 {
 }
 
 impl Node {
+    /// Makes the node a suspect if the failure shows that it was not reached or did not respond. Returns whether it does.
+    pub(in crate::data_node) fn suspect_link(&self, to: NodeId, failure: &Failure) -> bool {
+        let is_silent = matches!(
+            failure.reason,
+            Reason::PeerUnreachable | Reason::DeadlinePassed
+        );
+        if is_silent {
+            self.suspects.write().entry(to).or_default();
+        }
+        is_silent
+    }
+
     /// Returns a third node through which to reach `to`, if the link to that node is broken.
     pub(in crate::data_node) fn relay_to(&self, to: NodeId) -> Option<NodeId> {
         let is_broken = |node: &NodeId| self.suspects.read().get(node) >= Some(&FAILED_PROBES_MIN);

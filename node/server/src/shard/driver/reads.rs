@@ -167,6 +167,7 @@ impl Driver {
             Ok(match replica.durable_dedup(context, id)? {
                 Some(entry) => DedupLookup::Entry(Box::new(entry)),
                 None if replica.may_have_expired(context, id)? => DedupLookup::Forgotten,
+                None if replica.is_in_progress(context, id)? => DedupLookup::InProgress,
                 None => DedupLookup::Nothing,
             })
         });

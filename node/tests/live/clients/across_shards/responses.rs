@@ -21,6 +21,27 @@ pub fn additions_can_omit_their_result(bank: &Bank) {
     assert_eq!(log.iter().filter(|it| it["ops"][0] == fee).count(), 2);
 }
 
+/// A lookup that fences may stop the transfer. Otherwise it reports both parts of an applied transfer.
+pub fn a_lookup_during_a_transfer_reports_true_fates(bank: &Bank) {
+    let add = |name, shard| json!({"op": "add", "key": key_in(name, shard), "delta": 0});
+    let body = json!({"ops": [add("race/a", 1), add("race/b", 7)]}).to_string();
+    for round in 0..40 {
+        let key = format!("race-{round}");
+        let head = format!(
+            "POST /v1/bank/transactions HTTP/1.1\r\nIdempotency-Key: {key}\r\nContent-Type: application/json\r\nContent-Length: {}",
+            body.len()
+        );
+        let transfer = bank.send("node-1", &head, &body);
+        std::thread::sleep(Duration::from_micros(200 * round));
+        let parts = bank.fates(&key);
+        let fates = parts.as_array().into_iter().flatten();
+        let fates = Vec::from_iter(fates.map(|it| it["fate"].as_str().unwrap()));
+        assert!(!fates.contains(&"unreachable"), "{parts}");
+        assert_ne!(fates, ["applied"], "{parts}");
+        body_of(transfer);
+    }
+}
+
 pub fn a_bound_on_bytes_names_the_wrong_kind(bank: &Bank) {
     let text = key_in("text", 6);
     bank.run(&["put", &text, "500"], "");

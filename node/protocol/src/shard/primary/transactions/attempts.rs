@@ -46,6 +46,11 @@ impl Attempts {
         self.by_request.get(&key_of(request)).copied()
     }
 
+    pub fn has_request(&self, id: RequestId) -> bool {
+        let mut of_id = self.by_request.range((id, 0)..=(id, u64::MAX));
+        of_id.next().is_some()
+    }
+
     pub fn numbers(&self) -> Vec<u64> {
         self.by_number.keys().copied().collect()
     }

@@ -99,9 +99,9 @@ use decisions::Decisions;
 use part::Parts;
 use slots::Slots;
 use std::collections::{BTreeMap, VecDeque};
-use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::LOCK_REQUESTS_MAX;
+use understudy_proto::{LogPosition, RequestId};
 use waiting::{Barriers, OrphanTurn};
 
 /// The longest interval between two checks of deadlines and unanswered messages.
@@ -308,6 +308,11 @@ impl Primary {
             oldest_ms: times().min().map_or(0, |ms| now_ms.saturating_sub(ms)),
             lock_requests: self.log.locks().len(),
         }
+    }
+
+    /// Whether this primary coordinates a transaction with this id, or has a part of one.
+    pub fn has_transaction(&self, id: RequestId) -> bool {
+        self.transactions.attempts.has_request(id) || self.transactions.parts.has_request(id)
     }
 
     /// Returns the memory of the transactions, and of the requests that wait for them.

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tonic::Request;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{OUTCOME_NODES_MAX, OUTCOME_SHARDS_MAX};
-use understudy_proto::v1::get_outcome_response::{Found, found::Where};
+use understudy_proto::v1::get_outcome_response::{Found, Part, found::Where, part};
 use understudy_proto::v1::op_result;
 use understudy_proto::{LogPosition, NodeId, RequestId, ShardId, v1};
 use understudy_protocol::dedup::Fate;
@@ -34,7 +34,7 @@ use understudy_protocol::store::Stored;
 use understudy_protocol::tables::Namespace;
 use understudy_protocol::tables::access::Right;
 use understudy_protocol::time::Duration as CoreDuration;
-use understudy_runtime::access::{OutcomeLookup, Resource, principal_of};
+use understudy_runtime::access::{OutcomeLookup, Principal, Resource, principal_of};
 use understudy_runtime::clock;
 use understudy_wire as wire;
 use understudy_wire::deadline::call_timeout;
@@ -104,7 +104,10 @@ pub(super) async fn get(
     };
     let response = match request.local_only {
         true => at_this_node(node, &query, request.fence, until).await?,
-        false => at_all_nodes(node, &query, until).await?,
+        false => match through_relay(node, &caller, &request, until).await {
+            Some(response) => response,
+            None => at_all_nodes(node, &query, until).await?,
+        },
     };
     if response.found.iter().any(has_objects) {
         // The outcome does not name the keys that were read, so the caller needs read access to the whole log.
@@ -137,6 +140,26 @@ fn round_limit(shards: usize, left: Duration) -> Duration {
     needed.min(left.mul_f64(0.9))
 }
 
+/// Lets a third node run the whole lookup, with half of the time, if this node has a broken link. Returns `None` if this node
+/// has to run the lookup itself.
+async fn through_relay(
+    node: &Node,
+    caller: &Principal,
+    request: &v1::GetOutcomeRequest,
+    until: Instant,
+) -> Option<v1::GetOutcomeResponse> {
+    let relay = node.others().into_iter().find_map(|it| node.relay_to(it))?;
+    let timeout = until.saturating_duration_since(Instant::now()) / 2;
+    // The relay may have a broken link too. This minimum ends the chain while a round of queries still has time.
+    if timeout < OTHER_NODES_TIMEOUT {
+        return None;
+    }
+    let mut client = node.request_log_client(relay).ok()?;
+    let mut request = caller.forwarded(request.clone());
+    request.set_timeout(timeout);
+    forwarded(timeout, client.get_outcome(request)).await.ok()
+}
+
 async fn at_all_nodes(
     node: &Node,
     query: &Query<'_>,
@@ -150,28 +173,36 @@ async fn at_all_nodes(
         // An orphan may have been resubmitted meanwhile to a log that was already searched. A second round finds it.
         response = query_all(node, query, false, until).await?;
     }
-    if response.found.is_empty() && complete(&response) {
+    let (has_transactions, was_complete) =
+        (query.namespace.has_transactions(), complete(&response));
+    let mut parts = part_fates(&response);
+    if response.found.is_empty() && was_complete {
         if query.request.look_only {
             let why =
                 "no node has the request at the moment; an attempt that is in flight may still run";
             response.reasons.push(why.to_string());
-            return Ok(response);
+            return Ok(v1::GetOutcomeResponse { parts, ..response });
         }
         response = query_all(node, query, true, until).await?;
     }
-    // A participant in a transaction reports `Expired`. The coordinator may have decided after it was searched, or may be
-    // among the unserved shards.
-    let has_only_expired = !response.found.is_empty() && !response.found.iter().any(is_known);
-    if query.namespace.has_transactions() && has_only_expired && complete(&response) {
+    let never_runs = response.found.is_empty() && complete(&response);
+    if never_runs {
+        parts.clear();
+    } else if has_transactions && was_complete {
+        // The shards of a transaction were searched at different times. A round that begins after one of them has shown the
+        // request finds every intent, and the outcome that goes with an applied part, which reports only `Expired`.
         let again = query_all(node, query, false, until).await?;
-        if !again.found.is_empty() {
+        parts = part_fates(&again);
+        let has_only_expired =
+            |it: &v1::GetOutcomeResponse| !it.found.is_empty() && !it.found.iter().any(is_known);
+        if again.found.iter().any(is_known)
+            || (has_only_expired(&response) && has_only_expired(&again))
+        {
             response = again;
         }
     }
-    if query.namespace.has_transactions() {
-        response.parts = part_fates(&response);
-    }
-    let may_be_known = query.namespace.has_transactions() && !complete(&response);
+    response.parts = if has_transactions { parts } else { Vec::new() };
+    let may_be_known = has_transactions && !complete(&response);
     if may_be_known || response.found.iter().any(is_known) {
         // The request belongs to one shard, so `Expired` entries of other shards are irrelevant.
         response.found.retain(is_known);
@@ -217,10 +248,14 @@ async fn query_all(
                 response.fenced_shards.extend(answer.fenced_shards);
                 response.reasons.extend(answer.reasons);
                 response.open.extend(answer.open);
+                response.parts.extend(answer.parts);
                 let unserved = &mut response.unserved_shards;
                 unserved.retain(|index| answer.unserved_shards.contains(index));
             }
-            Err(_) => response.unreachable_nodes.push(other.0),
+            Err(failure) => {
+                node.suspect_link(*other, &failure);
+                response.unreachable_nodes.push(other.0);
+            }
         }
     }
     if fence && response.found.is_empty() {
@@ -269,6 +304,10 @@ async fn at_this_node(
     while let Some(lookup) = lookups.next().await {
         let result = lookup?;
         response.found.extend(result.found);
+        if result.is_in_progress && query.namespace.has_transactions() {
+            let (shard, fate) = (result.index, part::Fate::InProgress.into());
+            response.parts.push(Part { shard, fate });
+        }
         if let Some(open) = result.open {
             // The request may still run. Reporting the shard as unserved shows that even to clients that do not know
             // about consent.
@@ -316,6 +355,8 @@ struct ShardLookup {
     served: bool,
     /// Whether the primary's log has no trace of the request, apart from a fence.
     absent: bool,
+    /// Whether the primary is working on the request, and has no entry for it yet.
+    is_in_progress: bool,
     /// The open update, if the request waits for the consent of subscribers.
     open: Option<v1::OpenUpdate>,
 }
@@ -341,7 +382,7 @@ async fn search_shard(
 ) -> Result<ShardLookup, Failure> {
     let id = query.id;
     let mut found = Vec::new();
-    let mut absent = false;
+    let (mut absent, mut is_in_progress) = (false, false);
     let mut served = is_primary(node, shard).await;
     // Open updates are checked first, so that an update decided in between is found by its dedup entry.
     let open = match served && query.namespace.is_distribution() {
@@ -385,6 +426,7 @@ async fn search_shard(
                 node: node_id,
                 ..Found::default()
             }),
+            DedupLookup::InProgress => (absent, is_in_progress) = (true, true),
             DedupLookup::Nothing => absent = true,
         }
     }
@@ -414,6 +456,7 @@ async fn search_shard(
         found,
         served,
         absent,
+        is_in_progress,
         open,
     })
 }

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use understudy_proto::v1::get_outcome_response::{Found, Part, found::Where, part::Fate};
 use understudy_proto::v1::{GetOutcomeResponse, outcome::Status};
 
-/// Returns the fates in the order of the shards. An orphan has no fate until a primary has decided on it.
+/// Returns the fates in the order of the shards. `response` is from a round without fences, and its `parts` are those in
+/// progress. An orphan has no fate until a primary has decided on it.
 pub(super) fn part_fates(response: &GetOutcomeResponse) -> Vec<Part> {
     let at_primaries = response
         .found
         .iter()
         .filter(|it| it.r#where() != Where::Orphan);
-    let mut fates = BTreeMap::from_iter(at_primaries.map(|it| (it.shard, fate_of(it))));
+    let mut fates = BTreeMap::from_iter(response.parts.iter().map(|it| (it.shard, it.fate())));
+    fates.extend(at_primaries.map(|it| (it.shard, fate_of(it))));
     // A node that lost its role during the search may have reported an outdated entry.
     fates.extend(
         response
@@ -73,6 +75,10 @@ mod tests {
                 logged(4, Status::ConditionFailed, false),
             ],
             unserved_shards: vec![6],
+            parts: vec![Part {
+                shard: 7,
+                fate: Fate::InProgress.into(),
+            }],
             ..GetOutcomeResponse::default()
         };
         use Fate::*;
@@ -85,7 +91,8 @@ mod tests {
                 Discarded,
                 Failed,
                 Unknown,
-                Unreachable
+                Unreachable,
+                InProgress
             ]
         );
     }
