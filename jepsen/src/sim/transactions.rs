@@ -158,6 +158,12 @@ mod tests {
     }
 
     #[test]
+    fn a_draining_node_does_not_keep_an_isolated_primary() {
+        let report = seeds::run(FIRST_SEED + 11_336, TraceMode::Nothing);
+        assert_eq!(report.result, SeedResult::Clean);
+    }
+
+    #[test]
     fn coordinators_with_full_memory_do_not_refuse_each_other_for_ever() {
         for seed in [FIRST_SEED + 1_367, FIRST_SEED + 1_891] {
             let report = seeds::run(seed, TraceMode::Nothing);

@@ -19,12 +19,17 @@ impl Leader {
     /// Returns whether a node may get new replicas and primaries: it is up, serving, not draining, and sends heartbeats
     /// to this leader.
     pub(super) fn is_usable(&self, ctx: &StepContext, node: NodeId) -> bool {
+        let is_up = |row: &NodeRow| row.state == NodeState::Up && !row.drain;
+        ctx.tables.node(node).is_some_and(is_up) && self.can_replicate(ctx, node)
+    }
+
+    /// Returns whether the replicas that a node already has can take part in commits. The node may be draining.
+    pub(super) fn can_replicate(&self, ctx: &StepContext, node: NodeId) -> bool {
         let Some(row) = ctx.tables.node(node) else {
             return false;
         };
         let status = self.nodes.status(node);
-        row.state == NodeState::Up
-            && !row.drain
+        matches!(row.state, NodeState::Up | NodeState::Draining)
             && !ctx.tables.is_lost(row.copy())
             && status.is_some_and(|h| h.condition() == Condition::Serving)
             && self.liveness(ctx, node) == Liveness::Alive

@@ -10,6 +10,9 @@
 //! count as available, because another primary would complete them. Otherwise they do not count: the current primary
 //! may be filling them, and a failover might restart their snapshots.
 //!
+//! A replica on a draining node counts too, because the drain cannot end while the shard is stalled. These rules only
+//! decide when an ordinary failover begins, so no invariant but progress (I13) depends on them.
+//!
 //! The leader also waits while a secondary catches up over a slow link. That wait ends, because the primary logs no new
 //! writes meanwhile.
 //!
@@ -119,8 +122,7 @@ impl Leader {
     ) -> bool {
         let is_sound = |replica: &ReplicaId| {
             let report = self.nodes.report(shard, *replica);
-            let is_usable = self.is_usable(ctx, replica.node);
-            is_usable && report.is_some_and(|report| !report.damaged)
+            self.can_replicate(ctx, replica.node) && report.is_some_and(|report| !report.damaged)
         };
         let others = || assignment.copies().filter(|replica| *replica != primary);
         let successors = assignment
@@ -136,8 +138,8 @@ impl Leader {
                 .any(|replica| !assignment.in_sync.contains(replica))
         {
             let stays = |replica: &ReplicaId| !assignment.leaving.contains(replica);
-            let is_usable = |replica: &ReplicaId| self.is_usable(ctx, replica.node);
-            others().filter(stays).filter(is_usable).count()
+            let runs = |replica: &ReplicaId| self.can_replicate(ctx, replica.node);
+            others().filter(stays).filter(runs).count()
         } else {
             let is_complete = |replica: &ReplicaId| assignment.is_secondary(*replica);
             others().filter(is_complete).filter(is_sound).count()
