@@ -33,6 +33,9 @@ pub struct Args {
     /// With --prefix: remove any number of objects, in many requests. Readers can see a partial deletion
     #[arg(long, requires = "prefix")]
     in_batches: bool,
+    /// With --prefix: count the objects first. If there are more than this, remove nothing, and exit with status 2
+    #[arg(long, value_name = "NUMBER", requires = "prefix")]
+    max_delete: Option<u64>,
     /// The encoding of the key on the command line
     #[arg(long, value_enum, default_value_t)]
     encoding: Encoding,
@@ -50,6 +53,15 @@ pub async fn run(args: Args) -> CommandResult {
     let key = args.encoding.decode("the key", &args.key)?;
     let context = args.client.connect().await?;
     if args.prefix {
+        if let Some(limit) = args.max_delete {
+            check_count(&context, &key, limit).await?;
+        }
+        if key.is_empty() {
+            let name = context.namespace_name();
+            note!(
+                "warning: the prefix is empty, so this deletes every object in the namespace {name:?}; --max-delete sets a limit"
+            );
+        }
         let deleted = match args.in_batches {
             true => delete_in_batches(&context, key, &args.write).await?,
             false => delete_all(&context, key, &args.write).await?,
@@ -68,6 +80,24 @@ pub async fn run(args: Args) -> CommandResult {
     let write = args.condition.apply(write, &key);
     let write = args.consent.apply(write);
     send(&context, write, &args.write, &describe("delete", &key)).await
+}
+
+async fn check_count(context: &Context, prefix: &Bytes, limit: u64) -> Result<(), CommandError> {
+    let count = context.namespace().count().prefix(prefix.clone()).await;
+    let what = describe("prefix deletion", prefix);
+    let count = count.map_err(|error| CommandError::of(&what, &error))?;
+    check_max_delete(&what, count, limit)
+}
+
+/// Fails if the action `what` would delete more objects than `--max-delete` allows.
+pub fn check_max_delete(what: &str, count: u64, limit: u64) -> Result<(), CommandError> {
+    if count <= limit {
+        return Ok(());
+    }
+    Err(CommandError::usage(
+        format!("{what} would delete {count} objects, more than --max-delete {limit}"),
+        "check the prefix, or raise the limit; nothing was changed",
+    ))
 }
 
 /// Deletes the prefix shard by shard. If one shard fails, the deletions in earlier shards remain.

@@ -1,9 +1,11 @@
 //! `understudy export`: writes all objects as JSON lines that `import` reads.
 //!
 //! A plain export is a scan, which is consistent only within one page of one shard. `consistent` exports a snapshot.
+//! Every export ends with the objects that `references` finds missing.
 
 mod consistent;
 mod offline;
+mod references;
 
 use super::bytes::Encoding;
 use super::client::ClientFlags;
@@ -13,8 +15,11 @@ use super::output::{Progress, note};
 use super::show::object_json;
 use super::unfinished::UnfinishedExport;
 use bytes::Bytes;
+use references::References;
 use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
+use understudy_client::{Error, Namespace};
+use understudy_proto::failure::Reason;
 use understudy_protocol::object::Object;
 
 #[derive(Debug, clap::Args)]
@@ -47,40 +52,46 @@ pub async fn run(args: Args) -> CommandResult {
     if args.consistent {
         return consistent::run(&args, &context, prefix).await;
     }
-    let mut scan = context.namespace().scan().prefix(prefix).page_size(10_000);
+    let mut scan = context
+        .namespace()
+        .scan()
+        .prefix(prefix.clone())
+        .page_size(10_000);
     let mut page = scan
         .next_page_with_expiry()
         .await
         .map_err(|error| CommandError::of("the export", &error))?;
-    let mut out = args.open()?;
+    let mut out = args.open(context.namespace_name(), &prefix)?;
     let failed = |error: io::Error| args.write_error(error);
     let mut progress = Progress::new();
-    let mut count = 0_u64;
     while let Some(objects) = page {
         for found in &objects.objects {
-            if etcd::is_tied_to_log(context.namespace_name(), &found.object.key) {
-                continue;
-            }
             out.object(&found.object, found.expiry.as_ref().map(|it| it.at_ms))
                 .map_err(failed)?;
-            count += 1;
         }
-        progress.update(|| format!("{count} objects"));
+        progress.update(|| format!("{} objects", out.count));
         page = scan
             .next_page_with_expiry()
             .await
             .map_err(|error| CommandError::of("the export", &error))?;
     }
-    out.finish().map_err(failed)?;
     drop(progress);
-    note!("{count} objects written");
+    args.complete(out, &context.namespace()).await?;
     note!(
         "this export is not a snapshot if clients wrote meanwhile; --consistent shows one moment"
     );
     Ok(Exit::Done)
 }
 
-enum Out {
+/// The output of an export, and what it has so far.
+struct Out {
+    sink: Sink,
+    namespace: String,
+    references: References,
+    count: u64,
+}
+
+enum Sink {
     Stdout(BufWriter<io::Stdout>),
     File(UnfinishedExport),
 }
@@ -92,11 +103,19 @@ impl Out {
         object: &understudy_client::Object,
         expires_at_ms: Option<u64>,
     ) -> io::Result<()> {
+        if etcd::is_tied_to_log(&self.namespace, &object.key) {
+            return Ok(());
+        }
+        self.references.add(object);
+        self.count += 1;
         let mut line = object_json(object);
         if let Some(at_ms) = expires_at_ms {
             line["expires_at_ms"] = at_ms.into();
         }
-        self.line(&line.to_string())
+        match &mut self.sink {
+            Sink::Stdout(out) => writeln!(out, "{line}"),
+            Sink::File(file) => file.line(&line.to_string()),
+        }
     }
 
     fn stored_object(&mut self, key: &Bytes, object: Object) -> io::Result<()> {
@@ -104,34 +123,61 @@ impl Out {
         self.object(&understudy_wire::object(key, object).into(), expires_at_ms)
     }
 
-    fn line(&mut self, line: &str) -> io::Result<()> {
-        match self {
-            Out::Stdout(out) => writeln!(out, "{line}"),
-            Out::File(file) => file.line(line),
+    /// Completes the output. Returns the description of a large file that lacks parts, if there is one.
+    fn finish(self) -> io::Result<Option<String>> {
+        match self.sink {
+            Sink::Stdout(mut out) => out.flush()?,
+            Sink::File(file) => file.finish()?,
         }
-    }
-
-    fn finish(self) -> io::Result<()> {
-        match self {
-            Out::Stdout(mut out) => out.flush(),
-            Out::File(file) => file.finish(),
-        }
+        note!("{} objects written", self.count);
+        self.references.warn_of_leases();
+        Ok(self.references.incomplete_file())
     }
 }
 
 impl Args {
     /// Opens the output. Never overwrites an existing file, except for an interrupted export.
-    fn open(&self) -> Result<Out, CommandError> {
-        let Some(path) = &self.file else {
-            return Ok(Out::Stdout(BufWriter::new(io::stdout())));
-        };
-        UnfinishedExport::create(path)
-            .map(Out::File)
-            .map_err(|error| {
+    fn open(&self, namespace: &str, prefix: &[u8]) -> Result<Out, CommandError> {
+        let sink = match &self.file {
+            None => Sink::Stdout(BufWriter::new(io::stdout())),
+            Some(path) => Sink::File(UnfinishedExport::create(path).map_err(|error| {
                 let what = format!("{} cannot be created", path.display());
                 let todo = "name a file that does not exist yet";
                 CommandError::new(Exit::Usage, what, error.to_string(), todo)
-            })
+            })?),
+        };
+        Ok(Out {
+            sink,
+            namespace: namespace.to_string(),
+            references: References::new(namespace, prefix),
+            count: 0,
+        })
+    }
+
+    /// Adds the objects that the exported ones refer to, and completes the output.
+    async fn complete(&self, mut out: Out, namespace: &Namespace) -> Result<(), CommandError> {
+        let failed = |error| self.write_error(error);
+        let mut todo = "export again if the file was replaced meanwhile, or else publish it again";
+        for key in out.references.missing() {
+            match namespace.get(key).await {
+                Ok(Some(object)) => out.object(&object, None).map_err(failed)?,
+                Ok(None) => {}
+                Err(Error::Refused(failure)) if failure.reason == Reason::PermissionDenied => {
+                    todo = "export with the permission to read the prefix .understudy/";
+                    break;
+                }
+                Err(error) => return Err(CommandError::of("the export", &error)),
+            }
+        }
+        match out.finish().map_err(failed)? {
+            None => Ok(()),
+            Some(why) => Err(CommandError::new(
+                Exit::Failed,
+                "the export is incomplete",
+                why,
+                todo,
+            )),
+        }
     }
 
     fn write_error(&self, error: io::Error) -> CommandError {

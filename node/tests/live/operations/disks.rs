@@ -20,7 +20,7 @@ pub fn start_manager(old: &Member, flags: &[&str]) -> tokio::process::Child {
         .unwrap()
 }
 
-async fn until_tables_are_saved(cluster: &LocalCluster) {
+pub(super) async fn until_tables_are_saved(cluster: &LocalCluster) {
     let (dir, polling) = (
         &cluster.member("node-1").unwrap().dir,
         Polling::every_ms(100, TIMEOUT),

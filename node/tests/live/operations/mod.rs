@@ -3,6 +3,7 @@
 mod commands;
 mod disks;
 mod memory;
+mod prefixes;
 mod transactions;
 
 use crate::polling::{Polling, pause};

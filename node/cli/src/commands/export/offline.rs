@@ -1,11 +1,12 @@
 //! `understudy export --store`: exports the readable objects of a store that a node has set aside.
 
-use super::{Args, CommandError, CommandResult, Exit, Out, etcd};
+use super::{Args, CommandError, CommandResult, Exit, Out};
 use crate::commands::output::note;
 use bytes::Bytes;
 use std::io;
 use std::path::Path;
 use understudy_proto::ShardId;
+use understudy_proto::shard_of_key::shard_index;
 use understudy_protocol::record::conflict::RESERVED_PREFIX;
 use understudy_server::data_node::inventory::load_tables;
 use understudy_store::storage::{Database, ObjectRange};
@@ -45,9 +46,7 @@ pub(super) fn run(args: &Args, store: &Path) -> CommandResult {
 
     let mut export = Export {
         database,
-        namespace: &name,
-        out: args.open()?,
-        count: 0,
+        out: args.open(&name, &prefix)?,
         problems,
     };
     let held = export.database.shards().ok();
@@ -64,11 +63,12 @@ pub(super) fn run(args: &Args, store: &Path) -> CommandResult {
             .shard(index, shard, range)
             .map_err(|error| args.write_error(error))?;
     }
-    export
-        .out
-        .finish()
-        .map_err(|error| args.write_error(error))?;
-    note!("{} objects written", export.count);
+    let shards = Vec::from_iter(namespace.shard_ids());
+    let incomplete = export
+        .add_missing(&shards)
+        .and_then(|()| export.out.finish());
+    let incomplete = incomplete.map_err(|error| args.write_error(error))?;
+    export.problems.extend(incomplete);
     match export.problems.is_empty() {
         true => Ok(Exit::Done),
         false => Err(CommandError::new(
@@ -80,15 +80,32 @@ pub(super) fn run(args: &Args, store: &Path) -> CommandResult {
     }
 }
 
-struct Export<'a> {
+struct Export {
     database: Database,
-    namespace: &'a str,
     out: Out,
-    count: u64,
     problems: Vec<String>,
 }
 
-impl Export<'_> {
+impl Export {
+    /// Adds the readable objects that the exported ones refer to.
+    fn add_missing(&mut self, shards: &[ShardId]) -> io::Result<()> {
+        for key in self.out.references.missing() {
+            let shard = shards[shard_index(&key, shards.len() as u32) as usize];
+            let range = ObjectRange {
+                prefix: key.clone(),
+                start: Bytes::new(),
+                end: Some([&key[..], &[0]].concat().into()),
+            };
+            let page = self
+                .database
+                .salvage_page(shard, &range, true, 1, PAGE_BYTES);
+            for (key, object) in page.into_iter().flat_map(|page| page.items) {
+                self.out.stored_object(&key, object)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Reads forwards up to the first corrupt block, and then backwards up to the last one.
     fn shard(&mut self, index: usize, shard: ShardId, mut unread: ObjectRange) -> io::Result<()> {
         if let Ok(saved) = self.database.open_shard(shard)
@@ -113,10 +130,7 @@ impl Export<'_> {
                     .salvage_page(shard, &unread, is_forward, objects_max, PAGE_BYTES)
             {
                 for (key, object) in page.items {
-                    if !etcd::is_tied_to_log(self.namespace, &key) {
-                        self.out.stored_object(&key, object)?;
-                        self.count += 1;
-                    }
+                    self.out.stored_object(&key, object)?;
                     match is_forward {
                         true => unread.start = [&key[..], &[0]].concat().into(),
                         false => unread.end = Some(key),

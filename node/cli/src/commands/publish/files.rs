@@ -7,6 +7,7 @@ use super::super::program_file::is_program;
 use bytes::Bytes;
 use ring::digest::{Context, SHA256, digest};
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::{self, DirEntry, File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
@@ -35,14 +36,27 @@ pub struct Digest {
     parts: Vec<u64>,
 }
 
-/// Lists the files of a directory recursively.
-pub fn read(dir: &Path, prefix: &[u8]) -> Result<Files, CommandError> {
+/// Lists the files of a directory recursively. `excluded` has the names, and the paths below `dir`, to leave out.
+pub fn read(dir: &Path, prefix: &[u8], excluded: &[PathBuf]) -> Result<Files, CommandError> {
+    let is_excluded = |key: &[u8]| {
+        let path = Path::new(OsStr::from_bytes(&key[prefix.len()..]));
+        let mut names = excluded.iter();
+        names.any(|it| {
+            it.strip_prefix(".").unwrap_or(it) == path
+                || path.file_name().map(Path::new) == Some(it)
+        })
+    };
     let mut files = Files::new();
-    add(dir, prefix, &mut files)?;
+    add(dir, prefix, &is_excluded, &mut files)?;
     Ok(files)
 }
 
-fn add(dir: &Path, prefix: &[u8], files: &mut Files) -> Result<(), CommandError> {
+fn add(
+    dir: &Path,
+    prefix: &[u8],
+    is_excluded: &dyn Fn(&[u8]) -> bool,
+    files: &mut Files,
+) -> Result<(), CommandError> {
     let mounted = Mounted::at(dir);
     let entries = fs::read_dir(dir).map_err(|error| unreadable(dir, error))?;
     for entry in entries {
@@ -55,11 +69,18 @@ fn add(dir: &Path, prefix: &[u8], files: &mut Files) -> Result<(), CommandError>
                 (entry.path(), is_link)
             }
         };
-        let metadata = fs::metadata(&path).map_err(|error| unreadable(&path, error))?;
         let mut key = [prefix, entry.file_name().as_bytes()].concat();
+        if is_excluded(&key) {
+            continue;
+        }
+        if entry.file_name() == ".git" {
+            let path = path.display();
+            note!("warning: subscribers get {path} too; leave it out with --exclude .git");
+        }
+        let metadata = fs::metadata(&path).map_err(|error| unreadable(&path, error))?;
         if metadata.is_dir() && !is_link {
             key.push(b'/');
-            add(&path, &key, files)?;
+            add(&path, &key, is_excluded, files)?;
             continue;
         }
         if !metadata.is_file() {
@@ -258,7 +279,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("sub")).unwrap();
         fs::write(dir.path().join("sub/a"), "one").unwrap();
-        let files = read(dir.path(), b"all/").unwrap();
+        let files = read(dir.path(), b"all/", &[]).unwrap();
         let found = &files[&b"all/sub/a"[..]];
         let file = found.digest().unwrap().file;
         assert!(found.matches(&object("", "one")).unwrap());
@@ -269,7 +290,7 @@ mod tests {
         let name = understudy_proto::large_file::COMPONENT;
         assert!(found.matches(&object(name, &file.to_string())).unwrap());
         std::os::unix::fs::symlink(dir.path(), dir.path().join("loop")).unwrap();
-        assert!(read(dir.path(), b"").is_err(), "a link to a directory");
+        assert!(read(dir.path(), b"", &[]).is_err(), "a link to a directory");
     }
 
     #[test]
@@ -284,7 +305,7 @@ mod tests {
         symlink("..data/site.conf", at("site.conf")).unwrap();
         symlink("..data/sub", at("sub")).unwrap();
         fs::write(at("beside"), "three").unwrap();
-        let files = read(dir.path(), b"all/").unwrap();
+        let files = read(dir.path(), b"all/", &[]).unwrap();
         let keys: Vec<&[u8]> = files.keys().map(|key| &key[..]).collect();
         let expected: [&[u8]; 3] = [b"all/beside", b"all/site.conf", b"all/sub/x"];
         assert_eq!(keys, expected);
@@ -297,7 +318,7 @@ mod tests {
         let path = dir.path().join("large");
         let mut content = vec![7; 3 * 1024 * 1024 + 5];
         fs::write(&path, &content).unwrap();
-        let files = read(dir.path(), b"").unwrap();
+        let files = read(dir.path(), b"", &[]).unwrap();
         let found = &files[&b"large"[..]];
         let digest = found.digest().unwrap();
         assert_eq!(found.part(&digest, 3).unwrap(), content[3 * 1024 * 1024..]);
@@ -315,11 +336,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let large = File::create(dir.path().join("large")).unwrap();
         large.set_len(LARGE_FILE_BYTES_MAX).unwrap();
-        assert!(read(dir.path(), b"").is_ok());
+        assert!(read(dir.path(), b"", &[]).is_ok());
         large.set_len(LARGE_FILE_BYTES_MAX + 1).unwrap();
-        assert!(read(dir.path(), b"").is_err());
+        assert!(read(dir.path(), b"", &[]).is_err());
         fs::remove_file(dir.path().join("large")).unwrap();
         fs::write(dir.path().join("x"), "").unwrap();
-        assert!(read(dir.path(), b".understudy/").is_err());
+        assert!(read(dir.path(), b".understudy/", &[]).is_err());
     }
 }

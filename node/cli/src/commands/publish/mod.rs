@@ -11,12 +11,14 @@ mod upload_parts;
 use super::bytes::{Encoding, to_json, to_text};
 use super::client::{ClientFlags, Context};
 use super::consent::ConsentFlags;
+use super::delete::check_max_delete;
 use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::output::{Progress, Rows, note};
 use super::show::written_json;
 use super::subscribers::Rollout;
 use super::write::{BaseWriteFlags, exit_of, failed};
 use bytes::Bytes;
+pub use files::hash_of_key;
 use files::{FileToPublish, Files};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -40,6 +42,12 @@ pub struct Args {
     /// The prefix of the keys, such as `all/`
     #[arg(long, short = 'p', value_name = "PREFIX")]
     prefix: String,
+    /// Leave out the files and directories with this name, or with this path below DIR. Can be repeated
+    #[arg(long, value_name = "NAME")]
+    exclude: Vec<PathBuf>,
+    /// If more keys than this would be deleted, publish nothing, and exit with status 2
+    #[arg(long, value_name = "NUMBER")]
+    max_delete: Option<u64>,
     /// Only show what would change
     #[arg(long)]
     dry_run: bool,
@@ -82,7 +90,7 @@ struct Published {
 
 pub async fn run(args: Args) -> CommandResult {
     let prefix = args.encoding.decode("the prefix", &args.prefix)?;
-    let files = files::read(&args.folder, &prefix)?;
+    let files = files::read(&args.folder, &prefix, &args.exclude)?;
     if files.is_empty() && !args.allow_empty {
         let what = format!("{} has no files", args.folder.display());
         let todo = "name another directory, or delete all keys below the prefix with --allow-empty";
@@ -92,11 +100,17 @@ pub async fn run(args: Args) -> CommandResult {
     let existing = list_published(&context.namespace(), &prefix, &files).await;
     let existing = existing.map_err(|error| error.before_write(args.write.request_id))?;
     let (mut differences, unchanged) = compare(files, &existing);
+    let deleted = differences.iter().filter(|each| each.file.is_none());
+    let deleted: Vec<&Bytes> = deleted.map(|each| &each.key).collect();
+    warn_of_prefix(&prefix, &deleted);
+    let limit = args.max_delete.unwrap_or(u64::MAX);
+    let allowed = check_max_delete("publishing", deleted.len() as u64, limit);
     choose_uploads(&mut differences)?;
     if args.dry_run {
         print_changes(&context, &differences, unchanged.len(), None)?;
-        return Ok(Exit::Done);
+        return allowed.map(|()| Exit::Done);
     }
+    allowed?;
     let rollout = match args.wait {
         true => Some(
             Rollout::begin(&context)
@@ -124,6 +138,29 @@ pub async fn run(args: Args) -> CommandResult {
             .await?;
     }
     Ok(exit)
+}
+
+/// Warns of a prefix that covers more than one directory: `host/web-1` also covers `host/web-10/`.
+fn warn_of_prefix(prefix: &[u8], deleted: &[&Bytes]) {
+    if prefix.ends_with(b"/") || (prefix.is_empty() && deleted.is_empty()) {
+        return;
+    }
+    let scope = match to_text(prefix).as_str() {
+        "" => "the prefix is empty, so it covers the whole namespace".to_string(),
+        text => format!(
+            "the prefix '{text}' does not end with '/', so it covers more keys than '{text}/', and file names follow it directly"
+        ),
+    };
+    // The keys outside the directory are the surprising ones.
+    let directory = [prefix, b"/"].concat();
+    match deleted.iter().min_by_key(|key| key.starts_with(&directory)) {
+        None => note!("warning: {scope}"),
+        Some(key) => note!(
+            "warning: {scope}; publishing deletes {} keys, such as '{}'; --max-delete sets a limit",
+            deleted.len(),
+            to_text(key)
+        ),
+    }
 }
 
 impl Args {

@@ -2,7 +2,7 @@
 //!
 //! `reading` copies the objects of each shard, and follows the logs of the copied shards. It then ends all logs at a
 //! common time, the *cut*, as a backup does. `copies` passes the objects and their changes to `sorter`, which orders them
-//! by key on disk. `replay` folds them into the exported objects. The output begins when the cluster is no longer needed.
+//! by key on disk. `replay` folds them into the exported objects. The output begins when the logs are no longer needed.
 //!
 //! # Why the result is exact
 //!
@@ -29,10 +29,10 @@ mod reading;
 mod replay;
 mod sorter;
 
-use super::{Args, CommandError, CommandResult, Exit, Out, etcd};
+use super::{Args, CommandError, CommandResult, Exit, Sink};
 use crate::commands::backup::check_admin;
 use crate::commands::client::Context;
-use crate::commands::output::{Progress, note};
+use crate::commands::output::Progress;
 use bytes::Bytes;
 use std::io;
 use understudy_client::Error;
@@ -42,25 +42,21 @@ use understudy_protocol::codec::Malformed;
 pub(super) async fn run(args: &Args, context: &Context, prefix: Bytes) -> CommandResult {
     let cluster = context.client.cluster();
     check_admin(&cluster).await.map_err(cluster_error)?;
-    let reader = reading::Reader::new(context, prefix).await?;
+    let reader = reading::Reader::new(context, prefix.clone()).await?;
     let failed = |error| args.write_error(error);
-    let mut out = args.open()?;
-    if let Out::File(file) = &out {
+    let mut out = args.open(context.namespace_name(), &prefix)?;
+    if let Sink::File(file) = &out.sink {
         file.mark().map_err(failed)?;
     }
     let (copies, with_orphans) = reader.read().await?;
     let mut objects = copies.into_objects()?;
-    let (mut progress, mut count) = (Progress::new(), 0_u64);
+    let mut progress = Progress::new();
     while let Some((key, object)) = objects.next_object()? {
-        if !etcd::is_tied_to_log(context.namespace_name(), &key) {
-            out.stored_object(&key, object).map_err(failed)?;
-            count += 1;
-            progress.update(|| format!("{count} objects"));
-        }
+        out.stored_object(&key, object).map_err(failed)?;
+        progress.update(|| format!("{} objects", out.count));
     }
-    out.finish().map_err(failed)?;
     drop(progress);
-    note!("{count} objects written");
+    args.complete(out, &context.namespace()).await?;
     match with_orphans {
         None => Ok(Exit::Done),
         Some(index) => Err(CommandError::new(
