@@ -221,7 +221,7 @@ pub fn print_outcome(output: Output, detailed: &DetailedWritten) -> CommandResul
     Ok(exit)
 }
 
-pub const NOT_A_COUNTER: &str = "the value that the condition tests is not a counter (wrong_kind): `add` creates counters, while `put` and imported tables store numbers as text";
+pub const NOT_A_COUNTER: &str = "the value that the condition tests is not a counter (wrong_kind): `add` and `import --counter` create counters, while `put` stores numbers as text";
 
 pub const IN_CONFLICT: &str =
     "a failover cut off this write, and it is now a conflict: see `understudy conflicts list`";

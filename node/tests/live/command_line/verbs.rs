@@ -292,7 +292,10 @@ nonsense
     let id = format!("{}:1", client["client_id"].as_str().unwrap());
     let loaded = world.ask_with(&["import", "--request-id", &id, "-o", "json"], lines);
     assert_eq!(loaded.status, 1);
-    let summary = json!({ "lines": 6, "loaded": 3, "duplicates": 0, "expired": 0, "failed": 2, "go_on_at_line": null });
+    let summary = json!({
+        "request_id": id, "lines": 6, "loaded": 3, "duplicates": 0, "expired": 0, "failed": 2, "replaced": 0, "ambiguous": 0,
+        "go_on_at_line": null,
+    });
     assert_eq!(
         serde_json::from_str::<Value>(&loaded.stdout).unwrap(),
         summary

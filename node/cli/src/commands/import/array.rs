@@ -2,7 +2,7 @@
 //!
 //! Elements are split by brackets and quotes alone, so an invalid element does not affect the others.
 
-use super::entries::{ENTRY_BYTES_MAX, Entry, ReadError, parse_ops, text, too_long};
+use super::entries::{ENTRY_BYTES_MAX, Entry, ReadError, text, too_long};
 use std::io::{self, BufRead};
 
 pub struct Array<R> {
@@ -46,7 +46,7 @@ impl<R: BufRead> Array<R> {
         self.input.consume(1);
         for number in 1.. {
             let next = self.element().map_err(|error| (self.line, error))?;
-            let (line, ops) = match next {
+            let (line, text) = match next {
                 None => {
                     let why = format!(
                         "the array that begins in line {start_line} has no end: the file is truncated"
@@ -65,9 +65,9 @@ impl<R: BufRead> Array<R> {
                 }) => (line, Err(too_long())),
                 Some(Next::Element {
                     line, text: bytes, ..
-                }) => (line, text(bytes).and_then(|text| parse_ops(&text, key))),
+                }) => (line, text(bytes)),
             };
-            if !emit(Entry { number, line, ops }) {
+            if !emit(Entry::parse(number, line, text, key)) {
                 return Ok(());
             }
         }

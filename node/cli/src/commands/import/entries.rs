@@ -6,8 +6,9 @@
 
 use super::array::Array;
 use super::cells::Quotes;
+use super::counters::Counters;
 use super::expiry::is_expiry_field;
-use super::fields::fields;
+use super::fields::{KEY_SEPARATOR, fields, key_names};
 use super::foreign;
 use super::table::{self, Format, VALUE, object_ops};
 use crate::commands::unfinished::reject_unfinished;
@@ -30,24 +31,65 @@ pub struct Entry {
     pub number: u64,
     /// The line on which the entry starts.
     pub line: u64,
+    pub kind: Kind,
     /// The entry's operations, or the reason why it is invalid.
     pub ops: Result<Vec<v1::Op>, String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A complete object, which replaces the one with its key. Most invalid entries have this kind, too.
+    Object,
+    /// One operation in the format of `txn`.
+    Operation,
+    /// A condition in the format of `txn`, valid or not. It has no operations.
+    Condition,
+    /// Not an entry of the input, but the report of numbers in earlier rows. It has no operations.
+    Ambiguous { count: u64 },
+}
+
+impl Entry {
+    /// Parses the text of a JSON object, or passes on the reason why there is no text.
+    pub fn parse(number: u64, line: u64, text: Result<String, String>, key: Option<&str>) -> Entry {
+        let parsed = text.as_deref().map_err(String::clone);
+        let (kind, ops) = match parsed.and_then(|text| parse_json(text, key)) {
+            Ok((kind, ops)) => (kind, Ok(ops)),
+            Err(why) if key.is_none() && text.as_deref().is_ok_and(has_if_field) => {
+                (Kind::Condition, Err(why))
+            }
+            Err(why) => (Kind::Object, Err(why)),
+        };
+        Entry {
+            number,
+            line,
+            kind,
+            ops,
+        }
+    }
+}
+
+/// Looks at the text alone, because the JSON may be invalid. Inside a JSON string, the quotes would be escaped.
+fn has_if_field(text: &str) -> bool {
+    let mut after_names = text.split("\"if\"").skip(1);
+    after_names.any(|rest| rest.trim_start().starts_with(':'))
 }
 
 /// The command-line options that say how to read the file.
 #[derive(Clone, Debug, Default)]
 pub struct ReadOptions {
-    /// The column or field with the keys, for input that is not in the format of `export`.
+    /// The columns or fields with the keys, for input that is not in the format of `export`.
     pub key: Option<String>,
     /// `None` detects the meaning of quotes from the table.
     pub quotes: Option<Quotes>,
+    /// The columns or fields that become counters.
+    pub counters: Vec<String>,
 }
 
 /// An entry, with its share of the byte budget, which is held until the response arrives.
 pub type BudgetedEntry = (Entry, OwnedSemaphorePermit);
 
-/// Limits the total size of the entries that are read but not yet acknowledged. An entry that exceeds the entire budget
-/// is sent alone.
+/// Limits the total size of the entries that are read but not yet acknowledged. An entry takes at most two thirds of the
+/// budget, so that it fits beside the entries that are held back.
 #[derive(Clone, Debug)]
 pub struct ByteBudget {
     free: Arc<Semaphore>,
@@ -68,7 +110,8 @@ impl ByteBudget {
     /// Blocks until the entry's size is available.
     fn take(&self, entry: &Entry) -> OwnedSemaphorePermit {
         let bytes: usize = entry.ops.iter().flatten().map(Message::encoded_len).sum();
-        let bytes = u32::try_from(bytes).map_or(self.bytes, |bytes| bytes.min(self.bytes));
+        let most = self.bytes - self.bytes / 3;
+        let bytes = u32::try_from(bytes).map_or(most, |bytes| bytes.min(most));
         let taking = self.free.clone().acquire_many_owned(bytes);
         self.runtime
             .block_on(taking)
@@ -83,10 +126,17 @@ pub fn read(
     budget: &ByteBudget,
     entries: &mpsc::Sender<BudgetedEntry>,
 ) {
-    read_each(input, options, &mut |entry| {
+    let mut counters = Counters::new(&options.counters);
+    read_each(input, options, &mut |mut entry| {
+        if entry.kind == Kind::Object {
+            entry.ops = entry.ops.and_then(|ops| counters.convert(ops));
+        }
         let bytes = budget.take(&entry);
         entries.blocking_send((entry, bytes)).is_ok()
     });
+    if !entries.is_closed() {
+        counters.warn_of_missing();
+    }
 }
 
 /// Detects the format and calls `emit` for each entry, until `emit` returns false.
@@ -114,6 +164,7 @@ fn read_each(mut input: impl BufRead, options: &ReadOptions, emit: &mut dyn FnMu
         emit(Entry {
             number: line,
             line,
+            kind: Kind::Object,
             ops: Err(format!("cannot be read: {error}")),
         });
     }
@@ -201,12 +252,7 @@ fn read_lines(
         if number == first_line && text.as_ref().is_ok_and(|text| text.trim() == "{") {
             return Err((number, io::Error::other(foreign::MULTI_LINE_JSON)));
         }
-        let entry = Entry {
-            number,
-            line: number,
-            ops: text.and_then(|text| parse_ops(&text, key)),
-        };
-        if !emit(entry) {
+        if !emit(Entry::parse(number, number, text, key)) {
             break;
         }
     }
@@ -215,7 +261,7 @@ fn read_lines(
 
 /// Converts a JSON object into operations. Without `key`, it must be in the format of `export` or `txn`. With `key`, it
 /// can be any object that has that field.
-pub fn parse_ops(text: &str, key: Option<&str>) -> Result<Vec<v1::Op>, String> {
+fn parse_json(text: &str, key: Option<&str>) -> Result<(Kind, Vec<v1::Op>), String> {
     let parsed = fields(text);
     let etcd = parsed.as_ref().ok().and_then(foreign::etcd_pair);
     if let Some(pair) = etcd.filter(|_| matches!(key, None | Some("key"))) {
@@ -225,14 +271,12 @@ pub fn parse_ops(text: &str, key: Option<&str>) -> Result<Vec<v1::Op>, String> {
             .into_iter()
             .filter(|(name, _)| is_expiry_field(name.as_bytes()));
         let values = times.filter_map(|(name, time)| Some((Bytes::from(name), time?)));
-        return object_ops(
-            &key,
-            values.chain([(Bytes::from(VALUE), value)]).collect(),
-            true,
-        );
+        let values = values.chain([(Bytes::from(VALUE), value)]).collect();
+        return Ok((Kind::Object, object_ops(&key, values, true)?));
     }
     if let Some(key) = key {
-        return fields_to_ops(foreign::with_plain_key(text, parsed?, key)?, key);
+        let ops = fields_to_ops(foreign::with_plain_key(text, parsed?, key)?, key)?;
+        return Ok((Kind::Object, ops));
     }
     let line = parse(text).map_err(|why| match parsed.as_ref().ok().and_then(foreign::advice) {
         Some(advice) => format!("{why}; {advice}"),
@@ -241,9 +285,9 @@ pub fn parse_ops(text: &str, key: Option<&str>) -> Result<Vec<v1::Op>, String> {
     // Reject duplicate field names, because only the last value would be loaded.
     parsed?;
     match line {
-        Line::Op(op) => Ok(vec![op]),
-        Line::Object(ops) => Ok(ops),
-        Line::Condition(_) => Err("a condition belongs in a `txn`".to_string()),
+        Line::Op(op) => Ok((Kind::Operation, vec![op])),
+        Line::Object(ops) => Ok((Kind::Object, ops)),
+        Line::Condition(_) => Ok((Kind::Condition, Vec::new())),
     }
 }
 
@@ -253,9 +297,12 @@ fn fields_to_ops(
     mut fields: BTreeMap<String, Option<Bytes>>,
     key: &str,
 ) -> Result<Vec<v1::Op>, String> {
-    let value = fields.remove(key).flatten();
-    let value = value.filter(|value| !value.is_empty());
-    let key = value.ok_or_else(|| format!("the field '{key}' is missing, and is the key"))?;
+    let mut parts = Vec::new();
+    for name in key_names(key, |name| fields.contains_key(name)) {
+        let part = fields.remove(name).flatten().filter(|it| !it.is_empty());
+        parts.push(part.ok_or_else(|| format!("the field '{name}' is missing, and is the key"))?);
+    }
+    let key = Bytes::from(parts.join(KEY_SEPARATOR.as_bytes()));
     let is_plain = fields
         .keys()
         .all(|name| name == VALUE || is_expiry_field(name.as_bytes()));
@@ -356,6 +403,11 @@ impl<R: BufRead> Lines<R> {
             })),
         })
     }
+}
+
+#[cfg(test)]
+pub fn parse_ops(text: &str, key: Option<&str>) -> Result<Vec<v1::Op>, String> {
+    parse_json(text, key).map(|(_, ops)| ops)
 }
 
 #[cfg(test)]

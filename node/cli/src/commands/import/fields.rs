@@ -6,6 +6,17 @@ use bytes::Bytes;
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 
+/// Joins the values of several fields into one key.
+pub const KEY_SEPARATOR: &str = "/";
+
+/// Returns the names in the value of `--key`. A comma separates names, unless a field or column has the whole name.
+pub fn key_names(key: &str, exists: impl Fn(&str) -> bool) -> Vec<&str> {
+    match !key.contains(',') || exists(key) {
+        true => vec![key],
+        false => key.split(',').map(str::trim).collect(),
+    }
+}
+
 /// Returns the object's fields. Strings are decoded, null becomes `None`, and all other values stay JSON without
 /// whitespace.
 pub fn fields(text: &str) -> Result<BTreeMap<String, Option<Bytes>>, String> {

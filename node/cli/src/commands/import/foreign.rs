@@ -3,7 +3,7 @@
 //!
 //! A form whose meaning is certain is decoded. For the others, the error says which flag or command to use.
 
-use super::fields::fields;
+use super::fields::{fields, key_names};
 use bytes::Bytes;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -51,40 +51,47 @@ pub fn etcd_pair(fields: &Fields) -> Option<Result<(Bytes, Bytes), String>> {
     is_etcd.then(|| Ok((decoded("key")?, decoded("value")?)))
 }
 
-/// Returns `all`, the fields of the object in `text`, with the field `key` unwrapped to a plain value.
+/// Returns `all`, the fields of the object in `text`, with the fields that `key` names unwrapped to plain values.
 pub fn with_plain_key(text: &str, mut all: Fields, key: &str) -> Result<Fields, String> {
     // DynamoDB's export to S3 wraps each item.
     if let (1, Some(Some(item))) = (all.len(), all.get("Item").filter(|_| key != "Item")) {
         let item = String::from_utf8_lossy(item);
-        let inner = fields(&item).ok().filter(|inner| inner.contains_key(key));
+        let has_key = |inner: &Fields| {
+            let exists = |name: &str| inner.contains_key(name);
+            key_names(key, exists).into_iter().any(exists)
+        };
+        let inner = fields(&item).ok().filter(has_key);
         if let Some(inner) = inner.filter(|_| !is_text(text, "Item")) {
             return with_plain_key(&item, inner, key);
         }
     }
-    let Some(Some(value)) = all.get(key) else {
-        return Err(missing_key(&all, key));
-    };
-    if !matches!(value.first(), Some(b'{' | b'[')) || is_text(text, key) {
-        return Ok(all);
+    for name in key_names(key, |name| all.contains_key(name)) {
+        let Some(Some(value)) = all.get(name) else {
+            return Err(missing_key(&all, name));
+        };
+        if !matches!(value.first(), Some(b'{' | b'[')) || is_text(text, name) {
+            continue;
+        }
+        let value: Value = serde_json::from_slice(value).unwrap_or_default();
+        if matches!(only_field(&value), Some(("S" | "N" | "B", _))) {
+            let plain = |(name, value)| Ok((name, dynamodb_attribute(value)?));
+            return all.into_iter().map(plain).collect();
+        }
+        let plain = mongodb_scalar(&value).or_else(|| from_json(&value).ok());
+        let why = || {
+            format!(
+                "the field '{name}' is a JSON object or list, which cannot be a key: name a field with a text or a number with --key"
+            )
+        };
+        all.insert(name.to_string(), Some(plain.ok_or_else(why)?));
     }
-    let value: Value = serde_json::from_slice(value).unwrap_or_default();
-    if matches!(only_field(&value), Some(("S" | "N" | "B", _))) {
-        let plain = |(name, value)| Ok((name, dynamodb_attribute(value)?));
-        return all.into_iter().map(plain).collect();
-    }
-    let plain = mongodb_scalar(&value).or_else(|| from_json(&value).ok());
-    let why = || {
-        format!(
-            "the field '{key}' is a JSON object or list, which cannot be a key: name a field with a text or a number with --key"
-        )
-    };
-    all.insert(key.to_string(), Some(plain.ok_or_else(why)?));
     Ok(all)
 }
 
-/// Returns advice for an object that is not in the format of `export`, or `None` if it is an operation or a condition.
+/// Returns advice for an object that is not in the format of `export`, or `None` if it is meant to be in that format.
 pub fn advice(fields: &Fields) -> Option<String> {
-    if fields.contains_key("op") || fields.contains_key("if") {
+    let has = |name: &str| fields.contains_key(name);
+    if has("op") || has("if") || (has("key") && (has("pair") || has("components"))) {
         return None;
     }
     let likely = ["key", "_id", "id"].into_iter();
@@ -107,9 +114,16 @@ fn list_advice(fields: &Fields) -> Option<String> {
     let is_list = |value: &Option<Bytes>| value.as_ref().is_some_and(|v| v.starts_with(b"[{"));
     let is_record = ["key", "_id", "id"].iter().any(|n| fields.contains_key(*n));
     let (name, _) = fields.iter().find(|(_, value)| is_list(value))?;
+    let is_word = name.chars().all(|it| it.is_ascii_alphabetic());
+    let field = match is_word {
+        true => name.clone(),
+        false => Value::from(name.as_str())
+            .to_string()
+            .replace('\'', "\\u0027"),
+    };
     (!is_record).then(|| {
         format!(
-            "if the objects are in the list '{name}', load the output of `jq -c '.{name}[]'`, and name the field that has the keys with --key"
+            "if the objects are in the list '{name}', load the output of `jq -c '.{field}[]'`, and name the field that has the keys with --key"
         )
     })
 }

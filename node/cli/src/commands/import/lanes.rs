@@ -3,58 +3,65 @@
 //!
 //! Entries return their share of the byte budget in input order. An entry that is being retried therefore slows the
 //! import down. Otherwise later entries would keep a node overloaded until that entry's deadline.
+//!
+//! Each lane counts the lines of each of its keys. This is the only memory that grows with the input.
 
-use super::entries::{BudgetedEntry, Entry};
-use super::{LineError, Tally};
+use super::entries::{Entry, Kind};
+use super::lookahead::Lookahead;
+use super::sender::LineError;
+use super::tally::Tally;
 use crate::commands::exit::{CommandError, Exit};
 use crate::commands::output::Progress;
+use bytes::Bytes;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use tokio::sync::{Notify, mpsc, oneshot};
-use understudy_client::{RequestId, Sequence, check, v1};
+use understudy_client::v1::op;
+use understudy_client::{check, v1};
+use understudy_proto::shard_of_key::shard_index;
+use understudy_runtime::clock;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The maximum number of entries queued in a lane.
 const LANE_MAX: usize = 4;
 /// The maximum number of results that are not yet counted.
 const RESULTS_MAX: usize = 1_024;
-/// The maximum number of entries that are dispatched after the oldest unfinished one.
-const WINDOW_MAX: usize = 32_768;
 
 #[derive(Clone, Copy, Debug)]
 pub struct LoadOptions {
     /// Entries in flight at once.
     pub parallel: usize,
-    /// The id of the first entry.
-    pub first: Option<RequestId>,
+    /// The maximum number of entries from the oldest unfinished one to the newest one that is dispatched.
+    pub window: usize,
 }
 
 /// Dispatches entries, sends them and counts the results, all concurrently. If one stage waited for another, the full
 /// queues between them would deadlock.
-pub async fn load<S, F>(
-    options: LoadOptions,
-    mut entries: mpsc::Receiver<BudgetedEntry>,
-    send: S,
-    tally: &mut Tally,
-) where
+pub async fn load<S, F>(options: LoadOptions, mut entries: Lookahead, send: S, tally: &mut Tally)
+where
     S: Fn(Job) -> F + Clone + Send + 'static,
     F: Future<Output = Result<bool, LineError>> + Send,
 {
     let (results_tx, mut results) = mpsc::channel(RESULTS_MAX);
     let (to_lanes, lanes) = lanes(options.parallel, &send, &results_tx);
     let stop = Notify::new();
-    let (window_tx, mut window) = mpsc::channel(WINDOW_MAX);
+    // The oldest unfinished entry has left the channel.
+    let (window_tx, mut window) = mpsc::channel(options.window.max(2) - 1);
     let feeding = async {
         let mut read = 0;
-        loop {
+        // The receiver lives until this sender is dropped.
+        while let Ok(slot) = window_tx.reserve().await {
             let entry = tokio::select! {
                 biased;
                 () = stop.notified() => break,
-                entry = entries.recv() => entry,
+                entry = entries.next() => entry,
             };
             let Some((entry, permit)) = entry else { break };
             read = entry.number;
             let (unfinished, finished) = oneshot::channel();
-            dispatch(options.first, &to_lanes, entry, unfinished, &results_tx).await;
-            // The receiver lives until this sender is dropped.
-            let _ = window_tx.send((finished, permit)).await;
+            dispatch(&to_lanes, entry, unfinished, &results_tx).await;
+            slot.send((finished, permit));
         }
         // The lanes end when their senders are dropped, and the results channel closes with the last lane.
         drop((to_lanes, results_tx, window_tx));
@@ -87,22 +94,44 @@ pub async fn load<S, F>(
 /// An entry that is ready to send.
 #[derive(Debug)]
 pub struct Job {
+    pub number: u64,
     pub line: u64,
+    /// The key of all operations.
+    pub key: Bytes,
+    /// The number of earlier lines with this key whose outcome is stored.
+    pub occurrence: u64,
     pub ops: Vec<v1::Op>,
-    pub id: Option<RequestId>,
 }
 
-/// The result of an entry: an error, or whether the request was a duplicate.
 #[derive(Debug)]
 pub struct EntryResult {
     pub line: u64,
-    pub result: Result<bool, LineError>,
+    pub status: Status,
     pub is_expired: bool,
+    /// Whether the line is an `add` or an `append`, whose effect would double if it ran twice.
+    pub is_cumulative: bool,
+    /// The key, if the line is an object that replaces the result of an earlier line.
+    pub replaces: Option<Bytes>,
+}
+
+#[derive(Debug)]
+pub enum Status {
+    Loaded {
+        is_duplicate: bool,
+    },
+    Failed(LineError),
+    /// The import stopped before the entry was sent.
+    Skipped,
+    /// A row that was sent earlier has turned out to have ambiguous numbers.
+    Ambiguous {
+        count: u64,
+        why: String,
+    },
 }
 
 /// Dropped when the entry has its result.
 type Unfinished = oneshot::Sender<()>;
-type ToLanes = Vec<mpsc::Sender<(Job, Unfinished)>>;
+type ToLanes = Vec<mpsc::Sender<(Job, Kind, Unfinished)>>;
 
 /// Spawns the lanes, and returns their senders and tasks.
 fn lanes<S, F>(
@@ -114,26 +143,33 @@ where
     S: Fn(Job) -> F + Clone + Send + 'static,
     F: Future<Output = Result<bool, LineError>> + Send,
 {
+    let is_stopped = Arc::new(AtomicBool::new(false));
     let lane = |_| {
-        let (sender, mut jobs) = mpsc::channel::<(Job, Unfinished)>(LANE_MAX);
-        let (send, results_tx) = (send.clone(), results_tx.clone());
+        let (sender, mut jobs) = mpsc::channel::<(Job, Kind, Unfinished)>(LANE_MAX);
+        let (send, results_tx, is_stopped) = (send.clone(), results_tx.clone(), is_stopped.clone());
         let task = tokio::spawn(async move {
-            while let Some((job, unfinished)) = jobs.recv().await {
-                let (line, is_expired) = (
-                    job.line,
-                    super::expiry::is_over(&job.ops, understudy_runtime::clock::unix_ms()),
-                );
-                let result = send(job).await;
+            // The counts by the hash of the key. Two keys with one hash would only share their count.
+            let mut occurrences = HashMap::<u64, u64>::new();
+            while let Some((mut job, kind, unfinished)) = jobs.recv().await {
+                let occurrence = occurrences.entry(xxh3_64(&job.key)).or_default();
+                job.occurrence = *occurrence;
+                let mut result = EntryResult::skipped(&job, kind);
+                // No line may overtake one with the same key whose outcome is unknown.
+                if !is_stopped.load(SeqCst) {
+                    result.status = match send(job).await {
+                        Ok(is_duplicate) => {
+                            *occurrence += 1;
+                            Status::Loaded { is_duplicate }
+                        }
+                        Err(failed) => {
+                            *occurrence += u64::from(failed.is_stored);
+                            is_stopped.fetch_or(failed.stop.is_some(), SeqCst);
+                            Status::Failed(failed)
+                        }
+                    };
+                }
                 drop(unfinished);
-                if results_tx
-                    .send(EntryResult {
-                        line,
-                        result,
-                        is_expired,
-                    })
-                    .await
-                    .is_err()
-                {
+                if results_tx.send(result).await.is_err() {
                     return;
                 }
             }
@@ -143,59 +179,74 @@ where
     (0..count).map(lane).unzip()
 }
 
+impl EntryResult {
+    fn skipped(job: &Job, kind: Kind) -> EntryResult {
+        let adds = |op: &v1::Op| matches!(op.kind, Some(op::Kind::Add(_) | op::Kind::Append(_)));
+        EntryResult {
+            line: job.line,
+            status: Status::Skipped,
+            is_expired: super::expiry::is_over(&job.ops, clock::unix_ms()),
+            is_cumulative: kind == Kind::Operation && job.ops.iter().any(adds),
+            replaces: (kind == Kind::Object && job.occurrence > 0).then(|| job.key.clone()),
+        }
+    }
+
+    fn invalid(line: u64, kind: Kind, why: String) -> EntryResult {
+        let status = match kind {
+            Kind::Ambiguous { count } => Status::Ambiguous { count, why },
+            _ => {
+                let what = format!("line {line}: {why}");
+                Status::Failed(CommandError::new(Exit::Failed, what, "", "").into())
+            }
+        };
+        EntryResult {
+            line,
+            status,
+            is_expired: false,
+            is_cumulative: false,
+            replaces: None,
+        }
+    }
+}
+
 async fn dispatch(
-    first: Option<RequestId>,
     lanes: &ToLanes,
     entry: Entry,
     unfinished: Unfinished,
     results_tx: &mpsc::Sender<EntryResult>,
 ) {
-    let job = match job(first, entry) {
-        Ok(job) => job,
-        // The receiver lives until this sender is dropped, so the send cannot fail.
-        Err(done) => return drop(results_tx.send(done).await),
-    };
-    let key = job.ops.first().and_then(check::op_key);
-    let lane = key.map_or(0, |key| {
-        understudy_proto::shard_of_key::shard_index(key, lanes.len() as u32)
-    });
-    // A lane only ends when its sender is dropped.
-    let _ = lanes[lane as usize].send((job, unfinished)).await;
-}
-
-fn job(first: Option<RequestId>, entry: Entry) -> Result<Job, EntryResult> {
-    let Entry { number, line, ops } = entry;
-    let ops = ops.map_err(|why| {
-        let what = format!("line {line}: {why}");
-        EntryResult {
-            line,
-            result: Err(CommandError::new(Exit::Failed, what, "", "").into()),
-            is_expired: false,
+    let ops = match entry.ops {
+        Ok(ops) => ops,
+        Err(why) => {
+            let result = EntryResult::invalid(entry.line, entry.kind, why);
+            // The receiver lives until this sender is dropped, so the send cannot fail.
+            return drop(results_tx.send(result).await);
         }
-    })?;
-    let id = first.map(|first| RequestId {
-        client: first.client,
-        sequence: Sequence(first.sequence.0.saturating_add(number - 1)),
-    });
-    Ok(Job { line, ops, id })
+    };
+    let key = ops.first().and_then(check::op_key);
+    let job = Job {
+        number: entry.number,
+        line: entry.line,
+        key: key.cloned().unwrap_or_default(),
+        occurrence: 0,
+        ops,
+    };
+    let lane = &lanes[shard_index(&job.key, lanes.len() as u32) as usize];
+    // A lane only ends when its sender is dropped.
+    let _ = lane.send((job, entry.kind, unfinished)).await;
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::identity::WINDOW_MAX;
+    use super::super::sender::Stop;
     use super::*;
-    use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
     use tokio::sync::Semaphore;
 
     fn entry(number: u64) -> Entry {
-        Entry {
-            number,
-            line: number + 1,
-            ops: super::super::entries::parse_ops(
-                &format!(r#"{{"key": "k{number}", "value": "1"}}"#),
-                None,
-            ),
-        }
+        let text = format!(r#"{{"key": "k{number}", "value": "1"}}"#);
+        Entry::parse(number, number + 1, Ok(text), None)
     }
 
     /// Responds only when all tasks are blocked, like a slow cluster, so that every queue fills up.
@@ -204,7 +255,7 @@ mod tests {
         const LINES: u64 = 30_000;
         let options = LoadOptions {
             parallel: 4_096,
-            first: None,
+            window: WINDOW_MAX,
         };
         let (read, entries) = mpsc::channel(100);
         let permit = Arc::new(Semaphore::new(LINES as usize));
@@ -241,24 +292,39 @@ mod tests {
                 before = now;
             }
         };
+        let entries = Lookahead::new(entries, false);
         tokio::join!(load(options, entries, send, &mut tally), answering);
         assert_eq!((tally.lines, tally.loaded), (LINES, LINES));
     }
 
-    #[test]
-    fn entries_get_the_numbers_after_the_first_id() {
-        let first: RequestId = "00000000-0000-0000-0000-000000000001:10".parse().unwrap();
-        let third = job(Some(first), entry(3)).unwrap();
-        assert_eq!(third.id.unwrap().sequence, Sequence(12));
-        let wrong = Entry {
-            ops: Err("nonsense".to_string()),
-            ..entry(4)
+    #[tokio::test]
+    async fn no_line_beyond_the_window_of_a_stopped_line_is_sent() {
+        let (read, entries) = mpsc::channel(100);
+        let budget = Arc::new(Semaphore::new(100));
+        for number in 1..=100 {
+            let permit = budget.clone().acquire_owned().await.unwrap();
+            read.send((entry(number), permit)).await.unwrap();
+        }
+        drop(read);
+        let send = |job: Job| async move {
+            if job.number > 1 {
+                return Ok(false);
+            }
+            for _ in 0..1_000 {
+                tokio::task::yield_now().await;
+            }
+            Err(LineError {
+                stop: Some(Stop::Interrupted),
+                ..CommandError::new(Exit::Unknown, "line", "", "").into()
+            })
         };
-        let wrong = job(Some(first), wrong).unwrap_err();
-        assert_eq!(
-            wrong.result.unwrap_err().error.to_string(),
-            "error: line 5: nonsense"
-        );
+        let options = LoadOptions {
+            parallel: 4_096,
+            window: 10,
+        };
+        let mut tally = Tally::default();
+        load(options, Lookahead::new(entries, false), send, &mut tally).await;
+        assert_eq!((tally.loaded, tally.failed), (9, 1));
     }
 
     #[tokio::test]
@@ -293,8 +359,9 @@ mod tests {
         };
         let options = LoadOptions {
             parallel: 256,
-            first: None,
+            window: WINDOW_MAX,
         };
+        let entries = Lookahead::new(entries, false);
         let mut tally = Tally::default();
         tokio::join!(load(options, entries, send, &mut tally), responding);
         assert_eq!((tally.loaded, budget.available_permits()), (4, 4));

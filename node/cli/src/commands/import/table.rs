@@ -6,10 +6,11 @@
 //! Ambiguous input is rejected. An example is a quote in a TSV file, which encloses a cell for some programs and is
 //! plain text for others.
 
-use super::super::output::note;
-use super::cells::{Cell, Number, Quotes, Row, decimal_comma, may_be_thousands};
-use super::entries::{ENTRY_BYTES_MAX, Entry, Lines, ReadError, ReadOptions, too_long};
+use super::cells::{Cell, Quotes, Row};
+use super::entries::{ENTRY_BYTES_MAX, Entry, Kind, Lines, ReadError, ReadOptions, too_long};
 use super::expiry;
+use super::fields::{KEY_SEPARATOR, key_names};
+use super::numbers::Numbers;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io::{self, BufRead};
@@ -31,7 +32,8 @@ pub(super) struct Header {
     quotes: Option<Quotes>,
     /// The column titles. The cells of a column with an empty title must be empty.
     titles: Vec<String>,
-    key: usize,
+    /// The columns whose cells form the key.
+    keys: Vec<usize>,
     /// The only other column, if the objects have a plain value.
     value: Option<usize>,
 }
@@ -97,7 +99,7 @@ pub(super) fn detect(
         }
         let with_key = rows
             .iter()
-            .filter(|(.., titles)| find_column(titles, key_title).is_some());
+            .filter(|(.., titles)| key_columns(titles, key_title).is_some());
         if let Some((separator, quotes, titles)) = with_key.max_by_key(|(.., titles)| titles.len())
         {
             let header = Header::new(*separator, *quotes, titles.clone(), key_title);
@@ -151,6 +153,13 @@ fn titles(row: Row) -> Vec<String> {
     row.cells.into_iter().map(title).collect()
 }
 
+/// Finds all columns that the value of `--key` names.
+fn key_columns(titles: &[String], key: &str) -> Option<Vec<usize>> {
+    let find = |name: &str| find_column(titles, name);
+    let names = key_names(key, |name| find(name).is_some());
+    names.into_iter().map(find).collect()
+}
+
 /// Finds a column by its exact title, or else ignoring case.
 fn find_column(titles: &[String], key_title: &str) -> Option<usize> {
     let key_title = key_title.trim();
@@ -171,8 +180,8 @@ impl Header {
         titles: Vec<String>,
         key_title: &str,
     ) -> Result<Header, String> {
-        let key = find_column(&titles, key_title).ok_or("the key's column is missing")?;
-        let others = (0..titles.len()).filter(|at| *at != key && !titles[*at].is_empty());
+        let keys = key_columns(&titles, key_title).ok_or("the key's column is missing")?;
+        let others = (0..titles.len()).filter(|at| !keys.contains(at) && !titles[*at].is_empty());
         let others: Vec<usize> = others.collect();
         for (at, title) in titles.iter().enumerate() {
             if !title.is_empty() && titles[..at].contains(title) {
@@ -192,7 +201,7 @@ impl Header {
             separator,
             quotes,
             titles,
-            key,
+            keys,
             value,
         })
     }
@@ -205,7 +214,7 @@ impl Header {
         emit: &mut dyn FnMut(Entry) -> bool,
     ) -> Result<(), ReadError> {
         let mut number = 0;
-        let mut saw_decimal_comma = false;
+        let mut numbers = Numbers::new(self.titles.len(), self.separator == ';');
         // The line of an earlier misquoted row. Later lines may be the rest of that row.
         let mut misquoted = None;
         loop {
@@ -232,11 +241,22 @@ impl Header {
                 (None, Some(above)) if row.cells.iter().any(has_quote) => Err(format!(
                     "has quotes, and may belong to line {above}, in which they are wrong"
                 )),
-                (None, _) => self.ops(row.cells, start, &mut saw_decimal_comma),
+                (None, _) => self.ops(row.cells, start, &mut numbers),
             };
+            for report in numbers.reports.drain(..) {
+                emit(Entry {
+                    number,
+                    line: report.line,
+                    kind: Kind::Ambiguous {
+                        count: report.count,
+                    },
+                    ops: Err(report.message()),
+                });
+            }
             let entry = Entry {
                 number,
                 line: start,
+                kind: Kind::Object,
                 ops,
             };
             if !emit(entry) {
@@ -244,7 +264,7 @@ impl Header {
             }
             if row.misquoted && !is_closed {
                 let why = format!(
-                    "it is not certain whether the row of line {start} ends there: fix its quotes, and load from there again"
+                    "it is not certain whether the row of line {start} ends there: fix its quotes, and import the file again"
                 );
                 return Err((line + 1, io::Error::other(why)));
             }
@@ -294,7 +314,7 @@ impl Header {
         &self,
         cells: Vec<Cell>,
         line: u64,
-        saw_decimal_comma: &mut bool,
+        numbers: &mut Numbers,
     ) -> Result<Vec<v1::Op>, String> {
         let (count, expected) = (cells.len(), self.titles.len());
         let has_extra = cells.iter().skip(expected).any(|cell| !cell.is_empty());
@@ -307,8 +327,15 @@ impl Header {
                 ),
             });
         }
-        let mut key = Bytes::new();
-        let mut values = Vec::new();
+        let may_be_number = |at: usize, cell: &Cell| {
+            !cell.exact && self.separator != ',' && !self.keys.contains(&at)
+        };
+        for (at, cell) in cells.iter().enumerate().take(expected) {
+            if may_be_number(at, cell) {
+                numbers.observe(at, cell.text.trim());
+            }
+        }
+        let mut texts = Vec::new();
         for (at, (cell, title)) in cells.into_iter().zip(&self.titles).enumerate() {
             if title.is_empty() && !cell.is_empty() {
                 return Err(format!(
@@ -317,54 +344,26 @@ impl Header {
                     cell.text
                 ));
             }
-            let text = match at == self.key {
-                true => cell.into_text(),
-                false => self.value_of(cell, title, line, saw_decimal_comma)?,
-            };
-            match at == self.key {
-                true => key = Bytes::from(text),
-                false if self.value == Some(at) => values.push((Bytes::new(), Bytes::from(text))),
-                false if text.is_empty() => {}
-                false => values.push((Bytes::from(title.clone()), Bytes::from(text))),
-            }
+            texts.push(match may_be_number(at, &cell) {
+                true => numbers.convert((line, at, title), cell.into_text())?,
+                false => cell.into_text(),
+            });
         }
-        if key.is_empty() {
-            return Err(format!(
-                "the cell of '{}' is empty, and is the key",
-                self.titles[self.key]
-            ));
+        if let Some(at) = self.keys.iter().find(|at| texts[**at].is_empty()) {
+            let title = &self.titles[*at];
+            return Err(format!("the cell of '{title}' is empty, and is the key"));
+        }
+        let parts: Vec<&str> = self.keys.iter().map(|at| texts[*at].as_str()).collect();
+        let key = Bytes::from(parts.join(KEY_SEPARATOR));
+        let mut values = Vec::new();
+        for (at, (text, title)) in texts.into_iter().zip(&self.titles).enumerate() {
+            if self.value == Some(at) {
+                values.push((Bytes::new(), Bytes::from(text)));
+            } else if !text.is_empty() && !self.keys.contains(&at) {
+                values.push((Bytes::from(title.clone()), Bytes::from(text)));
+            }
         }
         object_ops(&key, values, self.value.is_some())
-    }
-
-    fn value_of(
-        &self,
-        cell: Cell,
-        title: &str,
-        line: u64,
-        saw_decimal_comma: &mut bool,
-    ) -> Result<String, String> {
-        if cell.exact || self.separator == ',' {
-            return Ok(cell.into_text());
-        }
-        let text = cell.into_text();
-        match decimal_comma(&text, self.separator == ';') {
-            Number::Other if *saw_decimal_comma && may_be_thousands(&text) => Err(format!(
-                "'{text}' in '{title}' may have a decimal point or thousands, as other numbers here have a decimal comma: write it without the point, or in quotes as it is"
-            )),
-            Number::Other => Ok(text),
-            Number::Converted(number) => {
-                if !std::mem::replace(saw_decimal_comma, true) {
-                    note!(
-                        "line {line}: '{text}' in '{title}' is read as the number {number}, and so are others like it; what is to stay as it is belongs in quotes"
-                    );
-                }
-                Ok(number)
-            }
-            Number::Ambiguous => Err(format!(
-                "'{text}' in '{title}' may have a decimal comma or thousands: write it with a point or without the comma, or in quotes as it is"
-            )),
-        }
     }
 }
 

@@ -13,7 +13,11 @@ type Parsed = (u64, u64, Result<Vec<String>, String>);
 
 fn parse_all(bytes: &[u8], key: Option<&str>, piece: usize) -> Vec<Parsed> {
     let key = key.map(str::to_string);
-    parse_all_with(bytes, &ReadOptions { key, quotes: None }, piece)
+    let options = ReadOptions {
+        key,
+        ..ReadOptions::default()
+    };
+    parse_all_with(bytes, &options, piece)
 }
 
 fn parse_all_with(bytes: &[u8], reading: &ReadOptions, piece: usize) -> Vec<Parsed> {
@@ -174,6 +178,53 @@ fn only_unambiguous_decimal_commas_are_converted() {
 }
 
 #[test]
+fn an_ambiguous_number_is_reported_wherever_it_stands() {
+    let lines = |rows: &str| -> Vec<u64> {
+        let errors = refused(format!("key;a;b\n{rows}"), None).into_iter();
+        errors.map(|(line, _)| line).collect()
+    };
+    assert_eq!(
+        lines("k;1.250;x\nl;x;-7.000\nm;2,50;x\nn;3.100;x"),
+        [2, 3, 5]
+    );
+    assert_eq!(lines("k;1.250;2,50"), [2]);
+    assert_eq!(lines("k;1,250;x\nl;2.50;x\nm;3,100;x"), [2, 4]);
+    for clear in [
+        "k;1.250;x\nl;2.5;x",
+        "k;1,250;1.5",
+        "k;\"1.250\";2,5",
+        "1.250;2,5;x",
+    ] {
+        assert!(lines(clear).is_empty(), "{clear}");
+    }
+    let many = refused(format!("key;a\n{}l;2,5", "k;1.250\n".repeat(5_000)), None);
+    assert!(many.len() == 100 && many[99].1.contains("4900 later numbers"));
+}
+
+#[test]
+fn several_fields_form_one_key() {
+    let item = r#"{"c": {"S": "{a}"}, "o": {"N": "7"}, "n": {"N": "5"}}"#;
+    for text in [
+        "o,C,n\n7,{a},5",
+        r#"{"c": "{a}", "o": {"$numberInt": "7"}, "n": 5}"#,
+        item,
+        &format!(r#"{{"Item": {item}}}"#),
+    ] {
+        assert_eq!(
+            read(text, Some("c,o")),
+            [["{a}/7 new", "{a}/7.n=5"]],
+            "{text}"
+        );
+    }
+    for text in ["c,o;value\na;5", r#"{"c,o": "a", "value": 5}"#] {
+        assert_eq!(read(text, Some("c,o")), [["a=5"]], "{text}");
+    }
+    for text in ["c,o,n\na,,5", r#"{"c": "a", "n": 5}"#] {
+        assert!(refused(text, Some("c,o"))[0].1.contains("'o'"), "{text}");
+    }
+}
+
+#[test]
 fn a_cell_is_taken_as_it_is_written_or_its_row_is_refused() {
     // Line breaks inside quotes, and a quote inside an unquoted cell.
     let text = "key,value\r\na,\"x\r\ny\rz\nw\"\r\nb,12\" wide\r\nc,\"\"\r\n";
@@ -214,7 +265,10 @@ fn a_cell_is_taken_as_it_is_written_or_its_row_is_refused() {
 #[test]
 fn the_header_or_the_flag_decides_the_meaning_of_quotes_in_tsv() {
     let read = |text: &str, quotes| {
-        let reading = ReadOptions { key: None, quotes };
+        let reading = ReadOptions {
+            quotes,
+            ..ReadOptions::default()
+        };
         let parsed = parse_all_with(text.as_bytes(), &reading, 64);
         let ops = parsed.into_iter().map(|(_, line, ops)| match ops {
             Ok(ops) => ops.concat(),

@@ -1,0 +1,203 @@
+//! Sends one entry under the import's identity, and decides what an error means for the rest of the import.
+
+use super::identity::Identity;
+use super::lanes::Job;
+use super::large_object;
+use super::window::SendWindow;
+use crate::commands::exit::{CommandError, Exit};
+use crate::commands::output::note;
+use crate::commands::write::cut_off;
+use prost::Message;
+use std::sync::Once;
+use understudy_client::{Error, Namespace, Outcome, Written, check, v1};
+use understudy_proto::failure::Reason;
+
+#[derive(Debug)]
+pub struct Sender {
+    pub namespace: Namespace,
+    pub identity: Identity,
+    pub window: SendWindow,
+}
+
+/// The error of one line.
+#[derive(Debug)]
+pub struct LineError {
+    pub error: CommandError,
+    /// Set if the import sends no further entries.
+    pub stop: Option<Stop>,
+    /// Whether the shard has an outcome under the line's idempotency key, so that the key's next line needs another.
+    pub is_stored: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// The import can be repeated under its id.
+    Interrupted,
+    /// Nothing more runs under the import's id.
+    Expired,
+}
+
+impl Sender {
+    /// Runs the entry, and returns whether it had run before.
+    pub async fn send(&self, mut job: Job) -> Result<bool, LineError> {
+        let what = format!("line {}", job.line);
+        let remembered = self.identity.check_remembered(job.number);
+        remembered.map_err(|error| LineError {
+            stop: Some(Stop::Expired),
+            ..error.into()
+        })?;
+        self.announce();
+        let bytes: usize = job.ops.iter().map(Message::encoded_len).sum();
+        let (number, mut is_stored) = (job.number, false);
+        let second = large_object::split(&mut job.ops);
+        let sending = self.run(job, second, &mut is_stored);
+        let result = match self.window.send(bytes as u64, sending).await {
+            Ok(Some(written)) => outcome(what, &written).map_err(LineError::from),
+            Ok(None) => Ok(true),
+            Err(error) => Err(line_error(&what, error, self.identity.is_new)),
+        };
+        if matches!(result, Ok(true)) {
+            self.identity.on_duplicate(number);
+        }
+        result.map_err(|failed| LineError {
+            is_stored: is_stored || failed.is_stored,
+            ..failed
+        })
+    }
+
+    /// Prints a new id before its first use, because the process may be killed.
+    fn announce(&self) {
+        static ANNOUNCED: Once = Once::new();
+        if self.identity.is_new {
+            let id = self.identity.id;
+            ANNOUNCED.call_once(|| note!("note: to repeat this import without running a line twice, add --request-id {id}"));
+        }
+    }
+
+    /// Returns `None` if an earlier import has run the line, and the shard has forgotten its outcome.
+    async fn run(
+        &self,
+        job: Job,
+        second: Vec<v1::Op>,
+        is_stored: &mut bool,
+    ) -> Result<Option<Written>, Error> {
+        // An invalid line gets no claim, so that it can be corrected.
+        check::request(&job.ops, &[]).map_err(Error::Invalid)?;
+        let mut was_claimed = false;
+        if let Some(claim) = self.identity.claim(&self.namespace, &job) {
+            match claim.await {
+                Ok(claimed) => (was_claimed, *is_stored) = (claimed.duplicate, true),
+                // The claim only reads. The refusal of the line itself names the permission that is needed.
+                Err(Error::RefusedAfterUnknown { failure, .. })
+                    if failure.reason == Reason::PermissionDenied => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let id = self.identity.request_id(&job);
+        let write = self.namespace.transaction().wire(job.ops, []);
+        let first = match write.request_id(id).await {
+            Err(error) if was_claimed && is_forgotten(&error) && !self.identity.has_expired() => {
+                return Ok(None);
+            }
+            first => first?,
+        };
+        *is_stored = true;
+        let written = large_object::complete(&self.namespace, first, second).await;
+        written.map(Some)
+    }
+}
+
+/// Whether the shard has forgotten the outcomes up to a higher sequence number.
+fn is_forgotten(error: &Error) -> bool {
+    matches!(error, Error::Expired { failure, .. } if failure.metadata.contains_key("floor"))
+}
+
+fn outcome(what: String, written: &Written) -> Result<bool, CommandError> {
+    if let Some((exit, why)) = cut_off(written) {
+        return Err(CommandError::new(exit, what, why, ""));
+    }
+    match written.outcome {
+        Outcome::Applied(_) => Ok(written.duplicate),
+        Outcome::ConditionFailed { .. } | Outcome::Failed { .. } => {
+            let why = "the operation cannot run on the object as it is";
+            Err(CommandError::new(Exit::Failed, what, why, ""))
+        }
+    }
+}
+
+impl From<CommandError> for LineError {
+    fn from(error: CommandError) -> LineError {
+        LineError {
+            error,
+            stop: None,
+            is_stored: false,
+        }
+    }
+}
+
+/// Converts the error of one line. `is_new` says that no earlier import can have run the line.
+fn line_error(what: &str, error: Error, is_new: bool) -> LineError {
+    let error = match error {
+        Error::RefusedAfterUnknown { failure, .. } if is_new => Error::Refused(failure),
+        error => error,
+    };
+    let mut failed = LineError::from(CommandError::of(what, &error));
+    // The advice for a single write names the line's id, which must not be used for the import.
+    failed.error.todo = match (&error, error.failure().map(|it| it.reason)) {
+        (_, Some(Reason::RequestIdReused)) => {
+            failed.error.what = format!("{what} was refused");
+            failed.error.why =
+                "the input differs from an earlier one with this --request-id".into();
+            "repeat the import with its original input, and import changes without --request-id"
+        }
+        (Error::Expired { failure, .. }, _) => {
+            failed.is_stored = true;
+            failed.stop = (failure.reason == Reason::ClientIdRefused).then_some(Stop::Expired);
+            "read the object, and if the line is missing, import it without --request-id"
+        }
+        (Error::RefusedAfterUnknown { .. }, Some(Reason::PermissionDenied)) => {
+            "fix the cause, and repeat the import with the same --request-id"
+        }
+        _ if failed.error.is_transient() => {
+            failed.stop = Some(Stop::Interrupted);
+            ""
+        }
+        _ => return failed,
+    }
+    .to_string();
+    failed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use understudy_client::{AttemptError, RequestId};
+    use understudy_proto::failure::Failure;
+    use understudy_proto::{ClientId, Sequence};
+
+    #[test]
+    fn a_denied_retry_of_a_line_that_may_have_run_stays_unknown() {
+        let request_id = RequestId {
+            client: ClientId(7),
+            sequence: Sequence(1),
+        };
+        let denied = || Failure::no(Reason::PermissionDenied, "no grant");
+        let exit = |error: &Error, is_new| {
+            let failed = line_error("line 1", error.clone(), is_new);
+            assert!(!failed.error.todo.contains(&request_id.to_string()));
+            (failed.error.exit, failed.stop)
+        };
+        let after_lost_response = Error::OutcomeUnknown {
+            request_id: Some(request_id),
+            last: AttemptError::Failure(denied()),
+        };
+        let stopped = (Exit::Unknown, Some(Stop::Interrupted));
+        assert_eq!(exit(&after_lost_response, true), stopped);
+        let refused = Error::RefusedAfterUnknown {
+            request_id,
+            failure: denied(),
+        };
+        assert_eq!(exit(&refused, false), (Exit::Unknown, None));
+        assert_eq!(exit(&refused, true), (Exit::Failed, None));
+    }
+}

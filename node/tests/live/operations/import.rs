@@ -1,0 +1,313 @@
+//! Tests that an import runs each line once, and that following its advice gives the intended objects.
+
+use super::*;
+use crate::cluster;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Write};
+use std::process::Stdio;
+use tempfile::TempDir;
+
+const IMPORT: &str = "import -o json";
+
+async fn start(nodes: u16, flags: &str) -> (LocalCluster, TempDir) {
+    let (cluster, dir) = cluster::cluster(1, nodes, &[]).await;
+    let create = format!("namespace create default --copies 1 {flags}");
+    run(&cluster, &create, 0);
+    run(&cluster, "cluster wait --timeout 90", 0);
+    (cluster, dir)
+}
+
+fn credit(key: &str, delta: i64) -> String {
+    format!("{}\n", json!({ "op": "add", "key": key, "delta": delta }))
+}
+
+/// Returns lines that credit 1 to each of `count` accounts.
+fn credits(prefix: &str, count: usize) -> String {
+    (0..count)
+        .map(|n| credit(&format!("{prefix}{n}"), 1))
+        .collect()
+}
+
+/// Returns the exported objects as `key=value` or `key.name=value`. A counter is `#n`.
+fn objects(cluster: &LocalCluster, prefix: &str) -> Vec<String> {
+    let text = |value: &Value| match value.as_str() {
+        Some(text) => text.to_string(),
+        None => format!("#{}", value["counter"]),
+    };
+    let mut all = Vec::new();
+    for line in run(cluster, &format!("export {prefix}"), 0).stdout.lines() {
+        let object: Value = serde_json::from_str(line).unwrap();
+        let key = text(&object["key"]);
+        match object["components"].as_array() {
+            None => all.push(format!("{key}={}", text(&object["value"]))),
+            Some(components) => all.extend(
+                components
+                    .iter()
+                    .map(|it| format!("{key}.{}={}", text(&it["name"]), text(&it["value"]))),
+            ),
+        }
+    }
+    all
+}
+
+fn assert_credited_once(cluster: &LocalCluster, prefix: &str, count: usize) {
+    let mut counts = BTreeMap::<String, usize>::new();
+    for object in objects(cluster, prefix) {
+        let (_, value) = object.split_once('=').unwrap();
+        *counts.entry(value.into()).or_default() += 1;
+    }
+    assert_eq!(counts, BTreeMap::from([("#1".into(), count)]), "{prefix}");
+}
+
+fn summary(ended: &Ended) -> Value {
+    serde_json::from_str(&ended.stdout).unwrap()
+}
+
+/// Returns the command with the `--request-id` that the last line of the messages advises.
+fn as_advised(messages: &str) -> String {
+    let last = messages.lines().last().unwrap();
+    let (_, id) = last.split_once("--request-id ").expect(last);
+    format!("{IMPORT} --request-id {id}")
+}
+
+fn with_session(cluster: &LocalCluster) -> String {
+    let client = run(cluster, "session new", 0).stdout;
+    format!("{IMPORT} --request-id {}:1", client.trim())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_stopped_import_is_completed_as_advised() {
+    let (mut cluster, _dir) = start(2, "--shards 8 --mode in_sync --min-in-sync 1").await;
+    run(&cluster, "count", 0);
+    cluster.kill("node-2").await.unwrap();
+    let stop = |command: &str, input: &str| {
+        feed(&cluster, &format!("{command} --deadline-ms 3000"), input, 6)
+    };
+    let additions = [(IMPORT.into(), "a/"), (with_session(&cluster), "b/")];
+    let stopped = additions.map(|(command, prefix)| (stop(&command, &credits(prefix, 60)), prefix));
+    let line = |n| {
+        format!(
+            "{}\n",
+            json!({ "key": format!("c/{n}"), "value": { "counter": 1 } })
+        )
+    };
+    let lines: Vec<String> = (0..60).map(line).collect();
+    let from = summary(&stop(IMPORT, &lines.concat()))["go_on_at_line"].as_u64();
+
+    cluster.restart("node-2").unwrap();
+    run(&cluster, "cluster wait --nodes 2 --timeout 90", 0);
+    for (first, prefix) in stopped {
+        assert_eq!(summary(&first)["go_on_at_line"], Value::Null);
+        feed(
+            &cluster,
+            &as_advised(&first.stderr),
+            &credits(prefix, 60),
+            0,
+        );
+        assert_credited_once(&cluster, prefix, 60);
+    }
+    feed(
+        &cluster,
+        IMPORT,
+        &lines[from.unwrap() as usize - 1..].concat(),
+        0,
+    );
+    assert_credited_once(&cluster, "c/", 60);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_killed_import_of_a_pipe_has_printed_its_id() {
+    let (cluster, _dir) = start(1, "--shards 2").await;
+    let mut import = crate::run_cli::command(&cluster.endpoints().join(","), &["import"]);
+    let import = import.stdin(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = import.spawn().unwrap();
+    let mut pipe = child.stdin.take().unwrap();
+    pipe.write_all(credits("a/", 30).as_bytes()).unwrap();
+    until_success(&cluster, "get a/20").await;
+    child.kill().unwrap();
+    child.wait().unwrap();
+    let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
+    let repeat = as_advised(&notes.next().unwrap().unwrap());
+    feed(&cluster, &repeat, &credits("a/", 60), 0);
+    assert_credited_once(&cluster, "a/", 60);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn an_import_is_repeated_beyond_the_outcomes_that_a_shard_keeps_of_a_session() {
+    let (cluster, _dir) = start(1, "--shards 1 --dedup-entries 50").await;
+    for (command, prefix) in [(IMPORT.into(), "a/"), (with_session(&cluster), "b/")] {
+        let first = summary(&feed(&cluster, &command, &credits(prefix, 600), 0));
+        let id = first["request_id"].as_str().unwrap();
+        let polling = Polling::every_ms(200, TIMEOUT);
+        let first_line = format!("add b/0 1 --request-id {id}");
+        while prefix == "b/" && try_run(&cluster, &first_line, "").status != 6 {
+            pause!(polling, "the shard still has the first line's outcome");
+        }
+        let repeat = format!("{IMPORT} --request-id {id}");
+        let again = feed(&cluster, &repeat, &credits(prefix, 700), 0);
+        assert_eq!(summary(&again)["duplicates"], 600);
+        assert_credited_once(&cluster, prefix, 700);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn no_line_of_an_edited_file_runs_twice() {
+    let (cluster, _dir) = start(1, "--shards 8").await;
+    for (command, prefix) in [(IMPORT.into(), "a/"), (with_session(&cluster), "b/")] {
+        let hot = format!("hot-{prefix}");
+        let original = credit(&hot, 1) + &credit(&hot, 10) + &credits(prefix, 40);
+        let first = summary(&feed(&cluster, &command, &original, 0));
+        let repeat = format!(
+            "{IMPORT} --request-id {}",
+            first["request_id"].as_str().unwrap()
+        );
+        let reversed: String = original.lines().rev().map(|it| format!("{it}\n")).collect();
+        for edited in [
+            credit(&hot, 100) + &original,
+            original.split_once('\n').unwrap().1.to_string(),
+            original.replace(r#""delta":1,"#, r#""delta":2,"#),
+            reversed,
+        ] {
+            let refused = feed(&cluster, &repeat, &edited, 1);
+            assert!(refused.stderr.contains("with its original input"));
+        }
+        feed(&cluster, &repeat, &original, 0);
+        feed(&cluster, IMPORT, &credit(&hot, 100), 0);
+        assert_credited_once(&cluster, prefix, 40);
+        assert_eq!(objects(&cluster, &hot), [format!("{hot}=#111")]);
+    }
+}
+
+/// Earlier releases sent each line under its sequence number, and nothing else.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn the_lines_of_a_session_keep_their_sequence_numbers() {
+    let (cluster, _dir) = start(1, "--shards 4").await;
+    let command = with_session(&cluster);
+    let (_, id) = command.rsplit_once(' ').unwrap();
+    let client = id.strip_suffix(":1").unwrap();
+    run(&cluster, &format!("add a/1 1 --request-id {client}:2"), 0);
+    let first = feed(&cluster, &command, &credits("a/", 4), 0);
+    assert_eq!(summary(&first)["duplicates"], 1);
+    let from_third = credit("a/2", 1) + &credit("a/3", 1) + &credit("a/4", 1);
+    feed(
+        &cluster,
+        &format!("import --request-id {client}:3"),
+        &from_third,
+        0,
+    );
+    assert_credited_once(&cluster, "a/", 5);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn an_import_whose_keys_may_be_forgotten_is_not_repeated() {
+    let (cluster, _dir) = start(1, "--shards 1 --dedup-age-ms 1000").await;
+    let first = feed(&cluster, IMPORT, &credits("a/", 3), 0);
+    run(
+        &cluster,
+        "namespace alter default --dedup-age-ms 86400000",
+        0,
+    );
+    let (repeat, polling) = (as_advised(&first.stderr), Polling::every_ms(200, TIMEOUT));
+    while try_run(&cluster, &repeat, &credits("a/", 3)).status == 0 {
+        pause!(polling, "the id is still accepted");
+    }
+    let refused = feed(&cluster, &repeat, &credits("a/", 4), 6);
+    assert!(refused.stderr.contains("missing without --request-id"));
+    feed(&cluster, IMPORT, &credit("a/3", 1), 0);
+    assert_credited_once(&cluster, "a/", 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn operations_never_run_without_their_condition() {
+    let (cluster, dir) = start(1, "--shards 1").await;
+    feed(&cluster, "import --counter value", "key,value\na,50\n", 0);
+    let condition = "{\"if\": \"at_least\", \"key\": \"a\", \"bound\": 30}\n";
+    let file = dir.path().join("debit");
+    let debit = credit("a", -30);
+    for (text, status) in [
+        (condition.to_string() + &debit, 0),
+        (debit.clone() + condition, 4),
+    ] {
+        let before = objects(&cluster, "a");
+        std::fs::write(&file, &text).unwrap();
+        let refused = run(&cluster, &format!("import {}", file.display()), 1);
+        assert!(refused.stderr.contains("`understudy txn`"));
+        feed(&cluster, "import", &text, 1);
+        assert_eq!(objects(&cluster, "a"), before);
+        feed(&cluster, "txn", &text, status);
+    }
+    assert_eq!(objects(&cluster, "a"), ["a=#20"]);
+}
+
+/// Flags and input of an import, its status and advice, the flags and input that follow the advice, and the result.
+type Advice = (Attempt, i32, &'static str, Attempt, &'static str);
+type Attempt = (&'static str, &'static str);
+
+const ORDERS: &str = "c,o,n\nk,1,5\nk,2,6";
+const ITEMS: &str = r#"{"Item": {"c": {"S": "k"}, "o": {"N": "1"}, "n": {"N": "5"}}}
+{"Item": {"c": {"S": "k"}, "o": {"N": "2"}, "n": {"N": "6"}}}"#;
+const MONGO: &str = r#"{"_id": {"$oid": "k"}, "n": {"$numberLong": "5"}}"#;
+const NUMBER: &str = r#"{"key": "k", "value": 5}"#;
+const TABS: &str = "key\tvalue\nk\t\"x\"";
+
+#[rustfmt::skip]
+const ADVICE: &[Advice] = &[
+    ((" --key c", ORDERS), 0, "--key FIELD,FIELD", (" --key c,o", ORDERS), "k.n=6 k.o=2 k/1.n=5 k/2.n=6"),
+    ((" --key c", ITEMS), 0, "line 2 replaces", (" --key c,o --counter n", ITEMS), "k.n=6 k.o=2 k/1.n=#5 k/2.n=#6"),
+    (("", MONGO), 1, "--key _id", (" --key _id --counter n", MONGO), "k.n=#5"),
+    (("", NUMBER), 1, "--key key", (" --key key", NUMBER), "k=5"),
+    (("", "id,value\nk,1"), 1, "(there are id, value)", (" --key id", "id,value\nk,1"), "k=1"),
+    (("", TABS), 1, "--quotes text", (" --quotes text", TABS), "k=\"x\""),
+    (("", TABS), 1, "--quotes around", (" --quotes around", TABS), "k=x"),
+    (("", "key,value\nk,a,b"), 1, "belongs in quotes", ("", "key,value\nk,\"a,b\""), "k=a,b"),
+    (("", "key,value\nk,\"a\"b\""), 1, "written twice", ("", "key,value\nk,\"a\"\"b\""), "k=a\"b"),
+    (("", "key,value\nk,\"a\"b\nk2,c"), 1, "import the file again", ("", "key,value\nk,ab\nk2,c"), "k=ab k2=c"),
+    (("", "key;value\nk;1.250\nk2;2,5"), 1, "without the point", ("", "key;value\nk;1250"), "k=1250 k2=2.5"),
+    (("", "key;value\nk2;2,5\nk;1.250"), 1, "in quotes as it is", ("", "key;value\nk2;2,5\nk;\"1.250\""), "k=1.250 k2=2.5"),
+    (("", "key;value\nk;1,250\nk2;2.5"), 1, "without the comma", ("", "key;value\nk;1250"), "k=1250 k2=2.5"),
+    (("", "key\tvalue\nk\t1,250"), 1, "with a point", ("", "key\tvalue\nk\t1.250"), "k=1.250"),
+    ((" --counter n", "key,N\nk,2.50"), 1, "in cents", (" --counter n", "key,N\nk,250"), "k.N=#250"),
+    ((" --counter m", "key,n\nk,2"), 0, "no object has", (" --counter n", "key,n\nk,2"), "k.n=#2"),
+    (("", "key,value,ttl\nk,1,60"), 0, "`ttl_ms`", ("", "key,value,ttl_ms\nk,1,6000000"), "k=1"),
+    (("", "note\n[{\"key\": \"k\", \"value\": \"1\"}]"), 1, "remove that text", ("", "[{\"key\": \"k\", \"value\": \"1\"}]"), "k=1"),
+    (("", r#"{"my list": [{"id": "k", "n": 1}]}"#), 1, r#"jq -c '."my list"[]'"#, (" --key id", r#"{"id":"k","n":1}"#), "k.n=1"),
+    (
+        ("", "{\"op\": \"add\", \"key\": \"k\", \"delta\": 1}\n{\"op\": \"ad\", \"key\": \"k\", \"delta\": 2}"),
+        1, "corrected lines by themselves", ("", r#"{"op": "add", "key": "k", "delta": 2}"#), "k=#3",
+    ),
+];
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn following_the_advice_for_an_input_loads_it() {
+    let (cluster, _dir) = start(1, "--shards 2").await;
+    for ((flags, input), status, advice, (new_flags, new_input), expected) in ADVICE {
+        let first = feed(&cluster, &format!("import{flags}"), input, *status);
+        assert!(first.stderr.contains(advice), "{input}: {}", first.stderr);
+        let second = feed(&cluster, &format!("{IMPORT}{new_flags}"), new_input, 0);
+        assert!(!second.stderr.contains("warning"), "{}", second.stderr);
+        assert_eq!(objects(&cluster, "k").join(" "), *expected, "{input}");
+        run(&cluster, "delete --prefix k", 0);
+    }
+    let replaced = feed(&cluster, &format!("{IMPORT} --key c"), ORDERS, 0);
+    assert_eq!(summary(&replaced)["replaced"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_refused_line_of_a_new_import_certainly_did_not_run() {
+    let (cluster, _dir) = cluster::cluster(1, 1, &[]).await;
+    run(&cluster, "etcd enable --copies 1", 0);
+    let lines = r#"{"op": "append", "key": "a", "value": "1"}
+{"key": "a", "value": "2"}"#;
+    let ended = feed(&cluster, &format!("{IMPORT} -n etcd"), lines, 1);
+    assert_eq!(summary(&ended)["loaded"], 1);
+}
