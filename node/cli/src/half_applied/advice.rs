@@ -63,7 +63,7 @@ impl Evidence {
                  returns. If that disk is gone for good, write the missing changes with `--write-lines`"
             }
             Advice::Wait => {
-                "A shard cannot be reached, or has not finished its part. Decide nothing yet, and look again when every shard has a primary"
+                "A shard cannot be reached, or has not finished its part. Decide nothing yet, and look again when every shard has a primary, and no transaction is in doubt"
             }
             Advice::Compare => {
                 "The cluster cannot tell which parts were applied, because a shard has forgotten the request or could not be searched. \

@@ -78,6 +78,20 @@ fn primary_that_reaches_the_managers_but_no_replica_is_replaced() {
 }
 
 #[test]
+fn a_stall_ends_also_if_the_other_nodes_are_draining() {
+    for draining in 1..=2 {
+        let (mut harness, isolated) = LeaderHarness::with_an_isolated_primary();
+        for n in harness.secondaries(S3).into_iter().take(draining) {
+            let node = harness.process(n).node;
+            harness.apply(Command::DrainNode { node, drain: true });
+        }
+        harness.run(5_200, &[1, 2, 3]);
+        harness.all_promise(isolated);
+        assert_ne!(harness.primary(S3), isolated, "{draining} draining");
+    }
+}
+
+#[test]
 fn no_failover_if_it_would_not_help() {
     let (mut harness, isolated) = LeaderHarness::with_an_isolated_primary();
     let other = harness.secondaries(S3)[0];

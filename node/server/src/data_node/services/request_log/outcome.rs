@@ -178,8 +178,7 @@ async fn at_all_nodes(
     let mut parts = part_fates(&response);
     if response.found.is_empty() && was_complete {
         if query.request.look_only {
-            let why =
-                "no node has the request at the moment; an attempt that is in flight may still run";
+            let why = "no node has an outcome of the request at the moment; an attempt that is in flight may still run";
             response.reasons.push(why.to_string());
             return Ok(v1::GetOutcomeResponse { parts, ..response });
         }
