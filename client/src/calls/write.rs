@@ -30,6 +30,7 @@ pub struct Write {
     deadline: Option<Duration>,
     request_id: Option<RequestId>,
     idempotency_key: Option<Bytes>,
+    is_key_unused: bool,
     /// The conflict that the write resolves, and the log position at which the caller saw it.
     resolves: Option<(ConflictId, LogPosition)>,
     /// A shard, and the built-in function that its primary runs instead of `ops`.
@@ -195,6 +196,7 @@ impl Write {
             deadline: None,
             request_id: None,
             idempotency_key: None,
+            is_key_unused: false,
             resolves: None,
             call: None,
             consent: Consent::default(),
@@ -449,6 +451,14 @@ impl Write {
     /// every attempt.
     pub fn idempotency_key(mut self, key: impl Into<Bytes>) -> Write {
         self.idempotency_key = Some(key.into());
+        self
+    }
+
+    /// States whether the caller has made the idempotency key itself, and no write with it can have run. An error then has the
+    /// same class as without a key.
+    #[doc(hidden)]
+    pub fn key_is_unused(mut self, is_unused: bool) -> Write {
+        self.is_key_unused = is_unused;
         self
     }
 

@@ -35,6 +35,7 @@ impl Write {
         let session = self.namespace.session();
         let is_first = !id.client.is_keyed() && session.begin_write(id);
         match self.send_attempts().await {
+            Err(error) if id.client.is_keyed() && self.is_key_unused => Err(error),
             Err(error) if id.client.is_keyed() => Err(idempotency::final_error(id, error)),
             Err(error) if !is_first => Err(error.after_earlier_call(id)),
             Err(error) if error.applied() == Applied::No => {

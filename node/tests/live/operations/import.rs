@@ -83,7 +83,14 @@ async fn a_stopped_import_is_completed_as_advised() {
     run(&cluster, "count", 0);
     cluster.kill("node-2").await.unwrap();
     let stop = |command: &str, input: &str| {
-        feed(&cluster, &format!("{command} --deadline-ms 3000"), input, 6)
+        // Only with a given id can an earlier import have run the line.
+        let status = if command == IMPORT { 5 } else { 6 };
+        feed(
+            &cluster,
+            &format!("{command} --deadline-ms 3000"),
+            input,
+            status,
+        )
     };
     let additions = [(IMPORT.into(), "a/"), (with_session(&cluster), "b/")];
     let stopped = additions.map(|(command, prefix)| (stop(&command, &credits(prefix, 60)), prefix));

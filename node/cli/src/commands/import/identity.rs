@@ -13,14 +13,17 @@
 //!   key then belongs to a *claim*: an earlier request that changes nothing, and whose content is a hash of the line.
 //!   The claim detects edits. A shard forgets all but the highest sequence numbers, and never runs those again. The
 //!   import keeps fewer lines open than a shard remembers. So a forgotten line with a claim has had its response.
+//!
+//! A cluster below feature level 11 has no idempotency keys. There, every import uses a session's id, without claims.
 
 use super::lanes::Job;
 use crate::commands::exit::{CommandError, Exit};
 use prost::Message;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use understudy_client::{Client, ClientId, Namespace, RequestId, Sequence, Write};
+use understudy_client::{Client, ClientId, Namespace, RequestId, Sequence, Write, v1};
 use understudy_proto::limits::{DEDUP_AGE_MS, DEDUP_ENTRIES_PER_CLIENT};
+use understudy_protocol::features::Feature;
 use understudy_runtime::clock;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -38,6 +41,8 @@ pub struct Identity {
     pub is_new: bool,
     /// The maximum number of entries from the oldest unfinished one to the newest one that is sent.
     pub window: usize,
+    /// False if the cluster has no idempotency keys.
+    has_keys: bool,
     /// The time on this machine's clock from which shards may forget the import's idempotency keys.
     expires_at_ms: u64,
     /// The number of the last entry that turned out to have run before.
@@ -48,7 +53,8 @@ impl Identity {
     /// Uses the given id, or makes one. Assumes the default retention if the caller cannot read the namespace's policy.
     pub async fn new(client: &Client, namespace: &str, given: Option<RequestId>) -> Identity {
         let cluster = client.cluster().stale();
-        let (found, (session, _)) = tokio::join!(
+        let (status, found, (session, _)) = tokio::join!(
+            cluster.status(),
             cluster.find_namespace(namespace),
             client.new_session_dated(CLOCK_TIMEOUT)
         );
@@ -56,7 +62,14 @@ impl Identity {
         let (age_ms, entries) = policy.map_or((DEDUP_AGE_MS, DEDUP_ENTRIES_PER_CLIENT), |it| {
             (it.dedup_age_ms, it.dedup_entries as usize)
         });
-        Identity::at(session.client_id().unix_ms(), age_ms, entries, given)
+        let has_keys =
+            !status.is_ok_and(|it| stays_without_keys(it.feature_level.unwrap_or_default()));
+        let id = given.or((!has_keys).then(|| session.next_request_id()));
+        Identity {
+            is_new: given.is_none(),
+            has_keys,
+            ..Identity::at(session.client_id().unix_ms(), age_ms, entries, id)
+        }
     }
 
     /// `now_ms` is the cluster's time. The namespace keeps outcomes for `age_ms`, and `entries` of them for a session.
@@ -72,6 +85,7 @@ impl Identity {
             id,
             is_new: given.is_none(),
             window,
+            has_keys: true,
             expires_at_ms: clock::unix_ms().saturating_add(end_ms.saturating_sub(now_ms)),
             last_duplicate: AtomicU64::new(0),
         }
@@ -117,7 +131,7 @@ impl Identity {
 
     /// Returns the claim of a line, if the id is a session's. Its condition never holds.
     pub fn claim(&self, namespace: &Namespace, job: &Job) -> Option<Write> {
-        self.is_of_session().then(|| {
+        (self.is_of_session() && self.has_keys).then(|| {
             let mut hash = Xxh3::with_seed(job.number);
             for op in &job.ops {
                 hash.update(&op.encode_length_delimited_to_vec());
@@ -135,6 +149,12 @@ impl Identity {
         let text = format!("import {} {first} {} ", self.id.client, job.occurrence);
         RequestId::from_idempotency_key(&[text.as_bytes(), &job.key].concat())
     }
+}
+
+/// Whether the cluster's level is below that of idempotency keys, and is not about to rise.
+fn stays_without_keys(levels: v1::FeatureLevel) -> bool {
+    let is_held = levels.newest <= levels.level || !levels.waits_for.is_empty();
+    is_held && levels.level < Feature::IdempotencyKeys.level().0
 }
 
 /// Returns a UUIDv8 whose last 32 bits are the retention time in seconds. Servers refuse it as a session's id, so an
@@ -189,6 +209,20 @@ mod tests {
                 .check_remembered(1)
                 .is_ok()
         );
+    }
+
+    #[test]
+    fn only_a_cluster_that_stays_at_an_old_level_gets_no_keys() {
+        let is_old = |level, newest, waits: usize| {
+            stays_without_keys(v1::FeatureLevel {
+                level,
+                newest,
+                waits_for: vec!["node 1 is older".into(); waits],
+                ..v1::FeatureLevel::default()
+            })
+        };
+        assert!(is_old(0, 0, 0) && is_old(10, 10, 0) && is_old(10, 17, 1));
+        assert!(!is_old(1, 17, 0) && !is_old(11, 17, 1));
     }
 
     #[test]

@@ -54,7 +54,7 @@ impl Sender {
         let result = match self.window.send(bytes as u64, sending).await {
             Ok(Some(written)) => outcome(what, &written).map_err(LineError::from),
             Ok(None) => Ok(true),
-            Err(error) => Err(line_error(&what, error, self.identity.is_new)),
+            Err(error) => Err(line_error(&what, error)),
         };
         if matches!(result, Ok(true)) {
             self.identity.on_duplicate(number);
@@ -95,7 +95,11 @@ impl Sender {
         }
         let id = self.identity.request_id(&job);
         let write = self.namespace.transaction().wire(job.ops, []);
-        let first = match write.request_id(id).await {
+        let first = match write
+            .request_id(id)
+            .key_is_unused(self.identity.is_new)
+            .await
+        {
             Err(error) if was_claimed && is_forgotten(&error) && !self.identity.has_expired() => {
                 return Ok(None);
             }
@@ -135,12 +139,7 @@ impl From<CommandError> for LineError {
     }
 }
 
-/// Converts the error of one line. `is_new` says that no earlier import can have run the line.
-fn line_error(what: &str, error: Error, is_new: bool) -> LineError {
-    let error = match error {
-        Error::RefusedAfterUnknown { failure, .. } if is_new => Error::Refused(failure),
-        error => error,
-    };
+fn line_error(what: &str, error: Error) -> LineError {
     let mut failed = LineError::from(CommandError::of(what, &error));
     // The advice for a single write names the line's id, which must not be used for the import.
     failed.error.todo = match (&error, error.failure().map(|it| it.reason)) {
@@ -182,8 +181,8 @@ mod tests {
             sequence: Sequence(1),
         };
         let denied = || Failure::no(Reason::PermissionDenied, "no grant");
-        let exit = |error: &Error, is_new| {
-            let failed = line_error("line 1", error.clone(), is_new);
+        let exit = |error: &Error| {
+            let failed = line_error("line 1", error.clone());
             assert!(!failed.error.todo.contains(&request_id.to_string()));
             (failed.error.exit, failed.stop)
         };
@@ -192,12 +191,12 @@ mod tests {
             last: AttemptError::Failure(denied()),
         };
         let stopped = (Exit::Unknown, Some(Stop::Interrupted));
-        assert_eq!(exit(&after_lost_response, true), stopped);
+        assert_eq!(exit(&after_lost_response), stopped);
         let refused = Error::RefusedAfterUnknown {
             request_id,
             failure: denied(),
         };
-        assert_eq!(exit(&refused, false), (Exit::Unknown, None));
-        assert_eq!(exit(&refused, true), (Exit::Failed, None));
+        assert_eq!(exit(&refused), (Exit::Unknown, None));
+        assert_eq!(exit(&Error::Refused(denied())), (Exit::Failed, None));
     }
 }
