@@ -216,7 +216,19 @@ pub const WRITER_SITES_MAX: usize = 16;
 
 /// Backups in a chain of [incremental backups](../operate/backup.md#incremental-backups), including the full backup.
 /// If exceeded: The command refuses to extend the chain. Make a new full backup.
-pub const BACKUP_CHAIN_MAX: usize = 100;
+pub const BACKUP_CHAIN_MAX: usize = 20_000;
+/// Backups in a chain times the shards of its newest backup. A chain can always have 100 backups.
+/// If exceeded: The command refuses to extend the chain. Make a new full backup.
+pub const BACKUP_CHAIN_SHARDS_MAX: usize = 10_000_000;
+/// Size of the metadata that one call restores. `restore` sends client ids in several calls, so they do not count.
+/// If exceeded: The call is refused with `TOO_LARGE`.
+pub const RESTORED_TABLES_BYTES_MAX: usize = 1024 * 1024 * 1024;
+/// [Holds](../operate/backup.md#holding-the-logs) on the logs of a cluster. A running backup takes up to two.
+/// If exceeded: A further hold is refused with `TOO_LARGE`.
+pub const LOG_HOLDS_MAX: usize = 64;
+/// Time limit of a hold on the logs (`--hold-ms`).
+/// If exceeded: The hold is refused with `FIELD_INVALID`.
+pub const LOG_HOLD_MS_MAX: u64 = 31 * 24 * 3_600 * 1_000;
 /// Shards that backups read from one node at the same time.
 /// If exceeded: The node refuses further backup reads with `OVERLOADED`.
 pub const BACKUP_STREAMS_MAX: usize = 8;

@@ -129,12 +129,56 @@ impl Cluster {
 
     /// Reads the parts of the tables that a backup of these namespaces, given by id, needs.
     pub async fn read_tables(&self, namespaces: Vec<u64>) -> Result<Parts<v1::TablesPart>, Error> {
-        let request = v1::ReadTablesRequest { namespaces };
+        let request = v1::ReadTablesRequest {
+            namespaces,
+            ..v1::ReadTablesRequest::default()
+        };
+        self.read_tables_with(request).await
+    }
+
+    /// Like [`Cluster::read_tables`], with all options of the call.
+    pub async fn read_tables_with(
+        &self,
+        request: v1::ReadTablesRequest,
+    ) -> Result<Parts<v1::TablesPart>, Error> {
         let parts = self.call(Idempotent::Read, move |mut stub| {
             let request = request.clone();
             async move { stub.read_tables(request).await }
         });
         parts.await.map(Parts)
+    }
+
+    /// Creates, renews, moves or drops a hold, which keeps primaries from trimming their logs.
+    pub async fn hold_logs(
+        &self,
+        request: v1::HoldLogsRequest,
+    ) -> Result<v1::HoldLogsResponse, Error> {
+        let changed = self.change_backup_state(v1::ChangeSettingsRequest {
+            hold_logs: Some(request),
+            ..v1::ChangeSettingsRequest::default()
+        });
+        Ok(changed.await?.held.unwrap_or_default())
+    }
+
+    /// Records that a backup is complete. `took` is the time since it began.
+    pub async fn record_backup(&self, took: Duration) -> Result<(), Error> {
+        let took_ms = took.as_millis() as u64;
+        let changed = self.change_backup_state(v1::ChangeSettingsRequest {
+            record_backup: Some(v1::RecordBackupRequest { took_ms }),
+            ..v1::ChangeSettingsRequest::default()
+        });
+        changed.await.map(drop)
+    }
+
+    async fn change_backup_state(
+        &self,
+        request: v1::ChangeSettingsRequest,
+    ) -> Result<v1::SettingsResponse, Error> {
+        let changed = self.call(Idempotent::Repeatable, move |mut stub| {
+            let request = request.clone();
+            async move { stub.change_settings(request).await }
+        });
+        changed.await
     }
 
     /// Restores the tables of a backup, as [`Cluster::read_tables`] returned them, into a cluster without namespaces.

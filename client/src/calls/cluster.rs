@@ -263,6 +263,7 @@ impl Cluster {
         let request = v1::ChangeSettingsRequest {
             request_id: Some(wire_request_id(id)),
             change: Some(change),
+            ..v1::ChangeSettingsRequest::default()
         };
         let response = rpc!(self, Idempotent::WithId(id), change_settings, request).await;
         self.session.settle(id, &response);

@@ -5,7 +5,7 @@ use crate::object::Object;
 use crate::time::Duration;
 use serde::{Deserialize, Serialize};
 use understudy_proto::limits;
-use understudy_proto::{ClientId, Version};
+use understudy_proto::{ClientId, NamespaceId, Version};
 
 /// The form in which writes are sent to replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +53,17 @@ impl LogRetention {
         let is_default = self.bytes.is_none() && node_bytes == LOG_BYTES_DEFAULT;
         (is_default && share < LOG_BYTES_DEFAULT).then_some(share)
     }
+}
+
+/// A backup's request to keep a part of the log, beyond its retention (`shard/primary/log_holds.rs`).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LogHold {
+    /// `None` holds the logs of all namespaces.
+    pub namespace: Option<NamespaceId>,
+    /// The records from this time on are kept.
+    pub since_ms: u64,
+    /// The limit for each shard.
+    pub bytes_max: Option<u64>,
 }
 
 /// The retention of a client's outcomes, independent of which responses the client has marked as received.

@@ -94,6 +94,17 @@ impl ClusterTime {
         self.earliest_ms.midpoint(self.latest_ms)
     }
 
+    /// Returns a wall clock's reading if it is close to these bounds, and otherwise their middle. A right wall clock is more
+    /// precise than the cluster time, which is passed on in messages.
+    pub const fn correct(self, wall_ms: u64) -> u64 {
+        const TOLERANCE_MS: u64 = 500;
+        let is_behind = wall_ms.saturating_add(TOLERANCE_MS) < self.earliest_ms;
+        match is_behind || wall_ms.saturating_sub(TOLERANCE_MS) > self.latest_ms {
+            true => self.middle_ms(),
+            false => wall_ms,
+        }
+    }
+
     /// Whether the time `at_ms` has certainly come.
     pub const fn has_reached(self, at_ms: u64) -> bool {
         at_ms <= self.earliest_ms

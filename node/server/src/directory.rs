@@ -13,10 +13,11 @@ use understudy_proto::{ClientId, NamespaceId, NodeId, ReplicaId, Revision, Shard
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::policy::{
-    CompactionRule, ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat,
+    CompactionRule, ConflictPolicy, DedupRetention, LogHold, LogRetention, ReplicationFormat,
 };
 use understudy_protocol::record::expiry::SESSIONS_END;
 use understudy_protocol::shard::effect::{ClientSession, Clients};
+use understudy_protocol::tables::backups::HOLD_BINDINGS;
 use understudy_protocol::tables::features::{FEATURE_LEVEL_MAX, level_cap};
 use understudy_protocol::tables::recovery::{
     CachedTables, RECOVERY, TablesVersion, recovery_number,
@@ -45,6 +46,8 @@ pub struct Directory {
     registration_floor_ms: u64,
     /// The public addresses of the managers, keyed by binding name.
     managers: BTreeMap<String, String>,
+    /// The holds on the logs, keyed by binding name.
+    log_holds: BTreeMap<String, LogHold>,
     /// The number of the managers' last recovery.
     recovery: u64,
     level_cap: Option<FeatureLevel>,
@@ -133,6 +136,15 @@ impl Clients for KnownClients {
         let directory = self.directory.read();
         let namespace = directory.namespace_of(shard);
         namespace.map_or(LogRetention::default(), |it| it.log_retention())
+    }
+
+    fn log_holds(&self, shard: ShardId) -> Vec<LogHold> {
+        let directory = self.directory.read();
+        let namespace = || directory.shard(shard).map(|row| row.namespace);
+        let holds = directory.log_holds.values().copied();
+        holds
+            .filter(|hold| hold.namespace.is_none() || hold.namespace == namespace())
+            .collect()
     }
 
     fn compaction_rule(&self, shard: ShardId) -> Option<CompactionRule> {
@@ -307,6 +319,12 @@ impl Directory {
         if name == RECOVERY {
             self.recovery = recovery_number(binding);
         }
+        if name.starts_with(HOLD_BINDINGS) {
+            match binding.and_then(|binding| LogHold::of_binding(&name, binding)) {
+                Some((_, hold)) => self.log_holds.insert(name.clone(), hold),
+                None => self.log_holds.remove(&name),
+            };
+        }
         if !name.starts_with(MANAGER_BINDINGS) {
             return;
         }
@@ -451,8 +469,11 @@ impl Directory {
             .collect();
         self.managers.clear();
         self.level_cap = tables.feature_level_max();
-        for (name, binding) in tables.bindings(MANAGER_BINDINGS.trim_end_matches('/')) {
-            self.on_binding(name.to_string(), Some(binding));
+        self.log_holds.clear();
+        for prefix in [MANAGER_BINDINGS, HOLD_BINDINGS] {
+            for (name, binding) in tables.bindings(prefix.trim_end_matches('/')) {
+                self.on_binding(name.to_string(), Some(binding));
+            }
         }
         self.nodes = tables.nodes().map(|node| (node.id, node.clone())).collect();
         self.settings = tables.settings().clone();

@@ -18,6 +18,7 @@ use understudy_proto::{Epoch, ShardId};
 use understudy_protocol::control::{NodeClock, NodeControl};
 use understudy_protocol::shard::effect::Lease;
 use understudy_protocol::time::{ClusterTime, Duration, Instant};
+use understudy_runtime::clock::unix_ms;
 
 #[derive(Debug)]
 pub struct SharedControl {
@@ -64,6 +65,16 @@ impl SharedControl {
             control: self.control.lock(),
             version: &self.version,
         }
+    }
+
+    /// Returns the wall clock's time, corrected by the cluster time. Returns `None` while the cluster time is unknown.
+    pub fn corrected_ms(&self, now: Instant) -> Option<u64> {
+        Some(self.cluster_time(now)?.correct(unix_ms()))
+    }
+
+    /// Like `corrected_ms`, but falls back to the wall clock.
+    pub fn wall_ms(&self, now: Instant) -> u64 {
+        self.corrected_ms(now).unwrap_or_else(unix_ms)
     }
 
     #[inline]

@@ -1,8 +1,11 @@
 //! Backs up a cluster under load and destroys it. A cluster with another number of nodes, restored from the backup,
 //! must continue where the old one stopped.
 
+mod chains;
+mod clocks;
 mod consistent_export;
 mod expiry;
+mod holds;
 mod interrupted;
 mod one_namespace;
 mod since;

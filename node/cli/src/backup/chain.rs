@@ -5,7 +5,7 @@
 
 use super::directory::is_backup;
 use super::manifest::{Predecessor, SavedFile};
-use super::{BackupDir, BadBackup};
+use super::{BackupDir, BadBackup, Times};
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use understudy_proto::limits::BACKUP_CHAIN_MAX;
@@ -54,15 +54,15 @@ impl Chain {
         self.dirs.last().expect("a chain is never empty")
     }
 
-    /// Returns the earliest time for a point-in-time restore.
+    /// Returns the time at which the full backup ended.
     pub fn first_time(&self) -> &str {
         &self.dirs[0].manifest.ended
     }
 
-    /// Returns the time range for a point-in-time restore, or `None` if the chain has only one backup.
-    pub fn time_range(&self) -> Option<(&str, &str)> {
-        let last = &*self.newest().manifest.began;
-        (self.dirs.len() > 1).then_some((self.first_time(), last))
+    /// Returns the times for a point-in-time restore, or `None` if the chain has only one backup.
+    pub fn times(&self) -> Option<Times> {
+        let manifests = Vec::from_iter(self.dirs.iter().map(|dir| &dir.manifest));
+        (manifests.len() > 1).then(|| Times::of(&manifests))
     }
 
     /// Checks all files of all backups against their manifests. Calls `on_file` before reading each file.
@@ -178,7 +178,7 @@ pub(super) mod tests {
         assert_eq!(read, Ok(()));
         assert_eq!(seen[..3], ["shard-1", "tables", "records-1"]);
         assert_eq!(seen.len(), 6);
-        assert_eq!(chain.time_range(), Some((&*time(1, 1), &*time(3, 0))));
+        assert_eq!(chain.times().unwrap().ranges(), [(time(1, 1), time(3, 0))]);
     }
 
     #[test]
@@ -207,16 +207,18 @@ pub(super) mod tests {
     #[test]
     fn the_chain_length_is_limited() {
         let root = tempfile::tempdir().unwrap();
-        make(root.path(), "0", 1, None, &[]);
-        for number in 1..BACKUP_CHAIN_MAX {
-            let before = (number - 1).to_string();
-            make(root.path(), &number.to_string(), 1, Some(&before), &[]);
+        let root = root.path();
+        make(root, "mo", 1, None, &[]);
+        make(root, "tu", 2, Some("mo"), &[]);
+        let mut manifest = BackupDir::open(&root.join("tu")).unwrap().manifest;
+        for (shards, length_max) in [(1, BACKUP_CHAIN_MAX), (1_000, 10_000)] {
+            manifest.shards = vec![SavedShard::default(); shards];
+            for length in [length_max - 1, length_max] {
+                manifest.since.as_mut().unwrap().chain_length = length - 1;
+                std::fs::write(root.join("tu/manifest.json"), manifest.encode()).unwrap();
+                let previous = Previous::open(&root.join("tu")).unwrap();
+                assert_eq!(previous.check_room().is_ok(), length < length_max);
+            }
         }
-        let last = (BACKUP_CHAIN_MAX - 1).to_string();
-        Chain::open(&root.path().join(&last)).unwrap();
-        let refused = Previous::open(&root.path().join(last))
-            .unwrap_err()
-            .to_string();
-        assert!(refused.contains("without --since"), "{refused}");
     }
 }

@@ -79,11 +79,10 @@ impl NewBackup {
     /// Completes the backup by writing the manifest with the list of files. The files must already be synced.
     pub fn finish(mut self, mut manifest: Manifest) -> io::Result<Manifest> {
         let path = self.path.canonicalize()?;
-        manifest.name = path
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned();
+        if manifest.name.is_empty() {
+            let name = path.file_name().unwrap_or_default();
+            manifest.name = name.to_string_lossy().into_owned();
+        }
         manifest.files = self.files;
         let encoded = manifest.encode();
         let dir = File::open(&self.path)?;
@@ -264,9 +263,10 @@ impl BackupDir {
 
     /// Checks all files against the manifest. Calls `on_file` before reading each file.
     pub fn verify(&self, mut on_file: impl FnMut(&SavedFile)) -> Result<(), BadBackup> {
-        let shards = self.manifest.shards.iter().map(|shard| shard.file());
-        for name in shards.chain(["tables".to_string()]) {
-            if self.manifest.file(&name).is_none() {
+        let files = self.manifest.files_by_name();
+        let shards = self.manifest.shards.iter().filter(|shard| !shard.unchanged);
+        for name in shards.map(SavedShard::file).chain(["tables".to_string()]) {
+            if !files.contains_key(&*name) {
                 let what = format!("does not name {name}");
                 return Err(BadBackup::damaged(&self.path.join(MANIFEST), &what));
             }

@@ -4,6 +4,8 @@ use super::{BadBackup, hex};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::HashMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -18,6 +20,9 @@ const FORMAT_SINCE: u32 = 2;
 /// The format of any backup that has a namespace with the setting `transactions`. A reader of format 2 would ignore the
 /// common times, and could restore half a transaction.
 const FORMAT_TRANSACTIONS: u32 = 3;
+/// The format of a backup with updates of the tables, or with shards that have no file. A reader of format 3 would ignore
+/// the updates, and let ended clients write again.
+const FORMAT_UPDATES: u32 = 4;
 /// The field with the checksum of all other fields.
 const SHA256_FIELD: &str = "sha256";
 
@@ -42,6 +47,26 @@ pub struct Manifest {
     /// The backup that this one builds on. `None` for a full backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<Predecessor>,
+    /// The revision of the tables, from which the next backup needs their changes. 0 if the managers did not send it.
+    pub tables_revision: u64,
+    /// True if the file `tables` has only the changes since the previous backup.
+    pub tables_continue: bool,
+    /// The number of updates in that file.
+    pub table_updates: u32,
+    /// The `since_ms` of a hold that keeps all later records, or 0 if the cluster has no holds.
+    pub held_from_ms: u64,
+    /// The largest distance by which a primary's record time was ahead of the clock that dates this backup, or behind it.
+    pub clock_error_ms: i64,
+    /// The latest revision at which the managers recorded a wrong clock.
+    pub wrong_clock_revision: u64,
+    /// In an incremental backup, the time from which the chain has no gap (`times.rs`). 0 in backups of earlier versions.
+    pub until_from_ms: u64,
+    /// The namespaces whose shards could not be ended at one time.
+    pub unaligned: Vec<String>,
+    /// The directory of the backup's chain, if `backup next` made it.
+    pub chain: String,
+    /// The earlier chains of the same cluster that `backup next` may still delete, oldest first.
+    pub earlier_chains: Vec<String>,
     /// The checksum of all other fields, by which the next backup refers to this one. Set only by `decode`.
     #[serde(skip)]
     pub sha256: String,
@@ -94,6 +119,9 @@ pub struct SavedShard {
     pub written_ms: u64,
     /// True if only the records since the previous backup are stored, false for the full shard.
     pub continues: bool,
+    /// True if there are no records since the previous backup. The shard then has no file.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unchanged: bool,
     pub objects: u64,
     /// The number of dedup entries.
     pub requests: u64,
@@ -105,6 +133,9 @@ pub struct SavedShard {
     /// The newest epoch that began with a forced promotion, when the backup ended. Set only together with `common_ms`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forced_epoch: Option<u64>,
+    /// The times at which the shard's records cannot be divided into earlier and later ones (`record_times.rs`).
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub doubtful_ms: Vec<Range<u64>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,6 +153,9 @@ impl Manifest {
         let mut document =
             serde_json::to_value(self).expect("a manifest has only strings and numbers");
         document["format"] = match self.since {
+            _ if self.table_updates > 0 || self.shards.iter().any(|it| it.unchanged) => {
+                FORMAT_UPDATES
+            }
             _ if self.namespaces.iter().any(|it| it.transactions) => FORMAT_TRANSACTIONS,
             None => FORMAT,
             Some(_) => FORMAT_SINCE,
@@ -140,10 +174,10 @@ impl Manifest {
         };
         let mut document: Value = serde_json::from_slice(bytes).map_err(|_| damaged())?;
         let format = document["format"].as_u64().ok_or_else(damaged)?;
-        if format > u64::from(FORMAT_TRANSACTIONS) {
+        if format > u64::from(FORMAT_UPDATES) {
             return Err(BadBackup::new(
                 format!(
-                    "{} has format {format}, and this version reads up to {FORMAT_TRANSACTIONS}",
+                    "{} has format {format}, and this version reads up to {FORMAT_UPDATES}",
                     path.display()
                 ),
                 "use the version that made the backup, or a later one",
@@ -169,6 +203,14 @@ impl Manifest {
 
     pub fn file(&self, name: &str) -> Option<&SavedFile> {
         self.files.iter().find(|file| file.name == name)
+    }
+
+    pub(super) fn files_by_name(&self) -> HashMap<&str, &SavedFile> {
+        self.files.iter().map(|file| (&*file.name, file)).collect()
+    }
+
+    pub(super) fn shards_by_id(&self) -> HashMap<u64, &SavedShard> {
+        self.shards.iter().map(|it| (it.shard_id, it)).collect()
     }
 
     pub fn bytes(&self) -> u64 {
@@ -200,7 +242,7 @@ pub fn time_text(unix_ms: u64) -> String {
 }
 
 /// Parses a time that this program wrote into Unix milliseconds.
-fn unix_ms(time: &str) -> u64 {
+pub(super) fn unix_ms(time: &str) -> u64 {
     let time = OffsetDateTime::parse(time, &Rfc3339).ok();
     let seconds = time.and_then(|time| u64::try_from(time.unix_timestamp()).ok());
     seconds.unwrap_or_default() * 1_000
@@ -228,6 +270,20 @@ impl SavedShard {
     /// Returns the log position of the last record.
     pub fn position(&self) -> LogPosition {
         LogPosition::new(self.epoch, self.version)
+    }
+
+    /// Returns the entry of the next backup, if the shard has no newer records.
+    pub fn next_unchanged(&self) -> SavedShard {
+        SavedShard {
+            continues: true,
+            unchanged: true,
+            objects: 0,
+            requests: 0,
+            records: 0,
+            common_ms: None,
+            doubtful_ms: Vec::new(),
+            ..self.clone()
+        }
     }
 
     /// Returns the name of the shard's file.
@@ -304,9 +360,9 @@ mod tests {
         assert!(why(&altered).contains("is damaged"));
         assert!(why(&text[..text.len() / 2]).contains("is damaged"));
         assert!(why("[1]").contains("is damaged"));
-        let newer = why(&text.replace("\"format\": 1", "\"format\": 4"));
+        let newer = why(&text.replace("\"format\": 1", "\"format\": 5"));
         assert!(
-            newer.contains("has format 4, and this version reads up to 3"),
+            newer.contains("has format 5, and this version reads up to 4"),
             "{newer}"
         );
         let outside = Manifest {

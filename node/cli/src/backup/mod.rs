@@ -4,9 +4,9 @@
 //! manifest.json              the contents, with size and SHA-256 of each file. Without it the backup is incomplete
 //! manifest.json.unfinished   placeholder and lock while the backup is being written
 //! shard-ID                   a full shard, by its id in the cluster
-//! records-ID                 a shard's records since the previous backup (incremental)
+//! records-ID                 a shard's records since the previous backup (incremental), if there are any
 //! orphans-NODE               the node's orphans: writes that a failover left unreplicated
-//! tables                     the managers' tables
+//! tables                     the managers' tables, or their changes since the previous backup
 //! ```
 //!
 //! Each file is a sequence of *parts*: chunks from the servers. A shard's file may continue with the parts of incremental
@@ -18,8 +18,11 @@ mod directory;
 mod manifest;
 mod parts;
 mod previous;
+mod record_times;
 mod restore_point;
 mod snapshot;
+mod tables;
+mod times;
 
 pub use alignment::{Clocks, Tail, common_time, is_still_raised};
 pub use chain::Chain;
@@ -27,7 +30,10 @@ pub use directory::{BackupDir, FileRef, NewBackup};
 pub use manifest::{Manifest, SavedNamespace, SavedShard, time_text};
 pub use parts::{FileEnd, PartReader, PartWriter};
 pub use previous::Previous;
+pub use record_times::RecordTimes;
 pub use restore_point::{RestorePoint, ShardSource};
+pub use tables::merge_tables;
+pub use times::{Gap, GapKind, Times};
 
 use std::fmt;
 use std::io;

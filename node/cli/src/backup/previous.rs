@@ -1,9 +1,12 @@
 //! The backup that a new incremental backup builds on. Only its manifest is needed, so its data may be in object storage.
 
-use super::manifest::{Manifest, Predecessor};
+use super::manifest::{Manifest, Predecessor, unix_ms};
 use super::{BackupDir, BadBackup, Chain};
 use std::path::Path;
-use understudy_proto::limits::BACKUP_CHAIN_MAX;
+use understudy_proto::limits::{BACKUP_CHAIN_MAX, BACKUP_CHAIN_SHARDS_MAX};
+
+/// The length that a chain may have with any number of shards.
+const CHAIN_LENGTH_MIN: usize = 100;
 
 #[derive(Debug)]
 pub struct Previous {
@@ -25,13 +28,6 @@ impl Previous {
             dir.check_sizes()?;
         }
         let (chain_length, chain_start) = chain_summary(&dir)?;
-        if chain_length >= BACKUP_CHAIN_MAX {
-            let what = format!(
-                "the chain of {} already has the maximum of {BACKUP_CHAIN_MAX} backups",
-                path.display()
-            );
-            return Err(BadBackup::new(what, "make a backup without --since"));
-        }
         let location = dir.path().canonicalize();
         let location = location.map_err(|error| BadBackup::io(path, "found", &error))?;
         let folder = match has_data || dir.manifest.name.is_empty() {
@@ -52,6 +48,23 @@ impl Previous {
             },
             manifest: dir.manifest,
         })
+    }
+
+    /// Fails if the chain cannot take another backup. A restore keeps all its manifests in memory.
+    pub fn check_room(&self) -> Result<(), BadBackup> {
+        let by_shards = BACKUP_CHAIN_SHARDS_MAX / self.manifest.shards.len().max(1);
+        let length_max = by_shards.clamp(CHAIN_LENGTH_MIN, BACKUP_CHAIN_MAX);
+        if self.reference.chain_length < length_max {
+            return Ok(());
+        }
+        let name = &self.reference.folder;
+        let what = format!("the chain of {name} already has the maximum of {length_max} backups");
+        Err(BadBackup::new(what, "make a backup without --since"))
+    }
+
+    /// Returns the time at which the chain's full backup ended, in Unix milliseconds.
+    pub fn chain_start_ms(&self) -> u64 {
+        unix_ms(&self.reference.chain_start)
     }
 }
 

@@ -8,7 +8,7 @@ use ring::digest::{Context, SHA256};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
-use understudy_proto::limits::LIST_BYTES_MAX;
+use understudy_proto::limits::RESTORED_TABLES_BYTES_MAX;
 use understudy_proto::v1;
 use understudy_protocol::control::message;
 use understudy_protocol::tables::SavedTables;
@@ -32,7 +32,7 @@ pub(super) fn read_manifest(path: &Path) -> Result<Manifest, BadBackup> {
     })?;
     let mut tables_file = reader.read_file(|part: v1::TablesPart| {
         tables.extend_from_slice(&part.part);
-        tables.len() <= LIST_BYTES_MAX
+        tables.len() <= RESTORED_TABLES_BYTES_MAX
     })?;
     let sha256 = reader.read_end()?;
     let tables: SavedTables = message::decode(&tables).map_err(|_| too_new(path))?;

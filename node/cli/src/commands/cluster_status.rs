@@ -37,6 +37,8 @@ pub async fn run(context: &Context, cluster: &Cluster, stale: bool) -> CommandRe
         "open_cuts": status.open_cuts,
         "orphans": status.orphans,
         "transactions_in_doubt": status.transactions_in_doubt.map(|it| json!({ "count": it.count, "oldest_ms": it.oldest_ms })),
+        "log_holds": status.log_holds.iter().map(log_hold_json).collect::<Vec<_>>(),
+        "last_backup_age_ms": status.last_backup_age_ms,
         "missing": status.missing,
         "problems": status.problems.iter().map(problem_json).collect::<Vec<_>>(),
         "certificates_ending": status.certificates_ending,
@@ -75,6 +77,10 @@ fn rows(status: &v1::StatusResponse, id: Option<&str>, is_current: bool) -> Rows
     ];
     let in_doubt = status.transactions_in_doubt.iter();
     let in_doubt = in_doubt.map(|it| format!("{} {}", it.count, in_doubt_text(it)));
+    let backup = status
+        .last_backup_age_ms
+        .map(|ms| format!("began {} ago", time_span(ms)));
+    let holds = status.log_holds.iter().map(log_hold_text);
     let blockers = level.into_iter().flat_map(|level| &level.waits_for);
     let blockers = blockers.map(|why| ("level waits for", why.clone()));
     let missing = status.missing.iter().map(|why| ("missing", why.clone()));
@@ -84,6 +90,8 @@ fn rows(status: &v1::StatusResponse, id: Option<&str>, is_current: bool) -> Rows
         facts
             .into_iter()
             .chain(in_doubt.map(|text| ("transactions", health(text))))
+            .chain(backup.map(|text| ("last backup", text)))
+            .chain(holds.map(|text| ("log hold", text)))
             .chain(blockers)
             .chain(missing)
             .chain(ending),
@@ -160,6 +168,36 @@ fn if_any(count: u64, label: &str) -> String {
     match count {
         0 => String::new(),
         _ => format!(", {count} {label}"),
+    }
+}
+
+fn log_hold_json(hold: &v1::LogHold) -> Value {
+    json!({
+        "name": hold.name,
+        "namespace": Some(&hold.namespace).filter(|it| !it.is_empty()),
+        "age_ms": hold.age_ms,
+        "remaining_ms": hold.remaining_ms,
+        "bytes_max": Some(hold.bytes_max).filter(|it| *it > 0),
+    })
+}
+
+fn log_hold_text(hold: &v1::LogHold) -> String {
+    let (age, remaining) = (time_span(hold.age_ms), time_span(hold.remaining_ms));
+    let limit = match hold.bytes_max {
+        0 => String::new(),
+        bytes => format!(", up to {bytes} bytes in each shard"),
+    };
+    format!(
+        "{}: keeps the last {age}{limit}; ends in {remaining}",
+        hold.name
+    )
+}
+
+fn time_span(ms: u64) -> String {
+    match ms / 1_000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3_600),
     }
 }
 

@@ -9,7 +9,7 @@ mod namespace;
 mod orphans;
 mod partial;
 mod parts;
-mod paused;
+mod tables;
 mod targets;
 pub mod unfinished;
 
@@ -17,16 +17,15 @@ use super::backup::check_admin;
 use super::client::ClientFlags;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Progress, Rows, note};
-use crate::backup::{BackupDir, Chain, RestorePoint, SavedShard, ShardSource, time_text};
-use bytes::Bytes;
+use crate::backup::{Chain, RestorePoint, SavedShard, ShardSource, time_text};
 use futures::{StreamExt, TryStreamExt, stream};
 use partial::Partial;
-use parts::FileParts;
-use prost::Message;
+use parts::{FileParts, join_increments};
 use serde_json::json;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::Duration;
+use tables::Tables;
 use targets::{Target, assign_shards};
 use tokio::time::{Instant, sleep};
 use understudy_client::proto::failure::Reason;
@@ -42,6 +41,9 @@ pub struct Args {
     /// Leave out what was written after this time, such as 2027-02-01T14:30:00Z. For a backup that was made with --since
     #[arg(long, value_name = "TIME", value_parser = unix_ms)]
     until: Option<u64>,
+    /// Use the recorded times for --until, although clocks differed when the backups were made
+    #[arg(long, requires = "until")]
+    allow_clock_error: bool,
     /// Also restore the grants of the backup. By default the new cluster keeps only its own
     #[arg(long)]
     with_grants: bool,
@@ -74,10 +76,13 @@ pub async fn run(args: Args) -> CommandResult {
         args.one.check_has_source()?;
     }
     let chain = Chain::open(&args.dir)?;
-    let point = match args.until {
+    let mut point = match args.until {
         None => RestorePoint::newest(&chain),
         Some(until_ms) => RestorePoint::at(&chain, until_ms)?,
     };
+    if args.allow_clock_error {
+        point.allow_clock_error();
+    }
     let in_snapshot = chain
         .newest()
         .snapshot_shard()
@@ -85,11 +90,11 @@ pub async fn run(args: Args) -> CommandResult {
     if let Some(source) = args.one.only.as_ref().or(in_snapshot) {
         return namespace::run(&args, &point, source).await;
     }
+    let sources = point.shards()?;
     let mut progress = Progress::new();
     chain.verify(|dir, file| {
         progress.update(|| format!("checking {}/{}", dir.path().display(), file.name));
     })?;
-    let sources = point.shards()?;
     for lacking in &point.base().manifest.lacks {
         note!("{lacking}");
     }
@@ -99,21 +104,18 @@ pub async fn run(args: Args) -> CommandResult {
     let admin = check_admin(&cluster).await;
     admin.map_err(|error| failed("the restore", &error))?;
     check_empty(&cluster).await?;
-    let (mut level, mut tables) = (point.feature_level(), read_tables(point.base())?);
+    let (mut level, mut tables) = (point.feature_level(), Tables::read(&point)?);
     if args.pause_expiry {
         level = level.max(Feature::Expiry.level().0);
-        tables = paused::pause_expiry(&tables)?;
+        tables.pause_expiry();
     }
     wait_for_level(&cluster, level).await?;
 
-    let newest = point.newest_tables().map(read_tables).transpose()?;
-    let newest = newest.unwrap_or_default();
-    let with_grants = args.with_grants;
-    let started =
-        cluster.restore_tables(0, tables.clone(), newest.clone(), Vec::new(), with_grants);
-    let started = started
-        .await
-        .map_err(|error| failed("the restore", &error))?;
+    let mut started = v1::RestoreTablesResponse::default();
+    for parts in tables.calls() {
+        let call = cluster.restore_tables(0, parts, Vec::new(), Vec::new(), args.with_grants);
+        started = call.await.map_err(|error| failed("the restore", &error))?;
+    }
     let restore = started.restore;
     if started.grants_left_out > 0 {
         note!(
@@ -140,7 +142,13 @@ pub async fn run(args: Args) -> CommandResult {
         behind,
     } = job.restore_shards(&sources, &mut progress).await?;
     partial.add_behind(&behind);
-    let committed = cluster.restore_tables(restore, tables, newest, shards, false);
+    let committed = cluster.restore_tables(
+        restore,
+        tables.without_sessions(),
+        Vec::new(),
+        shards,
+        false,
+    );
     committed.await.map_err(|error| commit_error(&error))?;
     progress.update(|| "waiting for primaries".to_string());
     let missing = wait_for_primaries(&cluster).await;
@@ -253,20 +261,6 @@ async fn wait_for_primaries(cluster: &Cluster) -> u64 {
     }
 }
 
-/// Reads the parts of the tables, exactly as the manager returned them.
-fn read_tables(dir: &BackupDir) -> Result<Vec<Bytes>, CommandError> {
-    let file = dir.manifest.file("tables");
-    let what = || format!("the manifest of {} lists no tables", dir.path().display());
-    let file = file.ok_or_else(|| CommandError::usage(what(), "use another backup"))?;
-    let mut reader = dir.read(file)?;
-    let mut parts = Vec::new();
-    while let Some(bytes) = reader.next_part()? {
-        let part = v1::TablesPart::decode(Bytes::from(bytes)).map_err(|_| reader.unreadable())?;
-        parts.push(part.part);
-    }
-    Ok(parts)
-}
-
 /// A restore in progress.
 struct RestoreJob<'a> {
     cluster: &'a Cluster,
@@ -322,7 +316,7 @@ impl RestoreJob<'_> {
         let parts = FileParts::new(source.files.clone());
         let findings = parts.findings();
         let target = &self.targets[self.placement[&saved.shard_id]];
-        let (address, parts) = (&target.address, stream::iter(parts));
+        let (address, parts) = (&target.address, stream::iter(join_increments(parts)));
         let sent = self
             .cluster
             .restore_shard(address, self.restore, self.until_ms, parts);

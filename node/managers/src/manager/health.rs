@@ -5,6 +5,7 @@
 //! outage that heals within one election is not reported.
 
 use super::problems::{MAJORITY, Observed, conditions, find_problems};
+use super::services::wrong_clock::WrongClock;
 use crate::raft::{Group, LeaderRequest, LeaderResponse};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -25,6 +26,7 @@ pub(super) async fn run(group: Group, admin: Admin, stop: Stop) {
     let mut last_ok_at = Instant::now();
     let mut reported = NodeProblems::default();
     let mut has_majority = false;
+    let mut wrong_clock = WrongClock::new(group.clone());
     while !stop.is_stopping() {
         let started_at = Instant::now();
         match group.read(READ_TIMEOUT).await {
@@ -42,6 +44,7 @@ pub(super) async fn run(group: Group, admin: Admin, stop: Stop) {
         // After a timeout the last report stays, so that its conditions do not flap.
         reported = node_problems(&group).await.unwrap_or(reported);
         report_problems(&group, &admin, &reported, has_majority);
+        wrong_clock.observe(reported.clock_error_ms).await;
         match super::disk_reserve::warning(&group) {
             Some(why) => admin.set_warning(DISK, why),
             None => admin.clear(DISK),

@@ -1,7 +1,8 @@
-//! A manager's metrics of failovers, leadership, open cuts and limits. No series names a shard.
+//! A manager's metrics of failovers, leadership, open cuts, backups and limits. No series names a shard.
 
 use super::event_log::HAND_OVER;
 use super::failovers::REASONS;
+use super::services::cluster::log_holds::list_holds;
 use crate::raft::Group;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -116,8 +117,30 @@ impl Collector for GroupMetrics {
                 .encode_family(&[("namespace", name)])?
                 .encode_gauge(&cuts)?;
         }
-        Ok(())
+        match group.stale() {
+            Ok(view) => view.with(|tables| encode_backups(&mut encoder, tables)),
+            Err(_) => Ok(()),
+        }
     }
+}
+
+fn encode_backups(encoder: &mut DescriptorEncoder<'_>, tables: &Tables) -> fmt::Result {
+    let seconds = |ms: u64| ms as f64 / 1e3;
+    let help = "Time since the last complete backup began, or 0 if no backup was made";
+    encoder
+        .encode_descriptor("last_backup_age_seconds", help, None, MetricType::Gauge)?
+        .encode_gauge(&seconds(tables.last_backup_age_ms().unwrap_or(0)))?;
+    let holds = list_holds(tables);
+    let help = "Holds of backups on the logs";
+    encoder
+        .encode_descriptor("log_holds", help, None, MetricType::Gauge)?
+        .encode_gauge(&holds.len())?;
+    let help = "Age of the oldest hold of a backup on the logs";
+    encoder
+        .encode_descriptor("log_hold_age_seconds", help, None, MetricType::Gauge)?
+        .encode_gauge(&seconds(
+            holds.iter().map(|it| it.age_ms).max().unwrap_or(0),
+        ))
 }
 
 /// Returns the name of each namespace with its number of open cuts.

@@ -418,10 +418,14 @@ impl Worker {
             Action::Seal(request) => self.dispatcher.seal(request),
             Action::HandOver(request) => self.dispatcher.hand_over(request),
             Action::Warn(warning) => match warning {
-                Warning::ClockSet { to_ms } => tracing::info!(
-                    to = clock::utc(to_ms),
-                    "control: set the cluster time by the nodes' wall clocks"
-                ),
+                Warning::ClockSet { to_ms } => {
+                    tracing::info!(
+                        to = clock::utc(to_ms),
+                        "control: set the cluster time by the nodes' wall clocks"
+                    );
+                    let commands = self.group.view.with(super::clock_starts::on_clock_set);
+                    self.dispatcher.propose_in_order(commands);
+                }
                 Warning::StoreFailed { process } => {
                     tracing::warn!(%process, "control: a node's store accepts no writes; restart the node or replace its disk")
                 }

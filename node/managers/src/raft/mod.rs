@@ -16,6 +16,7 @@ mod acknowledged;
 mod admission;
 mod bootstrap;
 mod candidate;
+mod clock_starts;
 mod codec;
 mod compaction;
 mod control;

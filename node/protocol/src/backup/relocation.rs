@@ -14,9 +14,11 @@
 //!   of the restore, because another cluster's revisions mean nothing here.
 //! - Subscribers belong to the source namespace, and are left out. So are the updates that wait for their consent, which
 //!   have not taken effect and would otherwise be applied without it (I10).
-//! - Intents and decisions name shards by index and log position, which the first target keeps. An intent's keys may belong
-//!   to several targets, so a shard with intents cannot be split. If no shard has intents, every participant has finished, and
-//!   the remaining decisions are only deleted (I16).
+//! - Intents and decisions name shards by index and log position. An attempt's coordinator is the first target of its source,
+//!   which keeps the index and gets the decision. Each intent is divided among the targets of its keys, at its old position, and
+//!   each decision names all targets of its writers. Ordinary recovery then applies every piece of a part if the decision
+//!   exists, and otherwise none (I16). A target without a piece responds like a participant that has finished. Pieces that only
+//!   read are dropped, because no attempt of the backup can still be decided.
 
 use super::split::Split;
 use super::{GENERATION, Restoring, SavedHead, SavedPart};
@@ -27,9 +29,9 @@ use crate::record::conflict::is_conflict_key;
 use crate::record::expiry::{ShardState, shard_state_id};
 use crate::store::{StoreChange, StoreError, Stored};
 use crate::tables::{EPOCH_MARGIN, ReplicationMode, Reservation};
-use crate::transaction::{self, is_transaction_key};
+use crate::transaction::is_transaction_key;
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use understudy_proto::{LogPosition, Revision, ShardId};
 
 /// Converts the parts of one source shard into store changes for its targets.
@@ -39,8 +41,8 @@ pub struct Relocation {
     split: Split,
     attempt: Revision,
     mode: ReplicationMode,
-    /// The keys that hold intents now.
-    intents: BTreeSet<Bytes>,
+    /// The encoded intents and decisions, by key, if the shard is split. They are in the first target until the end.
+    transactions: BTreeMap<Bytes, Bytes>,
 }
 
 /// The store changes of one step.
@@ -81,7 +83,7 @@ impl Relocation {
             split: Split::new(reservation, index),
             attempt: reservation.attempt(),
             mode: reservation.namespace.settings.mode,
-            intents: BTreeSet::new(),
+            transactions: BTreeMap::new(),
         };
         let changes = relocation.distribute(changes);
         Ok((relocation, changes))
@@ -108,7 +110,7 @@ impl Relocation {
             }
             part => self.source.add_part(part)?,
         };
-        self.track_intents(&changes);
+        self.track_transactions(&changes);
         Ok(self.distribute(changes))
     }
 
@@ -116,27 +118,24 @@ impl Relocation {
     pub fn apply_records(&mut self, stored: &dyn Stored) -> Result<TargetChanges, StoreError> {
         let lookup = |key: &Bytes| find_object(&self.split, stored, key);
         let changes = self.source.apply_with(is_restored, lookup)?;
-        self.track_intents(&changes);
+        self.track_transactions(&changes);
         Ok(self.distribute(changes))
     }
 
-    fn track_intents(&mut self, changes: &[StoreChange]) {
+    fn track_transactions(&mut self, changes: &[StoreChange]) {
         for change in changes {
             if let StoreChange::PutObject { key, object, .. } = change
                 && is_transaction_key(key)
+                && self.split.targets().len() > 1
             {
-                match object.as_ref().map(transaction::Stored::of_object) {
-                    None | Some(Ok(transaction::Stored::Decision(_))) => self.intents.remove(key),
-                    // The key is copied, so that it does not keep its whole part in memory.
-                    Some(_) => self.intents.insert(Bytes::copy_from_slice(key)),
+                // Both are copied, so that they do not keep their whole part in memory.
+                let key = Bytes::copy_from_slice(key);
+                match object {
+                    Some(object) => self.transactions.insert(key, object.encode()),
+                    None => self.transactions.remove(&key),
                 };
             }
         }
-    }
-
-    /// Whether the shard is split although it has intents. If so after the last record, the restore must not finish.
-    pub fn splits_intents(&self) -> bool {
-        self.split.targets().len() > 1 && !self.intents.is_empty()
     }
 
     /// Returns the changes that make the targets' contents live. Their logs skip `skipped_versions`.
@@ -158,7 +157,19 @@ impl Relocation {
         }
         (meta.live.base, meta.live.base_checksum) = (last.position, last.checksum);
         meta.live.applied = (self.mode == ReplicationMode::InSync).then_some(last.position);
-        Ok(self.distribute(vec![StoreChange::PutMeta(Box::new(meta))]))
+        let mut changes = self.distribute(vec![StoreChange::PutMeta(Box::new(meta))]);
+        for (key, encoded) in &self.transactions {
+            let object = Object::decode(encoded.clone())?;
+            for (target, value) in self.split.divide_transaction(&object)? {
+                let put = StoreChange::PutObject {
+                    generation: GENERATION,
+                    key: key.clone(),
+                    object: value.map(|value| Object::plain(value, object.last)),
+                };
+                changes.own.entry(target).or_default().push(put);
+            }
+        }
+        Ok(changes)
     }
 
     /// Assigns the source's changes to the targets. They contain each object at most once, so their order matters only

@@ -15,7 +15,7 @@ use crate::record::{Body, Record, RequestBody};
 use crate::request::Op;
 use crate::store::Orphan;
 use crate::tables::Reservation;
-use crate::transaction::{RecordRole, is_transaction_key};
+use crate::transaction::{Intent, RecordRole, Stored, is_transaction_key, writes};
 use crate::ttl::parse_index_key;
 use bytes::Bytes;
 use understudy_proto::ShardId;
@@ -48,7 +48,7 @@ impl Split {
     }
 
     /// Returns the target of any key but a conflict's. An entry of the expiry index follows its object. Intents and
-    /// decisions name shards by index, so they stay in the first target, which has the source's index.
+    /// decisions stay in the first target, until `divide_transaction` replaces them.
     pub(super) fn target_of_key(&self, key: &Bytes) -> ShardId {
         if is_transaction_key(key) {
             return self.targets[0];
@@ -56,6 +56,34 @@ impl Split {
         let expiring = parse_index_key(key).map(|(_, key)| key);
         let index = shard_index(expiring.as_ref().unwrap_or(key), self.shards);
         self.targets[(index / self.source_shards) as usize]
+    }
+
+    /// Returns the values that an intent's or a decision's slot gets in the targets. `None` frees the slot.
+    pub(super) fn divide_transaction(
+        &self,
+        object: &Object,
+    ) -> Result<Vec<(ShardId, Option<Bytes>)>, Malformed> {
+        let intent = match Stored::of_object(object)? {
+            Stored::Intent(intent) => intent,
+            Stored::Decision(mut decision) => {
+                let writers = decision.writers.iter().flat_map(|&(index, intent)| {
+                    let targets = (index..self.shards).step_by(self.source_shards as usize);
+                    targets.map(move |target| (target, intent))
+                });
+                decision.writers = writers.collect();
+                return Ok(vec![(self.targets[0], Some(decision.encode()))]);
+            }
+        };
+        let piece = |target: &ShardId| {
+            let (mut part, is_here) = (intent.part.clone(), |key: &Bytes| {
+                self.target_of_key(key) == *target
+            });
+            part.ops.retain(|op| is_here(op.key()));
+            part.preconditions.retain(|it| is_here(it.key()));
+            let encode = || Intent::encode(intent.attempt, intent.time_ms, &part, intent.parts);
+            (*target, writes(&part.ops).then(encode))
+        };
+        Ok(self.targets.iter().map(piece).collect())
     }
 
     /// Returns the target of an object. A conflict follows the first key of its request.

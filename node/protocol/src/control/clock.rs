@@ -78,6 +78,8 @@ pub(super) struct Clock {
     /// not renew them without a leader. Raises are steps until one has been applied.
     step_to_ms: Option<u64>,
     next_update: Instant,
+    /// The distance between the cluster time and the majority of the wall clocks, as of the last update.
+    pub(super) error_ms: u64,
 }
 
 impl Clock {
@@ -153,7 +155,8 @@ impl Leader {
         self.clock.next_update = ctx.now + ctx.settings.clock_interval;
         let own_ms = time.middle_ms();
         let target_ms = walls.map_or(own_ms, |it| own_ms.clamp(it.earliest_ms, it.latest_ms));
-        let is_far = own_ms.abs_diff(target_ms) > ctx.settings.clock_skew_limit.as_millis();
+        self.clock.error_ms = own_ms.abs_diff(target_ms);
+        let is_far = self.clock.error_ms > ctx.settings.clock_skew_limit.as_millis();
         if ctx.tables.clock_lead() == ClockLead::ResetRequested
             || is_far && ctx.tables.namespaces().next().is_none()
         {
@@ -182,10 +185,7 @@ impl Leader {
     }
 
     fn find_time(&mut self, ctx: &mut StepContext, walls: Option<ClusterTime>) {
-        let reached_ms = match ctx.tables.clock_lead() {
-            ClockLead::Known { ms, .. } => ctx.tables.clock_ms().saturating_sub(ms),
-            ClockLead::Unknown | ClockLead::ResetRequested => 0,
-        };
+        let reached_ms = ctx.tables.reached_ms();
         let carried = self.time_of_nodes(reached_ms, ctx.now);
         self.clock.bounds = carried.or(self.clock.followed.bounds(ctx.tables));
         if let (None, Some(walls)) = (self.clock.bounds, walls) {

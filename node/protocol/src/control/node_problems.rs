@@ -24,6 +24,9 @@ pub struct NodeProblems {
     /// The same for the managers.
     #[serde(default)]
     pub manager_clocks: BTreeMap<NodeId, i64>,
+    /// The distance between the cluster time and the majority of the nodes' wall clocks.
+    #[serde(default)]
+    pub clock_error_ms: u64,
     /// True if the leader has waited in vain for enough nodes to find the cluster time.
     #[serde(default)]
     pub lacks_time: bool,
@@ -66,6 +69,7 @@ impl Leader {
         let mut problems = NodeProblems {
             node_clocks: wrong(self.clock_offsets(walls, now)),
             manager_clocks: wrong(self.manager_clocks.clone()),
+            clock_error_ms: self.clock.error_ms,
             lacks_time: has_waited && self.clock.time(now).is_none() && tables.clock_ms() > 0,
             ..NodeProblems::default()
         };

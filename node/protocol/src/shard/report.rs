@@ -240,6 +240,11 @@ impl Replica {
         self.as_primary()?.lag(&self.local)
     }
 
+    /// Returns about how much of a primary's log the holds of backups keep.
+    pub fn held_log_bytes(&self) -> u64 {
+        self.as_primary().map_or(0, |it| it.held_log_bytes())
+    }
+
     /// Returns the subscribers and the updates that wait for consent, or `None` if this is not the primary.
     pub fn distribution(&self, now: Instant) -> Option<DistributionReport> {
         self.as_primary().map(|primary| primary.distribution(now))

@@ -12,13 +12,15 @@
 //! - `row` is one shard's entry, with its in-sync set (`in_sync`), witnesses (`witness`) and forced promotion
 //!   (`forced`). `mode` changes a namespace and its rows between `lazy` and `in_sync`. `sites` measures the spread of
 //!   a row's replicas.
-//! - `watch` keeps the recent changes, `snapshot` serializes the tables, `saved` is their part of a backup, and
-//!   `recovery` rebuilds them after the managers were lost.
+//! - `watch` keeps the recent changes, `snapshot` serializes the tables, `saved` and `saved_updates` are their part of a
+//!   backup, and `recovery` rebuilds them after the managers were lost.
+//! - `backups` holds the state of the cluster's backups, such as their holds on the logs.
 //! - `namespace_restore` holds the namespaces that are being restored beside the others.
 //! - `invariants` has checks for tests and for `recovery`, and `mutants` has deliberate bugs.
 
 pub mod access;
 mod apply;
+pub mod backups;
 pub mod bindings;
 pub mod clock;
 pub mod command;
@@ -38,6 +40,7 @@ pub mod refusal;
 mod responses;
 pub mod row;
 pub mod saved;
+pub mod saved_updates;
 mod session_rows;
 pub mod sessions;
 pub mod settings;

@@ -15,7 +15,7 @@ use understudy_proto::ids::{
 };
 
 /// The prefix of the cluster's internal bindings. They describe its own managers, so a backup omits them.
-const OWN_BINDINGS: &str = "understudy/";
+pub(super) const OWN_BINDINGS: &str = "understudy/";
 
 /// The tables in a backup. They are read after the shards, so that a session that a shard saw closed cannot write after
 /// a restore.
@@ -47,32 +47,47 @@ pub struct SavedTables {
 impl Tables {
     /// Returns the tables for a backup of the given namespaces, as far as these still exist.
     pub fn saved(&self, selected: &BTreeSet<NamespaceId>) -> SavedTables {
+        self.saved_page(selected, usize::MAX)
+    }
+
+    /// Like `saved`, but with only the first sessions. `sessions_after` returns the others.
+    pub fn saved_page(&self, selected: &BTreeSet<NamespaceId>, sessions: usize) -> SavedTables {
         let namespaces = self.namespaces().filter(|it| selected.contains(&it.id));
         let shards = self.naming.shards.iter();
         let shards = shards.filter(|(_, row)| selected.contains(&row.namespace));
-        let sessions = self.sessions.rows.iter();
-        let owners = sessions.clone();
-        let owners = owners.filter_map(|(client, row)| Some((*client, row.owner.clone()?)));
         let bindings = self.bindings.rows.iter();
         let bindings = bindings.filter(|(name, _)| !name.starts_with(OWN_BINDINGS));
+        let clients = self.sessions.rows.keys().take(sessions);
         SavedTables {
+            namespaces: namespaces.cloned().collect(),
+            shards: shards.map(|(shard, row)| (*shard, row.clone())).collect(),
+            bindings: bindings
+                .map(|(name, binding)| (name.clone(), binding.clone()))
+                .collect(),
+            grants: self.access.grants().cloned().collect(),
+            ..self.saved_sessions(clients.copied())
+        }
+    }
+
+    /// Returns the counters, and the sessions of these clients. A client that has no row any more has ended.
+    pub(super) fn saved_sessions(&self, clients: impl Iterator<Item = ClientId>) -> SavedTables {
+        let mut saved = SavedTables {
             cluster: self.cluster(),
             revision: self.revision,
             feature_level: self.feature_level(),
             last_namespace: self.naming.last_namespace,
             last_shard: self.naming.last_shard,
-            namespaces: namespaces.cloned().collect(),
-            shards: shards.map(|(shard, row)| (*shard, row.clone())).collect(),
-            sessions: sessions
-                .map(|(client, row)| (*client, row.state == SessionState::Open))
-                .collect(),
-            owners: owners.collect(),
             registration_floor_ms: self.sessions.floor_ms,
-            bindings: bindings
-                .map(|(name, binding)| (name.clone(), binding.clone()))
-                .collect(),
-            grants: self.access.grants().cloned().collect(),
+            ..SavedTables::default()
+        };
+        for client in clients {
+            let row = self.session(client);
+            let is_open = row.is_some_and(|row| row.state == SessionState::Open);
+            saved.sessions.push((client, is_open));
+            let owner = row.and_then(|row| row.owner.clone());
+            saved.owners.extend(owner.map(|owner| (client, owner)));
         }
+        saved
     }
 }
 

@@ -1,7 +1,7 @@
 //! A test double for a node's view of client sessions and namespace settings.
 
 use crate::policy::{
-    CompactionRule, ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat,
+    CompactionRule, ConflictPolicy, DedupRetention, LogHold, LogRetention, ReplicationFormat,
 };
 use crate::shard::effect::{ClientSession, Clients};
 use crate::transaction::Layout;
@@ -22,6 +22,8 @@ pub struct KnownClients {
     pub replication_formats: BTreeMap<ShardId, ReplicationFormat>,
     /// Applies to all shards.
     pub log_retention: LogRetention,
+    /// Applies to all shards.
+    pub log_holds: Vec<LogHold>,
     /// Applies to all shards.
     pub compaction_rule: Option<CompactionRule>,
     /// The shards that may have subscribers and updates with consent.
@@ -58,6 +60,10 @@ impl Clients for KnownClients {
     fn replication_format(&self, shard: ShardId) -> ReplicationFormat {
         let named = self.replication_formats.get(&shard);
         named.copied().unwrap_or(self.replication_format)
+    }
+
+    fn log_holds(&self, _: ShardId) -> Vec<LogHold> {
+        self.log_holds.clone()
     }
 
     fn log_retention(&self, _: ShardId) -> LogRetention {

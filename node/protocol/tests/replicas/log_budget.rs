@@ -10,9 +10,9 @@ use understudy_protocol::shard::Settings;
 use understudy_protocol::tables::{Namespace, NamespaceSettings};
 use understudy_protocol::time::Duration;
 
-const MIB: u64 = 1024 * 1024;
+pub const MIB: u64 = 1024 * 1024;
 
-fn retention(shards: u32, log_bytes: Option<u64>) -> LogRetention {
+pub fn retention(shards: u32, log_bytes: Option<u64>) -> LogRetention {
     let namespace = Namespace {
         id: NamespaceId(1),
         revision: Revision(1),
@@ -29,13 +29,13 @@ fn retention(shards: u32, log_bytes: Option<u64>) -> LogRetention {
 }
 
 /// One shard of a namespace, with a primary and a secondary.
-struct Shard {
-    replicas: [Process; 2],
+pub struct Shard {
+    pub replicas: [Process; 2],
     sequence: u64,
 }
 
 impl Shard {
-    fn new(retention: LogRetention, node_bytes: u64) -> Shard {
+    pub fn new(retention: LogRetention, node_bytes: u64) -> Shard {
         let replicas = [1, 2].map(|node| {
             let settings = Settings {
                 log_bytes: node_bytes,
@@ -56,14 +56,14 @@ impl Shard {
     }
 
     /// Logs at least `bytes`, in records of about 8 kB.
-    fn write(&mut self, bytes: u64) {
+    pub fn write(&mut self, bytes: u64) {
         for _ in 0..bytes / 4_000 {
             self.sequence += 1;
             self.replicas[0].write(SHARD, self.sequence, vec![put(4_000)]);
         }
     }
 
-    fn run(&mut self, seconds: u32) {
+    pub fn run(&mut self, seconds: u32) {
         let [first, second] = &mut self.replicas;
         for _ in 0..100 * seconds {
             first.wall_ms += 10;
@@ -75,7 +75,7 @@ impl Shard {
         }
     }
 
-    fn log_bytes(&self) -> [u64; 2] {
+    pub fn log_bytes(&self) -> [u64; 2] {
         self.replicas.each_ref().map(|it| it.log_bytes(SHARD))
     }
 

@@ -7,6 +7,7 @@ mod cut_off;
 mod idempotency_keys;
 mod large_objects;
 mod log_budget;
+mod log_holds;
 mod mass_expiry;
 mod memory;
 mod process;

@@ -237,5 +237,6 @@ pub struct PrimaryState {
     /// The position up to which the log is applied to the stored objects.
     pub applied: LogPosition,
     pub lag: Option<Lag>,
+    pub held_log_bytes: u64,
     pub transactions: TransactionReport,
 }

@@ -101,7 +101,7 @@ pub(super) struct Driver {
     /// arrived.
     now: Instant,
     /// The wall clock at the start of the slice.
-    wall_ms: u64,
+    wall_ms: Option<u64>,
     /// The callers that wait for batches of a restore from backup, by shard and batch number.
     restoring: BTreeMap<(ShardId, u64), oneshot::Sender<Result<(), Failure>>>,
     /// The number of restore batches so far, from which each gets its batch number.
@@ -154,7 +154,7 @@ impl Driver {
             next_tick: Instant::ZERO,
             slice_start: Instant::ZERO,
             now: Instant::ZERO,
-            wall_ms: 0,
+            wall_ms: None,
             restoring: BTreeMap::new(),
             restore_count: 0,
             traced: TracedWrites::default(),
@@ -267,7 +267,8 @@ impl Driver {
 
     fn begin_slice(&mut self) {
         self.slice_start = clock::now();
-        (self.now, self.wall_ms) = (self.slice_start, clock::unix_ms());
+        self.now = self.slice_start;
+        self.wall_ms = self.environment.control.corrected_ms(self.now);
         self.progress.store(self.slice_start.0, Relaxed);
     }
 

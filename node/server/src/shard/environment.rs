@@ -57,11 +57,16 @@ pub fn condition(database: &Database) -> Condition {
     }
 }
 
-/// Returns the context for one step of a replica.
-pub(super) fn context(environment: &Environment, now: Instant, wall_ms: u64) -> Context<'_> {
+/// Returns the context for one step of a replica. `wall_ms` is `None` if the cluster time, which corrects it, was unknown when
+/// it was read. The cluster time may have arrived since.
+pub(super) fn context(
+    environment: &Environment,
+    now: Instant,
+    wall_ms: Option<u64>,
+) -> Context<'_> {
     Context {
         now,
-        wall_ms,
+        wall_ms: wall_ms.unwrap_or_else(|| environment.control.wall_ms(now)),
         stored: &*environment.database,
         lease: &*environment.control,
         clients: &*environment.clients,

@@ -1,7 +1,6 @@
 //! Tests that backups taken during transfers across shards restore to the exact total.
 
-use super::one_namespace::{export, fail, succeed};
-use super::run;
+use super::one_namespace::{fail, succeed};
 use super::since::{create, next_second};
 use crate::polling::{Polling, pause};
 use crate::{cluster, serving};
@@ -11,7 +10,6 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use understudy_client::{Class, Client, Namespace};
 use understudy_devcluster::local_cluster::ready::{START_TIMEOUT, control_client, wait_healthy};
-use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::v1::namespace_policy::Mode;
 use understudy_proto::v1::{NamespacePolicy, RaiseClocksRequest};
 
@@ -44,7 +42,8 @@ async fn transfer(bank: Namespace, writer: usize, stop: Arc<AtomicBool>) {
         let from = 3 * writer + round;
         let (to, amount) = (from + 1 + round % 7, (round * WRITERS + writer) as i64);
         let write = bank.add(account(from), "", -amount);
-        write.add(account(to), "", amount).send().await.unwrap();
+        let write = write.add(account(to), "", amount - 1);
+        write.add(account(to + 1), "", 1).send().await.unwrap();
     }
 }
 
@@ -90,24 +89,17 @@ async fn backups_during_transfers_restore_to_the_exact_total() {
         assert_eq!(report["whole_shards"], 0, "{report}");
     }
 
-    // Nearly every backup has an intent. One that has none can be split.
-    let polling = Polling::every_ms(10, START_TIMEOUT);
-    for number in 0.. {
+    // Nearly every backup has an intent, and the keys of some intents go to several shards.
+    for number in 0..4 {
         let (backup, name) = (dir.path().join(number.to_string()), format!("s{number}"));
         create(&endpoints, &backup, None).await;
-        let path = backup.to_str().unwrap();
-        let split = ["restore", path, "--only=bank", "--shards=8", "--as", &name];
-        let split = run(&endpoints, &split).await;
-        if split.status == 0 {
-            balances(&client, &name).await;
-        }
+        let line = format!(
+            "restore {} --only bank --shards 12 --copies 1 --as {name}",
+            backup.display()
+        );
+        succeed(&endpoints, &line).await;
+        balances(&client, &name).await;
         succeed(&endpoints, &format!("namespace delete {name}")).await;
-        if split.status != 0 {
-            let advice = "stop the writers";
-            assert!(split.stderr.contains(advice), "{}", split.stderr);
-            break;
-        }
-        pause!(polling, "a backup has an intent");
     }
     stop.store(true, Relaxed);
     for writer in writers {
@@ -164,49 +156,4 @@ async fn check_bad_raises(client: &Client) {
         let refused = cluster.raise_clocks(&node.inside_address, request).await;
         assert_eq!(refused.unwrap_err().class(), class, "{namespace}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts real processes; run by the gate's live part"]
-async fn a_shard_that_outgrows_its_log_during_a_backup_ends_with_the_others() {
-    const LARGE: usize = 900_000;
-    let (cluster, dir) = cluster::cluster(1, 1, &[]).await;
-    let endpoints = cluster.endpoints();
-    let client = control_client(endpoints.clone()).await.unwrap();
-    let policy = NamespacePolicy {
-        log_bytes: 256 * 1024,
-        ..serving::policy(2, 1)
-    };
-    create_bank(&client, 1, policy).await;
-    let keys = |index| {
-        let all = (0..1_000).map(|number| format!("k{number}"));
-        all.filter(move |key| shard_index(key.as_bytes(), 2) == index)
-    };
-    let bank = client.namespace("bank");
-    for key in keys(1).take(5) {
-        bank.put(key, "x".repeat(LARGE)).await.unwrap();
-    }
-    let backup = dir.path().join("b");
-    let large = serving::shards(&client, "bank").await[1].shard;
-    let large = backup.join(format!("shard-{large}"));
-    let path = backup.display();
-    let slowly = format!("backup create {path} --bytes-per-second 1048576");
-
-    // Shard 0 is saved first, and is written while shard 1 is read.
-    let (_, was_in_time) = tokio::join!(succeed(&endpoints, &slowly), async {
-        let polling = Polling::every_ms(10, START_TIMEOUT);
-        while !large.exists() {
-            pause!(polling, "shard 1 is read");
-        }
-        let key = keys(0).next().unwrap();
-        for value in ["y".repeat(200_000), "z".repeat(200_000), "last".to_string()] {
-            bank.put(key.clone(), value).await.unwrap();
-        }
-        large.metadata().unwrap().len() < 5 * LARGE as u64
-    });
-    succeed(&endpoints, &format!("restore {path} --only bank --as copy")).await;
-    if was_in_time {
-        assert!(export(&endpoints, "copy").await == export(&endpoints, "bank").await);
-    }
-    assert_eq!(cluster.stop().await, Vec::<String>::new());
 }

@@ -256,3 +256,34 @@ async fn a_backup_with_large_tables_is_restored() {
     let written = run(&cluster.endpoints(), &["put", "-n", "n129", "key", "value"]).await;
     assert_eq!(written.status, 0, "{}", written.stderr);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_backup_names_a_shard_that_has_too_few_replicas_to_serve() {
+    let (mut cluster, dir) = cluster::cluster(1, 2, &[]).await;
+    let client = control_client(cluster.endpoints()).await.unwrap();
+    let policy = serving::with_mode(Mode::InSync, 2, serving::policy(1, 2));
+    serving::create(&client, 2, "n", policy).await;
+    let shard = serving::shards(&client, "n").await[0].shard;
+    cluster
+        .kill(&primary_of(&client, shard).await)
+        .await
+        .unwrap();
+    let polling = Polling::every_ms(50, START_TIMEOUT);
+    while !serving::shards(&client, "n").await[0].below_min_in_sync {
+        pause!(polling, "the shard fails over");
+    }
+    let backup = dir.path().join("b");
+    let create = [
+        "backup",
+        "create",
+        backup.to_str().unwrap(),
+        "--deadline-ms=2000",
+    ];
+    let made = run(&cluster.endpoints(), &create).await;
+    assert!(
+        made.status == 5 && made.stderr.contains("too few replicas in sync"),
+        "{}",
+        made.stderr
+    );
+}

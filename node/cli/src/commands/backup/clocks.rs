@@ -5,6 +5,7 @@ use crate::commands::client::public_address;
 use futures::future::join_all;
 use std::collections::HashMap;
 use understudy_client::{Client, v1};
+use understudy_runtime::clock::unix_ms;
 
 /// The last known primaries of all shards.
 pub struct Primaries<'a> {
@@ -13,6 +14,8 @@ pub struct Primaries<'a> {
     nodes: HashMap<u64, u64>,
     /// The public addresses, by node id.
     addresses: HashMap<u64, String>,
+    /// The largest distance by which a record time was ahead of this machine's clock, or behind it.
+    pub clock_error_ms: i64,
 }
 
 impl<'a> Primaries<'a> {
@@ -27,6 +30,7 @@ impl<'a> Primaries<'a> {
             client,
             nodes: shards.iter().map(|it| (it.shard, it.primary)).collect(),
             addresses: nodes.iter().map(address).collect(),
+            clock_error_ms: 0,
         }
     }
 
@@ -44,7 +48,12 @@ impl<'a> Primaries<'a> {
         }
         let cluster = self.client.cluster();
         match (cluster.nodes().await, cluster.shards(None).await) {
-            (Ok(nodes), Ok(all)) => *self = Primaries::of(self.client, &nodes.nodes, &all.shards),
+            (Ok(nodes), Ok(all)) => {
+                *self = Primaries {
+                    clock_error_ms: self.clock_error_ms,
+                    ..Primaries::of(self.client, &nodes.nodes, &all.shards)
+                };
+            }
             _ => return clocks,
         }
         self.call(shards, at_least_ms).await
@@ -74,7 +83,7 @@ impl<'a> Primaries<'a> {
         replaced.map_or(Ok(ends), |it| Err(it.index))
     }
 
-    async fn call(&self, shards: &[&v1::ShardInfo], at_least_ms: u64) -> Clocks {
+    async fn call(&mut self, shards: &[&v1::ShardInfo], at_least_ms: u64) -> Clocks {
         let mut requests: HashMap<&str, v1::RaiseClocksRequest> = HashMap::new();
         for shard in shards {
             let node = self.nodes.get(&shard.shard);
@@ -91,8 +100,19 @@ impl<'a> Primaries<'a> {
         let cluster = self.client.cluster();
         let calls = requests.into_iter();
         let calls = calls.map(|(address, request)| cluster.raise_clocks(address, request));
+        let before_ms = unix_ms();
         let responses = join_all(calls).await.into_iter().flatten();
+        let after_ms = unix_ms();
         let clocks = responses.flat_map(|response| response.clocks);
-        clocks.map(|clock| (clock.shard, clock)).collect()
+        let clocks: Clocks = clocks.map(|clock| (clock.shard, clock)).collect();
+        for time_ms in clocks.values().map(|clock| clock.time_ms) {
+            let error_ms = time_ms
+                .wrapping_sub(time_ms.max(before_ms).min(after_ms))
+                .cast_signed();
+            if error_ms.unsigned_abs() > self.clock_error_ms.unsigned_abs() {
+                self.clock_error_ms = error_ms;
+            }
+        }
+        clocks
     }
 }

@@ -1,11 +1,12 @@
 //! Saves the shards of one namespace, and then appends their newer records, so that all end at one time.
 //!
 //! With transactions across shards, this follows the steps in `backup/alignment.rs`, or fails. Any other namespace gets
-//! its records up to the positions that its primaries report at one moment, as far as the logs still have them, and
-//! only within the epoch in which each shard was saved.
+//! its records up to the positions that its primaries report at one moment, or is reported as unaligned. A hold keeps
+//! the logs meanwhile, from the oldest position that a saved shard still needs.
 
+use super::create::must_align;
 use super::reading::{ATTEMPTS, BackupJob, RETRY_DELAY, ReadError, ShardFile, cannot_write};
-use crate::backup::{Clocks, PartWriter, SavedShard, Tail, common_time};
+use crate::backup::{Clocks, PartWriter, RecordTimes, SavedShard, Tail, common_time};
 use crate::commands::exit::{CommandError, Exit};
 use prost::Message;
 use std::collections::BTreeMap;
@@ -15,10 +16,13 @@ use tokio::time::{Instant, sleep};
 use understudy_client::{Parts, v1};
 use understudy_proto::LogPosition;
 use understudy_protocol::features::TRANSACTIONS;
+use understudy_runtime::clock;
 use understudy_wire::{log_position, to_log_position};
 
-/// How often the saved shards get their newer records while other shards are read, before their logs are trimmed.
+/// How often the saved shards get their newer records while other shards are read, so that the hold can advance.
 const CATCH_UP_INTERVAL: Duration = Duration::from_secs(10);
+/// Fewer attempts than for a namespace with transactions, because the backup is valid without them.
+const CATCH_UP_ATTEMPTS: u32 = 3;
 
 /// The reason why an attempt to align the shards failed, with the index of the shard.
 enum Obstacle {
@@ -48,7 +52,7 @@ impl Obstacle {
             Obstacle::Trimmed(index) => (
                 Exit::Failed,
                 format!("the log of shard {index} was trimmed faster than the backup read it"),
-                "raise the namespace's --log-bytes and --log-age-ms, or the backup's --bytes-per-second",
+                "check the nodes' free disk space, or raise the namespace's --log-bytes or the backup's --bytes-per-second",
             ),
         };
         let what = format!("the backup cannot end all shards of {namespace} at one time");
@@ -59,6 +63,7 @@ impl Obstacle {
 /// The backup of one namespace.
 pub(super) struct NamespaceJob<'j, 'a> {
     job: &'j mut BackupJob<'a>,
+    namespace_id: u64,
     /// Never empty.
     shards: &'j [&'j v1::ShardInfo],
     /// Whether the namespace may have transactions across shards.
@@ -70,19 +75,26 @@ pub(super) struct NamespaceJob<'j, 'a> {
 impl<'j, 'a> NamespaceJob<'j, 'a> {
     pub fn new(
         job: &'j mut BackupJob<'a>,
+        namespace: &v1::NamespaceInfo,
         shards: &'j [&'j v1::ShardInfo],
-        must_align: bool,
     ) -> NamespaceJob<'j, 'a> {
         NamespaceJob {
             job,
+            namespace_id: namespace.id,
             shards,
-            must_align,
+            must_align: must_align(namespace),
             files: BTreeMap::new(),
         }
     }
 
     /// Saves the shards, and adds them to the manifest.
     pub async fn save(mut self) -> Result<(), CommandError> {
+        self.job
+            .hold
+            .advance(self.namespace_id, self.job.hold.now_ms());
+        if self.has_clocks() {
+            self.keep_unchanged().await;
+        }
         self.save_missing().await?;
         let mut common_ms = None;
         if self.must_align {
@@ -90,16 +102,53 @@ impl<'j, 'a> NamespaceJob<'j, 'a> {
             for shard in self.shards {
                 self.note_gaps(shard);
             }
-        } else if self.shards.len() > 1 && self.job.manifest.feature_level >= TRANSACTIONS.level().0
-        {
-            self.catch_up().await?;
+        } else if self.must_catch_up() && !self.end_together().await? {
+            self.job
+                .manifest
+                .unaligned
+                .push(self.shards[0].namespace.clone());
         }
         let saved = self.files.into_values().map(|file| SavedShard {
             common_ms,
+            doubtful_ms: file.times.finish(clock::unix_ms()),
             ..file.saved
         });
         self.job.manifest.shards.extend(saved);
         Ok(())
+    }
+
+    /// Whether the nodes report the times and log positions of their primaries.
+    fn has_clocks(&self) -> bool {
+        self.job.manifest.feature_level >= TRANSACTIONS.level().0
+    }
+
+    fn must_catch_up(&self) -> bool {
+        self.shards.len() > 1 && self.has_clocks()
+    }
+
+    /// Counts the shards as saved whose logs end where they did in the previous backup. That takes one call for each node.
+    async fn keep_unchanged(&mut self) {
+        let clocks = self.job.primaries.clocks(self.shards, 0).await;
+        for shard in self.shards {
+            let end = clocks
+                .get(&shard.shard)
+                .map(|it| to_log_position(it.position));
+            let previous = self.job.previous.get(&shard.shard);
+            let Some(previous) =
+                previous.filter(|it| it.checksum != 0 && Some(it.position()) == end)
+            else {
+                continue;
+            };
+            let file = ShardFile {
+                saved: previous.next_unchanged(),
+                end: None,
+                times: RecordTimes::after(previous.written_ms, self.must_align),
+            };
+            self.files.insert(shard.index, file);
+            if !self.must_align {
+                self.note_gaps(shard);
+            }
+        }
     }
 
     fn note_gaps(&mut self, shard: &v1::ShardInfo) {
@@ -115,7 +164,7 @@ impl<'j, 'a> NamespaceJob<'j, 'a> {
             if self.files.contains_key(&shard.index) {
                 continue;
             }
-            if self.must_align && caught_up.elapsed() >= CATCH_UP_INTERVAL {
+            if self.must_catch_up() && caught_up.elapsed() >= CATCH_UP_INTERVAL {
                 self.catch_up().await?;
                 caught_up = Instant::now();
             }
@@ -123,7 +172,7 @@ impl<'j, 'a> NamespaceJob<'j, 'a> {
             let number = done + self.files.len() + 1;
             let progress = &mut self.job.progress;
             progress.update(|| format!("shard {number} of {all}"));
-            if let Some(file) = self.job.save_shard(shard).await? {
+            if let Some(file) = self.job.save_shard(shard, self.must_align).await? {
                 self.files.insert(shard.index, file);
             }
             // Without transactions across shards, a later failover takes nothing from what is saved.
@@ -134,13 +183,39 @@ impl<'j, 'a> NamespaceJob<'j, 'a> {
         Ok(())
     }
 
-    /// Appends the records that the saved shards have now, as far as possible.
-    async fn catch_up(&mut self) -> Result<(), CommandError> {
+    /// Appends the records that the saved shards have now, as far as possible. Returns the reason if a shard stays behind.
+    async fn catch_up(&mut self) -> Result<Option<Obstacle>, CommandError> {
+        let since_ms = self.job.hold.now_ms();
         let clocks = self.job.primaries.clocks(self.shards, 0).await;
+        self.find_settled(&clocks).await;
         match self.append_all(&clocks, u64::MAX).await {
             Err(Obstacle::Disk(error)) => Err(cannot_write(error)),
-            _ => Ok(()),
+            Err(unavailable @ Obstacle::Unavailable(_)) => Ok(Some(unavailable)),
+            appended => {
+                self.job.hold.advance(self.namespace_id, since_ms);
+                Ok(appended.err())
+            }
         }
+    }
+
+    /// Finds out which of the shards that have a new primary have lost no writes.
+    async fn find_settled(&mut self, clocks: &Clocks) {
+        let mut shards = self.shards.iter();
+        let epoch = |shard: &v1::ShardInfo| clocks.get(&shard.shard).map_or(0, |it| it.epoch);
+        if shards.any(|it| self.job.has_failed_over(it, epoch(it))) {
+            self.job.find_settled(&self.shards[0].namespace).await;
+        }
+    }
+
+    /// Returns whether all shards of a namespace without transactions end at the same moment.
+    async fn end_together(&mut self) -> Result<bool, CommandError> {
+        for _ in 1..CATCH_UP_ATTEMPTS {
+            match self.catch_up().await? {
+                Some(Obstacle::Unavailable(_)) => sleep(RETRY_DELAY).await,
+                obstacle => return Ok(obstacle.is_none()),
+            }
+        }
+        Ok(self.catch_up().await?.is_none())
     }
 
     /// Returns the common time, or `None` if the namespace was deleted.
@@ -167,10 +242,7 @@ impl<'j, 'a> NamespaceJob<'j, 'a> {
     async fn try_align(&mut self) -> Result<u64, Obstacle> {
         let clocks = self.job.primaries.all_clocks(self.shards, 0).await;
         let clocks = clocks.map_err(Obstacle::Unavailable)?;
-        let mut shards = self.shards.iter();
-        if shards.any(|it| self.job.has_failed_over(it, clocks[&it.shard].epoch)) {
-            self.job.find_settled(&self.shards[0].namespace).await;
-        }
+        self.find_settled(&clocks).await;
         let common_ms = common_time(&clocks);
         let ends = self.job.primaries.raise_above(self.shards, common_ms).await;
         let ends = ends.map_err(Obstacle::Unavailable)?;
@@ -178,19 +250,24 @@ impl<'j, 'a> NamespaceJob<'j, 'a> {
         Ok(common_ms)
     }
 
-    /// Appends each shard's records up to its position in `ends`, and up to `until_ms`. A shard whose log is trimmed does
-    /// not stop the others, whose logs would be trimmed next.
+    /// Appends each shard's records up to its position in `ends`, and up to `until_ms`. A shard that fails does not stop the
+    /// others, whose logs might be trimmed next.
     async fn append_all(&mut self, ends: &Clocks, until_ms: u64) -> Result<(), Obstacle> {
         let mut result = Ok(());
         for shard in self.shards {
-            let Some(end) = ends.get(&shard.shard) else {
-                continue;
+            let appended = match ends.get(&shard.shard) {
+                Some(end) => {
+                    self.append(shard, to_log_position(end.position), until_ms)
+                        .await
+                }
+                None => Err(Obstacle::Unavailable(shard.index)),
             };
-            let upto = to_log_position(end.position);
-            match self.append(shard.index, upto, until_ms).await {
+            match appended {
                 Ok(()) => {}
-                Err(trimmed @ Obstacle::Trimmed(_)) => result = Err(trimmed),
-                Err(obstacle) => return Err(obstacle),
+                Err(disk @ Obstacle::Disk(_)) => return Err(disk),
+                // This obstacle decides whether the hold may advance.
+                Err(_) if matches!(result, Err(Obstacle::Unavailable(_))) => {}
+                Err(obstacle) => result = Err(obstacle),
             }
         }
         result
@@ -198,15 +275,19 @@ impl<'j, 'a> NamespaceJob<'j, 'a> {
 
     async fn append(
         &mut self,
-        index: u32,
+        shard: &v1::ShardInfo,
         upto: LogPosition,
         until_ms: u64,
     ) -> Result<(), Obstacle> {
+        let index = shard.index;
         let file = self.files.get_mut(&index).ok_or(Obstacle::Trimmed(index))?;
-        // The gaps of an unaligned shard are already noted. A later failover may have left orphans, which would be a new gap.
-        let is_past_failover = !self.must_align && upto.epoch.0 > file.saved.epoch;
-        if file.saved.position() >= upto || is_past_failover {
+        if file.saved.position() >= upto {
             return Ok(());
+        }
+        // The gaps of an unaligned shard are already noted. A later failover may have left orphans, which would be a new gap.
+        let is_new_epoch = !self.must_align && upto.epoch.0 > file.saved.epoch;
+        if is_new_epoch && self.job.has_failed_over(shard, upto.epoch.0) {
+            return Err(Obstacle::Trimmed(index));
         }
         let failed = |error: ReadError| match error {
             ReadError::Disk(error) => Obstacle::Disk(error),
@@ -254,23 +335,26 @@ impl BackupJob<'_> {
         tail: &mut Tail,
         parts: Parts<v1::ShardPart>,
     ) -> Result<(), ReadError> {
-        let mut writer = self.dir.reopen(&file.end)?;
-        let saved = &mut file.saved;
-        let copied = self.copy_tail(saved, tail, parts, &mut writer).await;
+        let mut writer = match &file.end {
+            Some(end) => self.dir.reopen(end)?,
+            None => self.dir.write(&file.saved.file())?,
+        };
+        file.saved.unchanged = false;
+        let copied = self.copy_tail(file, tail, parts, &mut writer).await;
         let end = v1::ShardPart {
-            shard: saved.shard_id,
+            shard: file.saved.shard_id,
             end: true,
             ..v1::ShardPart::default()
         };
         writer.add(&end.encode_to_vec())?;
-        file.end = writer.end();
+        file.end = Some(writer.end());
         self.dir.add_file(writer.finish()?);
         copied
     }
 
     async fn copy_tail(
         &self,
-        saved: &mut SavedShard,
+        file: &mut ShardFile,
         tail: &mut Tail,
         mut parts: Parts<v1::ShardPart>,
         writer: &mut PartWriter,
@@ -279,8 +363,9 @@ impl BackupJob<'_> {
             let part = parts.next().await?.ok_or(ReadError::Truncated)?;
             let bytes = part.encoded_len();
             // A record that was damaged on its way is read again, like the rest of a broken stream.
-            let kept = tail.add(saved, part.records);
+            let kept = tail.add(&mut file.saved, part.records);
             for part in kept.map_err(|_| ReadError::Truncated)? {
+                file.times.add(&part.records);
                 writer.add(&part.encode_to_vec())?;
             }
             self.limiter.wait(bytes).await;

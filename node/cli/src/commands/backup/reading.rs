@@ -1,5 +1,5 @@
 //! Reads the data for a backup: the orphans, then the shards of each namespace from their primaries (`namespace.rs`), then
-//! the managers' tables.
+//! the managers' tables (`tables.rs`).
 //!
 //! Orphans are writes that a failover left unreplicated on the old primary. They are read first, so an orphan that is
 //! resubmitted meanwhile is also in its shard, where it is recognised as a duplicate. The tables are read last, so that
@@ -7,21 +7,21 @@
 
 use super::clocks::Primaries;
 use super::create::{Inventory, must_align};
+use super::holds::RunningHold;
 use super::namespace::NamespaceJob;
 use super::rate::RateLimiter;
-use crate::backup::{FileEnd, Manifest, NewBackup, PartWriter, SavedShard};
+use crate::backup::{FileEnd, Manifest, NewBackup, PartWriter, RecordTimes, SavedShard};
 use crate::commands::client::public_address;
 use crate::commands::exit::{CommandError, Exit};
-use crate::commands::output::Progress;
+use crate::commands::output::{Progress, note};
 use prost::Message;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::time::Duration;
 use tokio::time::sleep;
 use understudy_client::proto::failure::Reason;
 use understudy_client::{Class, Client, Error, Parts, v1};
-use understudy_protocol::control::message;
-use understudy_protocol::tables::SavedTables;
+use understudy_wire::log_position;
 
 /// The maximum number of attempts to read a shard, or to align a namespace. A change of primary restarts both.
 pub const ATTEMPTS: u32 = 10;
@@ -32,13 +32,12 @@ const LISTINGS: u32 = 3;
 /// The delay between attempts, which is longer than a failover takes.
 pub const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A shard's last log position in a backup, and the running checksum at that position.
-type SavedPosition = (v1::Pair, u64);
-
 /// A shard whose file is complete, but can still be continued.
 pub(super) struct ShardFile {
     pub saved: SavedShard,
-    pub end: FileEnd,
+    /// `None` while the shard is unchanged, and has no file.
+    pub end: Option<FileEnd>,
+    pub times: RecordTimes,
 }
 
 /// A backup in progress.
@@ -51,8 +50,10 @@ pub(super) struct BackupJob<'a> {
     pub primaries: Primaries<'a>,
     /// The number of shards in the cluster.
     pub shard_count: usize,
-    /// The shards' positions in the previous backup, by shard id.
-    previous: HashMap<u64, SavedPosition>,
+    /// Keeps the records of the namespace that is being read.
+    pub hold: &'a RunningHold,
+    /// The shards of the previous backup, by id.
+    pub previous: HashMap<u64, SavedShard>,
     /// The latest epoch in which each shard was listed without an open cut, if it was listed again during the backup. From
     /// then on, the primary of that epoch has all writes of earlier epochs that the cluster still has.
     settled: HashMap<u64, u64>,
@@ -87,6 +88,7 @@ impl<'a> BackupJob<'a> {
         dir: NewBackup,
         bytes_per_second: u64,
         manifest: Manifest,
+        hold: &'a RunningHold,
     ) -> BackupJob<'a> {
         BackupJob {
             client,
@@ -96,6 +98,7 @@ impl<'a> BackupJob<'a> {
             manifest,
             primaries: Primaries::of(client, &inventory.nodes, &inventory.shards),
             shard_count: inventory.shards.len(),
+            hold,
             previous: HashMap::new(),
             settled: HashMap::new(),
             with_orphans: HashSet::new(),
@@ -110,19 +113,16 @@ impl<'a> BackupJob<'a> {
         since: Option<&Manifest>,
     ) -> Result<(NewBackup, Manifest), CommandError> {
         let shards = since.map_or(&[][..], |since| &since.shards);
-        let previous = shards.iter().map(|shard| {
-            let last = v1::Pair {
-                epoch: shard.epoch,
-                version: shard.version,
-            };
-            (shard.shard_id, (last, shard.checksum))
-        });
-        self.previous = previous.collect();
-        self.read_all(inventory).await?;
+        self.previous = shards.iter().map(|it| (it.shard_id, it.clone())).collect();
+        self.read_shards(inventory).await?;
+        self.manifest.clock_error_ms = self.primaries.clock_error_ms;
+        self.save_tables(since).await?;
+        self.check_complete()?;
+        self.check_aligned(inventory).await?;
         Ok((self.dir, self.manifest))
     }
 
-    async fn read_all(&mut self, inventory: &Inventory) -> Result<(), CommandError> {
+    async fn read_shards(&mut self, inventory: &Inventory) -> Result<(), CommandError> {
         for node in &inventory.nodes {
             let mut cuts = inventory.shards.iter().flat_map(|it| &it.open_cuts);
             if !self.save_orphans(node).await? && cuts.any(|cut| cut.nodes.contains(&node.node)) {
@@ -133,18 +133,16 @@ impl<'a> BackupJob<'a> {
             }
         }
         let listed = inventory.namespaces.iter();
-        let listed: HashMap<&str, bool> = listed.map(|it| (&*it.name, must_align(it))).collect();
+        let listed: HashMap<&str, &v1::NamespaceInfo> = listed.map(|it| (&*it.name, it)).collect();
         let mut shards: Vec<&v1::ShardInfo> = inventory.shards.iter().collect();
         shards.sort_by_key(|it| it.shard);
         for shards in shards.chunk_by(|a, b| a.namespace == b.namespace) {
             // A namespace that was created after the listing is left to the next backup.
-            if let Some(must_align) = listed.get(&*shards[0].namespace) {
-                NamespaceJob::new(self, shards, *must_align).save().await?;
+            if let Some(namespace) = listed.get(&*shards[0].namespace) {
+                NamespaceJob::new(self, namespace, shards).save().await?;
             }
         }
-        self.save_tables().await?;
-        self.check_complete()?;
-        self.check_aligned(inventory).await
+        Ok(())
     }
 
     /// Fails if a namespace has transactions across shards now, but its shards were not aligned.
@@ -205,10 +203,12 @@ impl<'a> BackupJob<'a> {
 
     /// Fails if shards are missing. A lagging server may not have known a namespace.
     fn check_complete(&self) -> Result<(), CommandError> {
-        let shards = &self.manifest.shards;
-        let saved_count = |name: &String| shards.iter().filter(|it| it.namespace == *name).count();
+        let mut counts = HashMap::<&String, u32>::new();
+        for shard in &self.manifest.shards {
+            *counts.entry(&shard.namespace).or_default() += 1;
+        }
         let mut namespaces = self.manifest.namespaces.iter();
-        match namespaces.find(|it| saved_count(&it.name) != it.shards as usize) {
+        match namespaces.find(|it| counts.get(&it.name) != Some(&it.shards)) {
             None => Ok(()),
             Some(lacking) => Err(CommandError::new(
                 Exit::Unavailable,
@@ -234,6 +234,9 @@ impl<'a> BackupJob<'a> {
         };
         for attempt in 0..attempts {
             if attempt > 0 {
+                if self.is_down(node.node).await {
+                    break;
+                }
                 sleep(RETRY_DELAY).await;
             }
             match self.try_orphans(address, &name).await {
@@ -265,12 +268,13 @@ impl<'a> BackupJob<'a> {
     pub async fn save_shard(
         &mut self,
         info: &v1::ShardInfo,
+        is_aligned: bool,
     ) -> Result<Option<ShardFile>, CommandError> {
         let what = format!("the backup of shard {} of {}", info.index, info.namespace);
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let read = self.try_shard(info).await;
+            let read = self.try_shard(info, is_aligned).await;
             if read.is_err() {
                 self.discard_shard(info).map_err(cannot_write)?;
             }
@@ -289,6 +293,14 @@ impl<'a> BackupJob<'a> {
             let transient = error
                 .as_ref()
                 .is_none_or(|e| matches!(e.class(), Class::Unavailable | Class::Storage));
+            if transient && attempts > 1 && self.lacks_replicas(info).await {
+                return Err(CommandError::new(
+                    Exit::Unavailable,
+                    format!("{what} cannot be made"),
+                    "its primary serves no reads, because it has too few replicas in sync",
+                    "follow the advice of `understudy cluster status`, and run the same command again",
+                ));
+            }
             if !transient || attempts == ATTEMPTS {
                 return Err(match error {
                     Some(error) => CommandError::of(what, &error),
@@ -300,8 +312,23 @@ impl<'a> BackupJob<'a> {
                     ),
                 });
             }
+            if let (1, Some(error)) = (attempts, error) {
+                note!("{what} is tried again: {error}");
+            }
             sleep(RETRY_DELAY).await;
         }
+    }
+
+    async fn lacks_replicas(&self, info: &v1::ShardInfo) -> bool {
+        let listed = self.client.cluster().shards(Some(&info.namespace)).await;
+        let mut shards = listed.into_iter().flat_map(|it| it.shards);
+        shards.any(|it| it.shard == info.shard && it.below_min_in_sync)
+    }
+
+    async fn is_down(&self, node: u64) -> bool {
+        let listed = self.client.cluster().nodes().await;
+        let mut nodes = listed.into_iter().flat_map(|it| it.nodes);
+        nodes.any(|it| it.node == node && it.state == "down")
     }
 
     /// Deletes the shard's partly written file, whether full or incremental.
@@ -317,9 +344,15 @@ impl<'a> BackupJob<'a> {
         Ok(())
     }
 
-    async fn try_shard(&mut self, info: &v1::ShardInfo) -> Result<Option<ShardFile>, ReadError> {
+    async fn try_shard(
+        &mut self,
+        info: &v1::ShardInfo,
+        is_aligned: bool,
+    ) -> Result<Option<ShardFile>, ReadError> {
         let namespace = self.client.namespace(&info.namespace);
-        let previous = self.previous.get(&info.shard).copied();
+        let previous = self.previous.get(&info.shard);
+        let previous_ms = previous.map_or(0, |it| it.written_ms);
+        let previous = previous.map(|it| (log_position(it.position()), it.checksum));
         let mut parts = namespace.read_shard(info.index, previous).await?;
         let mut first = parts.next().await?.ok_or(ReadError::Truncated)?;
         // A hand-over leaves no gap, and neither does the failover of an `in_sync` shard unless it is forced. Only a listing
@@ -354,11 +387,23 @@ impl<'a> BackupJob<'a> {
             ..SavedShard::default()
         };
         let mut file = self.dir.write(&saved.file())?;
-        self.write(Some(first), parts, &mut file, |part| saved.count(part))
-            .await?;
-        let end = file.end();
+        // A restore applies all records of a full shard, whatever their times.
+        let last_ms = if head.continues {
+            previous_ms
+        } else {
+            head.written_ms
+        };
+        let mut times = RecordTimes::after(last_ms, is_aligned);
+        let on_part = |part: &v1::ShardPart| {
+            saved.count(part);
+            if head.continues {
+                times.add(&part.records);
+            }
+        };
+        self.write(Some(first), parts, &mut file, on_part).await?;
+        let end = Some(file.end());
         self.dir.add_file(file.finish()?);
-        Ok(Some(ShardFile { saved, end }))
+        Ok(Some(ShardFile { saved, end, times }))
     }
 
     /// Writes the parts to `file` as they arrive, up to the end marker.
@@ -382,84 +427,6 @@ impl<'a> BackupJob<'a> {
             }
             self.limiter.wait(bytes.len()).await;
         }
-    }
-
-    async fn save_tables(&mut self) -> Result<(), CommandError> {
-        let mut encoded = Vec::new();
-        match self.try_tables(&mut encoded).await {
-            Ok(None) => self.add_forced_epochs(&encoded),
-            Ok(Some(why)) => Err(CommandError::new(
-                Exit::Failed,
-                "this backup could not be restored",
-                why,
-                "delete namespaces that nobody uses, and run the same command again",
-            )),
-            Err(ReadError::Disk(error)) => Err(cannot_write(error)),
-            Err(ReadError::Cluster(error)) if is_too_old(&error) => Err(too_old_error()),
-            Err(ReadError::Cluster(error)) => {
-                Err(CommandError::of("the backup of the tables", &error))
-            }
-            Err(ReadError::Truncated) => Err(CommandError::new(
-                Exit::Unavailable,
-                "the backup of the tables broke off",
-                "the manager sent nothing",
-                "look at `understudy cluster status`, and run the same command again",
-            )),
-        }
-    }
-
-    /// Copies the forced epochs of the aligned shards from the tables to the manifest, where `--until` checks them.
-    fn add_forced_epochs(&mut self, encoded: &[u8]) -> Result<(), CommandError> {
-        let shards = &mut self.manifest.shards;
-        if shards.iter().all(|it| it.common_ms.is_none()) {
-            return Ok(());
-        }
-        let tables: SavedTables = message::decode(encoded).map_err(|why| {
-            let todo = "use the version that the managers run";
-            CommandError::new(Exit::Failed, "the tables cannot be read", why, todo)
-        })?;
-        let rows = tables.shards.iter();
-        let forced = rows.filter_map(|(shard, row)| row.forced.map(|epoch| (shard.0, epoch.0)));
-        let forced: HashMap<u64, u64> = forced.collect();
-        for shard in shards.iter_mut().filter(|it| it.common_ms.is_some()) {
-            shard.forced_epoch = forced.get(&shard.shard_id).copied();
-        }
-        Ok(())
-    }
-
-    /// Saves the tables, and also appends them to `encoded`. Returns `Some(reason)` if they are too large to be restored.
-    async fn try_tables(&mut self, encoded: &mut Vec<u8>) -> Result<Option<String>, ReadError> {
-        let ids = self.manifest.namespaces.iter().map(|it| it.id).collect();
-        let mut parts = self.client.cluster().read_tables(ids).await?;
-        let mut file = self.dir.write("tables")?;
-        let mut existing = None;
-        while let Some(part) = parts.next().await? {
-            file.add(&part.encode_to_vec())?;
-            if !part.too_large.is_empty() {
-                return Ok(Some(part.too_large));
-            }
-            encoded.extend_from_slice(&part.part);
-            existing.get_or_insert(part.namespaces);
-        }
-        let existing = existing.ok_or(ReadError::Truncated)?;
-        self.dir.add_file(file.finish()?);
-        self.leave_out_deleted(&existing)?;
-        Ok(None)
-    }
-
-    /// Removes the namespaces that were deleted while the shards were read. `existing` has the ids of the remaining
-    /// ones.
-    fn leave_out_deleted(&mut self, existing: &[u64]) -> io::Result<()> {
-        let manifest = &mut self.manifest;
-        manifest.namespaces.retain(|it| existing.contains(&it.id));
-        let names: BTreeSet<&String> = manifest.namespaces.iter().map(|it| &it.name).collect();
-        let deleted = manifest
-            .shards
-            .extract_if(.., |it| !names.contains(&it.namespace));
-        for shard in deleted {
-            self.dir.drop_file(&shard.file())?;
-        }
-        Ok(())
     }
 }
 

@@ -1,10 +1,10 @@
 //! `understudy backup verify`: checks every file of a backup, and of the backups that it builds on, against the
 //! manifests.
 
-use super::{document, facts};
+use super::report::{document, facts, warn};
 use crate::backup::Chain;
 use crate::commands::exit::{CommandResult, Exit};
-use crate::commands::output::{Output, Progress, Rows, note};
+use crate::commands::output::{Output, Progress, Rows};
 use std::path::PathBuf;
 use understudy_etcd::revision;
 
@@ -25,11 +25,11 @@ pub fn run(args: &Args) -> CommandResult {
     })?;
     drop(progress);
     let manifest = &chain.newest().manifest;
-    let from = chain.time_range().map(|(from, _)| from);
+    let times = chain.times();
     let output = args.output.unwrap_or(Output::Table);
     let (mut document, mut facts) = (
-        document(&args.dir, manifest, from),
-        facts(&args.dir, manifest, from),
+        document(&args.dir, manifest, times.as_ref()),
+        facts(&args.dir, manifest, times.as_ref()),
     );
     if let Some(shard) = chain.newest().snapshot_shard() {
         let revision = revision::of(shard.position());
@@ -37,8 +37,6 @@ pub fn run(args: &Args) -> CommandResult {
         facts.push(("revision", revision.to_string()));
     }
     output.print(&document, || Rows::facts(facts))?;
-    for lacking in &manifest.lacks {
-        note!("{lacking}");
-    }
+    warn(manifest);
     Ok(Exit::Done)
 }

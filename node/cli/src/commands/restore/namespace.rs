@@ -6,11 +6,11 @@
 mod transfer;
 
 use super::partial::Partial;
+use super::tables::Tables;
 use super::targets::Placer;
 use super::unfinished::with_advice;
 use super::{
-    Args, POLL_INTERVAL, PRIMARIES_TIMEOUT, RETRY_ADVICE, failed, note_paused, read_tables,
-    wait_for_level,
+    Args, POLL_INTERVAL, PRIMARIES_TIMEOUT, RETRY_ADVICE, failed, note_paused, wait_for_level,
 };
 use crate::backup::{RestorePoint, SavedNamespace, ShardSource, time_text};
 use crate::commands::backup::rate::{RATE_DEFAULT, parse_rate};
@@ -73,8 +73,8 @@ impl NamespaceFlags {
 pub async fn run(args: &Args, point: &RestorePoint<'_>, source: &str) -> CommandResult {
     let saved = point.namespace(source)?;
     let sources = point.shards_of(saved)?;
-    let tables = read_tables(point.base())?;
-    let newest = point.newest_tables().map(read_tables).transpose()?;
+    let mut tables = Tables::read(point)?;
+    tables.keep_only(source);
     verify(point, &sources)?;
 
     let context = args.client.connect().await?;
@@ -95,11 +95,16 @@ pub async fn run(args: &Args, point: &RestorePoint<'_>, source: &str) -> Command
         .map(|it| eligible[placer.place(it.bytes, |_| true)])
         .collect();
     let name = options.name.clone();
-    let begun = cluster.begin_namespace_restore(options, tables, newest.unwrap_or_default());
-    let begun = match begun.await {
-        Ok(begun) => begun,
-        Err(error) => return Err(begin_error(&cluster, &name, &error).await),
-    };
+    let mut begun = v1::BeginNamespaceRestoreResponse::default();
+    for parts in tables.calls() {
+        begun = match cluster
+            .begin_namespace_restore(options.clone(), parts, Vec::new())
+            .await
+        {
+            Ok(begun) => begun,
+            Err(error) => return Err(begin_error(&cluster, &name, &error).await),
+        };
+    }
     note_start(point, saved, &begun);
 
     let rate = args.one.bytes_per_second.unwrap_or(RATE_DEFAULT);

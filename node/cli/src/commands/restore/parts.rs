@@ -111,10 +111,92 @@ impl Iterator for FileParts {
     }
 }
 
+/// The size up to which the records of consecutive incremental reads are joined.
+const JOINED_BYTES: usize = 1024 * 1024;
+
+/// Joins small incremental reads. A node syncs each part, and a chain may have thousands of backups.
+pub fn join_increments(
+    parts: impl Iterator<Item = v1::ShardPart>,
+) -> impl Iterator<Item = v1::ShardPart> {
+    let (mut parts, mut records) = (parts.peekable(), None);
+    std::iter::from_fn(move || {
+        let mut first = records.take().or_else(|| parts.next())?;
+        let Some(head) = first.head.as_mut().filter(|head| head.continues) else {
+            return Some(first);
+        };
+        let (mut joined, mut bytes) = (Vec::new(), 0);
+        while let Some(part) = parts.next_if(|it| {
+            let is_next = it
+                .head
+                .as_ref()
+                .is_some_and(|next| next.continues && next.base == head.position);
+            is_next || (!it.records.is_empty() && bytes + it.encoded_len() <= JOINED_BYTES)
+        }) {
+            bytes += part.records.iter().map(Bytes::len).sum::<usize>();
+            joined.extend(part.records);
+            if let Some(next) = part.head {
+                *head = v1::ShardHead {
+                    base: head.base,
+                    checksum: head.checksum,
+                    promise: head.promise.max(next.promise),
+                    feature_level: head.feature_level.max(next.feature_level),
+                    ..next
+                };
+            }
+        }
+        records = (!joined.is_empty()).then(|| v1::ShardPart {
+            shard: first.shard,
+            records: joined,
+            ..v1::ShardPart::default()
+        });
+        Some(first)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::backup::{BackupDir, Manifest, NewBackup};
+
+    #[test]
+    fn small_increments_are_joined_under_one_head() {
+        let at = |version| Some(v1::Pair { epoch: 1, version });
+        let head = |base, end| v1::ShardPart {
+            head: Some(v1::ShardHead {
+                base: at(base),
+                checksum: base,
+                position: at(end),
+                continues: true,
+                ..v1::ShardHead::default()
+            }),
+            ..v1::ShardPart::default()
+        };
+        let records = |sizes: &[usize]| v1::ShardPart {
+            records: sizes.iter().map(|size| vec![0; *size].into()).collect(),
+            ..v1::ShardPart::default()
+        };
+        let large = || records(&[JOINED_BYTES]);
+        let parts = [
+            head(0, 1),
+            records(&[1]),
+            head(1, 1),
+            head(1, 3),
+            records(&[2]),
+            large(),
+        ];
+        let parts = parts
+            .into_iter()
+            .chain([head(3, 4), records(&[3]), head(7, 7)]);
+        let expected = [
+            head(0, 3),
+            records(&[1, 2]),
+            large(),
+            head(3, 4),
+            records(&[3]),
+            head(7, 7),
+        ];
+        assert!(join_increments(parts).eq(expected));
+    }
 
     #[test]
     fn the_last_part_is_yielded_only_if_all_files_are_intact() {

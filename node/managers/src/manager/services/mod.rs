@@ -7,3 +7,4 @@ pub mod cluster;
 pub mod heartbeat;
 pub mod naming;
 mod tables;
+pub mod wrong_clock;

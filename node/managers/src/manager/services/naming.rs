@@ -24,6 +24,7 @@ use understudy_proto::v1::{
 };
 use understudy_proto::{NamespaceId, Revision, ShardId};
 use understudy_protocol::tables::access::{GRANTS_FROM_FOUNDING, Right};
+use understudy_protocol::tables::backups::BACKUP_BINDINGS;
 use understudy_protocol::tables::recovery::RECOVERY;
 use understudy_protocol::tables::{Changed, Command, Namespace, ShardRow, TableChange, Tables};
 use understudy_runtime::access::{Principal, Resource, principal_of};
@@ -77,8 +78,15 @@ fn managers(group: &Group) -> Vec<String> {
 /// - The ids of the managers' data directories. Another value would exclude a manager for good.
 /// - The flag that a new cluster starts with grants. Without TLS it would lock out every caller.
 /// - The counter of the managers' recoveries.
+/// - The state of backups. Another value would drop a hold, or hide a wrong clock.
 fn check_not_reserved(field: &str, name: &str) -> Result<(), Failure> {
-    let reserved = [DIR_BINDINGS, NAME_BINDINGS, GRANTS_FROM_FOUNDING, RECOVERY];
+    let reserved = [
+        DIR_BINDINGS,
+        NAME_BINDINGS,
+        GRANTS_FROM_FOUNDING,
+        RECOVERY,
+        BACKUP_BINDINGS,
+    ];
     match reserved.iter().find(|prefix| name.starts_with(**prefix)) {
         Some(prefix) => Err(Failure::field(
             field,

@@ -4,7 +4,7 @@
 
 use crate::computed::Functions;
 use crate::policy::{
-    CompactionRule, ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat,
+    CompactionRule, ConflictPolicy, DedupRetention, LogHold, LogRetention, ReplicationFormat,
 };
 use crate::store::Stored;
 use crate::time::{ClusterTime, Duration, Instant};
@@ -16,7 +16,8 @@ use understudy_proto::{ClientId, Epoch, LogPosition, NodeId, Revision, ShardId};
 pub struct Context<'a> {
     /// The process's monotonic clock, which keeps counting while the machine is suspended.
     pub now: Instant,
-    /// Wall-clock time in milliseconds since 1970. Records store it. Only log retention and backups depend on it.
+    /// Wall-clock time in milliseconds since 1970, which a node corrects by the cluster time. Records store it. Only log
+    /// retention and backups depend on it.
     pub wall_ms: u64,
     pub stored: &'a dyn Stored,
     pub lease: &'a dyn Lease,
@@ -152,6 +153,11 @@ pub trait Clients {
     fn log_retention(&self, shard: ShardId) -> LogRetention {
         let _ = shard;
         LogRetention::default()
+    }
+    /// The holds that apply to the shard's log.
+    fn log_holds(&self, shard: ShardId) -> Vec<LogHold> {
+        let _ = shard;
+        Vec::new()
     }
     /// The rule by which the shard's log is compacted, if it has one.
     fn compaction_rule(&self, shard: ShardId) -> Option<CompactionRule> {

@@ -45,6 +45,7 @@ mod later_writes;
 mod lease;
 mod locks;
 mod log;
+mod log_holds;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 mod object_expiry;

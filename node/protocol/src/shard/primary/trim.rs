@@ -1,6 +1,7 @@
 //! Trims the primary's log by size and age, and after a compaction. Trimming never removes records that a follower still
-//! needs, and never passes an *open cut* (the divergence point of a failover whose orphans may still return). While disk
-//! space is low, the log is retained only for followers, and less of it for those that lag.
+//! needs, and never passes an *open cut* (the divergence point of a failover whose orphans may still return) or a
+//! backup's hold (`log_holds.rs`). While disk space is low, the log is retained only for followers, and less of it for those
+//! that lag.
 //!
 //! The primary decides. Followers trim to the primary's base, which they learn from its heartbeats (pulses). So the log is
 //! also kept short while a follower's disk is nearly full. That only raises the target of a trim, as a smaller retention would.
@@ -37,6 +38,7 @@ use super::compaction::Compactions;
 use super::dedup_expiry::DedupExpiry;
 use super::joining::Demotions;
 use super::log::Log;
+use super::log_holds::LogHolds;
 use super::tracker::{LogNeeded, Tracker};
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalReplica;
@@ -72,6 +74,7 @@ pub struct Trimming {
     /// The secondaries that lag by more log than is retained for them.
     demotions: Demotions,
     compactions: Compactions,
+    pub(super) holds: LogHolds,
 }
 
 impl Trimming {
@@ -114,9 +117,13 @@ impl Trimming {
             .interval()
             .scale(RESUME_INTERVALS * u64::from(has_joins), 1);
         let may_resume = context.now < *self.resume_by.get_or_insert(context.now + wait);
-        let is_held = has_joins && may_resume && !is_space_low(local, context, tracker);
-        match upto.filter(|_| !is_held) {
-            Some(upto) => log.trim_to(local, context, upto, out),
+        let is_low = is_space_low(local, context, tracker);
+        let waits_for_joins = has_joins && may_resume && !is_low;
+        let mut holds = context.clients.log_holds(local.shard());
+        holds.retain(|_| !is_low);
+        let held = self.holds.limit(&holds, log.trim_points(), local.base());
+        match upto.filter(|_| !waits_for_joins) {
+            Some(upto) => log.trim_to(local, context, held.map_or(upto, |it| it.min(upto)), out),
             None => Ok(()),
         }
     }

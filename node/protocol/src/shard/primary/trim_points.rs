@@ -111,6 +111,12 @@ impl TrimPoints {
         last.map(|point| point.position)
     }
 
+    /// Returns the last point up to which all records were written before this time.
+    pub fn last_written_before(&self, time_ms: u64) -> Option<LogPosition> {
+        let earlier = self.all_points().take_while(|it| it.written_ms < time_ms);
+        earlier.last().map(|point| point.position)
+    }
+
     /// Returns the last point before `end`.
     pub fn last_before(&self, end: LogPosition) -> Option<LogPosition> {
         let points = self.all_points().map(|point| point.position);

@@ -31,6 +31,7 @@ mod recovered_source;
 mod recovery;
 mod recovery_model;
 mod restore;
+mod saved_updates;
 mod transactions;
 mod witness;
 

@@ -39,6 +39,7 @@ pub struct Environment {
     pub has_lease: bool,
     /// The error of the wall clock.
     pub skew_ms: i64,
+    pub has_cluster_time: bool,
 }
 
 impl Lease for Environment {
@@ -47,7 +48,8 @@ impl Lease for Environment {
     }
 
     fn cluster_time(&self, now: Instant) -> Option<ClusterTime> {
-        Some(ClusterTime::exactly(cluster_ms(now)))
+        self.has_cluster_time
+            .then(|| ClusterTime::exactly(cluster_ms(now)))
     }
 }
 
@@ -97,6 +99,7 @@ impl Node {
                 store,
                 has_lease: true,
                 skew_ms: 0,
+                has_cluster_time: true,
             },
             state: State::Up,
             inbox: VecDeque::new(),

@@ -6,6 +6,7 @@ use super::node::cluster_ms;
 use super::requests::add;
 use understudy_proto::Epoch;
 use understudy_proto::failure::{Failure, Reason};
+use understudy_protocol::time::ClusterTime;
 
 fn time_of(cluster: &Cluster, shard: u32, wanted: &str) -> u64 {
     let records = cluster.records(shard);
@@ -70,6 +71,38 @@ fn a_wrong_clock_counts_only_up_to_a_minute_ahead_of_the_cluster() {
     cluster.wait(5_000);
     let ahead = time_of_write(&mut cluster) - cluster_ms(cluster.now);
     assert!((59_000..=60_000).contains(&ahead), "{ahead}");
+}
+
+#[test]
+fn times_do_not_advance_until_a_new_primary_has_the_cluster_time() {
+    for (has_flag, skew_ms) in [
+        (true, 86_400_000),
+        (false, 86_400_000),
+        (false, -86_400_000),
+    ] {
+        let mut cluster = Cluster::with_flag(has_flag);
+        let first = time_of_write(&mut cluster);
+        cluster.wait(3_000);
+        let booted = cluster.secondary(0);
+        let env = &mut cluster.nodes[booted].env;
+        (env.skew_ms, env.has_cluster_time) = (skew_ms, false);
+        cluster.fail_over(0);
+        assert_eq!(time_of(&cluster, 0, "epoch start"), first);
+        assert_eq!(time_of_write(&mut cluster), first);
+        let env = &mut cluster.nodes[booted].env;
+        (env.skew_ms, env.has_cluster_time) = (0, true);
+        assert_eq!(time_of_write(&mut cluster), cluster_ms(cluster.now));
+    }
+}
+
+#[test]
+fn a_wall_clock_counts_only_if_it_is_close_to_the_cluster_time() {
+    let time = ClusterTime {
+        earliest_ms: 70_000,
+        latest_ms: 70_100,
+    };
+    let corrected = [0, 69_499, 69_500, 70_600, 70_601, u64::MAX].map(|it| time.correct(it));
+    assert_eq!(corrected, [70_050, 70_050, 69_500, 70_600, 70_050, 70_050]);
 }
 
 #[test]

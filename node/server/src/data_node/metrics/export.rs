@@ -98,6 +98,7 @@ fn encode_namespaces(
     let objects = node.metrics.objects.latest();
     let conflicts = node.metrics.conflicts.latest();
     let lags = node.metrics.lags.lock().clone();
+    let held_logs = node.metrics.held_logs.lock().clone();
     let transactions = node.metrics.transactions.lock().clone();
     let mut gauge = |name: &str, help: &str, value: &dyn Fn(&NamespaceId) -> Option<f64>| {
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
@@ -137,6 +138,11 @@ fn encode_namespaces(
         "transaction_lock_requests",
         "Requests that hold or wait for the locks of transactions across shards in the primaries of this node",
         &|id| Some(transactions.get(id)?.lock_requests as f64),
+    )?;
+    gauge(
+        "held_log_bytes",
+        "Estimated size of the records in the primaries of this node that the holds of backups keep",
+        &|id| Some(*held_logs.get(id)? as f64),
     )?;
     gauge(
         "replication_lag_seconds",

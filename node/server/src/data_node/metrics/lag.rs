@@ -1,4 +1,4 @@
-//! Samples the replication lag of the node's primaries.
+//! Samples the replication lag of the node's primaries, and the size of the logs that backups hold.
 //!
 //! A shard's lag in time is the age of the oldest record that a secondary has not acknowledged. So an idle shard has
 //! no lag. The primary knows the times of its newest records, and an older record is read from the store.
@@ -37,11 +37,12 @@ pub(super) async fn run(node: Arc<Node>) {
     let mut lagging = Lagging::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let now_ms = clock::unix_ms();
+        let now_ms = node.control.wall_ms(clock::now());
         let mut primaries = node.host.primaries().await;
         // The transactions are sampled here too, so that the data threads are woken only once.
         let transactions = TransactionSample::of(&node, &primaries);
         *node.metrics.transactions.lock() = transactions;
+        *node.metrics.held_logs.lock() = held_logs(&node, &primaries);
         primaries.retain(|primary| primary.lag.is_some());
         let previous = std::mem::take(&mut lagging);
         if !primaries.is_empty() {
@@ -51,6 +52,16 @@ pub(super) async fn run(node: Arc<Node>) {
         }
         *node.metrics.lags.lock() = by_namespace(&node, &lagging, now_ms);
     }
+}
+
+fn held_logs(node: &Node, primaries: &[PrimaryState]) -> BTreeMap<NamespaceId, u64> {
+    let (directory, mut bytes) = (node.directory.read(), BTreeMap::new());
+    for primary in primaries.iter().filter(|it| it.held_log_bytes > 0) {
+        if let Some(row) = directory.shard(primary.shard) {
+            *bytes.entry(row.namespace).or_default() += primary.held_log_bytes;
+        }
+    }
+    bytes
 }
 
 fn with_timestamps(database: &Database, primaries: &[PrimaryState], previous: &Lagging) -> Lagging {

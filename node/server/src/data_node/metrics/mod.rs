@@ -21,9 +21,11 @@ use history::History;
 use lag::Lags;
 use parking_lot::{Mutex, MutexGuard};
 use requests::RequestTotals;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 use transactions::TransactionSample;
+use understudy_proto::NamespaceId;
 use understudy_runtime::admin::Admin;
 
 pub struct Metrics {
@@ -34,6 +36,7 @@ pub struct Metrics {
     pub transactions: Mutex<TransactionSample>,
     totals: Mutex<RequestTotals>,
     lags: Mutex<Lags>,
+    held_logs: Mutex<BTreeMap<NamespaceId, u64>>,
 }
 
 impl Default for Metrics {
@@ -46,6 +49,7 @@ impl Default for Metrics {
             transactions: Mutex::default(),
             totals: Mutex::default(),
             lags: Mutex::default(),
+            held_logs: Mutex::default(),
         }
     }
 }

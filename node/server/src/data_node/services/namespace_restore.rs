@@ -124,10 +124,6 @@ impl<'a> Receiver<'a> {
 
     async fn finish(&self, skipped_versions: u64) -> Result<RestoreResponse, Failure> {
         if let Some(relocation) = &self.relocation {
-            if relocation.splits_intents() {
-                let why = "the backup has unfinished transactions across shards, so the shards cannot be split; remove this restore, stop the writers, and make another backup";
-                return Err(Failure::no(Reason::NotAllowed, why));
-            }
             let changes = relocation.finish(skipped_versions).map_err(malformed)?;
             self.write(changes.into_batches()).await?;
         }

@@ -100,6 +100,7 @@ impl Driver {
                     generation: replica.meta().live.generation,
                     applied: replica.report().applied,
                     lag: replica.lag(),
+                    held_log_bytes: replica.held_log_bytes(),
                     transactions: replica.transactions(&context),
                 });
                 drop(reply.send(states.collect()));

@@ -20,7 +20,9 @@ use understudy_protocol::startup::{self, Window};
 use understudy_protocol::store::{Contents, Stored};
 use understudy_protocol::tables::{Namespace, NamespaceSettings, Reservation};
 use understudy_protocol::testing::History;
-use understudy_protocol::transaction::{AttemptId, Decision, Intent, RecordRole, Slot};
+use understudy_protocol::transaction::{
+    AttemptId, Decision, Intent, RecordRole, Slot, Stored as Slotted,
+};
 use understudy_protocol::ttl::index_key;
 
 const FIRST: u64 = 100;
@@ -47,11 +49,6 @@ fn reservation(shards: u32) -> Reservation {
 
 /// Restores the parts of a namespace's only shard into `shards` shards of a new store.
 fn relocate(parts: Vec<SavedPart>, shards: u32, until_ms: Option<u64>) -> Disk {
-    try_relocate(parts, shards, until_ms).expect("no intent is split")
-}
-
-/// Returns `None` if the restore would split intents.
-fn try_relocate(parts: Vec<SavedPart>, shards: u32, until_ms: Option<u64>) -> Option<Disk> {
     let reservation = reservation(shards);
     let (mut disk, mut numbers, mut parts) = (Disk::new(), 1.., parts.into_iter());
     disk.database.raise_feature_level(FeatureLevel::KNOWN);
@@ -72,12 +69,9 @@ fn try_relocate(parts: Vec<SavedPart>, shards: u32, until_ms: Option<u64>) -> Op
             write(&mut disk, changes);
         }
     }
-    if relocation.splits_intents() {
-        return None;
-    }
     write(&mut disk, relocation.finish(0).unwrap());
     disk.reopen();
-    Some(disk)
+    disk
 }
 
 fn target(index: u32) -> ShardId {
@@ -202,17 +196,32 @@ fn internal_objects_follow_their_keys_and_subscribers_are_left_out() {
 }
 
 #[test]
-fn intents_prevent_a_split_and_decisions_stay_in_the_first_target() {
+fn intents_are_divided_by_key_and_decisions_name_all_targets() {
     let attempt = AttemptId {
         coordinator: 0,
         epoch: Epoch(1),
         number: 1,
     };
-    let part = internal_request(LogPosition::new(1, 1), vec![Op::Delete { key: "k".into() }]);
+    let key = |index| {
+        let mut keys = (0..100).map(|number| Bytes::from(format!("k{number}")));
+        keys.find(|key| shard_index(key, 4) == index).unwrap()
+    };
+    // The part writes in the targets 1 and 3, and only reads in target 2.
+    let ops = vec![
+        Op::Delete { key: key(3) },
+        Op::Get { key: key(2) },
+        Op::Delete { key: key(1) },
+    ];
+    let mut part = internal_request(LogPosition::new(1, 1), ops);
+    part.preconditions.push(Precondition::Absent {
+        key: key(1),
+        absent: false,
+    });
+    let written_at = LogPosition::new(1, 9);
     let decision = Decision {
         attempt,
         request: part.id,
-        writers: Vec::new(),
+        writers: vec![(0, written_at)],
     };
     // The snapshot has an intent, whose slot gets a decision at the time 20. Another intent exists from 30 to 40.
     let mut history = History::new(SHARD);
@@ -255,18 +264,56 @@ fn intents_prevent_a_split_and_decisions_stay_in_the_first_target() {
         SavedPart::Records(history.records[2..].to_vec()),
         SavedPart::End,
     ]);
-    for (shards, until_ms, slots) in [
-        (4, 10, None),
-        (4, 20, Some(8)),
-        (4, 30, None),
-        (4, 40, Some(8)),
-        (1, 30, Some(9)),
+    for (until_ms, decisions, intent) in [
+        (10, 0, Some((0, 2))),
+        (20, 8, None),
+        (30, 8, Some((8, 11))),
+        (40, 8, None),
     ] {
-        let disk = try_relocate(parts.clone(), shards, Some(until_ms));
-        let keys = disk.map(|disk| contents(&*disk.database, target(0), 1).0);
-        let expected = slots.map(|slots| Vec::from_iter((0..slots).map(|it| Slot(it).key())));
-        assert_eq!(keys, expected, "{shards} shards until {until_ms}");
+        let disk = relocate(parts.clone(), 4, Some(until_ms));
+        let slots = |index| {
+            let page = disk
+                .database
+                .objects_after(target(index), 1, None, usize::MAX);
+            let decode = |(key, object): (Bytes, Object)| {
+                (key, object.last.pair, Slotted::of_object(&object).unwrap())
+            };
+            Vec::from_iter(page.unwrap().items.into_iter().map(decode))
+        };
+        let writers = Vec::from_iter((0..4).map(|index| (index, written_at)));
+        let decided = Slotted::Decision(Decision {
+            writers,
+            ..decision.clone()
+        });
+        assert!(
+            slots(0)
+                .into_iter()
+                .map(|it| it.2)
+                .eq(vec![decided; decisions])
+        );
+        assert_eq!(slots(2), []);
+        for index in [1, 3] {
+            let piece = |(slot, version): (u32, u64)| {
+                let mut part = part.clone();
+                part.ops = vec![Op::Delete { key: key(index) }];
+                part.preconditions.retain(|_| index == 1);
+                let time_ms = if slot == 0 { 0 } else { 30 };
+                let stored = Slotted::decode(Intent::encode(attempt, time_ms, &part, None));
+                (
+                    Slot(slot).key(),
+                    LogPosition::new(1, version),
+                    stored.unwrap(),
+                )
+            };
+            assert_eq!(
+                slots(index),
+                Vec::from_iter(intent.map(piece)),
+                "until {until_ms}"
+            );
+        }
     }
+    let whole = relocate(parts, 1, Some(30));
+    assert_eq!(contents(&*whole.database, target(0), 1).0.len(), 9);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use super::copies::Copies;
 use super::replay::CopyId;
 use super::{CommandError, Exit, cluster_error};
 use crate::backup::{Clocks, SavedShard, Tail, common_time};
-use crate::commands::backup::{ATTEMPTS, Primaries, RETRY_DELAY, must_align};
+use crate::commands::backup::{ATTEMPTS, Primaries, RETRY_DELAY, RunningHold, must_align};
 use crate::commands::client::Context;
 use crate::commands::output::Progress;
 use bytes::Bytes;
@@ -54,6 +54,18 @@ impl<'a> Reader<'a> {
 
     /// Returns all shards at the cut, and the index of a shard that may lack orphaned writes, if there is one.
     pub async fn read(self) -> Result<(Copies, Option<u32>), CommandError> {
+        let namespace_id = self.listed().await?.id;
+        let hold = RunningHold::take(self.client.cluster(), namespace_id, (0, 0)).await;
+        let cut = self.read_held(&hold, namespace_id).await;
+        hold.release().await;
+        Ok((self.copies.into_inner(), cut?))
+    }
+
+    async fn read_held(
+        &self,
+        hold: &RunningHold,
+        namespace_id: u64,
+    ) -> Result<Option<u32>, CommandError> {
         let mut primaries = Primaries::of(self.client, &self.nodes, &self.shards);
         let mut attempts = 1;
         loop {
@@ -65,11 +77,11 @@ impl<'a> Reader<'a> {
             };
             tokio::select! {
                 copied = copy => copied?,
-                error = self.follow(&mut primaries) => return Err(error),
+                error = self.follow(&mut primaries, hold, namespace_id) => return Err(error),
             }
             match self.cut(&mut primaries).await {
                 Err(error) if error.is_transient() && attempts < ATTEMPTS => attempts += 1,
-                cut => return Ok((self.copies.into_inner(), cut?)),
+                cut => return cut,
             }
         }
     }
@@ -134,13 +146,20 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Keeps reading the logs before they are trimmed. Returns only an error that no retry can cure.
-    async fn follow(&self, primaries: &mut Primaries<'_>) -> CommandError {
+    /// Keeps reading the logs, so that they need to be held only briefly. Returns only an error that no retry can cure.
+    async fn follow(
+        &self,
+        primaries: &mut Primaries<'_>,
+        hold: &RunningHold,
+        namespace_id: u64,
+    ) -> CommandError {
         let shards = Vec::from_iter(&self.shards);
         loop {
             sleep(FOLLOW_INTERVAL).await;
+            let since_ms = hold.now_ms();
             let ends = primaries.clocks(&shards, 0).await;
             match self.append_all(&ends, u64::MAX).await {
+                Ok(()) if ends.len() == shards.len() => hold.advance(namespace_id, since_ms),
                 Err(error) if !error.is_transient() => return error,
                 _ => {}
             }
@@ -187,10 +206,14 @@ impl<'a> Reader<'a> {
     }
 
     async fn has_transactions(&self) -> Result<bool, CommandError> {
+        Ok(must_align(&self.listed().await?))
+    }
+
+    async fn listed(&self) -> Result<v1::NamespaceInfo, CommandError> {
         let listed = self.client.cluster().namespaces().await;
-        let all = listed.map_err(cluster_error)?.namespaces;
-        let found = all.iter().find(|it| it.name == self.namespace.name());
-        found.map(must_align).ok_or_else(deleted)
+        let mut all = listed.map_err(cluster_error)?.namespaces.into_iter();
+        all.find(|it| it.name == self.namespace.name())
+            .ok_or_else(deleted)
     }
 
     /// Adds each copy's records up to its position in `ends`, and up to `until_ms`. An unavailable shard does not stop

@@ -6,7 +6,7 @@ use crate::commands::client::public_address;
 use crate::commands::exit::{CommandError, Exit};
 use crate::commands::output::Progress;
 use crate::commands::restore::orphans::send_orphans;
-use crate::commands::restore::parts::FileParts;
+use crate::commands::restore::parts::{FileParts, join_increments};
 use crate::commands::restore::{CONCURRENT_SHARDS, failed};
 use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
@@ -100,7 +100,7 @@ impl<'a> Transfer<'a> {
         let parts = FileParts::new(source.files.clone());
         let (findings, limiter) = (parts.findings(), self.limiter.clone());
         let skipped_versions = self.skipped_versions;
-        let parts = stream::iter(parts).then(move |mut part| {
+        let parts = stream::iter(join_increments(parts)).then(move |mut part| {
             if part.end {
                 part.skipped_versions = skipped_versions;
             }

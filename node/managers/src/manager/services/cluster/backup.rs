@@ -8,16 +8,20 @@ use super::grants::check_level;
 use crate::manager::services::tables::TablesAccess;
 use crate::raft::TablesView;
 use bytes::{Bytes, BytesMut};
-use futures::Stream;
-use std::collections::BTreeMap;
+use futures::{Stream, StreamExt, stream};
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::time::Duration;
 use tonic::{Status, Streaming};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::SHARDS_MAX;
-use understudy_proto::limits::{COMMAND_BYTES_MAX, LIST_BYTES_MAX};
-use understudy_proto::v1::{self, RestoreTablesRequest, RestoreTablesResponse, TablesPart};
-use understudy_proto::{Epoch, Incarnation, NamespaceId, NodeId, ProcessId, Revision, ShardId};
+use understudy_proto::limits::{COMMAND_BYTES_MAX, RESTORED_TABLES_BYTES_MAX};
+use understudy_proto::v1::{
+    self, ReadTablesRequest, RestoreTablesRequest, RestoreTablesResponse, TablesPart,
+};
+use understudy_proto::{
+    ClientId, Epoch, Incarnation, NamespaceId, NodeId, ProcessId, Revision, ShardId,
+};
 use understudy_protocol::control::message;
 use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::tables::access::Administrator;
@@ -25,35 +29,91 @@ use understudy_protocol::tables::{Command, RestoreStep, RestoredReplica, SavedTa
 use understudy_wire::to_store_id;
 
 const PART_BYTES: usize = 1024 * 1024;
+/// The number of sessions that are read at once. The tables are locked meanwhile.
+const PAGE_SESSIONS: usize = 100_000;
 /// The size of the namespaces in one command. The rest is for the replicas' process ids, and for field names.
 const STEP_BYTES_MAX: usize = COMMAND_BYTES_MAX - 128 * 1024;
 
 pub(super) type Parts = Pin<Box<dyn Stream<Item = Result<TablesPart, Status>> + Send>>;
 
-/// Streams the encoded tables in parts. `namespace_ids` selects the namespaces.
-pub(super) fn read(view: &TablesView, namespace_ids: Vec<u64>) -> Parts {
-    let namespace_ids = namespace_ids.into_iter().map(NamespaceId).collect();
-    let saved = view.with(|tables| tables.saved(&namespace_ids));
-    let mut namespaces: Vec<u64> = saved.namespaces.iter().map(|it| it.id.0).collect();
-    let mut rest = Bytes::from(message::encode(&saved));
-    let refused = check_size(rest.len()).err();
-    let mut too_large = refused.map_or_else(String::new, |failure| failure.message);
-    let mut parts = Vec::new();
-    while !rest.is_empty() {
-        parts.push(Ok(TablesPart {
-            part: rest.split_to(rest.len().min(PART_BYTES)),
-            namespaces: std::mem::take(&mut namespaces),
-            too_large: std::mem::take(&mut too_large),
-        }));
+/// Streams the encoded tables in parts: all at once, in pages, or only their changes.
+pub(super) fn read(view: TablesView, request: ReadTablesRequest) -> Parts {
+    if request.checks_only {
+        return Box::pin(stream::empty());
     }
-    Box::pin(futures::stream::iter(parts))
+    let ids = |ids: &[u64]| BTreeSet::from_iter(ids.iter().copied().map(NamespaceId));
+    let (selected, known) = (ids(&request.namespaces), ids(&request.since_namespaces));
+    let page_sessions = match request.takes_updates {
+        true => PAGE_SESSIONS,
+        false => usize::MAX,
+    };
+    let (mut first, saved) = view.with(|tables| {
+        let existing = selected
+            .iter()
+            .filter(|id| tables.namespace(**id).is_some());
+        let mut first = TablesPart {
+            namespaces: existing.map(|id| id.0).collect(),
+            ..TablesPart::default()
+        };
+        let mut update = None;
+        if request.takes_updates {
+            first.revision = tables.revision().0;
+            first.wrong_clock_revision = tables.wrong_clock_revision().0;
+            let since = (request.since_revision > 0).then_some(Revision(request.since_revision));
+            update = since.and_then(|since| tables.saved_since(&selected, (since, &known)));
+        }
+        let whole = || tables.saved_page(&selected, page_sessions);
+        (first, update.ok_or_else(|| Box::new(whole())))
+    });
+    let (encoded, continues_after) = match saved {
+        Ok(update) => {
+            first.begins_update = true;
+            (message::encode(&update), None)
+        }
+        Err(whole) => (message::encode(&whole), page_end(&whole, page_sessions)),
+    };
+    // The operator must learn this now, and not after the cluster is lost.
+    if let Err(refused) = check_size("part", encoded.len()) {
+        first.too_large = refused.message;
+    }
+    let pages = std::iter::successors(
+        Some((to_parts(first, encoded), continues_after)),
+        move |(_, after)| {
+            let after = (*after)?;
+            let update = view.with(|tables| tables.sessions_after(after, PAGE_SESSIONS));
+            let first = TablesPart {
+                begins_update: true,
+                ..TablesPart::default()
+            };
+            let parts = to_parts(first, message::encode(&update));
+            Some((parts, page_end(&update.tables, PAGE_SESSIONS)))
+        },
+    );
+    Box::pin(stream::iter(pages.flat_map(|(parts, _)| parts)).map(Ok))
 }
 
-/// Checks that a restore could accept tables of this size. The operator must learn that now, and not after the cluster is lost.
-fn check_size(bytes: usize) -> Result<(), Failure> {
-    match bytes <= LIST_BYTES_MAX {
+/// Returns the last client of a full page.
+fn page_end(page: &SavedTables, page_sessions: usize) -> Option<ClientId> {
+    let (client, _) = page.sessions.get(page_sessions - 1)?;
+    Some(*client)
+}
+
+/// Splits one document. `first` has the other fields of its first part.
+fn to_parts(mut first: TablesPart, encoded: Vec<u8>) -> Vec<TablesPart> {
+    let (mut rest, mut parts) = (Bytes::from(encoded), Vec::new());
+    while !rest.is_empty() {
+        parts.push(TablesPart {
+            part: rest.split_to(rest.len().min(PART_BYTES)),
+            ..std::mem::take(&mut first)
+        });
+    }
+    parts
+}
+
+fn check_size(field: &str, bytes: usize) -> Result<(), Failure> {
+    match bytes <= RESTORED_TABLES_BYTES_MAX {
         true => Ok(()),
-        false => Err(Failure::too_large("part", bytes, LIST_BYTES_MAX)),
+        false => Err(Failure::too_large(field, bytes, RESTORED_TABLES_BYTES_MAX)),
     }
 }
 
@@ -88,8 +148,6 @@ pub(super) struct RestoredTables {
     /// The revision that identifies a restore in progress, or zero in the first call.
     restore: Revision,
     tables: SavedTables,
-    /// The encoded size of the tables.
-    bytes: usize,
     shards: BTreeMap<ShardId, RestoredReplica>,
     with_grants: bool,
 }
@@ -121,7 +179,6 @@ impl RestoredTables {
             request_id,
             restore,
             tables,
-            bytes: bytes.len(),
             shards,
             with_grants,
         })
@@ -160,7 +217,6 @@ impl RestoredTables {
                 ..RestoreTablesResponse::default()
             });
         }
-        check_size(self.bytes)?;
         let admin = match self.with_grants {
             true => Some(admin?),
             false => None,
@@ -215,10 +271,7 @@ pub(super) fn decode_tables(base: &[u8], newest: &[u8]) -> Result<SavedTables, F
 
 /// Appends a part to `bytes`, unless that exceeds the size limit.
 pub(super) fn append_part(field: &str, bytes: &mut BytesMut, part: &[u8]) -> Result<(), Failure> {
-    let length = bytes.len() + part.len();
-    if length > LIST_BYTES_MAX {
-        return Err(Failure::too_large(field, length, LIST_BYTES_MAX));
-    }
+    check_size(field, bytes.len() + part.len())?;
     bytes.extend_from_slice(part);
     Ok(())
 }

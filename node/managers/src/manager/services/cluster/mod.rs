@@ -8,6 +8,7 @@ mod feature_level;
 mod forced_promotion;
 mod grants;
 mod leader;
+pub(in crate::manager) mod log_holds;
 mod lost_stores;
 mod namespace_restore;
 mod namespaces;
@@ -79,8 +80,7 @@ impl Cluster for ClusterServer {
     ) -> Result<Response<backup::Parts>, Status> {
         let timeout = call_timeout(&request);
         let view = self.access.view(false, timeout).await?;
-        let namespaces = request.into_inner().namespaces;
-        Ok(Response::new(backup::read(&view, namespaces)))
+        Ok(Response::new(backup::read(view, request.into_inner())))
     }
 
     async fn restore_tables(

@@ -62,6 +62,8 @@ pub(super) fn status(observed: &Observed<'_>, degraded: &Degraded) -> StatusResp
         shards_degraded: degraded.shards() as u64,
         degraded_links: links,
         transactions_in_doubt: transactions_in_doubt(observed),
+        log_holds: super::log_holds::list_holds(tables),
+        last_backup_age_ms: tables.last_backup_age_ms(),
         ..StatusResponse::default()
     }
 }

@@ -36,6 +36,26 @@ impl Settings<'_> {
         req: ChangeSettingsRequest,
         timeout: Duration,
     ) -> Result<SettingsResponse, Failure> {
+        let kinds = [
+            req.change.is_some(),
+            req.hold_logs.is_some(),
+            req.record_backup.is_some(),
+        ];
+        if kinds.iter().filter(|is_set| **is_set).count() > 1 {
+            let why = "only one of change, hold_logs and record_backup may be set";
+            return Err(Failure::field("change", why));
+        }
+        if let Some(hold) = req.hold_logs {
+            let held = Some(super::log_holds::change(self.0, hold, timeout).await?);
+            let response = self.0.group.stale()?.with(|tables| self.response(tables));
+            return Ok(SettingsResponse { held, ..response });
+        }
+        if let Some(backup) = req.record_backup {
+            let view = self.0.view(false, timeout).await?;
+            let command = view.with(|tables| tables.record_backup(backup.took_ms));
+            self.0.commit(None, command, timeout).await?;
+            return Ok(view.with(|tables| self.response(tables)));
+        }
         let requested = req.change.unwrap_or_default();
         if requested.reset_clock {
             let others = v1::SettingsChange {
@@ -48,6 +68,9 @@ impl Settings<'_> {
                     "reset_clock cannot be combined with another setting",
                 ));
             }
+            let view = self.0.view(false, timeout).await?;
+            let record = view.with(Tables::record_wrong_clock);
+            self.0.commit(None, record, timeout).await?;
             self.0
                 .commit(req.request_id, request_reset(), timeout)
                 .await?;
@@ -131,12 +154,20 @@ impl Settings<'_> {
                 election_timeout_max_ms: ms(own.election_timeout_max),
             }),
             revision: tables.settings().revision.0,
+            held: None,
         }
     }
 }
 
 /// Describes the change for the audit log.
 pub(super) fn describe_change(req: &ChangeSettingsRequest) -> String {
+    if let Some(hold) = &req.hold_logs {
+        let verb = if hold.duration_ms == 0 { "drop" } else { "set" };
+        return format!("{verb} the log hold {}", hold.name);
+    }
+    if req.record_backup.is_some() {
+        return "record a complete backup".to_string();
+    }
     let requested = req.change.unwrap_or_default();
     let values = [
         ("heartbeat_interval_ms", requested.heartbeat_interval_ms),
