@@ -68,6 +68,8 @@ SLOW_SUITES = [
     Part("transactions", Lane.TESTS, "build_tools"),
     Part("failure_states", Lane.TESTS, "build_tests"),
     Part("shop", Lane.TESTS, "build_program"),
+    Part("long-chain", Lane.TESTS, "build_program"),
+    Part("object-storage", Lane.TESTS, "build_program"),
     Part("stubs", Lane.TESTS, "build_program"),
     Part("systems", Lane.TESTS, "build_tools"),
     Part("runtimes", Lane.TESTS, "build_program"),

@@ -36,7 +36,7 @@ gone() { # PATHS
 # The directory has none of the packages that ours depends on.
 run_dpkg() { dpkg --root="$root" --force-script-chrootless --force-depends "$@" >"$work/told" 2>&1 || fail "$(cat "$work/told")"; }
 settings=(/etc/understudy/{manager,node,agent}.toml)
-units=(understudy-{manager,node,agent}.service)
+units=(understudy-{manager,node,agent}.service understudy-backup@.{service,timer})
 
 after='after the installation'
 mkdir -p "$root/var/lib/dpkg/"{info,updates,triggers}
@@ -63,6 +63,7 @@ bash "$here/test-transfer.sh" "$program"
 if command -v systemd-analyze >/dev/null; then
     # The services are ordered relative to these units. For an unknown key, systemd-analyze only warns, and exits with status 0.
     cp /usr/lib/systemd/system/*.{target,slice} "$root/usr/lib/systemd/system/"
+    install -D /bin/sh "$root/bin/sh" # for the uploads of backups
     told=$(systemd-analyze verify --man=no --root="$root" "${units[@]}" 2>&1) || fail "systemd refuses the units: $told"
     [[ -z $told ]] || fail "systemd warns of the units: $told"
 else

@@ -271,3 +271,25 @@ tests:
         exp_samples:
           - {labels: '{alertname="UnderstudySitesMissing"}', value: 1}
       - {eval_time: 22m, exp_samples: [], expr: *firing }
+
+  - name: backups every minute stop
+    interval: 1m
+    input_series:
+      - {series: 'understudy_last_backup_age_seconds{instance="m1"}', values: 60-0.25x200 60+60x30}
+    promql_expr_test:
+      - {eval_time: 208m, exp_samples: [], expr: *firing }
+      - eval_time: 215m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="UnderstudyBackupOld"}', value: 1}
+
+  - name: a nightly backup is missing
+    interval: 5m
+    input_series:
+      - {series: 'understudy_last_backup_age_seconds{instance="m1"}', values: 0+300x330}
+    promql_expr_test:
+      - {eval_time: 25h, exp_samples: [], expr: *firing }
+      - eval_time: 27h
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="UnderstudyBackupOld"}', value: 1}

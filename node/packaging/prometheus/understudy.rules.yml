@@ -336,6 +336,19 @@ groups:
           description: "`understudy cluster status` names the server. Check its time synchronisation."
           manual: "operate/repair/machines.md: A wrong clock"
 
+      # The limit is 26 hours, or 10 minutes if the last two days had more than 100 backups.
+      - alert: UnderstudyBackupOld
+        expr: >-
+          min(understudy_last_backup_age_seconds) > 26 * 3600
+          or (min(understudy_last_backup_age_seconds) > 600 and max(resets(understudy_last_backup_age_seconds[2d])) > 100)
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The last complete backup is older than usual"
+          description: "Losing the cluster would lose all later writes. Read the log of the backup job, unless it is making a full backup."
+          manual: "operate/backup.md: A backup every minute"
+
       - alert: UnderstudyCertificateEndsSoon
         expr: understudy_condition{name="certificate"} == 1
         for: 1h
