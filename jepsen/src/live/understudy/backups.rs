@@ -114,21 +114,33 @@ impl Understudy {
         let mut command = Command::new(&self.plan.binary);
         command.args(arguments).arg(last);
         command.args(["--endpoints", &endpoints]);
-        // Like the servers, the command must not use the settings of the operator's own cluster.
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("UNDERSTUDY_") {
-                command.env_remove(name);
-            }
-        }
-        command.stdin(Stdio::null()).kill_on_drop(true);
-        let what = format!("understudy {}", arguments.join(" "));
-        let output = timeout(COMMAND_TIMEOUT, command.output()).await;
-        let output = output.with_context(|| format!("{what} did not finish in time"))?;
-        let output = output.with_context(|| format!("cannot run {what}"))?;
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{what}: {}", stderr.trim());
-        Ok(output.stdout)
+        run(command, arguments).await
     }
+
+    /// Runs a command that needs no cluster.
+    pub(super) async fn run_offline(&self, arguments: &[&str]) -> anyhow::Result<Vec<u8>> {
+        let mut command = Command::new(&self.plan.binary);
+        command.args(arguments);
+        run(command, arguments).await
+    }
+}
+
+/// Returns the output of a command that succeeds. `arguments` describe it in errors.
+async fn run(mut command: Command, arguments: &[&str]) -> anyhow::Result<Vec<u8>> {
+    // Like the servers, the command must not use the settings of the operator's own cluster.
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("UNDERSTUDY_") {
+            command.env_remove(name);
+        }
+    }
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    let what = format!("understudy {}", arguments.join(" "));
+    let output = timeout(COMMAND_TIMEOUT, command.output()).await;
+    let output = output.with_context(|| format!("{what} did not finish in time"))?;
+    let output = output.with_context(|| format!("cannot run {what}"))?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{what}: {}", stderr.trim());
+    Ok(output.stdout)
 }
 
 fn check_total(balances: &[i64]) -> anyhow::Result<()> {

@@ -1,5 +1,6 @@
 //! Executes the marketplace's operations with the client library.
 
+use super::backups::{Transfer, now_ms};
 use super::scale::{PROFILE_BYTES, Scale};
 use super::workload::numbers;
 use crate::checker::history::Value;
@@ -13,6 +14,7 @@ use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 use understudy_client::{Error, Namespace, Object, Settings, Write};
 
@@ -21,7 +23,7 @@ pub const SHOP: &str = "shop";
 pub const PRICES: &str = "price/";
 const ACCOUNTS: &str = "account/";
 const JOBS: &str = "job/";
-const FEES: &str = "fees";
+pub const FEES: &str = "fees";
 const VISITS: &str = "visits";
 pub const COUNT: &str = "count";
 const ACCOUNTS_PER_REQUEST: usize = 100;
@@ -35,6 +37,8 @@ pub struct Shopper {
     queue: String,
     /// Counts the operations of all clients, and so gives each a unique number.
     operations: Arc<AtomicU64>,
+    /// The transfers of all clients.
+    transfers: Arc<Mutex<Vec<Transfer>>>,
     /// The acknowledged transfers whose idempotency keys are still promised, oldest first.
     promised: VecDeque<(Instant, u64, Value)>,
     _client: understudy_client::Client,
@@ -58,6 +62,7 @@ impl Shopper {
         endpoints: Vec<String>,
         number: usize,
         operations: Arc<AtomicU64>,
+        transfers: Arc<Mutex<Vec<Transfer>>>,
     ) -> Result<Shopper, Error> {
         let client = connect(&endpoints, scale).await?;
         Ok(Shopper {
@@ -67,6 +72,7 @@ impl Shopper {
             shop: client.namespace(SHOP),
             queue: format!("{JOBS}{{{number}}}"),
             operations,
+            transfers,
             promised: VecDeque::new(),
             _client: client,
         })
@@ -138,11 +144,21 @@ impl Shopper {
                 .put(format!("{PRICES}{}", op.value), number.to_string()),
             _ => return self.read_counts().await.map_err(fail),
         };
-        check_written(&self.shop, op, write.send().await)?;
-        if op.f == "transfer" {
-            self.promised.push_back((began, number, op.value.clone()));
+        let sent_ms = now_ms();
+        let written = check_written(&self.shop, op, write.send().await);
+        if let ("transfer", &[from, to, amount]) = (op.f, &numbers(&op.value)[..]) {
+            let transfer = Transfer {
+                from: from as usize,
+                to: to as usize,
+                amount,
+                sent_ms,
+                acknowledged_ms: written.is_ok().then(now_ms),
+            };
+            self.transfers.lock().await.push(transfer);
+            self.promised
+                .extend(written.is_ok().then(|| (began, number, op.value.clone())));
         }
-        Ok(op.value.clone())
+        written.map(|_| op.value.clone())
     }
 
     async fn read_counts(&self) -> Result<Value, Error> {

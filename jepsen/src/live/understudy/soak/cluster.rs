@@ -1,19 +1,20 @@
 //! The marketplace's cluster as a system under test: Understudy in three zones, with scaled settings.
 
-use super::audit;
+use super::backups::Transfer;
 use super::client::{SHOP, Shopper};
 use super::mirror::Prices;
 use super::resources::{Resources, SAMPLES_PER_DAY};
 use super::scale::{CACHE_MIB, DAYS, Scale, WRITE_BUFFER_MIB};
+use super::{audit, backups};
 use crate::faults::PlannedFault;
 use crate::process::Start;
 use crate::system::{Client, Guarantees, Host, Member, Role, System};
 use crate::understudy::inspect::compare_replicas;
-use crate::understudy::{COPIES, ClusterPlan, Mode, Understudy};
+use crate::understudy::{COPIES, ClusterPlan, Mode, NAMESPACE, Understudy};
 use crate::workload::{Interface, Workload};
 use crate::{Lane, note, report};
 use anyhow::Context;
-use futures::future::{BoxFuture, join};
+use futures::future::{BoxFuture, join3};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -30,6 +31,9 @@ pub struct Cluster {
     scale: Scale,
     servers: Arc<Understudy>,
     operations: Arc<AtomicU64>,
+    transfers: Arc<Mutex<Vec<Transfer>>>,
+    /// The directory of the newest backup.
+    backup: OnceLock<String>,
     /// The origin of the history's clock.
     began: OnceLock<Instant>,
     /// Set when the workload ends. The strings are the findings of the audits.
@@ -59,6 +63,8 @@ impl Cluster {
             scale,
             servers: Arc::new(servers.across_shards(true)),
             operations: Arc::default(),
+            transfers: Arc::default(),
+            backup: OnceLock::new(),
             began: OnceLock::new(),
             observed: Mutex::default(),
         }
@@ -66,7 +72,8 @@ impl Cluster {
 
     async fn shopper(&self, number: usize) -> anyhow::Result<Shopper> {
         let endpoints = self.servers.endpoints()?;
-        Ok(Shopper::new(self.scale, endpoints, number, self.operations.clone()).await?)
+        let (operations, transfers) = (self.operations.clone(), self.transfers.clone());
+        Ok(Shopper::new(self.scale, endpoints, number, operations, transfers).await?)
     }
 
     async fn measure(&self) -> anyhow::Result<Resources> {
@@ -159,6 +166,9 @@ impl System for Cluster {
     fn prepare(self: Arc<Self>, hosts: Vec<Host>) -> BoxFuture<'static, anyhow::Result<()>> {
         Box::pin(async move {
             self.servers.clone().prepare(hosts).await?;
+            // Only the hold of the backups keeps the ledger's logs from one backup to the next.
+            let alter = ["namespace", "alter", "--log-age-ms=1000"];
+            self.servers.run_command(&alter, NAMESPACE).await?;
             self.servers.make_namespace(SHOP, SHOP_SHARDS).await
         })
     }
@@ -180,14 +190,16 @@ impl System for Cluster {
         Box::pin(async {
             let mut prices = Prices::new(self.servers.admin_client()?.namespace(SHOP));
             let audits = audit::run(&self.servers, self.scale);
-            let (resources, findings) = tokio::select! {
-                (resources, findings) = join(self.measure(), audits) => (resources?, findings),
+            let backups = backups::take(&self.servers, self.scale, store);
+            let (resources, findings, backup) = tokio::select! {
+                (resources, findings, backup) = join3(self.measure(), audits, backups) => (resources?, findings, backup?),
                 () = prices.follow(None) => unreachable!("the mirror has no end"),
             };
             std::fs::write(
                 store.join(report::CURVES),
                 serde_json::to_vec(&resources.curves())?,
             )?;
+            self.backup.get_or_init(|| backup);
             *self.observed.lock().await = Some((resources, prices, findings));
             Ok(())
         })
@@ -223,6 +235,9 @@ impl System for Cluster {
             findings.extend(self.servers.inspect().await?);
             let client = self.servers.admin_client()?;
             findings.extend(compare_replicas(client, SHOP, SHOP_SHARDS, COPIES as usize - 1).await);
+            let backup = self.backup.get().context("no backup was made")?;
+            let transfers = self.transfers.lock().await;
+            findings.extend(backups::check(&self.servers, self.scale, backup, &transfers).await?);
             Ok(findings)
         })
     }

@@ -51,7 +51,7 @@ impl Scale {
         u64::from(self.rate) * self.day().as_secs() / 4
     }
 
-    /// The log of the fee account's shard turns over about ten times a day, and the ledger's other logs at least once.
+    /// The limit by size. The ledger's logs also have a limit of one second by age.
     pub fn log_bytes(self) -> u64 {
         (self.accounts() * 128).max(256 * 1_024)
     }
