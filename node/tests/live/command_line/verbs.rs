@@ -403,6 +403,8 @@ async fn the_cluster_is_shown_and_run() {
             "problems",
             "shards_below_min_in_sync",
             "transactions_in_doubt",
+            "log_holds",
+            "last_backup_age_ms",
             "nodes_total",
             "namespaces",
             "shards_total",
