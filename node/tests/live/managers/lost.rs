@@ -146,6 +146,15 @@ async fn nodes_that_run_follow_managers_that_were_recovered_twice_from_one_dir()
             lost.client = control_client(lost.cluster.endpoints()).await.unwrap();
             // Without other replicas, a primary depends on the managers' lease alone.
             lost.write("alone", &format!("{id}/{round}")).await;
+            // The next recovery learns the used ids from the nodes, which may serve before they know this one.
+            let polling = Polling::every_ms(50, START_TIMEOUT);
+            let knows_id = |node: &String| {
+                let tables = load_tables(&lost.dir(node)).unwrap_or_default();
+                tables.managers.contains(&id)
+            };
+            while !lost.nodes().iter().any(knows_id) {
+                pause!(polling, "a node learns of manager {id}");
+            }
         }
     }
 }
