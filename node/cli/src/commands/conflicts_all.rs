@@ -262,7 +262,7 @@ impl Tally {
         self.has_unavailable |= error.exit == Exit::Unavailable;
         self.has_unknown |= error.exit == Exit::Unknown;
         if self.failed <= REPORTED_MAX {
-            note!("{}", one_line(&error.to_string()));
+            note!("{}", one_line(&format!("{error:#}")));
         }
     }
 

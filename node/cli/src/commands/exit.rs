@@ -274,9 +274,10 @@ pub fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
+/// The alternate form, `{:#}`, has one line, for lists of errors.
 impl fmt::Display for CommandError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let one_line = matches!(self.exit, Exit::Usage | Exit::NotFound);
+        let one_line = f.alternate() || matches!(self.exit, Exit::Usage | Exit::NotFound);
         let (why_prefix, todo_prefix) = match one_line {
             true => (": ", "; "),
             false => ("\nwhy: ", "\nto do: "),

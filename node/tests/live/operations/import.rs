@@ -190,6 +190,28 @@ async fn no_line_of_an_edited_file_runs_twice() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_line_that_a_session_can_no_longer_run_is_reported_by_every_repetition() {
+    let (cluster, _dir) = start(1, "--shards 1 --dedup-entries 10").await;
+    let command = with_session(&cluster);
+    let (_, id) = command.rsplit_once(' ').unwrap();
+    let input = |second: &str| credit("b", 1) + second + &credits("a/", 100);
+    feed(&cluster, &command, &input("{invalid}\n"), 1);
+    let (third_line, polling) = (
+        format!("add a/0 1 --request-id {}3", &id[..id.len() - 1]),
+        Polling::every_ms(200, TIMEOUT),
+    );
+    while try_run(&cluster, &third_line, "").status != 6 {
+        pause!(polling, "the shard still has the third line's outcome");
+    }
+    for _ in 0..2 {
+        let repeated = feed(&cluster, &command, &input(&credit("late", 1)), 6);
+        assert_eq!(summary(&repeated)["duplicates"], 101);
+    }
+    assert!(objects(&cluster, "late").is_empty());
+}
+
 /// Earlier releases sent each line under its sequence number, and nothing else.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
@@ -280,7 +302,13 @@ const ADVICE: &[Advice] = &[
     (("", "key;value\nk;1.250\nk2;2,5"), 1, "without the point", ("", "key;value\nk;1250"), "k=1250 k2=2.5"),
     (("", "key;value\nk2;2,5\nk;1.250"), 1, "in quotes as it is", ("", "key;value\nk2;2,5\nk;\"1.250\""), "k=1.250 k2=2.5"),
     (("", "key;value\nk;1,250\nk2;2.5"), 1, "without the comma", ("", "key;value\nk;1250"), "k=1250 k2=2.5"),
-    (("", "key\tvalue\nk\t1,250"), 1, "with a point", ("", "key\tvalue\nk\t1.250"), "k=1.250"),
+    (("", "key\tvalue\nk\t1,250"), 1, "add a 0", ("", "key\tvalue\nk\t1,2500"), "k=1.2500"),
+    (("", "key;value\nk2;2,5\nk;1.250"), 1, "add a 0", ("", "key;value\nk2;2,5\nk;1.2500"), "k=1.2500 k2=2.5"),
+    ((" --key key", r#"{"op": "add", "key": "k", "delta": 2}"#), 1, "without --key", ("", r#"{"op": "add", "key": "k", "delta": 2}"#), "k=#2"),
+    (
+        ("", "{\"key\": \"k\", \"value\": \"x\"}\n{\"op\": \"add\", \"key\": \"k\", \"delta\": 2}"),
+        1, "line 2: the operation cannot run on the object as it is (", ("", r#"{"key": "k", "value": {"counter": 2}}"#), "k=#2",
+    ),
     ((" --counter n", "key,N\nk,2.50"), 1, "in cents", (" --counter n", "key,N\nk,250"), "k.N=#250"),
     ((" --counter m", "key,n\nk,2"), 0, "no object has", (" --counter n", "key,n\nk,2"), "k.n=#2"),
     (("", "key,value,ttl\nk,1,60"), 0, "`ttl_ms`", ("", "key,value,ttl_ms\nk,1,6000000"), "k=1"),

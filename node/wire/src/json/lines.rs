@@ -29,12 +29,15 @@ pub enum Line {
 
 /// Parses a line. The error says what is wrong with it.
 pub fn parse(text: &str) -> Result<Line, String> {
-    let value: Value =
-        serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
-    match value {
+    match serde_json::from_str(text).map_err(|error| invalid_json(&error))? {
         Value::Object(map) => parse_fields(map.into()),
         _ => Err("has to be an object, {...}".to_string()),
     }
+}
+
+/// Describes an error in one line of a file. The caller adds the line's number.
+fn invalid_json(error: &serde_json::Error) -> String {
+    format!("invalid JSON: {error}").replace(" at line 1 column ", " at column ")
 }
 
 /// Like `parse`, for a line that is already a JSON object.

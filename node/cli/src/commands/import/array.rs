@@ -2,7 +2,7 @@
 //!
 //! Elements are split by brackets and quotes alone, so an invalid element does not affect the others.
 
-use super::entries::{ENTRY_BYTES_MAX, Entry, ReadError, text, too_long};
+use super::entries::{ENTRY_BYTES_MAX, Entry, Kind, ReadError, decode};
 use std::io::{self, BufRead};
 
 pub struct Array<R> {
@@ -46,7 +46,7 @@ impl<R: BufRead> Array<R> {
         self.input.consume(1);
         for number in 1.. {
             let next = self.element().map_err(|error| (self.line, error))?;
-            let (line, text) = match next {
+            let entry = match next {
                 None => {
                     let why = format!(
                         "the array that begins in line {start_line} has no end: the file is truncated"
@@ -54,20 +54,19 @@ impl<R: BufRead> Array<R> {
                     return Err((self.line, io::Error::other(why)));
                 }
                 Some(Next::End) => break,
-                Some(Next::Empty { line }) => (
+                Some(Next::Empty { line }) => Entry {
+                    number,
                     line,
-                    Err("an element is missing before a comma".to_string()),
-                ),
+                    kind: Kind::Object,
+                    ops: Err("an element is missing before a comma".to_string()),
+                },
                 Some(Next::Element {
                     line,
-                    too_large: true,
-                    ..
-                }) => (line, Err(too_long())),
-                Some(Next::Element {
-                    line, text: bytes, ..
-                }) => (line, text(bytes)),
+                    text,
+                    too_large,
+                }) => Entry::parse(number, line, decode(text, too_large), key),
             };
-            if !emit(Entry::parse(number, line, text, key)) {
+            if !emit(entry) {
                 return Ok(());
             }
         }

@@ -9,12 +9,13 @@ use super::cells::Quotes;
 use super::counters::Counters;
 use super::expiry::is_expiry_field;
 use super::fields::{KEY_SEPARATOR, fields, key_names};
-use super::foreign;
+use super::foreign::{self, Fields, is_text};
 use super::table::{self, Format, VALUE, object_ops};
 use crate::commands::unfinished::reject_unfinished;
 use bytes::Bytes;
 use prost::Message;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::io::{self, BufRead, Read};
 use std::sync::Arc;
 use tokio::runtime::Handle;
@@ -24,6 +25,9 @@ use understudy_wire::json::{Line, parse};
 
 /// A longer entry cannot fit into a request, so it is not buffered.
 pub const ENTRY_BYTES_MAX: usize = 8 * understudy_proto::limits::REQUEST_BYTES_MAX;
+
+const OWN_FORMAT: &str = "is in the format of `export` or `txn`, which --key would misread; unless an earlier import has run this line, \
+    import it without --key";
 
 #[derive(Debug)]
 pub struct Entry {
@@ -48,15 +52,53 @@ pub enum Kind {
     Ambiguous { count: u64 },
 }
 
+/// A line or an element of an array.
+pub type Text = Result<String, Unreadable>;
+
+/// The reason why bytes are not the text of an entry, with their lossy decoding.
+#[derive(Debug)]
+pub enum Unreadable {
+    NotUtf8(String),
+    /// Has only the beginning.
+    TooLong(String),
+}
+
+impl fmt::Display for Unreadable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Unreadable::NotUtf8(_) => f.write_str(
+                "is not UTF-8: save the file as UTF-8, and write binary as {\"base64\": \"...\"}",
+            ),
+            Unreadable::TooLong(_) => f.write_str(&too_long()),
+        }
+    }
+}
+
+/// Decodes UTF-8. If `is_too_long`, `bytes` is only the beginning.
+pub fn decode(bytes: Vec<u8>, is_too_long: bool) -> Text {
+    let lossy = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    match is_too_long {
+        true => Err(Unreadable::TooLong(lossy(&bytes[..bytes.len().min(4_096)]))),
+        false => String::from_utf8(bytes).map_err(|it| Unreadable::NotUtf8(lossy(it.as_bytes()))),
+    }
+}
+
+pub fn too_long() -> String {
+    format!("is longer than {ENTRY_BYTES_MAX} bytes")
+}
+
 impl Entry {
     /// Parses the text of a JSON object, or passes on the reason why there is no text.
-    pub fn parse(number: u64, line: u64, text: Result<String, String>, key: Option<&str>) -> Entry {
-        let parsed = text.as_deref().map_err(String::clone);
-        let (kind, ops) = match parsed.and_then(|text| parse_json(text, key)) {
-            Ok((kind, ops)) => (kind, Ok(ops)),
-            Err(why) if key.is_none() && text.as_deref().is_ok_and(has_if_field) => {
-                (Kind::Condition, Err(why))
+    pub fn parse(number: u64, line: u64, text: Text, key: Option<&str>) -> Entry {
+        let (parsed, text) = match &text {
+            Ok(text) => (parse_json(text, key), text),
+            Err(why @ (Unreadable::NotUtf8(lossy) | Unreadable::TooLong(lossy))) => {
+                (Err(why.to_string()), lossy)
             }
+        };
+        let (kind, ops) = match parsed {
+            Ok((kind, ops)) => (kind, Ok(ops)),
+            Err(why) if key.is_none() && has_condition_field(text) => (Kind::Condition, Err(why)),
             Err(why) => (Kind::Object, Err(why)),
         };
         Entry {
@@ -68,10 +110,17 @@ impl Entry {
     }
 }
 
-/// Looks at the text alone, because the JSON may be invalid. Inside a JSON string, the quotes would be escaped.
-fn has_if_field(text: &str) -> bool {
-    let mut after_names = text.split("\"if\"").skip(1);
-    after_names.any(|rest| rest.trim_start().starts_with(':'))
+/// Looks for the field `if` or `bound`, in any case and with any quotes or none, because the JSON may be invalid. Inside a
+/// JSON string, double quotes would be escaped.
+fn has_condition_field(text: &str) -> bool {
+    let is_padding =
+        |c: char| c.is_whitespace() || "\"'`\u{2018}\u{2019}\u{201c}\u{201d}".contains(c);
+    let before_colons = text.rsplit(':').skip(1);
+    let mut names = before_colons.filter_map(|it| Some(it.rsplit_once(['{', ','])?.1));
+    names.any(|name| {
+        let name = name.trim_matches(is_padding);
+        name.eq_ignore_ascii_case("if") || name.eq_ignore_ascii_case("bound")
+    })
 }
 
 /// The command-line options that say how to read the file.
@@ -236,7 +285,7 @@ fn read_lines(
     mut lines: Lines<impl BufRead>,
     key: Option<&str>,
     first_line: u64,
-    buffered: Vec<Result<String, String>>,
+    buffered: Vec<Text>,
     emit: &mut dyn FnMut(Entry) -> bool,
 ) -> Result<(), ReadError> {
     let mut buffered = buffered.into_iter();
@@ -273,6 +322,16 @@ fn parse_json(text: &str, key: Option<&str>) -> Result<(Kind, Vec<v1::Op>), Stri
         let values = times.filter_map(|(name, time)| Some((Bytes::from(name), time?)));
         let values = values.chain([(Bytes::from(VALUE), value)]).collect();
         return Ok((Kind::Object, object_ops(&key, values, true)?));
+    }
+    if key == Some("key")
+        && let Ok(line) = parse(text)
+    {
+        let is_plain = |fields: &Fields| is_text(text, VALUE) && !fields.contains_key("pair");
+        match line {
+            Line::Condition(_) => return Ok((Kind::Condition, Vec::new())),
+            Line::Object(_) if parsed.as_ref().is_ok_and(is_plain) => {}
+            Line::Object(_) | Line::Op(_) => return Err(OWN_FORMAT.to_string()),
+        }
     }
     if let Some(key) = key {
         let ops = fields_to_ops(foreign::with_plain_key(text, parsed?, key)?, key)?;
@@ -311,24 +370,9 @@ fn fields_to_ops(
     object_ops(&key, values, is_plain)
 }
 
-/// Decodes UTF-8, or returns the error message.
-pub fn text(bytes: Vec<u8>) -> Result<String, String> {
-    String::from_utf8(bytes).map_err(|_| not_utf8())
-}
-
-fn not_utf8() -> String {
-    "is not UTF-8: save the file as UTF-8, and write binary as {\"base64\": \"...\"}".to_string()
-}
-
-pub fn too_long() -> String {
-    format!("is longer than {ENTRY_BYTES_MAX} bytes")
-}
-
 /// A line reader that accepts LF, CR LF and CR.
 pub struct Lines<R> {
     input: R,
-    /// The lossy decoding of the last line that was not valid UTF-8.
-    lossy: String,
     /// The last line ended with CR, so a following LF is part of that line break.
     after_cr: bool,
     /// The line breaks that ended the last line and the line before it.
@@ -340,7 +384,6 @@ impl<R: BufRead> Lines<R> {
     pub fn new(input: R) -> Lines<R> {
         Lines {
             input,
-            lossy: String::new(),
             after_cr: false,
             last_break: "",
             prior_break: "",
@@ -352,14 +395,9 @@ impl<R: BufRead> Lines<R> {
         self.prior_break
     }
 
-    /// Returns the lossy text of the line that was just rejected. It is empty if the line was too long.
-    pub fn take_lossy(&mut self) -> String {
-        std::mem::take(&mut self.lossy)
-    }
-
     /// Returns the next line, or `None` at the end. The inner error is for a line that is too long or not UTF-8. Never
     /// blocks for input beyond the line break.
-    pub fn line(&mut self) -> io::Result<Option<Result<String, String>>> {
+    pub fn line(&mut self) -> io::Result<Option<Text>> {
         let mut line = Vec::new();
         let mut is_long = false;
         let mut has_data = false;
@@ -378,10 +416,9 @@ impl<R: BufRead> Lines<R> {
             has_data |= !bytes.is_empty();
             let end = bytes.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
             let part = &bytes[..end.unwrap_or(bytes.len())];
-            is_long |= line.len() + part.len() > ENTRY_BYTES_MAX;
-            if !is_long {
-                line.extend_from_slice(part);
-            }
+            let room = ENTRY_BYTES_MAX - line.len();
+            is_long |= part.len() > room;
+            line.extend_from_slice(&part[..part.len().min(room)]);
             used += part.len() + usize::from(end.is_some());
             self.after_cr = end.is_some_and(|end| bytes[end] == b'\r');
             self.last_break = match (end.is_some(), self.after_cr) {
@@ -394,14 +431,7 @@ impl<R: BufRead> Lines<R> {
                 break;
             }
         }
-        Ok(match (has_data, is_long) {
-            (false, _) => None,
-            (true, true) => Some(Err(too_long())),
-            (true, false) => Some(String::from_utf8(line).map_err(|error| {
-                self.lossy = String::from_utf8_lossy(error.as_bytes()).into_owned();
-                not_utf8()
-            })),
-        })
+        Ok(has_data.then(|| decode(line, is_long)))
     }
 }
 

@@ -22,7 +22,7 @@ pub fn key_names(key: &str, exists: impl Fn(&str) -> bool) -> Vec<&str> {
 pub fn fields(text: &str) -> Result<BTreeMap<String, Option<Bytes>>, String> {
     // Validate first, so that the simple splitting below is correct.
     let valid = serde_json::from_str::<IgnoredAny>(text);
-    valid.map_err(|error| format!("no JSON object: {error}"))?;
+    valid.map_err(|error| format!("no JSON object: {error}").replace(" at line 1 ", " at "))?;
     let inside = text.trim().strip_prefix('{');
     let inside = inside.and_then(|text| text.strip_suffix('}'));
     let mut rest = inside.ok_or("no JSON object")?;

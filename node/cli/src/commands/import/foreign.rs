@@ -138,7 +138,7 @@ fn missing_key(fields: &Fields, key: &str) -> String {
 }
 
 /// Returns whether the field is a JSON string, whatever its text looks like.
-fn is_text(object: &str, name: &str) -> bool {
+pub fn is_text(object: &str, name: &str) -> bool {
     super::fields::raw_field(object, name).is_some_and(|value| value.starts_with('"'))
 }
 

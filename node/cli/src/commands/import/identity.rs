@@ -12,7 +12,8 @@
 //! - **A session's id**, from `session new`, gives line n the n-th sequence number, as in all releases. The idempotency
 //!   key then belongs to a *claim*: an earlier request that changes nothing, and whose content is a hash of the line.
 //!   The claim detects edits. A shard forgets all but the highest sequence numbers, and never runs those again. The
-//!   import keeps fewer lines open than a shard remembers. So a forgotten line with a claim has had its response.
+//!   import keeps fewer lines open than a shard remembers. So a forgotten line with a claim has had its response. The
+//!   exception is a line that got its claim only after it was forgotten. A *verdict* records which of the two applies.
 //!
 //! A cluster below feature level 11 has no idempotency keys. There, every import uses a session's id, without claims.
 
@@ -142,6 +143,15 @@ impl Identity {
             let id = self.keyed_id(self.id.sequence.0, job);
             claim.if_value(job.key.clone(), hash).request_id(id)
         })
+    }
+
+    /// Returns a request that stores whether a forgotten line had a claim. The shard refuses it after the opposite verdict.
+    pub fn verdict(&self, namespace: &Namespace, job: &Job, was_claimed: bool) -> Write {
+        let text = format!("import {} {} verdict", self.id, job.number);
+        let verdict = namespace.transaction().read(job.key.clone());
+        let verdict = verdict.if_value(job.key.clone(), format!("{text} {was_claimed}"));
+        let key = [text.as_bytes(), &job.key].concat();
+        verdict.request_id(RequestId::from_idempotency_key(&key))
     }
 
     /// Later releases must derive the same id, because they may repeat an import of this one.

@@ -6,8 +6,10 @@ use super::large_object;
 use super::window::SendWindow;
 use crate::commands::exit::{CommandError, Exit};
 use crate::commands::output::note;
+use crate::commands::show::failed_text;
 use crate::commands::write::cut_off;
 use prost::Message;
+use std::mem::take;
 use std::sync::Once;
 use understudy_client::{Error, Namespace, Outcome, Written, check, v1};
 use understudy_proto::failure::Reason;
@@ -77,7 +79,7 @@ impl Sender {
     /// Returns `None` if an earlier import has run the line, and the shard has forgotten its outcome.
     async fn run(
         &self,
-        job: Job,
+        mut job: Job,
         second: Vec<v1::Op>,
         is_stored: &mut bool,
     ) -> Result<Option<Written>, Error> {
@@ -93,15 +95,23 @@ impl Sender {
                 Err(error) => return Err(error),
             }
         }
-        let id = self.identity.request_id(&job);
-        let write = self.namespace.transaction().wire(job.ops, []);
+        let (id, ops) = (self.identity.request_id(&job), take(&mut job.ops));
+        let write = self.namespace.transaction().wire(ops, []);
         let first = match write
             .request_id(id)
             .key_is_unused(self.identity.is_new)
             .await
         {
-            Err(error) if was_claimed && is_forgotten(&error) && !self.identity.has_expired() => {
-                return Ok(None);
+            Err(error) if *is_stored && is_forgotten(&error) && !self.identity.has_expired() => {
+                return match self
+                    .identity
+                    .verdict(&self.namespace, &job, was_claimed)
+                    .await
+                {
+                    Ok(_) if was_claimed => Ok(None),
+                    Err(failed) if !is_reused(&failed) => Err(failed),
+                    _ => Err(error),
+                };
             }
             first => first?,
         };
@@ -116,14 +126,24 @@ fn is_forgotten(error: &Error) -> bool {
     matches!(error, Error::Expired { failure, .. } if failure.metadata.contains_key("floor"))
 }
 
+fn is_reused(error: &Error) -> bool {
+    let failure = error.failure();
+    failure.is_some_and(|it| it.reason == Reason::RequestIdReused)
+}
+
 fn outcome(what: String, written: &Written) -> Result<bool, CommandError> {
     if let Some((exit, why)) = cut_off(written) {
         return Err(CommandError::new(exit, what, why, ""));
     }
     match written.outcome {
         Outcome::Applied(_) => Ok(written.duplicate),
-        Outcome::ConditionFailed { .. } | Outcome::Failed { .. } => {
-            let why = "the operation cannot run on the object as it is";
+        Outcome::ConditionFailed { .. } => {
+            let why = "the object was changed while the line ran";
+            Err(CommandError::new(Exit::Failed, what, why, ""))
+        }
+        Outcome::Failed { why, .. } => {
+            let why = failed_text(why);
+            let why = format!("the operation cannot run on the object as it is ({why})");
             Err(CommandError::new(Exit::Failed, what, why, ""))
         }
     }
@@ -146,8 +166,9 @@ fn line_error(what: &str, error: Error) -> LineError {
         (_, Some(Reason::RequestIdReused)) => {
             failed.error.what = format!("{what} was refused");
             failed.error.why =
-                "the input differs from an earlier one with this --request-id".into();
-            "repeat the import with its original input, and import changes without --request-id"
+                "an earlier input with this --request-id had another line in its place".into();
+            "repeat the import with its original input. Then read this line's object, and import only the change that it lacks, without \
+             --request-id. Do not import the other lines again"
         }
         (Error::Expired { failure, .. }, _) => {
             failed.is_stored = true;

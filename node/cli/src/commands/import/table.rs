@@ -7,7 +7,9 @@
 //! plain text for others.
 
 use super::cells::{Cell, Quotes, Row};
-use super::entries::{ENTRY_BYTES_MAX, Entry, Kind, Lines, ReadError, ReadOptions, too_long};
+use super::entries::{
+    ENTRY_BYTES_MAX, Entry, Kind, Lines, ReadError, ReadOptions, Text, Unreadable, too_long,
+};
 use super::expiry;
 use super::fields::{KEY_SEPARATOR, key_names};
 use super::numbers::Numbers;
@@ -42,7 +44,7 @@ pub(super) struct Header {
 pub(super) enum Format {
     Table(Header),
     /// The lines read so far, of which the last is JSON.
-    JsonLines(Vec<Result<String, String>>),
+    JsonLines(Vec<Text>),
 }
 
 /// Reads lines until the format is known. `line` is updated to the number of the last line read.
@@ -118,7 +120,7 @@ pub(super) fn detect(
     let above = *line + 1 - buffered.len() as u64;
     for (at, text) in (above..).zip(&buffered) {
         if let Err(why) = text {
-            return Err((at, io::Error::other(why.clone())));
+            return Err((at, io::Error::other(why.to_string())));
         }
     }
     let columns = match widest.is_empty() {
@@ -220,6 +222,8 @@ impl Header {
         loop {
             let start = line + 1;
             let Some((row, error)) = self.row(&mut lines, &mut line)? else {
+                numbers.finish();
+                emit_reports(&mut numbers, number, emit);
                 return Ok(());
             };
             if error.is_none() && row.is_empty() {
@@ -243,16 +247,7 @@ impl Header {
                 )),
                 (None, _) => self.ops(row.cells, start, &mut numbers),
             };
-            for report in numbers.reports.drain(..) {
-                emit(Entry {
-                    number,
-                    line: report.line,
-                    kind: Kind::Ambiguous {
-                        count: report.count,
-                    },
-                    ops: Err(report.message()),
-                });
-            }
+            emit_reports(&mut numbers, number, emit);
             let entry = Entry {
                 number,
                 line: start,
@@ -292,9 +287,12 @@ impl Header {
             };
             *line += 1;
             let text = text.unwrap_or_else(|why| {
-                error.get_or_insert(why);
-                // The line's quotes still determine where the row ends.
-                lines.take_lossy()
+                error.get_or_insert(why.to_string());
+                match why {
+                    // The line's quotes still determine where the row ends.
+                    Unreadable::NotUtf8(lossy) => lossy,
+                    Unreadable::TooLong(_) => String::new(),
+                }
             });
             bytes += text.len() + 2;
             if bytes > ENTRY_BYTES_MAX {
@@ -407,4 +405,18 @@ pub(super) fn object_ops(
         .map(to_op)
         .chain(expire)
         .collect())
+}
+
+/// Emits the ambiguous numbers of earlier rows. `number` is that of the current entry.
+fn emit_reports(numbers: &mut Numbers, number: u64, emit: &mut dyn FnMut(Entry) -> bool) {
+    for report in numbers.reports.drain(..) {
+        emit(Entry {
+            number,
+            line: report.line,
+            kind: Kind::Ambiguous {
+                count: report.count,
+            },
+            ops: Err(report.message()),
+        });
+    }
 }

@@ -58,7 +58,7 @@ impl Tally {
                     self.stop.get_or_insert((stop, error.exit));
                     self.on_unfinished(line);
                 }
-                self.print_error(&error.to_string());
+                self.print_error(&format!("{error:#}"));
             }
             Status::Skipped => self.on_unfinished(line),
             Status::Ambiguous { count, why } => {
@@ -132,7 +132,7 @@ impl Tally {
         }
         if self.replaced > 0 {
             note!(
-                "warning: {} lines replaced earlier lines with the same key; to keep all, name fields that are unique together: --key FIELD,FIELD",
+                "warning: lines that replaced an earlier line with the same key: {}; to keep all, delete the imported objects, and name fields that are unique together: --key FIELD,FIELD",
                 self.replaced
             );
         }

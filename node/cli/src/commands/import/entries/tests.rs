@@ -189,9 +189,18 @@ fn an_ambiguous_number_is_reported_wherever_it_stands() {
     );
     assert_eq!(lines("k;1.250;2,50"), [2]);
     assert_eq!(lines("k;1,250;x\nl;2.50;x\nm;3,100;x"), [2, 4]);
+    for evidence in ["1,234,567", "$3.50", ".75", "(2.5%)"] {
+        assert_eq!(lines(&format!("k;1,250;x\nl;{evidence};x")), [2]);
+        assert_eq!(lines(&format!("k;1,250;{evidence}")), [2]);
+    }
+    for evidence in ["1.234.567", "3,50 €"] {
+        assert_eq!(lines(&format!("k;1.250;x\nl;{evidence};x")), [2]);
+    }
     for clear in [
         "k;1.250;x\nl;2.5;x",
-        "k;1,250;1.5",
+        "k;1,250;1.5\nl;2,5;x",
+        "k;1,250;x",
+        "k;1.250;10.100.200.100",
         "k;\"1.250\";2,5",
         "1.250;2,5;x",
     ] {
@@ -199,6 +208,60 @@ fn an_ambiguous_number_is_reported_wherever_it_stands() {
     }
     let many = refused(format!("key;a\n{}l;2,5", "k;1.250\n".repeat(5_000)), None);
     assert!(many.len() == 100 && many[99].1.contains("4900 later numbers"));
+}
+
+#[test]
+fn a_key_flag_does_not_turn_operations_and_exported_objects_into_text() {
+    for own in [
+        r#"{"op": "add", "key": "a", "delta": 10}"#,
+        r#"{"key": "a", "value": {"counter": 5}}"#,
+        r#"{"key": "a", "components": [{"name": "n", "value": "1"}]}"#,
+    ] {
+        assert!(refused(own, None).is_empty(), "{own}");
+        assert!(refused(own, Some("key"))[0].1.contains("without --key"));
+    }
+    let condition = Ok(r#"{"if": "absent", "key": "a"}"#.to_string());
+    let entry = Entry::parse(1, 1, condition, Some("key"));
+    assert_eq!(entry.kind, super::Kind::Condition);
+    let foreign = r#"{"key": "a", "value": "1"}
+{"key": "b", "op": "login"}"#;
+    assert_eq!(
+        read(foreign, Some("key")).concat(),
+        ["a=1", "b new", "b.op=login"]
+    );
+}
+
+#[test]
+fn a_condition_is_recognised_however_it_is_damaged() {
+    let is_condition = |bytes: &[u8]| {
+        let mut kinds = Vec::new();
+        read_each(bytes, &ReadOptions::default(), &mut |entry| {
+            kinds.push(entry.kind);
+            true
+        });
+        kinds == [super::Kind::Condition]
+    };
+    let long = format!(
+        r#"{{"if": "value", "value": "{}"}}"#,
+        "x".repeat(ENTRY_BYTES_MAX)
+    );
+    for damaged in [
+        &b"{\"if\": \"value\", \"key\": \"a\", \"value\": \"M\xfcller\"}"[..],
+        b"{'if': 'absent', 'key': 'a'}",
+        b"{key: \"a\", if: \"absent\"}",
+        b"{\"If\": \"absent\", \"key\": \"a\"}",
+        b"{\"when\": \"at_least\", \"key\": \"a\", \"bound\": 1}",
+        "{\u{201c}if\u{201d}: \u{201c}absent\u{201d}}".as_bytes(),
+        long.as_bytes(),
+    ] {
+        assert!(is_condition(damaged) && is_condition(&[b"[", damaged, b"]"].concat()));
+    }
+    for other in [
+        &b"{\"key\": \"a\", \"value\": \"caf\xe9, {\\\"if\\\": 1}\"}"[..],
+        b"{\"key\": \"if\", \"motif\": \"if: \"}",
+    ] {
+        assert!(!is_condition(other));
+    }
 }
 
 #[test]
