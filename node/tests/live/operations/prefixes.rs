@@ -3,6 +3,9 @@
 use super::*;
 use crate::cluster;
 use std::fs;
+use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
+use understudy_etcd::messages::etcdserverpb::lease_client::LeaseClient;
+use understudy_etcd::messages::etcdserverpb::{LeaseGrantRequest, PutRequest};
 use understudy_proto::large_file::is_part;
 
 const ONE_SHARD: &str = "--shards 1 --copies 1 --mode in_sync --min-in-sync 1";
@@ -61,6 +64,9 @@ async fn an_export_of_a_prefix_has_the_parts_of_its_large_files() {
         let incomplete = run(&cluster, &format!("{command} -n copy"), 1);
         assert!(incomplete.stderr.contains("'all/same' lacks parts"));
     }
+    fs::write(files.join("model"), vec![b'a'; 1_500_000]).unwrap();
+    run(&cluster, &publish("all/ -n copy"), 0);
+    assert_eq!(keys(&run(&cluster, "export -n copy", 0)), expected);
 
     super::disks::until_tables_are_saved(&cluster).await;
     cluster.kill("node-1").await.unwrap();
@@ -71,6 +77,35 @@ async fn an_export_of_a_prefix_has_the_parts_of_its_large_files() {
         "",
     );
     assert_eq!(keys(&salvaged), expected, "{}", salvaged.stderr);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn an_export_warns_if_it_lacks_the_leases_of_its_keys() {
+    let (cluster, _dir) = cluster::cluster(1, 1, &[]).await;
+    run(&cluster, "etcd enable --copies 1", 0);
+    let node = cluster.member("node-1").unwrap().endpoint();
+    let mut leases = LeaseClient::connect(node.clone()).await.unwrap();
+    let grant = LeaseGrantRequest { id: 7, ttl: 3_600 };
+    leases.lease_grant(grant).await.unwrap();
+    let mut etcd = KvClient::connect(node).await.unwrap();
+    for (key, lease) in [("locks/a", 7), ("plain/a", 0)] {
+        let put = PutRequest {
+            key: key.into(),
+            lease,
+            ..PutRequest::default()
+        };
+        etcd.put(put).await.unwrap();
+    }
+    for (command, warns) in [
+        ("export locks/", true),
+        ("export locks/ --consistent", true),
+        ("export plain/", false),
+        ("export", false),
+    ] {
+        let notes = run(&cluster, &format!("{command} -n etcd"), 0).stderr;
+        assert_eq!(notes.contains("etcd leases"), warns, "{command}: {notes}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

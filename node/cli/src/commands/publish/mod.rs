@@ -428,7 +428,7 @@ fn print_changes(
         "written": written,
     });
     if differences.is_empty() {
-        note!("nothing to publish: the {existing} keys match the directory");
+        note!("nothing to publish: the keys match the directory ({existing} in all)");
     }
     Ok(context.output.print(&document, || {
         let mut rows = Rows::new(["CHANGE", "KEY", "BYTES"]);

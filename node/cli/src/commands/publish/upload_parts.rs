@@ -46,19 +46,25 @@ pub async fn upload(
     let failed = |error| CommandError::of(&what, &error);
     let (mut conflicts, mut per_request) = (0, 1);
     let mut stored = stored_parts(namespace, file.hash).await.map_err(failed)?;
-    while stored != Some(file.parts()) {
-        let from = stored.unwrap_or(0);
-        let upto = file.parts().min(from + per_request);
-        let write = write_parts(namespace, local, &digest, from..upto);
-        let write = match stored {
-            Some(parts) => if_parts(write?, file.hash, parts),
-            None => write?.if_absent(file.hash.key()),
+    while stored.usable != file.parts() || stored.listed.is_none() {
+        let upto = file.parts().min(stored.usable + per_request);
+        let mut write = write_parts(namespace, local, &digest, stored.usable..upto)?;
+        if let Some(listed) = stored.listed.filter(|it| *it > stored.usable) {
+            // A removal must still find the later parts.
+            write = write.set_component(file.hash.key(), LEFT, listed.to_string());
+        }
+        let write = match stored.listed {
+            Some(parts) => if_parts(write, file.hash, parts),
+            None => write.if_absent(file.hash.key()),
         };
         let began = Instant::now();
         let written = write.await.map_err(failed)?;
         per_request = parts_in_time(began.elapsed() / per_request, deadline);
         match written.outcome {
-            Outcome::Applied(_) => (stored, conflicts) = (Some(upto), 0),
+            Outcome::Applied(_) => {
+                (stored.listed, stored.usable) = (Some(upto), upto);
+                conflicts = 0;
+            }
             Outcome::ConditionFailed { .. } if conflicts < CONFLICTS_MAX => {
                 // Another client is uploading or removing the same file.
                 conflicts += 1;
@@ -103,19 +109,37 @@ fn if_parts(write: Write, hash: FileHash, parts: u32) -> Write {
     write.if_component(hash.key(), PARTS, Value::Data(parts.to_string().into()))
 }
 
-/// Returns whether the metadata lists all parts. Returns true if the caller may not read it, which leaves repairs to
+/// Returns whether all parts are stored. Returns true if the caller may not read the metadata, which leaves repairs to
 /// other publishers.
 pub async fn is_complete(namespace: &Namespace, file: &LargeFile) -> Result<bool, Error> {
     match stored_parts(namespace, file.hash).await {
-        Ok(parts) => Ok(parts == Some(file.parts())),
+        Ok(stored) => Ok(stored.listed.is_some() && stored.usable == file.parts()),
         Err(Error::Refused(_)) => Ok(true),
         Err(error) => Err(error),
     }
 }
 
-async fn stored_parts(namespace: &Namespace, hash: FileHash) -> Result<Option<u32>, Error> {
+struct StoredParts {
+    /// The count in the metadata, if that object exists.
+    listed: Option<u32>,
+    /// The same count, or 0 if a listed part is missing, as after an interrupted import or a client's deletion.
+    usable: u32,
+}
+
+async fn stored_parts(namespace: &Namespace, hash: FileHash) -> Result<StoredParts, Error> {
     let object = namespace.get(hash.key()).await?;
-    Ok(object.map(|object| number(&object, PARTS) as u32))
+    let listed = object.map(|object| number(&object, PARTS) as u32);
+    let mut usable = listed.unwrap_or(0);
+    if usable > 0 {
+        let parts = namespace.count().start(hash.part_key(0));
+        match parts.end(hash.part_key(usable)).send().await {
+            Ok(count) if count < u64::from(usable) => usable = 0,
+            // A publisher need not have the permission to read the parts.
+            Ok(_) | Err(Error::Refused(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(StoredParts { listed, usable })
 }
 
 /// Parses a component as a number. Returns 0 if it is absent or invalid.
