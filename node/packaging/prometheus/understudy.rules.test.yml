@@ -283,6 +283,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="UnderstudyBackupOld"}', value: 1}
 
+  - name: a log outgrows its hold until the next backup
+    interval: 1m
+    input_series:
+      - {series: 'understudy_shards_with_lost_hold{instance="n1",namespace="shop"}', values: 0x5 2x10 0x5}
+    promql_expr_test:
+      - {eval_time: 5m, exp_samples: [], expr: *firing }
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="UnderstudyLogHoldLost"}', value: 1}
+      - {eval_time: 20m, exp_samples: [], expr: *firing }
+
   - name: a nightly backup is missing
     interval: 5m
     input_series:

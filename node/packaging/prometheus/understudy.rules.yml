@@ -349,6 +349,16 @@ groups:
           description: "Losing the cluster would lose all later writes. Read the log of the backup job, unless it is making a full backup."
           manual: "operate/backup.md: A backup every minute"
 
+      - alert: UnderstudyLogHoldLost
+        expr: sum by (namespace) (understudy_shards_with_lost_hold) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A log of {{ $labels.namespace }} has outgrown the hold of a chain of backups"
+          description: "The times since the last backup cannot be restored. Make a backup now, and raise --hold-bytes or make backups more often."
+          manual: "operate/backup.md: Holding the logs"
+
       - alert: UnderstudyCertificateEndsSoon
         expr: understudy_condition{name="certificate"} == 1
         for: 1h

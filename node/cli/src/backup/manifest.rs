@@ -213,6 +213,18 @@ impl Manifest {
         self.shards.iter().map(|it| (it.shard_id, it)).collect()
     }
 
+    /// Returns `lacks` without the warnings about other namespaces. A warning about a shard begins with `shard N of NAMESPACE`.
+    pub fn lacks_of(&self, namespace: &str) -> impl Iterator<Item = &String> {
+        self.lacks.iter().filter(move |warning| {
+            let shard = warning.strip_prefix("shard ");
+            let Some((_, rest)) = shard.and_then(|it| it.split_once(" of ")) else {
+                return true;
+            };
+            let rest = rest.strip_prefix(namespace);
+            rest.is_some_and(|it| it.starts_with([' ', ':']))
+        })
+    }
+
     pub fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
     }
@@ -346,6 +358,21 @@ mod tests {
             let sha256 = String::new();
             assert_eq!(Manifest { sha256, ..decoded }, manifest);
         }
+    }
+
+    #[test]
+    fn a_namespace_gets_its_own_warnings_and_those_about_nodes() {
+        let lacks = [
+            "node 3 does not answer",
+            "shard 0 of shop: a failover",
+            "shard 12 of shop got another primary",
+            "shard 0 of shops waits",
+        ];
+        let manifest = Manifest {
+            lacks: lacks.map(String::from).to_vec(),
+            ..Manifest::default()
+        };
+        assert_eq!(Vec::from_iter(manifest.lacks_of("shop")), lacks[..3]);
     }
 
     #[test]

@@ -72,3 +72,35 @@ pub fn merge_tables(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::{Manifest, NewBackup};
+
+    #[test]
+    fn tables_of_a_newer_version_are_refused() {
+        for level in [FeatureLevel::KNOWN, FeatureLevel(FeatureLevel::KNOWN.0 + 1)] {
+            let root = tempfile::tempdir().unwrap();
+            let tables = SavedTables {
+                feature_level: level,
+                ..SavedTables::default()
+            };
+            let part = v1::TablesPart {
+                part: message::encode(&tables).into(),
+                ..v1::TablesPart::default()
+            };
+            let mut backup = NewBackup::begin(root.path()).unwrap();
+            let mut file = backup.write("tables").unwrap();
+            file.add(&part.encode_to_vec()).unwrap();
+            backup.add_file(file.finish().unwrap());
+            backup.finish(Manifest::default()).unwrap();
+
+            let read = Chain::open(root.path()).unwrap().tables(0);
+            match level == FeatureLevel::KNOWN {
+                true => assert_eq!(read.unwrap().0, tables),
+                false => assert!(read.unwrap_err().to_string().contains("does not know")),
+            }
+        }
+    }
+}

@@ -185,7 +185,7 @@ fn log_hold_text(hold: &v1::LogHold) -> String {
     let (age, remaining) = (time_span(hold.age_ms), time_span(hold.remaining_ms));
     let limit = match hold.bytes_max {
         0 => String::new(),
-        bytes => format!(", up to {bytes} bytes in each shard"),
+        bytes => format!(", except in shards where that exceeds {bytes} bytes"),
     };
     format!(
         "{}: keeps the last {age}{limit}; ends in {remaining}",

@@ -30,5 +30,5 @@ pub use crate::shard::effect::{
 };
 pub use local::scrub::request_of as scrubbed_request;
 pub use local::{LogView, Settings, Steps};
-pub use primary::{Lag, Load, TransactionReport};
+pub use primary::{HeldLog, Lag, Load, TransactionReport};
 pub use replica::Replica;

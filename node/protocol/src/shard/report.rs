@@ -1,7 +1,7 @@
 //! The read-only queries that a driver can make on a replica between two steps.
 
 use super::local::LogView;
-use super::primary::{Lag, Load, Primary, TransactionReport, deletion_time, is_due};
+use super::primary::{HeldLog, Lag, Load, Primary, TransactionReport, deletion_time, is_due};
 use super::replica::Replica;
 use super::role::Role;
 use super::subscriber_call::DistributionReport;
@@ -240,9 +240,10 @@ impl Replica {
         self.as_primary()?.lag(&self.local)
     }
 
-    /// Returns about how much of a primary's log the holds of backups keep.
-    pub fn held_log_bytes(&self) -> u64 {
-        self.as_primary().map_or(0, |it| it.held_log_bytes())
+    pub fn held_log(&self) -> HeldLog {
+        self.as_primary()
+            .map(|it| it.held_log())
+            .unwrap_or_default()
     }
 
     /// Returns the subscribers and the updates that wait for consent, or `None` if this is not the primary.

@@ -19,7 +19,7 @@ use understudy_protocol::shard::subscriber_call::{
     DistributionReport, SubscriberReply, SubscriberRequest,
 };
 use understudy_protocol::shard::{
-    Freshness, Lag, LogView, ReadLevel, ScrubbedPage, TransactionReport,
+    Freshness, HeldLog, Lag, LogView, ReadLevel, ScrubbedPage, TransactionReport,
 };
 use understudy_protocol::store::{Generation, StoreChange};
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
@@ -237,6 +237,6 @@ pub struct PrimaryState {
     /// The position up to which the log is applied to the stored objects.
     pub applied: LogPosition,
     pub lag: Option<Lag>,
-    pub held_log_bytes: u64,
+    pub held_log: HeldLog,
     pub transactions: TransactionReport,
 }

@@ -129,5 +129,14 @@ async fn an_incremental_backup_of_large_tables_has_only_the_changes() {
         )
         .await;
     }
+
+    // A run that died before it had deleted the oldest chain leaves that to the next run.
+    let oldest = chains.join(&entries(&chains)[1]);
+    next_second().await;
+    let flags = "--new-chain-after-ms 0 --keep-chains 1";
+    json(&endpoints, &format!("{next} {flags}")).await;
+    std::fs::create_dir(&oldest).unwrap();
+    json(&endpoints, &format!("{next} --keep-chains 1")).await;
+    assert_eq!(entries(&chains)[2..], ["latest.json", "lock"]);
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }

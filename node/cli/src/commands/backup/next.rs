@@ -32,7 +32,7 @@ pub struct Args {
     /// Begin a new chain, with a full backup, when the current one is this old
     #[arg(long, value_name = "NUMBER", default_value_t = 7 * 24 * 3_600_000)]
     new_chain_after_ms: u64,
-    /// After a full backup, delete this cluster's oldest chains beyond this number: 1 to 100 [default: delete none]
+    /// After the backup, delete this cluster's oldest chains beyond this number: 1 to 100 [default: delete none]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=CHAINS_MAX as i64))]
     keep_chains: Option<u32>,
     #[command(flatten)]
@@ -68,9 +68,10 @@ pub async fn run(args: Args) -> CommandResult {
     manifest.name = format!("{number:05}-{time}");
     manifest.chain = since.as_ref().map_or(time, |it| it.manifest.chain.clone());
     chains.retain(|it| *it != manifest.chain && is_chain(it));
-    let keep = args.keep_chains.filter(|_| since.is_none());
-    let kept = keep.map_or(CHAINS_MAX, |count| count as usize - 1);
-    manifest.earlier_chains = chains.split_off(chains.len().saturating_sub(kept));
+    // Deleted chains stay in the list, so that the next run completes a deletion that was interrupted.
+    manifest.earlier_chains = chains[chains.len().saturating_sub(CHAINS_MAX)..].to_vec();
+    let kept = args.keep_chains.map_or(usize::MAX, |it| it as usize - 1);
+    chains.truncate(chains.len().saturating_sub(kept));
     let unfinished = root.join(UNFINISHED);
     // An earlier run may have died after it wrote the manifest.
     if unfinished.join("manifest.json").exists() {
@@ -78,7 +79,7 @@ pub async fn run(args: Args) -> CommandResult {
     }
     let publish = |manifest: &Manifest| {
         let path = publish(root, manifest).map_err(cannot_write)?;
-        for chain in chains.iter().filter(|_| keep.is_some()) {
+        for chain in &chains {
             delete_chain(&root.join(chain)).map_err(cannot_write)?;
         }
         Ok(path)

@@ -187,7 +187,7 @@ fn note_start(
     saved: &SavedNamespace,
     begun: &v1::BeginNamespaceRestoreResponse,
 ) {
-    for lacking in &point.base().manifest.lacks {
+    for lacking in point.base().manifest.lacks_of(&saved.name) {
         note!("{lacking}");
     }
     if !begun.stored.is_empty() {

@@ -48,8 +48,21 @@ impl LogHolds {
     }
 }
 
+/// What the holds of backups keep of a primary's log.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HeldLog {
+    /// An estimate.
+    pub bytes: u64,
+    /// Whether a hold has exceeded its limit, so that its records may be trimmed.
+    pub has_lost_hold: bool,
+}
+
 impl Primary {
-    pub fn held_log_bytes(&self) -> u64 {
-        self.trimming.holds.bytes
+    pub fn held_log(&self) -> HeldLog {
+        let holds = &self.trimming.holds;
+        HeldLog {
+            bytes: holds.bytes,
+            has_lost_hold: !holds.lost.is_empty(),
+        }
     }
 }

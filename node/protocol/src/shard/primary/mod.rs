@@ -83,6 +83,7 @@ pub use key_expiry::has_lost_keys;
 pub use lag::Lag;
 use lease::Witnesses;
 use log::Log;
+pub use log_holds::HeldLog;
 use object_expiry::Sweeps;
 pub(super) use object_expiry::{deletion_time, deletions_pending, is_due};
 use pulses::Pulses;

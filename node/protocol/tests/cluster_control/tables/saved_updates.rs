@@ -73,9 +73,15 @@ fn a_chain_of_updates_gives_the_tables_of_a_full_backup() {
             since = tables.revision();
             known = &selected & &all_namespaces(tables);
         }
-        // The managers drop closed sessions only at the next raise of their clock.
-        let full = MergedTables::new(harness.tables.saved(&known));
-        assert_eq!(whole(merged), whole(full), "seed {seed}");
+        // The merge drops every closed session below the floor. The managers do so only at the next raise of their clock.
+        let mut full = harness.tables.saved(&known);
+        let floor_ms = full.registration_floor_ms;
+        let dropped = full
+            .sessions
+            .extract_if(.., |(client, open)| !*open && client.unix_ms() <= floor_ms);
+        let dropped = BTreeSet::from_iter(dropped.map(|(client, _)| client));
+        full.owners.retain(|(client, _)| !dropped.contains(client));
+        assert_eq!(whole(merged), full, "seed {seed}");
     }
 }
 

@@ -142,7 +142,12 @@ fn encode_namespaces(
     gauge(
         "held_log_bytes",
         "Estimated size of the records in the primaries of this node that the holds of backups keep",
-        &|id| Some(*held_logs.get(id)? as f64),
+        &|id| Some(held_logs.get(id)?.bytes as f64),
+    )?;
+    gauge(
+        "shards_with_lost_hold",
+        "Primaries of this node that have given up the hold of a backup, because the hold exceeded its limit in bytes",
+        &|id| Some(held_logs.get(id)?.shards_with_lost_hold as f64),
     )?;
     gauge(
         "replication_lag_seconds",

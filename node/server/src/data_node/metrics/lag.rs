@@ -30,6 +30,15 @@ pub struct NamespaceLag {
     pub bytes: u64,
 }
 
+/// The namespaces whose logs are held.
+pub type HeldLogs = BTreeMap<NamespaceId, NamespaceHolds>;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NamespaceHolds {
+    pub bytes: u64,
+    pub shards_with_lost_hold: u64,
+}
+
 /// The shards that lag, each with the timestamp of its first missing record, if that record could be read.
 type Lagging = BTreeMap<ShardId, Lag>;
 
@@ -54,14 +63,17 @@ pub(super) async fn run(node: Arc<Node>) {
     }
 }
 
-fn held_logs(node: &Node, primaries: &[PrimaryState]) -> BTreeMap<NamespaceId, u64> {
-    let (directory, mut bytes) = (node.directory.read(), BTreeMap::new());
-    for primary in primaries.iter().filter(|it| it.held_log_bytes > 0) {
+fn held_logs(node: &Node, primaries: &[PrimaryState]) -> HeldLogs {
+    let (directory, mut all) = (node.directory.read(), HeldLogs::new());
+    let is_held = |it: &&PrimaryState| it.held_log.bytes > 0 || it.held_log.has_lost_hold;
+    for primary in primaries.iter().filter(is_held) {
         if let Some(row) = directory.shard(primary.shard) {
-            *bytes.entry(row.namespace).or_default() += primary.held_log_bytes;
+            let total = all.entry(row.namespace).or_default();
+            total.bytes += primary.held_log.bytes;
+            total.shards_with_lost_hold += u64::from(primary.held_log.has_lost_hold);
         }
     }
-    bytes
+    all
 }
 
 fn with_timestamps(database: &Database, primaries: &[PrimaryState], previous: &Lagging) -> Lagging {

@@ -18,14 +18,12 @@ use super::node::Node;
 use crate::request_stats::{Operation, RequestKind, RequestStats, Timer};
 use census::{Census, Subject};
 use history::History;
-use lag::Lags;
+use lag::{HeldLogs, Lags};
 use parking_lot::{Mutex, MutexGuard};
 use requests::RequestTotals;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 use transactions::TransactionSample;
-use understudy_proto::NamespaceId;
 use understudy_runtime::admin::Admin;
 
 pub struct Metrics {
@@ -36,7 +34,7 @@ pub struct Metrics {
     pub transactions: Mutex<TransactionSample>,
     totals: Mutex<RequestTotals>,
     lags: Mutex<Lags>,
-    held_logs: Mutex<BTreeMap<NamespaceId, u64>>,
+    held_logs: Mutex<HeldLogs>,
 }
 
 impl Default for Metrics {

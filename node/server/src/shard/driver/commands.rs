@@ -100,7 +100,7 @@ impl Driver {
                     generation: replica.meta().live.generation,
                     applied: replica.report().applied,
                     lag: replica.lag(),
-                    held_log_bytes: replica.held_log_bytes(),
+                    held_log: replica.held_log(),
                     transactions: replica.transactions(&context),
                 });
                 drop(reply.send(states.collect()));
