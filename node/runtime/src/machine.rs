@@ -13,6 +13,7 @@
 //! | `block_bytes` | whether the journal can use direct writes |
 //! | `memory_bytes` | a node's default memory limit, in place of the cgroup's limit. Allocations beyond this size do not fail |
 //! | `session_horizon_ms` | the time after which an idle client id expires. All managers need the same value, from their first start |
+//! | `trim_step_bytes` | the amount by which a log is trimmed at a time, so that small logs turn over as large ones do |
 
 use crate::memory::cgroup;
 use std::io;
@@ -38,6 +39,7 @@ pub struct Machine {
     pub disk_bytes: Option<u64>,
     pub block_bytes: Option<u64>,
     pub session_horizon_ms: Option<u64>,
+    pub trim_step_bytes: Option<u64>,
 }
 
 impl Machine {
@@ -129,9 +131,10 @@ impl FromStr for Machine {
                 "session_horizon_ms" => {
                     machine.session_horizon_ms = Some(number(SESSION_HORIZON_MS)?)
                 }
+                "trim_step_bytes" => machine.trim_step_bytes = Some(number(1 << 30)?),
                 _ => {
                     return Err(format!(
-                        "unknown key '{key}'; the keys are processors, memory_bytes, disk_bytes, block_bytes and session_horizon_ms"
+                        "unknown key '{key}'; the keys are processors, memory_bytes, disk_bytes, block_bytes, session_horizon_ms and trim_step_bytes"
                     ));
                 }
             }

@@ -98,6 +98,8 @@ pub(super) fn start(
             buffers_records: true,
             steps: Steps {
                 pending_bytes: PENDING_WRITES_BYTES_MAX.min(budget.queue_bytes() / threads),
+                trim_bytes: (Machine::current().trim_step_bytes)
+                    .unwrap_or(Steps::default().trim_bytes),
                 ..Steps::default()
             },
         },

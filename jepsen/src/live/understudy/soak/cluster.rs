@@ -4,7 +4,7 @@ use super::backups::Transfer;
 use super::client::{SHOP, Shopper};
 use super::mirror::Prices;
 use super::resources::{Resources, SAMPLES_PER_DAY};
-use super::scale::{CACHE_MIB, DAYS, Scale, WRITE_BUFFER_MIB};
+use super::scale::{CACHE_MIB, DAYS, Scale, TRIM_STEP_BYTES, WRITE_BUFFER_MIB};
 use super::{audit, backups};
 use crate::faults::PlannedFault;
 use crate::process::Start;
@@ -139,11 +139,11 @@ impl System for Cluster {
             self.scale.day().as_millis(),
             self.scale.replace_after().as_millis(),
         );
+        let machine = format!("session_horizon_ms={day_ms},trim_step_bytes={TRIM_STEP_BYTES}");
+        start
+            .environment
+            .push(("UNDERSTUDY_MACHINE".to_string(), machine));
         if member < ZONES.len() {
-            let machine = format!("session_horizon_ms={day_ms}");
-            start
-                .environment
-                .push(("UNDERSTUDY_MACHINE".to_string(), machine));
             start.arguments.extend([
                 format!("--founding-replace-after-ms={wait_ms}"),
                 format!("--balance-after-ms={wait_ms}"),

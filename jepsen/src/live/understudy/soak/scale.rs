@@ -15,6 +15,8 @@ pub const NEW_CLIENTS_PER_SECOND: u32 = 20;
 pub const PROFILE_BYTES: usize = 1_024;
 pub const CACHE_MIB: u64 = 12;
 pub const WRITE_BUFFER_MIB: u64 = 4;
+/// Less than a shard of the ledger logs in a second, so that its log turns over many times between two backups.
+pub const TRIM_STEP_BYTES: u64 = 8 * 1_024;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Scale {
@@ -133,6 +135,11 @@ impl fmt::Display for Scale {
                 "log of a shard",
                 format!("{} KiB", self.log_bytes() / 1_024),
                 "64 MiB",
+            ),
+            (
+                "logs are trimmed in steps of",
+                format!("{} KiB", TRIM_STEP_BYTES / 1_024),
+                "256 KiB",
             ),
             (
                 "log of the managers",
