@@ -98,7 +98,9 @@ impl Entry {
         };
         let (kind, ops) = match parsed {
             Ok((kind, ops)) => (kind, Ok(ops)),
-            Err(why) if key.is_none() && has_condition_field(text) => (Kind::Condition, Err(why)),
+            Err(why) if matches!(key, None | Some("key")) && has_condition_field(text) => {
+                (Kind::Condition, Err(why))
+            }
             Err(why) => (Kind::Object, Err(why)),
         };
         Entry {
@@ -110,16 +112,27 @@ impl Entry {
     }
 }
 
-/// Looks for the field `if` or `bound`, in any case and with any quotes or none, because the JSON may be invalid. Inside a
-/// JSON string, double quotes would be escaped.
+/// Looks for the field `if` or `bound`, in any case. Text that is not a JSON object may be any fragment of a condition, so there
+/// the name counts wherever it stands in quotes, or before a colon or an equals sign.
 fn has_condition_field(text: &str) -> bool {
-    let is_padding =
-        |c: char| c.is_whitespace() || "\"'`\u{2018}\u{2019}\u{201c}\u{201d}".contains(c);
-    let before_colons = text.rsplit(':').skip(1);
-    let mut names = before_colons.filter_map(|it| Some(it.rsplit_once(['{', ','])?.1));
-    names.any(|name| {
-        let name = name.trim_matches(is_padding);
-        name.eq_ignore_ascii_case("if") || name.eq_ignore_ascii_case("bound")
+    let is_name =
+        |name: &str| name.eq_ignore_ascii_case("if") || name.eq_ignore_ascii_case("bound");
+    if let Ok(fields) = fields(text) {
+        return fields.keys().any(|name| is_name(name.trim()));
+    }
+    let is_quote = |c: char| "\"'`\\\u{2018}\u{2019}\u{201c}\u{201d}".contains(c);
+    text.match_indices(['i', 'I', 'b', 'B']).any(|(at, _)| {
+        let (before, rest) = text.split_at(at);
+        let name = [2, 5]
+            .into_iter()
+            .find_map(|length| rest.get(..length).filter(|it| is_name(it)));
+        name.is_some_and(|name| {
+            let after = rest[name.len()..].trim_start();
+            let is_closed = after.is_empty() || after.starts_with(is_quote);
+            let is_quoted = before.trim_end().ends_with(is_quote) && is_closed;
+            let is_assigned = after.trim_start_matches(is_quote).starts_with([':', '=']);
+            is_quoted || (is_assigned && !before.ends_with(char::is_alphanumeric))
+        })
     })
 }
 

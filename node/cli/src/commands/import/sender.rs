@@ -166,7 +166,7 @@ fn line_error(what: &str, error: Error) -> LineError {
         (_, Some(Reason::RequestIdReused)) => {
             failed.error.what = format!("{what} was refused");
             failed.error.why =
-                "an earlier input with this --request-id had another line in its place".into();
+                "an earlier input with this --request-id differed in this line, or in an earlier line with its key".into();
             "repeat the import with its original input. Then read this line's object, and import only the change that it lacks, without \
              --request-id. Do not import the other lines again"
         }

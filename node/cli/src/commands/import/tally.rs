@@ -132,7 +132,7 @@ impl Tally {
         }
         if self.replaced > 0 {
             note!(
-                "warning: lines that replaced an earlier line with the same key: {}; to keep all, delete the imported objects, and name fields that are unique together: --key FIELD,FIELD",
+                "warning: lines that replaced an earlier line with the same key: {}; to keep all, delete the imported objects, and give each line its own key. For rows of a table or of another database, name fields that are unique together: --key FIELD,FIELD",
                 self.replaced
             );
         }

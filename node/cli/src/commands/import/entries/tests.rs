@@ -265,6 +265,41 @@ fn a_condition_is_recognised_however_it_is_damaged() {
 }
 
 #[test]
+fn no_deleted_character_or_line_break_hides_a_condition() {
+    let has_condition = |text: &str, key: Option<&str>| {
+        let text = format!("{{\"key\": \"a\", \"value\": \"1\"}}\n{text}\n");
+        let options = ReadOptions {
+            key: key.map(String::from),
+            ..ReadOptions::default()
+        };
+        let mut is_found = false;
+        read_each(text.as_bytes(), &options, &mut |entry| {
+            is_found |= entry.kind == super::Kind::Condition;
+            true
+        });
+        is_found
+    };
+    let whole = r#"{"key": "lock", "if": "absent"}"#;
+    let name = whole.find("if").unwrap();
+    let mut damaged = vec![whole.replace('"', "\\\""), whole.replace(':', "=")];
+    for at in (0..whole.len()).filter(|at| !(name..name + 2).contains(at)) {
+        damaged.push(format!("{}{}", &whole[..at], &whole[at + 1..]));
+        damaged.push(format!("{}\n{}", &whole[..at], &whole[at..]));
+    }
+    for key in [None, Some("key")] {
+        // With --key, a valid object may have any fields.
+        let is_row = |text: &str| key.is_some() && super::fields(text).is_ok();
+        for text in damaged.iter().filter(|it| !is_row(it)) {
+            assert!(has_condition(text, key), "{text} with the key {key:?}");
+        }
+        assert!(!has_condition(
+            r#"{"key": "a", "motif": "as if it were bound"#,
+            key
+        ));
+    }
+}
+
+#[test]
 fn several_fields_form_one_key() {
     let item = r#"{"c": {"S": "{a}"}, "o": {"N": "7"}, "n": {"N": "5"}}"#;
     for text in [
