@@ -3,7 +3,7 @@
 use super::sites::Sites;
 use crate::rng::{Purpose, SeededRng};
 use understudy_protocol::policy::{
-    CompactionRule, ConflictPolicy, DedupRetention, ReplicationFormat,
+    CompactionRule, ConflictPolicy, DedupRetention, LogHold, ReplicationFormat,
 };
 use understudy_protocol::shard::Steps;
 use understudy_protocol::tables::{Command, NamespaceSettings, ReplicationMode, SettingsChange};
@@ -55,6 +55,15 @@ pub fn compaction_rule(seed: u64) -> Option<CompactionRule> {
         delay: Duration::from_millis(seed % 3 * 200),
         outcome_delay: Duration::from_millis(seed % 3 * 200),
         expires_outcomes_of: |client| client.0.is_multiple_of(2),
+    })
+}
+
+/// Returns the hold of a backup that is made every few seconds, for one seed in thirteen. The choice uses no random draw.
+pub fn log_hold(seed: u64, wall_ms: u64) -> Option<LogHold> {
+    (seed % 13 == 12).then_some(LogHold {
+        namespace: None,
+        since_ms: wall_ms - wall_ms % (2_000 + seed % 3 * 3_000),
+        bytes_max: seed.is_multiple_of(2).then_some(5 * LOG_BYTES),
     })
 }
 

@@ -355,8 +355,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A log of {{ $labels.namespace }} has outgrown the hold of a chain of backups"
-          description: "The times since the last backup cannot be restored. Make a backup now, and raise --hold-bytes or make backups more often."
+          summary: "A log of {{ $labels.namespace }} has lost the hold of a chain of backups"
+          description: "The times since the last backup cannot be restored. Make a backup now. Then check the free disk space, raise --hold-bytes, or make backups more often."
           manual: "operate/backup.md: Holding the logs"
 
       - alert: UnderstudyCertificateEndsSoon

@@ -3,6 +3,7 @@
 use super::platform::{Leases, Platform, context};
 use super::running::{INTERVAL, Running};
 use crate::sim::faults::Moment;
+use crate::sim::setup::log_hold;
 use understudy_proto::{Epoch, LogPosition, ShardId};
 use understudy_protocol::control::message::AssignmentRequest;
 use understudy_protocol::invariants::{Commit, Violation};
@@ -50,6 +51,7 @@ impl Running {
             .disk
             .store
             .fail_reads(self.damage.read_error(shard));
+        self.clients.log_holds = Vec::from_iter(log_hold(platform.env.seed, platform.wall_ms()));
         let leases = Leases(&self.control);
         let context = context(platform, &leases, &self.clients, &self.links);
         let mut out = StepOutput::default();

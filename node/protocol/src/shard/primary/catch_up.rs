@@ -105,12 +105,15 @@ impl Primary {
         if sends_records && self.scrubs.update_rebuild(replica, is_rebuilding) && may_rebuild {
             mode = BranchMode::Rebuild;
         }
-        let offer = match allow_delta && mode == BranchMode::Records && self.serving {
-            true => {
-                let (log, tracker) = (&self.log, &self.tracker);
-                self.deltas
-                    .offer(local, context, log, tracker, &subscribe)?
-            }
+        let (log, tracker) = (&self.log, &self.tracker);
+        let held = self
+            .trimming
+            .held_for_transfer(local, context, log, tracker);
+        let allow_delta = allow_delta && self.serving && held.is_none();
+        let offer = match allow_delta && mode == BranchMode::Records {
+            true => self
+                .deltas
+                .offer(local, context, log, tracker, &subscribe)?,
             false => Offer::Records,
         };
         let feed = match offer {
@@ -151,8 +154,9 @@ impl Primary {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let (log, tracker) = (&self.log, &self.tracker);
-        snapshot::send_chunks(local, context, log, tracker, &mut self.streams, out)
+        let (log, tracker, trimming) = (&self.log, &self.tracker, &self.trimming);
+        let streams = &mut self.streams;
+        snapshot::send_chunks(local, context, log, tracker, trimming, streams, out)
     }
 
     /// Runs one step of each delta in progress.

@@ -3,15 +3,28 @@
 //! A hold names a time, not a position. So it has the same small size for any number of shards, and a new primary finds its
 //! place from the times of its records. Followers trim only to the primary's base, so a failover keeps the held records.
 //!
+//! Any replica may become the primary from which the next backup reads. So a replica that catches up receives the held records
+//! too: it gets no delta, and the records of its snapshot start at the hold.
+//!
+//! A hold also keeps a record from before its time. So any primary can see from its first record that a hold was lost, whatever
+//! the cause. That is only reported, because a wrong clock must not end a hold.
+//!
 //! # Why the invariants hold
 //!
 //! A hold only lowers the target of a trim, as an open cut does, and every invariant permits a longer log (I7). No follower
 //! waits for a trim, and all holds are ignored while a disk is nearly full, so no write waits for a hold (I13). A backup checks
 //! the position and checksum from which a log continues, so a hold that fails costs only a full copy of the shard.
+//!
+//! A delta is only an alternative to the records, and a snapshot is consistent from any earlier start of its records
+//! (`snapshot.rs`). Both transfers take longer with a hold, so a shard that cannot commit ignores the holds for them (I13).
 
 use super::Primary;
 use super::trim_points::TrimPoints;
 use crate::policy::LogHold;
+use crate::record::Record;
+use crate::shard::effect::Context;
+use crate::shard::local::LocalReplica;
+use crate::store::StoreError;
 use understudy_proto::LogPosition;
 
 #[derive(Debug, Default)]
@@ -20,9 +33,27 @@ pub struct LogHolds {
     lost: Vec<LogHold>,
     /// A lower bound on the size of the held log, as of the last trim.
     bytes: u64,
+    /// A base of the log, and the time of the record after it. The time is 0 if the log is complete, or the record unreadable.
+    start: (LogPosition, u64),
+    /// Whether the log begins after the time of a hold.
+    is_too_short: bool,
 }
 
 impl LogHolds {
+    /// Checks whether the log still reaches back to every hold.
+    pub fn check_start(
+        &mut self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+    ) -> Result<(), StoreError> {
+        let holds = context.clients.log_holds(local.shard());
+        if !holds.is_empty() && self.start.0 != local.base() {
+            self.start = (local.base(), first_record_ms(local, context)?.unwrap_or(0));
+        }
+        self.is_too_short = holds.iter().any(|hold| hold.since_ms < self.start.1);
+        Ok(())
+    }
+
     /// Returns the position up to which the holds allow a trim, or `None` if no hold applies.
     pub fn limit(
         &mut self,
@@ -31,21 +62,48 @@ impl LogHolds {
         base: LogPosition,
     ) -> Option<LogPosition> {
         self.lost.retain(|hold| holds.contains(hold));
-        let mut oldest: Option<LogPosition> = None;
         for hold in holds {
-            if self.lost.contains(hold) {
-                continue;
-            }
-            let position = points.last_written_before(hold.since_ms).unwrap_or(base);
-            let is_over = |max| points.bytes_after(position) > max;
-            match hold.bytes_max.is_some_and(is_over) {
-                true => self.lost.push(*hold),
-                false => oldest = Some(oldest.map_or(position, |it| it.min(position))),
+            if !self.lost.contains(hold) && place(hold, points, base).is_none() {
+                self.lost.push(*hold);
             }
         }
+        let oldest = self.oldest(holds, points, base);
         self.bytes = oldest.map_or(0, |position| points.bytes_after(position));
         oldest
     }
+
+    /// Returns the position after which the held records begin, or `None` if no hold applies.
+    pub fn oldest(
+        &self,
+        holds: &[LogHold],
+        points: &TrimPoints,
+        base: LogPosition,
+    ) -> Option<LogPosition> {
+        let kept = holds.iter().filter(|hold| !self.lost.contains(hold));
+        kept.filter_map(|hold| place(hold, points, base)).min()
+    }
+}
+
+/// Returns the position after which a hold's records begin, or `None` if they exceed its limit.
+fn place(hold: &LogHold, points: &TrimPoints, base: LogPosition) -> Option<LogPosition> {
+    let needed = points.last_written_before(hold.since_ms).unwrap_or(base);
+    let is_over = |max| points.bytes_after(needed) > max;
+    (!hold.bytes_max.is_some_and(is_over)).then(|| points.last_before(needed).unwrap_or(base))
+}
+
+fn first_record_ms(local: &LocalReplica, context: &Context<'_>) -> Result<Option<u64>, StoreError> {
+    let (shard, generation, first) = (
+        local.shard(),
+        local.generation(),
+        local.base().version.next(),
+    );
+    let encoded = match context.stored.record(shard, generation, first) {
+        // Code that needs the record will detect the damage.
+        Err(StoreError::Corrupt(_)) => None,
+        read => read?,
+    };
+    let record = encoded.and_then(|it| Record::decode(&it.bytes).ok());
+    Ok(record.map(|(record, _)| record.time_ms))
 }
 
 /// What the holds of backups keep of a primary's log.
@@ -53,7 +111,7 @@ impl LogHolds {
 pub struct HeldLog {
     /// An estimate.
     pub bytes: u64,
-    /// Whether a hold has exceeded its limit, so that its records may be trimmed.
+    /// Whether a hold has exceeded its limit, or the log lacks some of its records.
     pub has_lost_hold: bool,
 }
 
@@ -62,7 +120,7 @@ impl Primary {
         let holds = &self.trimming.holds;
         HeldLog {
             bytes: holds.bytes,
-            has_lost_hold: !holds.lost.is_empty(),
+            has_lost_hold: holds.is_too_short || !holds.lost.is_empty(),
         }
     }
 }

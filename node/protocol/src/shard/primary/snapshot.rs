@@ -12,6 +12,7 @@
 //! - They start at the position of the slowest failover candidate. If that candidate becomes the next primary, or the
 //!   one after it, the follower must undo the records that the candidate lacks. Any replica may fail before the
 //!   candidate has caught up. These records are left out if they are too many.
+//! - They start at the oldest hold of a backup, which may continue from the follower (`log_holds.rs`).
 //!
 //! The follower rejects a chunk that was read before its records begin, which is a late chunk of an abandoned transfer.
 //! So every accepted chunk includes all writes before these records, whichever subscription it responds to.
@@ -23,7 +24,7 @@
 use super::log::Log;
 use super::replication::Streams;
 use super::tracker::Tracker;
-use super::trim::full_log_bytes;
+use super::trim::{Trimming, full_log_bytes};
 use crate::shard::branch;
 use crate::shard::effect::{Bulk, Context, Effect};
 use crate::shard::local::LocalReplica;
@@ -40,6 +41,7 @@ pub fn send_chunks(
     context: &Context<'_>,
     log: &Log,
     tracker: &Tracker,
+    trimming: &Trimming,
     streams: &mut Streams,
     out: &mut Vec<Effect>,
 ) -> Result<(), StoreError> {
@@ -47,7 +49,7 @@ pub fn send_chunks(
     let may_send_to =
         |node| pace.may_send_chunk(context.now) && pace.has_capacity(node, Bulk::Chunks);
     while let Some((replica, stream, after)) = streams.take_chunk_request(may_send_to) {
-        let chunk = match next_chunk(local, context, log, tracker, stream, after) {
+        let chunk = match next_chunk(local, context, log, tracker, trimming, stream, after) {
             Ok(Some(chunk)) => chunk,
             Ok(None) => continue,
             // The follower retries with backoff.
@@ -72,13 +74,14 @@ fn next_chunk(
     context: &Context<'_>,
     log: &Log,
     tracker: &Tracker,
+    trimming: &Trimming,
     stream: u64,
     starts_at: SnapshotProgress,
 ) -> Result<Option<CopyChunk>, StoreError> {
     let (shard, generation) = (local.shard(), local.generation());
     let is_first = starts_at == (SnapshotProgress::Objects { after: None });
     let needed = match is_first {
-        true => earlier_log_start(local, context, log, tracker)?,
+        true => earlier_log_start(local, context, log, tracker, trimming)?,
         false => None,
     };
     let (from, checksum) = match needed {
@@ -152,6 +155,7 @@ fn earlier_log_start(
     context: &Context<'_>,
     log: &Log,
     tracker: &Tracker,
+    trimming: &Trimming,
 ) -> Result<Option<(LogPosition, u64)>, StoreError> {
     // A damaged primary may be unable to read its log.
     if local.is_damaged() {
@@ -169,7 +173,9 @@ fn earlier_log_start(
         .map(|from| from.max(local.base()));
     let end = local.visible();
     let is_in_log = |from: &LogPosition| branch::contains(local.starts_upto(end), end, *from);
-    let Some(from) = cut.into_iter().chain(slowest).filter(is_in_log).min() else {
+    let held = trimming.held_for_transfer(local, context, log, tracker);
+    let starts = [cut, slowest, held].into_iter().flatten();
+    let Some(from) = starts.filter(is_in_log).min() else {
         return Ok(None);
     };
     let checksum = log.checksum_at(local, context, from)?;

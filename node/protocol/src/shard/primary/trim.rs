@@ -40,6 +40,7 @@ use super::joining::Demotions;
 use super::log::Log;
 use super::log_holds::LogHolds;
 use super::tracker::{LogNeeded, Tracker};
+use crate::policy::LogHold;
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalReplica;
 use crate::store::{DiskSpace, StoreError};
@@ -119,13 +120,36 @@ impl Trimming {
         let may_resume = context.now < *self.resume_by.get_or_insert(context.now + wait);
         let is_low = is_space_low(local, context, tracker);
         let waits_for_joins = has_joins && may_resume && !is_low;
-        let mut holds = context.clients.log_holds(local.shard());
-        holds.retain(|_| !is_low);
+        self.holds.check_start(local, context)?;
+        let holds = current_holds(local, context, tracker);
         let held = self.holds.limit(&holds, log.trim_points(), local.base());
         match upto.filter(|_| !waits_for_joins) {
             Some(upto) => log.trim_to(local, context, held.map_or(upto, |it| it.min(upto)), out),
             None => Ok(()),
         }
+    }
+
+    /// Returns the position after which a replica that catches up must receive every record, because a backup holds them.
+    pub fn held_for_transfer(
+        &self,
+        local: &LocalReplica,
+        context: &Context<'_>,
+        log: &Log,
+        tracker: &Tracker,
+    ) -> Option<LogPosition> {
+        if local.in_sync_set().is_some_and(|set| !set.can_commit()) {
+            return None;
+        }
+        let holds = current_holds(local, context, tracker);
+        self.holds.oldest(&holds, log.trim_points(), local.base())
+    }
+}
+
+/// Returns the holds on the shard's log. None applies while disk space is low.
+fn current_holds(local: &LocalReplica, context: &Context<'_>, tracker: &Tracker) -> Vec<LogHold> {
+    match is_space_low(local, context, tracker) {
+        true => Vec::new(),
+        false => context.clients.log_holds(local.shard()),
     }
 }
 

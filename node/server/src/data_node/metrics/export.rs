@@ -146,7 +146,7 @@ fn encode_namespaces(
     )?;
     gauge(
         "shards_with_lost_hold",
-        "Primaries of this node that have given up the hold of a backup, because the hold exceeded its limit in bytes",
+        "Primaries of this node that lack records which a backup holds, or have given up the hold at its limit in bytes",
         &|id| Some(held_logs.get(id)?.shards_with_lost_hold as f64),
     )?;
     gauge(
