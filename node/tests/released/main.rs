@@ -3,6 +3,7 @@
 //! `recorded/` holds these facts, and is only ever added to. The tests of `understudy-jepsen` include `harness/`, and
 //! `.ci/library-api` runs `libraries/`. See "Released versions" in docs/internals/testing.md.
 
+mod backups;
 #[path = "../live/cluster.rs"]
 mod cluster;
 mod commands;
