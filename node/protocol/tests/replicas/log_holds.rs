@@ -160,6 +160,7 @@ fn a_snapshot_has_the_held_records_unless_writes_wait_for_it() {
 fn a_new_primary_reports_a_hold_that_was_lost_earlier() {
     for (bytes_max, space) in [(4 * MIB, DiskSpace::Enough), (64 * MIB, DiskSpace::Tight)] {
         let (mut shard, _) = Shard::held(bytes_max);
+        shard.run(30);
         shard.replicas[0].store.disk_space = space;
         shard.log(16);
         shard.replicas[0].store.disk_space = DiskSpace::Enough;
@@ -174,7 +175,7 @@ fn a_hold_is_not_lost_if_the_shard_was_idle_at_its_time() {
         shard.write(4_000 * earlier_records);
         shard.run(2);
         shard.hold_from_now(64 * MIB);
-        shard.run(1);
+        shard.run(31);
         shard.log(3);
         assert!(!shard.change_primary(), "{earlier_records}");
     }

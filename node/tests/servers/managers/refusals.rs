@@ -24,14 +24,20 @@ async fn invalid_requests_get_their_reason_codes() {
     };
     let missing = naming.route(route).await.unwrap_err();
     assert_eq!(reason(missing), Some(Reason::NamespaceUnknown));
-    let missing = naming
-        .lookup(LookupRequest {
-            name: "b".to_string(),
-            stale: true,
+    let lookup = LookupRequest {
+        name: "b".to_string(),
+        stale: true,
+    };
+    let missing = WAIT
+        .until("the manager has recovered its tables", || {
+            let (mut naming, lookup) = (naming.clone(), lookup.clone());
+            async move {
+                let missing = naming.lookup(lookup).await.unwrap_err();
+                reason(missing).filter(|reason| *reason != Reason::Starting)
+            }
         })
-        .await
-        .unwrap_err();
-    assert_eq!(reason(missing), Some(Reason::NotFound));
+        .await;
+    assert_eq!(missing, Reason::NotFound);
     let missing = naming.bind(BindRequest::default()).await.unwrap_err();
     assert_eq!(reason(missing), Some(Reason::FieldInvalid));
     let mut heartbeat = HeartbeatClient::new(channel(&address));

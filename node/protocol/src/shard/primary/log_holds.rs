@@ -27,6 +27,9 @@ use crate::shard::local::LocalReplica;
 use crate::store::StoreError;
 use understudy_proto::LogPosition;
 
+/// A hold's time is a few seconds before its backup, so a short log may begin after it and still have all that is needed.
+const START_TOLERANCE_MS: u64 = 30_000;
+
 #[derive(Debug, Default)]
 pub struct LogHolds {
     /// The holds that have exceeded their limits. Their oldest records may be gone, so the later ones are of no use to them.
@@ -50,7 +53,8 @@ impl LogHolds {
         if !holds.is_empty() && self.start.0 != local.base() {
             self.start = (local.base(), first_record_ms(local, context)?.unwrap_or(0));
         }
-        self.is_too_short = holds.iter().any(|hold| hold.since_ms < self.start.1);
+        let start_ms = self.start.1.saturating_sub(START_TOLERANCE_MS);
+        self.is_too_short = holds.iter().any(|hold| hold.since_ms < start_ms);
         Ok(())
     }
 
