@@ -110,7 +110,7 @@ reasons! {
     /// The keys of an atomic request are in more than one shard, and the namespace does not allow [transactions across
     /// shards](transactions.md). The resolution of a conflict always has to stay in one shard.
     ///
-    /// - Applied: no, or unknown in a restored namespace, whose keys may once have shared a shard
+    /// - Applied: no, or unknown in a restored or grown namespace, whose keys may once have shared a shard
     /// - What to do: Give keys that belong together the same [tag in braces](../guide/data-model.md#tags), or run `understudy
     ///   namespace alter NAME --transactions`.
     CrossShard = "CROSS_SHARD", InvalidArgument, Stop;

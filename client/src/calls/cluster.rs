@@ -196,6 +196,20 @@ impl Cluster {
         response
     }
 
+    /// Starts, checks or cancels the multiplication of a namespace's shards. The request's id is filled in. The growth is
+    /// over once the namespace is listed without `growth`.
+    pub async fn grow_namespace(
+        &self,
+        mut request: v1::GrowNamespaceRequest,
+    ) -> Result<v1::NamespaceInfo, Error> {
+        check::name("name", &request.name).map_err(Error::Invalid)?;
+        let id = self.session.next_request_id();
+        request.request_id = Some(wire_request_id(id));
+        let response = rpc!(self, Idempotent::WithId(id), grow_namespace, request).await;
+        self.session.settle(id, &response);
+        response
+    }
+
     pub async fn delete_namespace(&self, name: &str) -> Result<v1::DeleteNamespaceResponse, Error> {
         check::name("name", name).map_err(Error::Invalid)?;
         let id = self.session.next_request_id();

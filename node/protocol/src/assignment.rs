@@ -1,7 +1,8 @@
 //! A shard's *assignment*: the part of its row in the managers' tables that its replicas need.
 
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use understudy_proto::{Epoch, LogPosition, ProcessId, ReplicaId, Revision};
+use understudy_proto::{Epoch, LogPosition, ProcessId, ReplicaId, Revision, ShardId};
 
 /// The epoch, primary and followers of a shard, at one revision of the managers' tables.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -32,6 +33,27 @@ pub struct Assignment {
     /// Whether the shard was deleted. An empty replica list does not imply that: a lagging manager may still send an
     /// assignment from before the shard was placed.
     pub deleted: bool,
+    /// The shards that will replace this one, while its namespace grows.
+    pub children: Option<Children>,
+    /// Whether this replica's store received the shard's first contents from its replica of the parent.
+    pub is_heir: bool,
+}
+
+/// The shards into which one shard, their *parent*, is split when its namespace grows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Children {
+    /// The child that keeps the parent's index.
+    pub first: ShardId,
+    /// The namespace's old number of shards, which is the distance between the ids of two children.
+    pub stride: u32,
+    pub count: u32,
+}
+
+impl Children {
+    pub fn ids(self) -> impl Iterator<Item = ShardId> {
+        let id = move |number: u32| ShardId(self.first.0 + u64::from(number * self.stride));
+        (0..self.count).map(id)
+    }
 }
 
 /// The replicas that must have a record before it is committed.
@@ -73,6 +95,8 @@ impl Assignment {
             witnesses: BTreeSet::new(),
             forced: None,
             deleted: true,
+            children: None,
+            is_heir: false,
         }
     }
 

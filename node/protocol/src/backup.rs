@@ -131,6 +131,7 @@ impl Restoring {
         let meta = Meta {
             promise: head.promise,
             staging: Some(staging),
+            children: None,
             ..Meta::empty()
         };
         let changes = vec![
@@ -378,6 +379,7 @@ impl Restoring {
             promise: self.head.promise,
             live,
             staging: None,
+            children: None,
         })
     }
 }

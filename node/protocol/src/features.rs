@@ -60,6 +60,9 @@ features! {
     Ledgers,
 }
 
+/// A namespace may grow to more shards.
+pub const GROWTH: Feature = Feature::Ledgers;
+
 /// A scrub also compares dedup entries.
 pub const SCRUBBED_OUTCOMES: Feature = Feature::Fates;
 

@@ -1,7 +1,7 @@
 //! The list of mutants: deliberate bugs that the feature `mutants` compiles in, to prove that the checks detect them.
 //!
 //! A process activates at most one mutant, before its first step (`--mutant NAME` or `UNDERSTUDY_MUTANT`). Without the feature,
-//! [`Mutant::on`] is constantly false. I1 to I16 are the invariants in docs/internals/protocol.md.
+//! [`Mutant::on`] is constantly false. I1 to I17 are the invariants in docs/internals/protocol.md.
 //!
 //! The production code does not mention mutants. Each mutant has *hooks*: functions in the `mutants.rs` beside the code that it breaks.
 //! `build.rs` compiles a copy of the sources in which the hooks wrap expressions of that code. To add a mutant:
@@ -223,6 +223,16 @@ mutants! {
     MessageWithoutTime = "message-without-time";
     /// A primary ignores a backup's request to raise its record time (I16).
     IgnoreRaisedClock = "ignore-raised-clock";
+
+    // ---- Faults of a namespace that grows.
+    /// The leader switches to the children without waiting for the seals of the parent's secondaries (I17).
+    GrowWithoutSeal = "grow-without-seal";
+    /// The copy into the children leaves out the dedup entries (I8).
+    SplitDropsDedup = "split-drops-dedup";
+    /// A replica reports final children before they are durable (I17).
+    SwitchBeforeDurable = "switch-before-durable";
+    /// Children keep the uncommitted changes and the intents of a seal that ended in a promotion (I17).
+    KeepProvisional = "keep-provisional";
 }
 
 #[cfg(feature = "mutants")]
@@ -296,6 +306,14 @@ impl Mutant {
         Mutant::LockInAnyOrder,
         Mutant::MessageWithoutTime,
         Mutant::IgnoreRaisedClock,
+    ];
+
+    /// The mutants that only the simulator's seeds with a growing namespace can trigger.
+    pub const OF_GROWTH: &'static [Mutant] = &[
+        Mutant::GrowWithoutSeal,
+        Mutant::SplitDropsDedup,
+        Mutant::SwitchBeforeDurable,
+        Mutant::KeepProvisional,
     ];
 }
 

@@ -180,10 +180,10 @@ impl Replicas {
     }
 
     /// Returns whether a replica must be opened: it is not open yet, and the assignment names this store or waits for
-    /// its orphans.
+    /// its orphans. An heir is opened too, because it may have data to adopt.
     pub fn must_open(&self, shard: ShardId, assignment: &Assignment) -> bool {
         let needed = assignment.lists(self.me.copy()) || assignment.open_cut_lists_me();
-        needed && !self.slots.contains_key(&shard)
+        (needed || assignment.is_heir) && !self.slots.contains_key(&shard)
     }
 
     /// Closes a replica, so that other code may write its data in the store, and reports it as gone. Returns false and
@@ -451,6 +451,7 @@ fn report(shard: ShardId, replica: &Replica) -> ReplicaReport {
         orphans: report.orphans,
         damaged: replica.is_damaged(),
         transfer_batches: replica.transfer_batches(),
+        split: replica.split_report(),
     }
 }
 

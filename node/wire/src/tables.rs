@@ -55,7 +55,20 @@ pub fn namespace(namespace: &Namespace, shards_changing_mode: u32) -> v1::Namesp
         }),
         revision: namespace.revision.0,
         shards_changing_mode,
+        growth: namespace.growth.map(|growth| v1::NamespaceGrowth {
+            shards: growth.shards,
+            ..v1::NamespaceGrowth::default()
+        }),
+        earlier_ids: namespace.earlier.iter().map(|it| it.id.0).collect(),
     }
+}
+
+pub fn earlier_layouts(namespace: &Namespace) -> Vec<v1::EarlierLayout> {
+    let layouts = namespace.earlier.iter().map(|it| v1::EarlierLayout {
+        namespace_id: it.id.0,
+        shard_count: it.shards,
+    });
+    layouts.collect()
 }
 
 /// Converts a policy to settings. Fields that are zero or empty keep their values from `base`.

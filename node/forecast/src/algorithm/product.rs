@@ -369,6 +369,8 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
             witnesses: BTreeSet::new(),
             forced: None,
             deleted: false,
+            children: None,
+            is_heir: false,
         }
     }
 

@@ -236,6 +236,12 @@ impl Worker {
                     let shards = rows.flat_map(|row| row.shard_ids());
                     controller.writers(shards).map(LeaderResponse::Writers)
                 }
+                LeaderRequest::Growths => {
+                    let progress = tables.namespaces().filter_map(|it| {
+                        Some((it.id, controller.growth(clock::now(), tables, it)?))
+                    });
+                    Some(LeaderResponse::Growths(progress.collect()))
+                }
                 LeaderRequest::Lags => controller.lags(tables).map(LeaderResponse::Lags),
                 LeaderRequest::Degradations => controller
                     .degradations(clock::now(), tables)
@@ -428,6 +434,13 @@ impl Worker {
                 }
                 Warning::StoreFailed { process } => {
                     tracing::warn!(%process, "control: a node's store accepts no writes; restart the node or replace its disk")
+                }
+                Warning::GrowthCancelled {
+                    namespace,
+                    node,
+                    obstacle,
+                } => {
+                    tracing::warn!(?namespace, %node, ?obstacle, "control: cancelling a namespace's growth, because a node cannot continue it")
                 }
             },
             Action::Restart(request) => self.dispatcher.restart(request),

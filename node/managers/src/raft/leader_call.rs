@@ -20,10 +20,10 @@ use understudy_proto::limits::DEADLINE_MS_MAX;
 use understudy_proto::no_answer::why_no_answer;
 use understudy_proto::v1::ForwardRequest;
 use understudy_proto::v1::forward_request::Kind;
-use understudy_proto::{NodeId, ReplicaId, Revision, ShardId};
+use understudy_proto::{NamespaceId, NodeId, ReplicaId, Revision, ShardId};
 use understudy_protocol::control::message::ExitReport;
 use understudy_protocol::control::{
-    Degradation, FailoverProgress, Lags, MemberLevels, NodeProblems, SafetyQuery,
+    Degradation, FailoverProgress, GrowthProgress, Lags, MemberLevels, NodeProblems, SafetyQuery,
 };
 use understudy_runtime::identity::MemberId;
 
@@ -83,6 +83,8 @@ pub enum LeaderRequest {
     Degradations,
     /// Sums up the problems that the nodes report.
     NodeProblems,
+    /// Returns the progress of the namespaces that are growing.
+    Growths,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,6 +109,7 @@ pub enum LeaderResponse {
     Behind(Vec<NodeId>),
     Degradations(Vec<Degradation>),
     NodeProblems(NodeProblems),
+    Growths(BTreeMap<NamespaceId, GrowthProgress>),
 }
 
 /// A forwarded request with its remaining time.

@@ -119,6 +119,8 @@ impl Trio {
             primary: Some(members[0].id),
             secondaries: members[1..].iter().map(|m| m.id.copy()).collect(),
             deleted: false,
+            children: None,
+            is_heir: false,
             ..Assignment::for_deleted(Revision(1))
         };
         let mut trio = Trio {

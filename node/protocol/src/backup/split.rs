@@ -1,8 +1,9 @@
-//! Decides which new shard gets each item of a backed-up shard.
+//! Decides which new shard gets each item of a shard that is split, by a restore or because its namespace grows.
 //!
 //! A key's shard is its hash modulo the number of shards. With a multiple of N shards, the keys of source shard i
 //! therefore go to the shards i, i + N, i + 2N and so on: its *targets*. No target has keys of two source shards.
 
+use crate::assignment::Children;
 use crate::codec::Malformed;
 use crate::object::{Object, Value};
 use crate::outcome::Outcome;
@@ -43,13 +44,23 @@ impl Split {
         }
     }
 
-    pub(super) fn targets(&self) -> &[ShardId] {
+    /// Returns the split of a running shard, which has no orphans.
+    pub fn of_children(children: Children) -> Split {
+        Split {
+            targets: children.ids().collect(),
+            source_shards: children.stride,
+            shards: children.stride * children.count,
+            policy: ConflictPolicy::default(),
+        }
+    }
+
+    pub(crate) fn targets(&self) -> &[ShardId] {
         &self.targets
     }
 
     /// Returns the target of any key but a conflict's. An entry of the expiry index follows its object. Intents and
     /// decisions stay in the first target, until `divide_transaction` replaces them.
-    pub(super) fn target_of_key(&self, key: &Bytes) -> ShardId {
+    pub(crate) fn target_of_key(&self, key: &Bytes) -> ShardId {
         if is_transaction_key(key) {
             return self.targets[0];
         }
@@ -59,7 +70,7 @@ impl Split {
     }
 
     /// Returns the values that an intent's or a decision's slot gets in the targets. `None` frees the slot.
-    pub(super) fn divide_transaction(
+    pub(crate) fn divide_transaction(
         &self,
         object: &Object,
     ) -> Result<Vec<(ShardId, Option<Bytes>)>, Malformed> {
@@ -87,7 +98,7 @@ impl Split {
     }
 
     /// Returns the target of an object. A conflict follows the first key of its request.
-    pub(super) fn target_of_object(&self, key: &Bytes, object: &Object) -> ShardId {
+    pub(crate) fn target_of_object(&self, key: &Bytes, object: &Object) -> ShardId {
         if !is_conflict_key(key) {
             return self.target_of_key(key);
         }

@@ -5,19 +5,20 @@
 
 use super::clock::FollowedClock;
 use super::features::MemberLevels;
+use super::growth::GrowthProgress;
 use super::health::Degradation;
 use super::lag::Lags;
 use super::leader::Leader;
 use super::message::{
     ExitReport, FailoverProgress, HandOverRequest, HandOverResponse, HeartbeatOutcome,
     HeartbeatRefusal, HeartbeatRequest, HeartbeatResponse, RestartRequest, SealRequest,
-    SealResponse,
+    SealResponse, SplitObstacle,
 };
 use super::node_problems::NodeProblems;
 use super::safety::SafetyQuery;
 use super::step_context::StepContext;
 use crate::features::FeatureLevel;
-use crate::tables::{Command, Tables};
+use crate::tables::{Command, Namespace, Tables};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
 use understudy_proto::ids::{NodeId, ProcessId, ReplicaId, Revision, ShardId};
@@ -176,6 +177,12 @@ pub enum Warning {
     ClockSet { to_ms: u64 },
     /// The process's store no longer accepts writes. It needs a restart or a new disk.
     StoreFailed { process: ProcessId },
+    /// The leader cancels the namespace's growth, because a replica on the node cannot continue it.
+    GrowthCancelled {
+        namespace: String,
+        node: NodeId,
+        obstacle: SplitObstacle,
+    },
 }
 
 /// The control logic of one manager.
@@ -258,6 +265,21 @@ impl Controller {
         let mut no_actions = Vec::new();
         let ctx = StepContext::new(now, tables, &self.settings, &mut no_actions);
         Some(leader.degradations(&ctx))
+    }
+
+    /// Returns the progress of the namespace's growth, or `None` if there is none or this manager is not the leader.
+    pub fn growth(
+        &self,
+        now: Instant,
+        tables: &Tables,
+        namespace: &Namespace,
+    ) -> Option<GrowthProgress> {
+        let (Role::Leading(leader), Some(_)) = (&self.role, namespace.growth) else {
+            return None;
+        };
+        let mut no_actions = Vec::new();
+        let ctx = StepContext::new(now, tables, &self.settings, &mut no_actions);
+        Some(leader.growth_progress(&ctx, namespace))
     }
 
     /// Returns the feature level that each member supports, or `None` if this manager is not the leader.

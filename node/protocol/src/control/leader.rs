@@ -5,6 +5,7 @@
 use super::balance::Balance;
 use super::clock::{Clock, FollowedClock};
 use super::controller::{ControlSettings, Input};
+use super::growth::Growths;
 use super::health::Health;
 use super::mode_change::ModeChanges;
 use super::moves::Moves;
@@ -55,6 +56,7 @@ pub(super) struct Leader {
     pub(super) site_hosts: Vec<NodeId>,
     pub(super) near_writers: NearWriters,
     pub(super) mode_changes: ModeChanges,
+    pub(super) growths: Growths,
     pub(super) health: Health,
     /// The feature level that each manager last reported. `None` if it did not respond.
     pub(super) manager_levels: BTreeMap<NodeId, Option<FeatureLevel>>,
@@ -84,6 +86,7 @@ impl Leader {
             site_hosts: Vec::new(),
             near_writers: NearWriters::default(),
             mode_changes: ModeChanges::default(),
+            growths: Growths::default(),
             health: Health::default(),
             manager_levels: BTreeMap::new(),
         }
@@ -186,6 +189,7 @@ impl Leader {
         self.balance.row_changed(shard, row);
         self.near_writers.row_changed(shard, row, ctx.now);
         self.mode_changes.on_row(ctx.tables, shard, ctx.now);
+        self.growths.on_row(ctx.tables, row);
         let revision = row.map(|e| e.revision);
         let outdated = |proposed: &mut Proposed| Some(proposed.revision) != revision;
         self.shards.change(shard, |it| {
@@ -215,6 +219,7 @@ impl Leader {
     fn on_tick(&mut self, ctx: &mut StepContext, wall_ms: u64) {
         self.update_node_states(ctx);
         self.fail_over_lost_primaries(ctx);
+        self.drive_growths(ctx);
         let shards: Vec<ShardId> = self.latched().collect();
         for shard in shards {
             self.drive_failover(ctx, shard);

@@ -113,6 +113,38 @@ pub struct ReplicaReport {
     /// `last` does not rise, and is zero at other times.
     #[serde(default)]
     pub transfer_batches: u64,
+    /// The copy into the shard's children, while its namespace grows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub split: Option<SplitReport>,
+}
+
+/// The state of a replica's copy into its shard's children.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SplitReport {
+    /// Identifies the growth.
+    pub first_child: ShardId,
+    pub stage: SplitStage,
+    /// The size of the keys and objects that were copied so far.
+    pub copied_bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SplitStage {
+    Copying,
+    /// The children have all data, and receive every further change.
+    Copied,
+    /// The replica is sealed. The children are durable, and reflect its whole log.
+    Sealed,
+    Blocked(SplitObstacle),
+}
+
+/// A reason to cancel a growth.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SplitObstacle {
+    /// The node's disk is nearly full.
+    DiskSpace,
+    /// The namespace has subscribers, or updates that wait for their consent.
+    Subscribers,
 }
 
 impl ReplicaReport {
@@ -121,6 +153,10 @@ impl ReplicaReport {
         let aligned = ReplicaReport {
             last: other.last,
             transfer_batches: other.transfer_batches,
+            split: self.split.map(|split| SplitReport {
+                copied_bytes: other.split.map_or(0, |it| it.copied_bytes),
+                ..split
+            }),
             ..*self
         };
         aligned == *other

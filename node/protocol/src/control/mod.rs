@@ -11,7 +11,7 @@
 //! - `latch` begins failovers, `failover` tracks the replicas' promises, and `promotion` promotes one replica.
 //!   `hand_over` changes the primary gracefully, and `stall` replaces a primary that cannot commit. `describe`
 //!   collects the data that the operator sees before a forced promotion. `shutdown` is a node's graceful shutdown.
-//! - `mode_change` hands over the shards of a namespace whose mode has changed.
+//! - `mode_change` hands over the shards of a namespace whose mode has changed, and `growth` those of one that gets more shards.
 //! - `health` finds degraded replicas from the traffic that nodes receive (`arrivals`), `outages` remembers broken
 //!   links, and `isolation` replaces a primary that reaches no replica.
 //! - `plan` finds a shard's next change, and `placement` chooses nodes for replicas. `balance` and `near_writers` move
@@ -34,6 +34,7 @@ pub mod describe;
 mod failover;
 mod features;
 mod grant;
+mod growth;
 mod hand_over;
 mod health;
 mod isolation;
@@ -70,6 +71,7 @@ mod time_bounds;
 pub use arrivals::Arrival;
 pub use controller::{Action, ControlSettings, Controller, Input, Warning};
 pub use features::MemberLevels;
+pub use growth::GrowthProgress;
 pub use health::{Degradation, DegradationCause};
 pub use lag::Lags;
 pub use lease::LeaseHolder;

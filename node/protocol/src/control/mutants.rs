@@ -74,3 +74,9 @@ pub(super) fn carried_time(
 pub fn lacks_site(lacks_site: bool) -> bool {
     lacks_site && !Mutant::IgnoreMissingSites.on()
 }
+
+/// Returns whether all heirs of a parent are sealed. The mutant considers only the primary.
+// in growth.rs: let is_sealed = `heirs.iter().all(is_final); is_final(&heirs[0])`;
+pub fn are_heirs_sealed(are_sealed: bool, is_primary_sealed: bool) -> bool {
+    are_sealed || (is_primary_sealed && Mutant::GrowWithoutSeal.on())
+}

@@ -439,6 +439,11 @@ impl Leader {
         Some(RowOp::MarkLeaving { copy: replica })
     }
 
+    /// Returns whether the replica is no longer expected to return.
+    pub(super) fn is_gone(&self, ctx: &StepContext, row: &ShardRow, replica: ReplicaId) -> bool {
+        self.replica_state(ctx, row, replica) == ReplicaState::Gone
+    }
+
     fn replica_state(&self, ctx: &StepContext, row: &ShardRow, replica: ReplicaId) -> ReplicaState {
         let Some(node) = ctx.tables.node(replica.node) else {
             return ReplicaState::Gone;

@@ -51,7 +51,9 @@ impl Leader {
         self.shards.change_failover(shard, |failover| {
             request_seals(ctx, failover, shard, assignment, over);
         });
-        if let Some(promotion) = self.promotion(ctx, shard, assignment) {
+        if !self.growths.is_switching(assignment.namespace)
+            && let Some(promotion) = self.promotion(ctx, shard, assignment)
+        {
             self.propose_change(ctx, shard, assignment, promotion);
         }
     }

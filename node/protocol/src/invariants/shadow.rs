@@ -164,6 +164,7 @@ impl ReplicaShadow {
                 StoreChange::TrimLog { .. }
                 | StoreChange::DropPromise
                 | StoreChange::DropGeneration { .. }
+                | StoreChange::InChild { .. }
                 | StoreChange::PutStaged { .. } => {}
             }
         }

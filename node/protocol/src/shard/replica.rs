@@ -110,7 +110,7 @@ impl Replica {
     /// Returns the earliest time at which a tick may have an effect, unless another input arrives first.
     /// [`Instant::ZERO`] means that every tick may, and `None` that no tick will.
     pub fn next_tick(&self) -> Option<Instant> {
-        if self.reads.len() > 0 || self.local.is_broken() {
+        if self.reads.len() > 0 || self.local.is_broken() || self.local.is_copying_to_children() {
             return Some(Instant::ZERO);
         }
         match &self.role {
@@ -159,7 +159,7 @@ impl Replica {
             Input::Persisted { number } => self.on_persisted(context, number, out),
             Input::Seal(seal) => self.on_seal(context, seal, out),
             Input::Delete { revision } => {
-                self.on_delete(revision, out);
+                self.on_delete(context, revision, out);
                 Ok(())
             }
             Input::Corrupt(_) if self.local.is_damaged() || !self.local.is_present() => Ok(()),
@@ -179,6 +179,12 @@ impl Replica {
                 }
             }
             Err(StepDown::Broken(error)) => self.fail(context, error, out),
+        }
+        if self.local.has_split() {
+            let has_role = !matches!(self.role, Role::Idle);
+            if let Err(error) = self.local.update_split(context, has_role, out) {
+                self.fail(context, error, out);
+            }
         }
         self.serve_reads(context, out);
     }
@@ -208,6 +214,7 @@ impl Replica {
         if self.local.is_broken() {
             return Ok(());
         }
+        self.local.adopt_inherited(context, out)?;
         if epoch < self.local.promised() {
             // The replica is sealed for a later epoch, so this assignment is obsolete or soon will be.
             if matches!(
@@ -364,6 +371,11 @@ impl Replica {
             self.pending_seals
                 .push((self.local.emitted(), caller, response));
         }
+        if matches!(self.role, Role::Idle)
+            && let Err(error) = self.local.seal_children(context, out)
+        {
+            self.fail(context, error, out);
+        }
     }
 
     /// Returns whether the replica can read the data that a new primary needs. If not, marks it as damaged.
@@ -383,8 +395,8 @@ impl Replica {
     }
 
     /// Deletes the replica, as the managers allowed at `revision`. Does nothing if a newer assignment lists the
-    /// replica, if it still has orphans to submit, or if it is primary.
-    fn on_delete(&mut self, revision: Revision, out: &mut Vec<Effect>) {
+    /// replica, if it still has orphans to submit, if it is primary, or if a child has yet to adopt its data.
+    fn on_delete(&mut self, context: &Context<'_>, revision: Revision, out: &mut Vec<Effect>) {
         let me = self.local.id();
         let assignment = self.local.try_assignment();
         let listed_since = assignment
@@ -393,6 +405,7 @@ impl Replica {
             || self.local.orphans() > 0
             || self.role.is_primary()
             || !self.local.is_present()
+            || !self.local.release_children(context, out)
         {
             return;
         }
@@ -533,6 +546,9 @@ impl Replica {
     }
 
     fn on_tick(&mut self, context: &Context<'_>, out: &mut Vec<Effect>) -> Result<(), StepDown> {
+        if self.local.is_copying_to_children() && !matches!(self.role, Role::Idle) {
+            self.local.copy_to_children(context, out)?;
+        }
         match &mut self.role {
             Role::Primary(primary) => primary.on_tick(&mut self.local, context, out),
             Role::Secondary(secondary) => Ok(secondary.on_tick(&mut self.local, context, out)?),

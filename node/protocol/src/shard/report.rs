@@ -6,6 +6,7 @@ use super::replica::Replica;
 use super::role::Role;
 use super::subscriber_call::DistributionReport;
 use crate::assignment::Assignment;
+use crate::control::message::SplitReport;
 use crate::dedup::DedupEntry;
 use crate::fence::is_fenced;
 use crate::record::expiry::{ClientState, ShardState, client_state_id, shard_state_id};
@@ -145,6 +146,11 @@ impl Replica {
             true => self.local.persisted(),
             false => 0,
         }
+    }
+
+    /// Returns the state of the copy into the shard's children, if this process has begun one.
+    pub fn split_report(&self) -> Option<SplitReport> {
+        self.local.split_report()
     }
 
     /// Whether a failed replica can be reopened: its backoff has elapsed, and all its batches are durable.

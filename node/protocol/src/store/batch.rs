@@ -8,7 +8,7 @@ use bytes::Bytes;
 use std::borrow::Cow;
 use understudy_proto::{LogPosition, RequestId, ShardId, Version};
 
-/// Changes to one shard that become durable atomically. `Persisted` refers to a batch by its number.
+/// Changes to one shard, and to its children, that become durable atomically. `Persisted` refers to a batch by its number.
 ///
 /// If a batch appends records and removes none, its dedup entries are exactly those that follow from the records. So a
 /// store may skip writing them and derive them from the log.
@@ -125,5 +125,11 @@ pub enum StoreChange {
     PutStaged {
         generation: Generation,
         item: Staged,
+    },
+    /// Changes a child of the batch's shard, which has no replica in this store yet. The changes only write objects and
+    /// dedup entries, and drop generations.
+    InChild {
+        child: ShardId,
+        changes: Vec<StoreChange>,
     },
 }

@@ -1,8 +1,9 @@
 //! A replica's metadata: its promise, its generations and the progress of a rebuild. [`super`] describes the stored form.
 
+use crate::assignment::Children;
 use crate::codec::{Malformed, Put, Reader};
 use bytes::{BufMut, Bytes};
-use understudy_proto::{ClientId, Epoch, LogPosition, RequestId, Sequence};
+use understudy_proto::{ClientId, Epoch, LogPosition, RequestId, Sequence, ShardId};
 
 /// Numbers one set of a replica's objects, log and dedup entries. A rebuild fills the next generation, switches to it
 /// with one write of [`Meta`], and drops the old one. The promise and the orphan log belong to no generation.
@@ -10,6 +11,13 @@ pub type Generation = u32;
 
 /// A number that no real generation has.
 pub const NO_GENERATION: Generation = Generation::MAX;
+
+/// The generation in which a parent writes the first contents of a child. No rebuild reaches this number.
+pub const INHERITED: Generation = 1 << 30;
+
+/// The generation and key of a child's *marker*. The marker exists for as long as [`INHERITED`] belongs to the parent. It is
+/// a plain value: empty during the copy, and the child's encoded [`Meta`] once the parent is sealed.
+pub const MARKER: (Generation, &[u8]) = (INHERITED - 1, b"child");
 
 /// A replica's metadata. Written as a whole, and only when it changes.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -19,6 +27,8 @@ pub struct Meta {
     pub live: Contents,
     /// The rebuild in progress.
     pub staging: Option<Staging>,
+    /// The children for which this replica may have written data.
+    pub children: Option<Children>,
 }
 
 /// Describes the log of one generation: its start and its epochs.
@@ -68,6 +78,7 @@ impl Meta {
             promise: Epoch::ZERO,
             live: Contents::default(),
             staging: None,
+            children: None,
         }
     }
 
@@ -82,6 +93,7 @@ impl Meta {
                 ..other.live
             },
             staging: other.staging.clone(),
+            children: other.children,
         };
     }
 
@@ -108,7 +120,7 @@ impl Meta {
             (None, true) => FORMAT_IN_SYNC,
             (None, false) => FORMAT,
         };
-        out.put_u8(format);
+        out.put_u8(format | self.children.map_or(0, |_| HAS_CHILDREN));
         out.put_u64(self.promise.0);
         encode_contents(&self.live, format, out);
         match &self.staging {
@@ -124,6 +136,11 @@ impl Meta {
                 }
             }
         }
+        if let Some(children) = self.children {
+            out.put_u64(children.first.0);
+            out.put_u32(children.stride);
+            out.put_u32(children.count);
+        }
         let crc = crc32c::crc32c(&out[start..]);
         out.put_u32(crc);
     }
@@ -138,7 +155,8 @@ impl Meta {
             return Err(Malformed("crc"));
         }
         let mut reader = Reader::new(bytes.slice(..end));
-        let format = reader.u8()?;
+        let first_byte = reader.u8()?;
+        let format = first_byte & !HAS_CHILDREN;
         if !matches!(format, FORMAT | FORMAT_IN_SYNC | FORMAT_DELTA) {
             return Err(Malformed("shard meta of an unknown format"));
         }
@@ -161,11 +179,20 @@ impl Meta {
                 },
             }),
         };
+        let children = match first_byte & HAS_CHILDREN {
+            0 => None,
+            _ => Some(Children {
+                first: ShardId(reader.u64()?),
+                stride: reader.u32()?,
+                count: reader.u32()?,
+            }),
+        };
         reader.finish()?;
         Ok(Meta {
             promise,
             live,
             staging,
+            children,
         })
     }
 }
@@ -176,6 +203,8 @@ const FORMAT_IN_SYNC: u8 = 2;
 /// The meta format while a delta is staged, in either mode: like the in_sync format, followed by the delta's start and
 /// size.
 const FORMAT_DELTA: u8 = 3;
+/// From feature level 17 on, a bit of the format byte: the children follow the other fields.
+const HAS_CHILDREN: u8 = 0x80;
 
 fn encode_contents(contents: &Contents, format: u8, out: &mut Vec<u8>) {
     out.put_u32(contents.generation);
@@ -307,6 +336,11 @@ mod tests {
                 promise: Epoch(4),
                 live: if lazy { contents.clone() } else { in_sync },
                 staging: Some(staging),
+                children: lazy.then_some(Children {
+                    first: ShardId(9),
+                    stride: 2,
+                    count: 4,
+                }),
             };
             lazy = !lazy;
             let bytes = meta.encode();

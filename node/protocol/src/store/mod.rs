@@ -19,7 +19,7 @@
 //! | dedup entry | log position, fingerprint (u64), outcome. Format 2, for an entry with conflicts, adds a non-empty list with the log positions of this id's orphans that became conflicts |
 //! | orphan | list of the log positions of the epoch starts on its branch; then the record, to the end |
 //! | item of a staged delta | flag: 1 is followed by the object or dedup entry in its stored form, to the end; 0 means deleted. The key is u8 1 and the object's key, or u8 2, client (16) and sequence (u64) |
-//! | meta of a shard | promise (u64); contents; optional staged copy; crc32c (4). Format 2 for an in_sync shard, 3 for any shard while a delta is staged |
+//! | meta of a shard | promise (u64); contents; optional staged copy; crc32c (4). Format 2 for an in_sync shard, 3 for any shard while a delta is staged. If bit 0x80 of the format is set, the children precede the crc32c: the first id (u64), the stride and the count (u32 each) |
 //!
 //! Parts of the meta, without a format byte:
 //!
@@ -36,6 +36,8 @@ mod read;
 
 pub use crate::staged::Staged;
 pub use batch::{Batch, StoreChange};
-pub use meta::{Contents, Generation, Meta, NO_GENERATION, SnapshotProgress, Staging};
+pub use meta::{
+    Contents, Generation, INHERITED, MARKER, Meta, NO_GENERATION, SnapshotProgress, Staging,
+};
 pub use orphan::Orphan;
 pub use read::{DiskSpace, OldEntries, Page, PageBudget, Saved, StoreError, Stored};

@@ -7,6 +7,7 @@
 
 use super::access::{AccessChange, Administrator};
 use super::forced::Forced;
+use super::growth::GrowthStep;
 use super::membership::{LaunchId, NodeState, Registration};
 use super::namespace_restore::NamespaceRestoreStep;
 use super::naming::{Namespace, NamespaceChange, NamespaceSettings};
@@ -14,7 +15,7 @@ use super::refusal::Refusal;
 use super::saved::RestoreStep;
 use super::sessions::Session;
 use super::settings::SettingsChange;
-use crate::features::{Feature, FeatureLevel};
+use crate::features::{Feature, FeatureLevel, GROWTH};
 use crate::time::Duration;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -162,6 +163,8 @@ pub enum Command {
     },
     /// One step of restoring a single namespace beside the existing ones.
     RestoreNamespace(NamespaceRestoreStep),
+    /// One step of multiplying a namespace's shards.
+    Grow(GrowthStep),
 }
 
 impl Command {
@@ -194,6 +197,7 @@ impl Command {
             Command::RaiseFeatureLevel { to, .. } => *to,
             Command::Restore(step) => step.required_level(),
             Command::RestoreNamespace(step) => step.required_level(),
+            Command::Grow(_) => GROWTH.level(),
             Command::OpenSession { .. } | Command::ChangeAccess { .. } => Feature::Access.level(),
             Command::ChangeNamespace { change, .. } => {
                 change.required_level().max(Feature::StrictTables.level())

@@ -48,8 +48,11 @@ fn nodes(tables: &Tables, faults: &mut Vec<String>) {
 fn namespaces(tables: &Tables, faults: &mut Vec<String>) {
     let mut seen: BTreeSet<ShardId> = BTreeSet::new();
     for namespace in tables.namespaces() {
-        for shard in namespace.shard_ids() {
+        for (index, shard) in (0..).zip(namespace.shard_ids()) {
             let row = tables.shard(shard);
+            if row.is_some_and(|row| row.children != namespace.children(index)) {
+                faults.push(format!("shard {shard} has the wrong children"));
+            }
             if row.is_none_or(|r| r.namespace != namespace.id) || !seen.insert(shard) {
                 faults.push(format!(
                     "shard {shard} of {} is missing or belongs to another namespace",

@@ -15,7 +15,7 @@
 //! - `watch` keeps the recent changes, `snapshot` serializes the tables, `saved` and `saved_updates` are their part of a
 //!   backup, and `recovery` rebuilds them after the managers were lost.
 //! - `backups` holds the state of the cluster's backups, such as their holds on the logs.
-//! - `namespace_restore` holds the namespaces that are being restored beside the others.
+//! - `namespace_restore` holds the namespaces that are being restored beside the others, and `growth` those that get more shards.
 //! - `invariants` has checks for tests and for `recovery`, and `mutants` has deliberate bugs.
 
 pub mod access;
@@ -26,6 +26,7 @@ pub mod clock;
 pub mod command;
 pub mod features;
 pub mod forced;
+pub mod growth;
 mod in_sync;
 pub mod invariants;
 pub mod member_names;
@@ -56,6 +57,7 @@ pub use bindings::Binding;
 pub use command::{Command, CommandResponse, Envelope, RowChange, RowOp};
 pub use features::hold_feature_level;
 pub use forced::{ERA_EPOCHS, ETCD_NAMESPACE, Forced};
+pub use growth::{EarlierLayout, Growth, GrowthStep, SealedParent};
 pub use membership::{Address, BootId, LaunchId, NodeRow, NodeState, Registration};
 pub use namespace_restore::{NamespaceRestoreStep, Reservation};
 pub use naming::{Namespace, NamespaceChange, NamespaceSettings, ReplicationMode};

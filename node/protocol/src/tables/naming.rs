@@ -3,6 +3,7 @@
 //! A namespace's shards have consecutive ids. Ids are never reused, not even for a recreated namespace.
 
 use super::apply::{COUNTER_MAX, EPOCH_MARGIN};
+use super::growth::{EarlierLayout, Growth};
 use super::namespace_restore::PendingRestore;
 use super::recovery::REVISION_MARGIN;
 use super::refusal::{Refusal, check_name, invalid, not_allowed};
@@ -222,7 +223,7 @@ impl NamespaceChange {
 impl Namespace {
     /// Whether the namespace may have subscribers: a single log orders all its changes, and no failover loses them.
     pub fn is_distribution(&self) -> bool {
-        self.settings.mode == ReplicationMode::InSync && self.shards == 1
+        self.settings.mode == ReplicationMode::InSync && self.shards == 1 && self.growth.is_none()
     }
 }
 
@@ -233,17 +234,23 @@ pub struct Namespace {
     pub revision: Revision,
     pub name: String,
     pub first_shard: ShardId,
-    /// Fixed at creation.
+    /// Fixed for this id. A namespace that grows gets a new id.
     pub shards: u32,
     pub settings: NamespaceSettings,
-    /// For a namespace that was restored under a new id, the id that it had at first.
+    /// For a namespace that has grown or was restored under a new id, the id that it had at first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<NamespaceId>,
+    /// The growth in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub growth: Option<Growth>,
+    /// The layouts from which the namespace has grown, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier: Vec<EarlierLayout>,
 }
 
 impl Namespace {
-    /// Returns the id that goes into the fingerprints of requests. A restore keeps it, so that a retry still matches its
-    /// dedup entry.
+    /// Returns the id that goes into the fingerprints of requests. A restore and a growth keep it, so that a retry still
+    /// matches its dedup entry.
     pub fn fingerprint_id(&self) -> NamespaceId {
         self.origin.unwrap_or(self.id)
     }
@@ -386,12 +393,8 @@ impl Naming {
                 limit: limits::NAMESPACES_MAX as u64,
             });
         }
-        let reserved: u32 = self.reserved().map(|it| it.shards).sum();
-        if strict && self.shards.len() + (reserved + shards) as usize > limits::SHARDS_MAX {
-            return Err(Refusal::TooMany {
-                field: "shards of all namespaces".to_string(),
-                limit: limits::SHARDS_MAX as u64,
-            });
+        if strict {
+            self.check_room_for(shards)?;
         }
         self.last_namespace = self.last_namespace.next();
         let namespace = Namespace {
@@ -402,8 +405,23 @@ impl Naming {
             shards,
             settings: settings.clone(),
             origin: None,
+            growth: None,
+            earlier: Vec::new(),
         };
         self.last_shard = ShardId(self.last_shard.0 + u64::from(shards));
         Ok(namespace)
+    }
+
+    /// Checks that the cluster may have this many further shards, beside those that restores and growths have reserved.
+    pub(super) fn check_room_for(&self, shards: u32) -> Result<(), Refusal> {
+        let growths = self.namespaces.values().filter_map(|it| it.growth);
+        let reserved = (self.reserved().map(|it| it.shards)).chain(growths.map(|it| it.shards));
+        if self.shards.len() + (reserved.sum::<u32>() + shards) as usize <= limits::SHARDS_MAX {
+            return Ok(());
+        }
+        Err(Refusal::TooMany {
+            field: "shards of all namespaces".to_string(),
+            limit: limits::SHARDS_MAX as u64,
+        })
     }
 }

@@ -7,7 +7,7 @@ use super::command::RowOp;
 use super::forced::Forced;
 use super::in_sync::Present;
 use super::refusal::{Refusal, not_allowed};
-use crate::assignment::{Assignment, InSyncSet};
+use crate::assignment::{Assignment, Children, InSyncSet};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeSet;
@@ -81,6 +81,12 @@ pub struct ShardRow {
     /// stores may have it.
     #[serde(default)]
     pub forced: Option<Epoch>,
+    /// The shards that will replace this one, while its namespace grows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub children: Option<Children>,
+    /// The stores that received the shard's first contents from their replicas of its parent. Never changes.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub heirs: BTreeSet<ReplicaId>,
 }
 
 /// The state outside a row on which a change to the row depends.
@@ -132,6 +138,8 @@ impl ShardRow {
             begun: None,
             min_in_sync,
             forced: None,
+            children: None,
+            heirs: BTreeSet::new(),
         }
     }
 
@@ -172,6 +180,8 @@ impl ShardRow {
             witnesses: self.witnesses.clone(),
             forced: self.forced,
             deleted: false,
+            children: self.children,
+            is_heir: self.heirs.contains(&replica),
         }
     }
 
@@ -248,7 +258,7 @@ impl ShardRow {
         }
     }
 
-    fn place_shard(
+    pub(super) fn place_shard(
         &mut self,
         primary: ProcessId,
         secondaries: &[ReplicaId],

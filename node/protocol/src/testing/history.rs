@@ -65,6 +65,7 @@ impl History {
                 ..Contents::default()
             },
             staging: None,
+            children: None,
         }
     }
 

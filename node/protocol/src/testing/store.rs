@@ -11,8 +11,8 @@ use crate::features::FeatureLevel;
 use crate::object::Object;
 use crate::record::{EncodedRecord, Record};
 use crate::store::{
-    Batch, DiskSpace, Generation, Meta, Orphan, Page, PageBudget, Saved, Staged, StoreChange,
-    StoreError, Stored,
+    Batch, DiskSpace, Generation, MARKER, Meta, Orphan, Page, PageBudget, Saved, Staged,
+    StoreChange, StoreError, Stored,
 };
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
@@ -58,6 +58,7 @@ fn assert_entries_match_records(batch: &Batch) {
             StoreChange::PutObject { .. }
             | StoreChange::PutMeta(_)
             | StoreChange::DropOrphan { .. }
+            | StoreChange::InChild { .. }
             | StoreChange::TrimLog { .. } => {}
             _ => return,
         }
@@ -234,7 +235,7 @@ impl MemoryStore {
         let has_data = tables.log.keys().any(|key| key.0 == shard)
             || tables.objects.keys().any(|key| key.0 == shard)
             || tables.dedup.keys().any(|key| key.0 == shard);
-        if has_data {
+        if has_data && !tables.is_unborn(shard) {
             return Err(corrupt(shard, "meta", Malformed("missing beside data")));
         }
         Ok(Saved {
@@ -266,7 +267,15 @@ impl MemoryStore {
         shards.extend(tables.orphans.keys().map(|key| key.0));
         shards.sort_unstable();
         shards.dedup();
+        shards.retain(|shard| !tables.is_unborn(*shard));
         Ok(shards)
+    }
+
+    /// Returns the children whose data still belongs to their parents' replicas.
+    pub fn marked_children(&self) -> Vec<ShardId> {
+        let keys = self.durable.objects.keys();
+        let markers = keys.filter(|(_, generation, _)| *generation == MARKER.0);
+        markers.map(|(shard, ..)| *shard).collect()
     }
 
     /// Returns a page of the orphans after a log position, in order.

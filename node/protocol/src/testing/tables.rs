@@ -4,7 +4,7 @@
 //! checks.
 
 use crate::record::EncodedRecord;
-use crate::store::{Batch, Generation, NO_GENERATION, Orphan, StoreChange};
+use crate::store::{Batch, Generation, MARKER, NO_GENERATION, Orphan, StoreChange};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -102,6 +102,9 @@ impl MemoryTables {
                 self.meta.remove(&shard);
             }
             StoreChange::DropPromise => drop(self.meta.remove(&shard)),
+            StoreChange::InChild { child, changes } => {
+                changes.iter().for_each(|it| self.apply_change(*child, it));
+            }
         }
     }
 
@@ -126,6 +129,12 @@ impl MemoryTables {
             .retain(|(other, g, _), _| !is_dropped(*other, g));
         self.dedup.retain(|(other, g, _), _| !is_dropped(*other, g));
         self.log.retain(|(other, g, _), _| !is_dropped(*other, g));
+    }
+
+    /// Whether the shard is only a child that its parent's replica has written.
+    pub fn is_unborn(&self, shard: ShardId) -> bool {
+        let marker = (shard, MARKER.0, Bytes::from_static(MARKER.1));
+        !self.meta.contains_key(&shard) && self.objects.contains_key(&marker)
     }
 
     pub fn last_version(&self, shard: ShardId, generation: Generation) -> Option<Version> {

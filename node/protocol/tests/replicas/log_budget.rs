@@ -24,6 +24,8 @@ pub fn retention(shards: u32, log_bytes: Option<u64>) -> LogRetention {
             ..NamespaceSettings::default()
         },
         origin: None,
+        growth: None,
+        earlier: Vec::new(),
     };
     namespace.log_retention()
 }

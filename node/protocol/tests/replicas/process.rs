@@ -156,6 +156,8 @@ pub fn assignment(
         witnesses: Default::default(),
         forced: None,
         deleted: false,
+        children: None,
+        is_heir: false,
     }
 }
 

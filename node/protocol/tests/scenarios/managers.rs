@@ -73,6 +73,8 @@ impl World {
             witnesses: self.replicas_of(&witnesses)?.into_iter().collect(),
             forced,
             deleted: false,
+            children: None,
+            is_heir: false,
         };
         let row = Row {
             epoch,

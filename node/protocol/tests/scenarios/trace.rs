@@ -101,6 +101,7 @@ fn change(change: &StoreChange) -> String {
         StoreChange::TrimLog { upto, .. } => format!("the log up to version {upto} goes"),
         StoreChange::DropGeneration { generation } => format!("generation {generation} goes"),
         StoreChange::DropReplica => "the copy goes".to_string(),
+        StoreChange::InChild { child, changes } => format!("{} changes in {child}", changes.len()),
         StoreChange::DropPromise => "its promise goes".to_string(),
         StoreChange::PutStaged { generation, item } => staged(*generation, staged_item(item)),
     }

@@ -37,6 +37,7 @@ fn change_weight(change: &StoreChange) -> usize {
                 }
                 Staged::Dedup { entry, .. } => entry.as_ref().map_or(0, outcome_weight),
             },
+            StoreChange::InChild { changes, .. } => changes.iter().map(change_weight).sum(),
             _ => 0,
         }
 }
@@ -174,5 +175,11 @@ pub(super) fn put_change(
             out.delete(Family::Meta, &keys::meta(shard));
         }
         StoreChange::DropPromise => out.delete(Family::Meta, &keys::meta(shard)),
+        // A child has no log from which its dedup entries could be derived.
+        StoreChange::InChild { child, changes } => {
+            for change in changes {
+                put_change(*child, change, true, out);
+            }
+        }
     }
 }

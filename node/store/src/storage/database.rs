@@ -98,6 +98,9 @@ impl Database {
                     StoreChange::DropGeneration { .. } | StoreChange::DropReplica => {
                         has_drop = true
                     }
+                    StoreChange::InChild { changes, .. } => {
+                        has_drop |= matches!(changes[..], [StoreChange::DropGeneration { .. }, ..]);
+                    }
                     StoreChange::PutObject { object: None, .. }
                     | StoreChange::TrimLog { .. }
                     | StoreChange::DropOrphan { .. } => has_deletion = true,

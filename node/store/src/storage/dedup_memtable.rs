@@ -373,7 +373,9 @@ impl Tails {
                         return false;
                     }
                 }
-                StoreChange::PutObject { .. } | StoreChange::DropOrphan { .. } => {}
+                StoreChange::PutObject { .. }
+                | StoreChange::DropOrphan { .. }
+                | StoreChange::InChild { .. } => {}
                 _ => return false,
             }
         }

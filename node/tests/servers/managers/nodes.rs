@@ -282,5 +282,6 @@ fn apply_row(control: &Mutex<NodeControl>, shard: ShardId, entry: &ShardRow) {
         orphans: 0,
         damaged: false,
         transfer_batches: 0,
+        split: None,
     });
 }

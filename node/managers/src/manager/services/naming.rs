@@ -30,7 +30,9 @@ use understudy_protocol::tables::{Changed, Command, Namespace, ShardRow, TableCh
 use understudy_runtime::access::{Principal, Resource, principal_of};
 use understudy_wire::deadline::call_timeout;
 use understudy_wire::manager_calls::{DIR_BINDINGS, NAME_BINDINGS};
-use understudy_wire::tables::{addresses, binding, node_ids, primary_id, state_name};
+use understudy_wire::tables::{
+    addresses, binding, earlier_layouts, node_ids, primary_id, state_name,
+};
 
 /// The timeout for reading a route through the leader. After it the local tables are used, because a route is only a
 /// hint that nodes correct.
@@ -326,6 +328,7 @@ fn route_of(
             &req.site,
         ),
         managers: Vec::new(),
+        earlier: earlier_layouts(namespace),
     }
 }
 

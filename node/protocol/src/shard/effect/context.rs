@@ -9,7 +9,7 @@ use crate::policy::{
 use crate::store::Stored;
 use crate::time::{ClusterTime, Duration, Instant};
 use crate::transaction::Layout;
-use understudy_proto::{ClientId, Epoch, LogPosition, NodeId, Revision, ShardId};
+use understudy_proto::{ClientId, Epoch, LogPosition, NodeId, ReplicaId, Revision, ShardId};
 
 /// The environment that the driver passes to every step.
 #[derive(Clone, Copy)]
@@ -186,6 +186,12 @@ pub trait Clients {
     /// which a node may learn late.
     fn has_transactions(&self, shard: ShardId) -> bool {
         let _ = shard;
+        false
+    }
+
+    /// Whether the shard exists, and its row names this store as one that has the first contents from the parent.
+    fn is_heir(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        let _ = (shard, replica);
         false
     }
 

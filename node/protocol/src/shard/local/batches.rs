@@ -67,6 +67,13 @@ impl Batches {
         self.truncating_until = self.next();
     }
 
+    /// Switches an empty replica to contents that are durable already. The next batch must write their metadata.
+    pub fn adopt(&mut self, end: LogEnd, generation: Generation) {
+        (self.durable, self.generation) = (end, generation);
+        self.ends.iter_mut().for_each(|(_, it)| *it = end);
+        self.mark_next_as_switch();
+    }
+
     /// Records that all batches up to `number` are durable.
     pub fn on_persisted(&mut self, number: u64) {
         self.persisted = number;

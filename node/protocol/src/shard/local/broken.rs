@@ -35,6 +35,7 @@ impl LocalReplica {
     /// caller must end the replica's role.
     pub fn mark_broken(&mut self, error: StoreError, now: Instant) {
         self.revert_unwritten();
+        self.splitting = None;
         self.damage.on_failure(error, now);
     }
 

@@ -10,6 +10,7 @@
 //!   saves the records that cannot be undone.
 //! - `snapshot` and `delta` stage new contents and make them live. `committed_dedup` and `scrub` provide data for
 //!   sending and comparing contents.
+//! - `split` copies the contents into the shard's children, and `heir` makes such a copy live.
 //! - `reading` serves reads, and `age` bounds their staleness. `newest_range` reads key ranges for writes.
 //! - `beacon` responds to a primary's lease requests, and `witness` tracks the leases granted.
 //! - `disk_space` decides which writes a nearly full disk accepts. `broken` handles a failed replica, and `damage`
@@ -28,6 +29,7 @@ mod delta;
 pub mod disk_space;
 mod fate;
 mod generation;
+mod heir;
 mod in_flight;
 mod log;
 mod mode;
@@ -42,6 +44,7 @@ mod replica;
 mod salvage;
 pub mod scrub;
 mod snapshot;
+mod split;
 mod uncommitted;
 mod undo;
 mod witness;

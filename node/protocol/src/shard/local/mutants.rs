@@ -78,3 +78,21 @@ pub fn state_to_read<S>(committed: S, newest: impl FnOnce() -> S) -> S {
 pub fn is_leased(is_leased: bool) -> bool {
     is_leased || Mutant::LeaselessBeaconResets.on()
 }
+
+// in split.rs: if `overlay.dedup(id).is_none()` {
+pub fn must_copy_entry(must_copy: bool) -> bool {
+    must_copy && !Mutant::SplitDropsDedup.on()
+}
+
+// in split.rs: let is_durable = `splitting.batch <= self.persisted()`;
+pub fn are_children_durable(are_durable: bool) -> bool {
+    are_durable || Mutant::SwitchBeforeDurable.on()
+}
+
+// in split.rs: for key in `std::mem::take(provisional)` {
+pub fn keys_to_take_back<K>(mut keys: Vec<K>) -> Vec<K> {
+    if Mutant::KeepProvisional.on() {
+        keys.clear();
+    }
+    keys
+}

@@ -13,6 +13,7 @@ use super::clock::CausalClock;
 use super::damage::Damage;
 use super::generation::GenerationState;
 use super::overlay::Overlay;
+use super::split::Splitting;
 use super::witness::Witness;
 use crate::assignment::{Assignment, InSyncSet};
 use crate::dedup::DedupEntry;
@@ -112,6 +113,10 @@ pub struct LocalReplica {
     pub(super) witness: Witness,
     /// Set at a primary whose record times must follow causality.
     pub(super) clock: Option<CausalClock>,
+    /// The copy into the children that this process has begun.
+    pub(super) splitting: Option<Box<Splitting>>,
+    /// The last batch that created the children's markers.
+    pub(super) markers_batch: u64,
 }
 
 /// The role that an assignment gives to this process.
@@ -158,6 +163,8 @@ impl LocalReplica {
             age: Age::default(),
             witness: Witness::new(now),
             clock: None,
+            splitting: None,
+            markers_batch: 0,
         }
     }
 
@@ -265,6 +272,7 @@ impl LocalReplica {
             .is_some_and(|assignment| assignment.lists(self.id()) || assignment.open_cut_lists_me())
             || self.meta.live != Contents::default()
             || self.meta.staging.is_some()
+            || self.meta.children.is_some()
             || self.live.position > LogPosition::ZERO
             || self.orphans > 0
     }
@@ -424,7 +432,10 @@ impl LocalReplica {
     // ---- persistence
 
     /// Emits a batch, records the end of the live log after it, and returns the batch's number.
-    pub(super) fn persist(&mut self, changes: Vec<StoreChange>, out: &mut Vec<Effect>) -> u64 {
+    pub(super) fn persist(&mut self, mut changes: Vec<StoreChange>, out: &mut Vec<Effect>) -> u64 {
+        if let Some(splitting) = &mut self.splitting {
+            splitting.mirror(&mut changes);
+        }
         let last_meta = changes.iter().rev().find_map(|change| match change {
             StoreChange::PutMeta(meta) => Some(meta),
             _ => None,
@@ -527,7 +538,7 @@ impl LocalReplica {
     }
 }
 
-fn end_of(live: &GenerationState) -> LogEnd {
+pub(super) fn end_of(live: &GenerationState) -> LogEnd {
     LogEnd {
         position: live.position,
         checksum: live.checksum,

@@ -4,6 +4,7 @@
 //! results as those versions.
 
 mod access;
+mod growth;
 mod lost_stores;
 mod namespace_restore;
 mod nodes;
@@ -171,6 +172,7 @@ impl Tables {
             }
             Command::Restore(step) => self.restore(step, changes),
             Command::RestoreNamespace(step) => self.apply_namespace_restore(step, changes),
+            Command::Grow(step) => self.grow(step, changes),
             Command::ChangeAccess { by, change } => self.change_access(by, change, changes),
         }
     }

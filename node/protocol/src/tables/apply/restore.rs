@@ -241,6 +241,7 @@ impl Tables {
     ) {
         let namespace = Namespace {
             revision: changes.revision,
+            growth: None,
             ..namespace.clone()
         };
         changes.push(Changed::Namespace(Box::new(namespace.clone())));

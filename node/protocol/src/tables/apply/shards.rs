@@ -37,7 +37,7 @@ impl Tables {
         Ok(CommandResponse::Namespace(Box::new(namespace)))
     }
 
-    fn known_namespace(&self, name: &str) -> Result<Namespace, Refusal> {
+    pub(in crate::tables) fn known_namespace(&self, name: &str) -> Result<Namespace, Refusal> {
         let known = self.naming.by_name(name).cloned();
         known.ok_or_else(|| Refusal::NotFound {
             what: format!("namespace {name}"),
@@ -230,7 +230,7 @@ impl Tables {
 
     /// Checks that a replica gets a role only on a node's current store, and that only a node's newest process becomes
     /// primary.
-    fn check_op_targets(&self, op: &RowOp) -> Result<(), Refusal> {
+    pub(super) fn check_op_targets(&self, op: &RowOp) -> Result<(), Refusal> {
         let check_present = |replica: ReplicaId| match self.is_present(replica) {
             true => Ok(()),
             false => Err(not_allowed("no node has that store now")),

@@ -110,6 +110,7 @@ pub fn recover_with(
     let sessions_closed = tables.recover_sessions(inventories, forced, now_ms);
     tables.recover_modes(inventories, forced);
     let (shards, unknown) = tables.recover_rows(&stores, forced, jump);
+    tables.naming.cancel_growths();
     tables.advance_ids(inventories, jump);
     tables.advance_revision(directory.revision, inventories, jump);
     tables.set_recovery_number(jump.0);

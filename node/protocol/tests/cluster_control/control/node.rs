@@ -72,6 +72,7 @@ fn report(shard: u64, version: u64, orphans: u64) -> ReplicaReport {
         orphans,
         damaged: false,
         transfer_batches: 0,
+        split: None,
     }
 }
 

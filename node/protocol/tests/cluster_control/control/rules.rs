@@ -300,6 +300,7 @@ impl LeaderHarness {
             orphans,
             damaged: false,
             transfer_batches: 0,
+            split: None,
         }];
         self.send(request);
         self.step(Input::TablesChanged);

@@ -715,6 +715,7 @@ impl World {
                 orphans: 0,
                 damaged: false,
                 transfer_batches: 0,
+                split: None,
             });
         }
     }
@@ -920,5 +921,6 @@ fn report(shard: ShardId, replica: &Copy) -> ReplicaReport {
         orphans: replica.orphans,
         damaged: false,
         transfer_batches: 0,
+        split: None,
     }
 }

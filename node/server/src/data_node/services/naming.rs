@@ -13,7 +13,7 @@ use understudy_proto::limits::KNOWN_NODES_MAX;
 use understudy_proto::v1;
 use understudy_proto::v1::naming_server::Naming;
 use understudy_runtime::access::principal_of;
-use understudy_wire::tables::addresses;
+use understudy_wire::tables::{addresses, earlier_layouts};
 
 /// The interval at which a route watch polls the tables.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -51,6 +51,7 @@ fn route(node: &Node, request: &v1::RouteRequest) -> Result<v1::RouteResponse, F
         revision: directory.revision.0,
         shard_count: namespace.shards,
         transactions: namespace.settings.transactions,
+        earlier: earlier_layouts(&namespace),
         managers: directory.managers(),
         ..v1::RouteResponse::default()
     };

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use understudy_proto::{ShardId, Version};
 use understudy_protocol::codec::Malformed;
 use understudy_protocol::record::EncodedRecord;
-use understudy_protocol::store::{Generation, Meta, Saved, StoreError, Stored};
+use understudy_protocol::store::{Generation, MARKER, Meta, Saved, StoreError, Stored};
 
 /// See [`Database::open_shard`].
 pub(super) fn open_shard(database: &Database, shard: ShardId) -> Result<Saved, StoreError> {
@@ -73,7 +73,7 @@ pub(in crate::storage) fn readable_records(
 /// lost.
 fn without_meta(database: &Database, shard: ShardId, orphans: u64) -> Result<Saved, StoreError> {
     for family in [Family::Objects, Family::Log, Family::Dedup] {
-        if has_any(database, shard, family)? {
+        if has_any(database, shard, family)? && !is_unborn(database, shard)? {
             let missing = Malformed("missing beside data");
             return Err(corrupt(Family::Meta, &keys::meta(shard), missing));
         }
@@ -84,6 +84,13 @@ fn without_meta(database: &Database, shard: ShardId, orphans: u64) -> Result<Sav
         staged_last: None,
         orphans,
     })
+}
+
+/// Whether the shard is only a child that its parent's replica has written.
+fn is_unborn(database: &Database, shard: ShardId) -> Result<bool, StoreError> {
+    let marker = keys::object(shard, MARKER.0, MARKER.1);
+    Ok(database.get(Family::Meta, &keys::meta(shard))?.is_none()
+        && database.get(Family::Objects, &marker)?.is_some())
 }
 
 fn has_any(database: &Database, shard: ShardId, family: Family) -> Result<bool, StoreError> {
@@ -131,6 +138,7 @@ pub(super) fn shards(database: &Database) -> Result<Vec<ShardId>, StoreError> {
             shards.insert(shard);
         }
     }
+    shards.retain(|shard| is_unborn(database, *shard) != Ok(true));
     Ok(Vec::from_iter(shards))
 }
 

@@ -38,6 +38,8 @@ fn reservation(shards: u32) -> Reservation {
             shards,
             settings: NamespaceSettings::default(),
             origin: None,
+            growth: None,
+            earlier: Vec::new(),
         },
         first_source: SHARD,
         stores: vec![ReplicaId {

@@ -303,6 +303,8 @@ mod tests {
             shards: 1,
             settings: Default::default(),
             origin: None,
+            growth: None,
+            earlier: Vec::new(),
         };
         let all: Vec<_> = (0..10_000)
             .map(|id| (namespace(id), vec![RestoredRow(Epoch(1), 0, false, None)]))

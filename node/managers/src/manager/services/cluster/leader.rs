@@ -8,8 +8,8 @@ use crate::raft::{Group, LeaderRequest, LeaderResponse};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
-use understudy_proto::v1::ManagerInfo;
-use understudy_proto::{NodeId, ShardId};
+use understudy_proto::v1::{ManagerInfo, NamespaceInfo};
+use understudy_proto::{NamespaceId, NodeId, ShardId};
 use understudy_protocol::control::{Lags, MemberLevels, NodeProblems};
 
 /// The maximum timeout of one query.
@@ -68,6 +68,24 @@ impl LeaderQuery<'_> {
         match self.query(LeaderRequest::Lags, 2).await {
             Some(LeaderResponse::Lags(lags)) => Some(lags),
             _ => None,
+        }
+    }
+
+    /// Adds the progress to the namespaces that are growing.
+    pub async fn add_growth_progress(&self, namespaces: &mut [NamespaceInfo]) {
+        if namespaces.iter().any(|it| it.growth.is_some())
+            && self.should_query()
+            && let Some(LeaderResponse::Growths(mut all)) =
+                self.query(LeaderRequest::Growths, 2).await
+        {
+            for namespace in namespaces {
+                let progress = all.remove(&NamespaceId(namespace.id));
+                if let (Some(growth), Some(progress)) = (&mut namespace.growth, progress) {
+                    growth.copied_bytes = progress.copied_bytes;
+                    growth.ready_shards = progress.ready_shards;
+                    growth.waits_for = progress.waits_for.unwrap_or_default();
+                }
+            }
         }
     }
 

@@ -264,6 +264,21 @@ impl Cluster for ClusterServer {
         Ok(Response::new(altered))
     }
 
+    async fn grow_namespace(
+        &self,
+        request: Request<GrowNamespaceRequest>,
+    ) -> Result<Response<NamespaceInfo>, Status> {
+        let caller = principal_of(&request)?;
+        caller.check(request.get_ref())?;
+        let id = request.get_ref().request_id.as_ref();
+        self.access.check_owner(&caller, id)?;
+        let timeout = call_timeout(&request);
+        let growing = Namespaces(&self.access)
+            .grow(request.into_inner(), timeout)
+            .await?;
+        Ok(Response::new(growing))
+    }
+
     async fn delete_namespace(
         &self,
         request: Request<DeleteNamespaceRequest>,
@@ -284,26 +299,28 @@ impl Cluster for ClusterServer {
         request: Request<ListNamespacesRequest>,
     ) -> Result<Response<ListNamespacesResponse>, Status> {
         principal_of(&request)?.check(request.get_ref())?;
-        let name = &request.get_ref().name;
-        let view = self
-            .access
-            .view(request.get_ref().stale, call_timeout(&request))
-            .await?;
-        Ok(Response::new(view.with(|tables| {
-            ListNamespacesResponse {
-                namespaces: tables
-                    .namespaces()
-                    .filter(|it| name.is_empty() || it.name == *name)
-                    .map(|it| namespace(it, tables.shards_changing_mode(it)))
-                    .collect(),
-                restoring: tables
-                    .pending_restores()
-                    .filter(|_| name.is_empty())
-                    .map(namespace_restore::progress)
-                    .collect(),
-                revision: tables.revision().0,
-            }
-        })))
+        let (name, stale) = (&request.get_ref().name, request.get_ref().stale);
+        let leader = leader::LeaderQuery {
+            group: &self.access.group,
+            deadline: Instant::now() + call_timeout(&request),
+            stale,
+        };
+        let view = self.access.view(stale, call_timeout(&request)).await?;
+        let mut listed = view.with(|tables| ListNamespacesResponse {
+            namespaces: tables
+                .namespaces()
+                .filter(|it| name.is_empty() || it.name == *name)
+                .map(|it| namespace(it, tables.shards_changing_mode(it)))
+                .collect(),
+            restoring: tables
+                .pending_restores()
+                .filter(|_| name.is_empty())
+                .map(namespace_restore::progress)
+                .collect(),
+            revision: tables.revision().0,
+        });
+        leader.add_growth_progress(&mut listed.namespaces).await;
+        Ok(Response::new(listed))
     }
 
     async fn list_sessions(

@@ -1,4 +1,4 @@
-//! Creates, alters and looks up namespaces.
+//! Creates, alters, grows and looks up namespaces.
 
 use super::super::tables::{TablesAccess, has_strict_tables, unexpected, unknown_namespace};
 use std::time::Duration;
@@ -6,11 +6,11 @@ use tokio::time::{Instant, sleep};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits;
 use understudy_proto::v1::{
-    AlterNamespaceRequest, CreateNamespaceRequest, NamespaceInfo, RequestId,
+    AlterNamespaceRequest, CreateNamespaceRequest, GrowNamespaceRequest, NamespaceInfo, RequestId,
 };
-use understudy_protocol::features::{Feature, FeatureLevel, TRANSACTIONS};
+use understudy_protocol::features::{Feature, FeatureLevel, GROWTH, TRANSACTIONS};
 use understudy_protocol::tables::{
-    Command, CommandResponse, Namespace, NamespaceSettings, Refusal, Tables,
+    Command, CommandResponse, GrowthStep, Namespace, NamespaceSettings, Refusal, Tables,
 };
 use understudy_wire::tables::{namespace, namespace_change, namespace_settings};
 
@@ -67,7 +67,7 @@ impl Namespaces<'_> {
         if policy.shards != 0 && policy.shards != old.shards {
             return Err(Failure::field(
                 "policy.shards",
-                "the number of shards is fixed at creation",
+                "this call cannot change the number of shards: use GrowNamespace, or `understudy namespace alter NAME --shards N`",
             ));
         }
         let new = namespace_settings(&policy, old.settings.clone());
@@ -107,6 +107,40 @@ impl Namespaces<'_> {
         };
         let altered = self.run(req.request_id, command, timeout).await?;
         Ok(self.info(&altered?, timeout).await)
+    }
+
+    pub async fn grow(
+        &self,
+        req: GrowNamespaceRequest,
+        timeout: Duration,
+    ) -> Result<NamespaceInfo, Failure> {
+        let (name, shards) = (req.name, req.shards);
+        if req.cancel && (shards != 0 || req.dry_run) {
+            let why = "cancel excludes shards and dry_run";
+            return Err(Failure::field("cancel", why));
+        }
+        self.wait_for_level(GROWTH.level(), "growing a namespace", timeout)
+            .await?;
+        if req.dry_run {
+            let view = self.0.group.read(timeout).await?;
+            view.with(|tables| tables.check_growth(&name, shards, req.separate_keys))?;
+            return Ok(self.info(&self.find(&name, timeout).await?, timeout).await);
+        }
+        let step = match req.cancel {
+            true => GrowthStep::Cancel { name, only: None },
+            false => {
+                crate::manager::disk_reserve::check(&self.0.group)?;
+                GrowthStep::Begin {
+                    name,
+                    shards,
+                    may_separate_keys: req.separate_keys,
+                }
+            }
+        };
+        let row = self
+            .run(req.request_id, Command::Grow(step), timeout)
+            .await?;
+        Ok(self.info(&row?, timeout).await)
     }
 
     pub async fn find(&self, name: &str, timeout: Duration) -> Result<Namespace, Failure> {

@@ -28,6 +28,7 @@ impl LeaderHarness {
             orphans,
             damaged,
             transfer_batches: 0,
+            split: None,
         }];
         self.send(request);
         self.step(Input::TablesChanged);
@@ -201,6 +202,7 @@ fn corrupt_replica_is_rebuilt_from_a_primary_that_has_committed_nothing() {
             orphans: 0,
             damaged: false,
             transfer_batches: 0,
+            split: None,
         }];
         harness.send(request);
         harness.run(6_000, &alive);

@@ -38,6 +38,7 @@ fn at(version: u64) -> ReplicaReport {
         orphans: 0,
         damaged: false,
         transfer_batches: 0,
+        split: None,
     }
 }
 

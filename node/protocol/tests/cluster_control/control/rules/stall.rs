@@ -43,6 +43,7 @@ impl LeaderHarness {
             orphans: 0,
             damaged: true,
             transfer_batches: 0,
+            split: None,
         }];
         self.send(request);
     }

@@ -1,0 +1,188 @@
+//! Applies the commands that multiply a namespace's shards. `tables/growth.rs` has the argument for their safety.
+
+use super::{Changes, expect_revision};
+use crate::tables::command::{CommandResponse, RowOp};
+use crate::tables::growth::{EPOCH_STRIDE, EarlierLayout, Growth, GrowthStep, SealedParent};
+use crate::tables::naming::Namespace;
+use crate::tables::refusal::{Refusal, not_allowed};
+use crate::tables::responses::CommandResult;
+use crate::tables::row::ShardRow;
+use crate::tables::state::Tables;
+use crate::tables::watch::Changed;
+use understudy_proto::ids::{Epoch, NamespaceId, ShardId};
+
+impl Tables {
+    pub(super) fn grow(&mut self, step: &GrowthStep, changes: &mut Changes) -> CommandResult {
+        let namespace = match step {
+            GrowthStep::Begin {
+                name,
+                shards,
+                may_separate_keys,
+            } => {
+                self.check_growth(name, *shards, *may_separate_keys)?;
+                self.begin_growth(self.known_namespace(name)?, *shards, changes)
+            }
+            GrowthStep::Cancel { name, only } => {
+                let namespace = self.known_namespace(name)?;
+                if namespace.growth.is_none() || only.is_some_and(|it| Some(it) != namespace.growth)
+                {
+                    return Err(not_allowed(&format!(
+                        "there is no growth to cancel: the namespace has {} shards",
+                        namespace.shards
+                    )));
+                }
+                self.set_growth(namespace, None, changes)
+            }
+            GrowthStep::Switch { namespace, parents } => {
+                self.switch_layout(*namespace, parents, changes)?
+            }
+        };
+        Ok(CommandResponse::Namespace(Box::new(namespace)))
+    }
+
+    /// Does nothing if the namespace has this number of shards, or is growing to it.
+    fn begin_growth(
+        &mut self,
+        namespace: Namespace,
+        shards: u32,
+        changes: &mut Changes,
+    ) -> Namespace {
+        if namespace.growth.is_some() || namespace.shards == shards {
+            return namespace;
+        }
+        let first_shard = self.naming.last_shard.next();
+        self.naming.last_shard.0 += u64::from(shards);
+        let growth = Growth {
+            first_shard,
+            shards,
+        };
+        self.set_growth(namespace, Some(growth), changes)
+    }
+
+    fn set_growth(
+        &mut self,
+        mut namespace: Namespace,
+        growth: Option<Growth>,
+        changes: &mut Changes,
+    ) -> Namespace {
+        (namespace.growth, namespace.revision) = (growth, changes.revision);
+        changes.push(Changed::Namespace(Box::new(namespace.clone())));
+        for (index, shard) in (0..).zip(namespace.shard_ids()) {
+            let row = self.naming.shards.get_mut(&shard);
+            let row = row.expect("a namespace has the rows of its shards");
+            (row.children, row.revision) = (namespace.children(index), changes.revision);
+            changes.push(Changed::Shard(shard, Box::new(row.clone())));
+        }
+        self.naming
+            .namespaces
+            .insert(namespace.id, namespace.clone());
+        namespace
+    }
+
+    fn switch_layout(
+        &mut self,
+        id: NamespaceId,
+        parents: &[SealedParent],
+        changes: &mut Changes,
+    ) -> Result<Namespace, Refusal> {
+        let old = self.namespace(id).cloned();
+        let old = old.filter(|it| it.shards as usize == parents.len());
+        let Some((growth, old)) = old.and_then(|it| Some((it.growth?, it))) else {
+            return Err(not_allowed("that namespace is not growing"));
+        };
+        let mut highest = Epoch::ZERO;
+        for (shard, parent) in old.shard_ids().zip(parents) {
+            highest = highest.max(self.naming.shards[&shard].check_sealed(parent)?);
+        }
+        let next_epoch = Epoch((highest.0 + 1).next_multiple_of(EPOCH_STRIDE));
+        let mut new = Namespace {
+            id: self.naming.last_namespace.next(),
+            revision: changes.revision,
+            first_shard: growth.first_shard,
+            shards: growth.shards,
+            origin: Some(old.fingerprint_id()),
+            growth: None,
+            ..old.clone()
+        };
+        new.earlier.push(EarlierLayout {
+            id,
+            shards: old.shards,
+            next_epoch,
+            ended_ms: self.clock_ms(),
+        });
+        let rows = (0..new.shards).map(|index| {
+            let parent = index % old.shards;
+            let epoch = Epoch(next_epoch.0 + u64::from(index) * EPOCH_STRIDE);
+            let sealed = &parents[parent as usize];
+            let turn = (index / old.shards) as usize;
+            self.child_row(&new, (old.layout().shard(parent), sealed), turn, epoch)
+        });
+        let rows = rows.collect::<Result<Vec<ShardRow>, Refusal>>()?;
+
+        // A namespace enters before its rows, and leaves after them.
+        self.naming.last_namespace = new.id;
+        self.naming.names.insert(new.name.clone(), new.id);
+        self.naming.namespaces.insert(new.id, new.clone());
+        changes.push(Changed::Namespace(Box::new(new.clone())));
+        for (shard, row) in new.shard_ids().zip(rows) {
+            let reused = self.naming.shards.insert(shard, row.clone());
+            assert!(reused.is_none(), "shard {shard} exists already");
+            changes.push(Changed::Shard(shard, Box::new(row)));
+        }
+        for shard in old.shard_ids() {
+            self.naming.shards.remove(&shard);
+            changes.push(Changed::ShardDeleted(shard));
+        }
+        self.naming.namespaces.remove(&id);
+        changes.push(Changed::NamespaceDeleted(id));
+        Ok(new)
+    }
+
+    /// Builds the row of a parent's child with the number `turn`. All heirs have the same contents, as in a first placement.
+    fn child_row(
+        &self,
+        namespace: &Namespace,
+        (parent, sealed): (ShardId, &SealedParent),
+        turn: usize,
+        epoch: Epoch,
+    ) -> Result<ShardRow, Refusal> {
+        let parent = &self.naming.shards[&parent];
+        let leader = sealed.primaries[turn % sealed.primaries.len()];
+        let primary = self.process_of(leader);
+        let primary = primary.ok_or_else(|| not_allowed("no node has that store now"))?;
+        let mut secondaries = sealed.heirs.clone();
+        secondaries.retain(|heir| *heir != leader);
+        self.check_op_targets(&RowOp::Place {
+            primary,
+            secondaries: secondaries.clone(),
+        })?;
+        // The child keeps its parent's mode. A minimum that changed during the seal applies from now on.
+        let setting = namespace.settings.row_min_in_sync();
+        let min_in_sync = parent.min_in_sync.map(|min| setting.unwrap_or(min));
+        let mut row = ShardRow::new(namespace.id, min_in_sync);
+        row.place_shard(primary, &secondaries, epoch)?;
+        (row.revision, row.forced) = (namespace.revision, parent.forced);
+        row.heirs = sealed.heirs.iter().copied().collect();
+        let faults = row.violations();
+        assert!(faults.is_empty(), "{faults:?} in {row:?}");
+        Ok(row)
+    }
+}
+
+impl ShardRow {
+    /// Checks that the heirs can replace this shard. Returns the epoch that they have promised.
+    fn check_sealed(&self, parent: &SealedParent) -> Result<Epoch, Refusal> {
+        expect_revision(Some(parent.revision), self.revision)?;
+        let begun = self.begun.filter(|it| it.forced.is_none() && !it.uncertain);
+        let begun = begun.ok_or_else(|| not_allowed("the shard is not being sealed"))?;
+        let is_heir = |replica| parent.heirs.contains(&replica);
+        let are_heirs_valid = self.primary.is_some_and(|it| is_heir(it.copy()))
+            && (parent.heirs.iter()).all(|heir| self.candidates().any(|it| it == *heir))
+            && !parent.primaries.is_empty()
+            && parent.primaries.iter().copied().all(is_heir);
+        match are_heirs_valid && self.open_cuts.is_empty() {
+            true => Ok(begun.epoch),
+            false => Err(not_allowed("those heirs may lack writes of the shard")),
+        }
+    }
+}
