@@ -40,7 +40,7 @@ instructions count_core count_cluster released released_tests library_api rust_a
 	@bash .ci/run $@
 
 # The slow suites that take no flags.
-workflows dependencies advisories slow transactions failure_states report-page site shop stubs runtimes mutants black_box upgrade: FORCE
+workflows dependencies advisories slow transactions growth failure_states report-page site shop stubs runtimes mutants black_box upgrade: FORCE
 	@bash .ci/run $@
 long-chain object-storage package crates cargo_install installers build_released build_tuned build_mutants: FORCE
 	@bash .ci/run $@
@@ -98,6 +98,11 @@ bench-peers: setup
 bench-shards: build
 	@python3 -B node/benches/shards/fan_out.py $(or $(CARGO_TARGET_DIR),target)/release/understudy
 	@python3 -B node/benches/shards/rebalancing.py $(or $(CARGO_TARGET_DIR),target)/release/understudy
+
+# Measures the growth of a namespace under load. Example: make bench-growth FLAGS='--megabytes 5000'
+.PHONY: bench-growth
+bench-growth: $(if $(BINARY),,build)
+	@python3 -B node/benches/shards/growth.py "$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/understudy)" $(FLAGS)
 
 # Stores ten times as much data as the nodes' cgroups have memory. Needs root. Example: make memory-limit FLAGS='mode=in_sync writers=16'
 .PHONY: memory-limit

@@ -66,6 +66,7 @@ SLOW_SUITES = [
     Part("report-page", Lane.TESTS, "build_tests"),
     Part("slow", Lane.TESTS, "build_tests"),
     Part("transactions", Lane.TESTS, "build_tools"),
+    Part("growth", Lane.TESTS, "build_tools"),
     Part("failure_states", Lane.TESTS, "build_tests"),
     Part("shop", Lane.TESTS, "build_program"),
     Part("long-chain", Lane.TESTS, "build_program"),

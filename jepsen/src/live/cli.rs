@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use understudy_client::ReadLevel;
+use understudy_proto::limits::{RESTORE_SPLIT_MAX, SHARDS_PER_NAMESPACE_MAX};
 
 const SHARDS: u32 = 6;
 
@@ -94,6 +95,9 @@ struct UnderstudyFlags {
     /// Take this many backups during the workload bank, then restore each one and check its total
     #[arg(long, value_name = "N", requires = "transactions", conflicts_with = "tls", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     backups: Option<u32>,
+    /// Start the namespace with one shard, and grow it to these numbers of shards at evenly spread times, as in 4,16
+    #[arg(long, value_name = "SHARDS", value_delimiter = ',', conflicts_with_all = ["etcd", "upgrade_from"])]
+    grow: Vec<u32>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -181,6 +185,7 @@ impl UnderstudyFlags {
             bail!("etcd's reads are of the level primary or any");
         }
         self.check_transactions(interface)?;
+        self.check_growths(interface)?;
         let merges = self.cut_off == Some(CutOff::Merge);
         if merges && interface != Interface::Counter {
             bail!("--cut-off is for the workloads counter and idempotency");
@@ -229,6 +234,13 @@ impl UnderstudyFlags {
             description += &format!("with {backups} backups, ");
             flags += &format!(" --backups {backups}");
         }
+        if !self.grow.is_empty() {
+            let counts = Vec::from_iter(self.grow.iter().map(u32::to_string));
+            description += &format!("growing from 1 to {} shards, ", counts.join(" to "));
+            flags += &format!(" --grow {}", counts.join(","));
+        }
+        let has_one_shard =
+            self.etcd || !self.grow.is_empty() || (interface.in_one_shard() && !self.transactions);
         let mut protocol_flag = format!("--namespace-policy {policy}");
         if self.etcd {
             description += "by etcd's protocol, ";
@@ -249,10 +261,7 @@ impl UnderstudyFlags {
                     managers,
                     nodes,
                     mode: self.namespace_policy,
-                    shards: match self.etcd || (interface.in_one_shard() && !self.transactions) {
-                        true => 1,
-                        false => SHARDS,
-                    },
+                    shards: if has_one_shard { 1 } else { SHARDS },
                     interface,
                     level: self.level(interface).level(),
                     mutant: self.mutant.clone(),
@@ -265,6 +274,7 @@ impl UnderstudyFlags {
                 })
                 .merging(merges)
                 .across_shards(self.transactions)
+                .growing_to(self.grow.clone())
                 .with_backups(self.backups.unwrap_or(0)),
             ),
         })
@@ -282,6 +292,21 @@ impl UnderstudyFlags {
         }
         if self.backups.is_some() && interface != Interface::Bank {
             bail!("--backups is for the workload bank");
+        }
+        Ok(())
+    }
+
+    fn check_growths(&self, interface: Interface) -> anyhow::Result<()> {
+        let mut before = 1;
+        for &shards in &self.grow {
+            if matches!(interface, Interface::Log | Interface::Rollout) {
+                bail!("this workload needs a single log, so it cannot be used with --grow");
+            }
+            let max = SHARDS_PER_NAMESPACE_MAX.min(before * RESTORE_SPLIT_MAX);
+            if shards <= before || shards > max || !shards.is_multiple_of(before) {
+                bail!("--grow: {shards} must be a larger multiple of {before}, and at most {max}");
+            }
+            before = shards;
         }
         Ok(())
     }

@@ -18,17 +18,20 @@ TIMEOUT_SECONDS = 120
 @dataclass
 class Cluster:
     binary: str
-    address: str
+    addresses: list[str]
+    """The public addresses of the nodes."""
     manager: str
     """The manager's internal address."""
     pids: list[int]
+    data_dir: str
 
-    def run(self, arguments: str, rows: str = "") -> str:
-        command = [self.binary, *arguments.split(), "--endpoints", self.address]
-        return subprocess.check_output(command, input=rows, text=True, timeout=TIMEOUT_SECONDS)
+    def run(self, arguments: str, rows: str = "", timeout: float = TIMEOUT_SECONDS) -> str:
+        command = [self.binary, *arguments.split(), "--endpoints", self.addresses[0]]
+        return subprocess.check_output(command, input=rows, text=True, timeout=timeout)
 
-    def connect(self) -> http.client.HTTPConnection:
-        return http.client.HTTPConnection(self.address, timeout=TIMEOUT_SECONDS)
+    def connect(self, client: int = 0) -> http.client.HTTPConnection:
+        address = self.addresses[client % len(self.addresses)]
+        return http.client.HTTPConnection(address, timeout=TIMEOUT_SECONDS)
 
     def memory_kib(self) -> int:
         statuses = (Path(f"/proc/{pid}/status").read_text() for pid in self.pids)
@@ -52,13 +55,20 @@ def running(*command: str) -> Iterator[subprocess.Popen[str]]:
 
 
 @contextmanager
-def cluster_with(binary: str, shards: int) -> Iterator[Cluster]:
-    """Runs a cluster whose namespace `bench` has this many shards, and `KEYS` objects."""
+def local_cluster(binary: str) -> Iterator[Cluster]:
     with running(binary, "dev", "--output=json") as dev:
         lines = itertools.takewhile(lambda line: not line.startswith("}"), dev.stdout or [])
-        manager, *nodes = json.loads("".join(lines) + "}")["members"]
-        address = nodes[0]["endpoint"].removeprefix("http://")
-        cluster = Cluster(binary, address, manager["internal"], [node["pid"] for node in nodes])
+        started = json.loads("".join(lines) + "}")
+        manager, *nodes = started["members"]
+        addresses = [node["endpoint"].removeprefix("http://") for node in nodes]
+        pids = [node["pid"] for node in nodes]
+        yield Cluster(binary, addresses, manager["internal"], pids, started["data_dir"])
+
+
+@contextmanager
+def cluster_with(binary: str, shards: int) -> Iterator[Cluster]:
+    """Runs a cluster whose namespace `bench` has this many shards, and `KEYS` objects."""
+    with local_cluster(binary) as cluster:
         cluster.run(f"namespace create bench --shards {shards}")
         cluster.run("cluster wait --timeout 90")
         cluster.run("import --namespace bench", "key,value\n" + "".join(f"k{n},v\n" for n in range(KEYS)))

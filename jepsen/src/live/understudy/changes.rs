@@ -10,7 +10,7 @@ use understudy_client::proto::failure::Applied;
 impl Understudy {
     pub(super) async fn transfer(&self, pick: u64) -> Result<String, ChangeError> {
         let to_refusal = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
-        let shard = (pick % u64::from(self.plan.shards)) as u32;
+        let shard = (pick % u64::from(self.shards())) as u32;
         let cluster = self.admin_client().map_err(to_refusal)?.cluster();
         match cluster.transfer(self.namespace(), shard, None).await {
             Ok(moved) => Ok(format!(

@@ -10,6 +10,7 @@ mod clients;
 pub mod command_line;
 mod distribution;
 mod expiry;
+mod growth;
 mod health;
 mod identities;
 mod inspect;
@@ -29,6 +30,7 @@ use super::workload::Interface;
 use anyhow::{Context, bail};
 use command_line::Founders;
 use futures::future::BoxFuture;
+use growth::Growths;
 use identities::Identities;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -100,6 +102,7 @@ pub struct Understudy {
     across_shards: bool,
     /// The number of backups to take during the workload.
     backups: u32,
+    growths: Growths,
     /// The time for which the namespaces remember outcomes. Zero: the default.
     dedup_age: Duration,
     /// The run's directory, which has the backups. Set when the workload starts.
@@ -143,6 +146,7 @@ impl Understudy {
             merges: false,
             across_shards: false,
             backups: 0,
+            growths: Growths::default(),
             dedup_age: Duration::ZERO,
             store: OnceLock::new(),
             hosts: OnceLock::new(),
@@ -170,6 +174,12 @@ impl Understudy {
     /// Sets the number of backups that a run of `bank` across shards takes, restores and checks.
     pub(super) fn with_backups(self, backups: u32) -> Understudy {
         Understudy { backups, ..self }
+    }
+
+    /// Sets the numbers of shards to which the namespace grows during the workload, in order.
+    pub(super) fn growing_to(self, shards: Vec<u32>) -> Understudy {
+        let growths = Growths::new(shards);
+        Understudy { growths, ..self }
     }
 
     fn namespace(&self) -> &'static str {
@@ -241,7 +251,7 @@ impl Understudy {
                 _ => namespace_policy::CutOff::Unspecified.into(),
             },
             dedup_age_ms: self.dedup_age.as_millis() as u64,
-            transactions: self.across_shards.then_some(true),
+            transactions: self.allows_transactions().then_some(true),
             ..NamespacePolicy::default()
         };
         let until = Instant::now() + START_TIMEOUT;
@@ -417,7 +427,7 @@ impl System for Understudy {
         time: Duration,
         store: &'a Path,
     ) -> BoxFuture<'a, anyhow::Result<()>> {
-        Box::pin(self.take_backups(time, store))
+        Box::pin(async move { tokio::join!(self.take_backups(time, store), self.grow(time)).0 })
     }
 
     fn healthy(&self) -> BoxFuture<'_, Result<String, String>> {
@@ -497,7 +507,8 @@ impl System for Understudy {
             let client = self.admin_client()?;
             let others = (COPIES as usize).min(self.plan.nodes) - 1;
             let mut findings =
-                inspect::compare_replicas(client, self.namespace(), self.plan.shards, others).await;
+                inspect::compare_replicas(client, self.namespace(), self.shards(), others).await;
+            findings.extend(self.growths.check());
             findings.extend(self.check_backups().await);
             Ok(findings)
         })

@@ -90,8 +90,22 @@ pub async fn check(
         )]);
     }
     let (mut rng, mut findings) = (SeededRng::new(scale.seed, Purpose::Workers, 1), Vec::new());
-    for _ in 0..RESTORES {
-        let second = seconds[rng.below(seconds.len() as u64) as usize];
+    let began_ms = transfers.first().map_or(0, |it| it.sent_ms);
+    let growth_ms = began_ms + scale.growth_at().as_millis() as i64;
+    let before_growth = seconds.partition_point(|it| 1_000 * (it + 1) + PRECISION_MS < growth_ms);
+    if before_growth == 0 {
+        return Ok(vec![
+            "the chain cannot be restored to a time before the ledger grew".to_string(),
+        ]);
+    }
+    for number in 0..RESTORES {
+        // Random times alone would often miss the short time before the growth.
+        let choices = if number == 0 {
+            before_growth
+        } else {
+            seconds.len()
+        };
+        let second = seconds[rng.below(choices as u64) as usize];
         let until_ms = 1_000 * second + rng.below(1_000) as i64;
         let until = OffsetDateTime::from_unix_timestamp_nanos(i128::from(until_ms) * 1_000_000)?
             .format(&Rfc3339)?;

@@ -14,7 +14,7 @@ use crate::understudy::{COPIES, ClusterPlan, Mode, NAMESPACE, Understudy};
 use crate::workload::{Interface, Workload};
 use crate::{Lane, note, report};
 use anyhow::Context;
-use futures::future::{BoxFuture, join3};
+use futures::future::{BoxFuture, join4};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -24,6 +24,7 @@ use understudy_client::ReadLevel;
 
 /// Each zone has one manager and two nodes.
 const ZONES: [&str; 3] = ["zone-a", "zone-b", "zone-c"];
+/// The ledger starts with one shard, and grows to this number.
 const LEDGER_SHARDS: u32 = 16;
 const SHOP_SHARDS: u32 = 16;
 
@@ -47,7 +48,7 @@ impl Cluster {
             managers: ZONES.len(),
             nodes: 2 * ZONES.len(),
             mode: Mode::InSync,
-            shards: LEDGER_SHARDS,
+            shards: 1,
             interface: Interface::Bank,
             level: ReadLevel::Primary,
             mutant: None,
@@ -61,7 +62,7 @@ impl Cluster {
         servers.dedup_age = scale.day() * scale.key_days;
         Cluster {
             scale,
-            servers: Arc::new(servers.across_shards(true)),
+            servers: Arc::new(servers.across_shards(true).growing_to(vec![LEDGER_SHARDS])),
             operations: Arc::default(),
             transfers: Arc::default(),
             backup: OnceLock::new(),
@@ -191,8 +192,10 @@ impl System for Cluster {
             let mut prices = Prices::new(self.servers.admin_client()?.namespace(SHOP));
             let audits = audit::run(&self.servers, self.scale);
             let backups = backups::take(&self.servers, self.scale, store);
+            // A single growth starts in the middle of the given time.
+            let growth = self.servers.grow(2 * self.scale.growth_at());
             let (resources, findings, backup) = tokio::select! {
-                (resources, findings, backup) = join3(self.measure(), audits, backups) => (resources?, findings, backup?),
+                (resources, findings, backup, ()) = join4(self.measure(), audits, backups, growth) => (resources?, findings, backup?),
                 () = prices.follow(None) => unreachable!("the mirror has no end"),
             };
             std::fs::write(

@@ -30,7 +30,8 @@ const CLIENTS: u16 = 32;
 ///
 /// Six nodes and three managers run on loopback, in three zones. Clients make transfers with a fee, log in, use a work
 /// queue and mirror prices, and short-lived clients come and go. Nodes are killed, frozen and replaced, and a zone goes down.
-/// 100 consistent exports must each have the exact total, and so must a chain of 200 backups at 20 random times.
+/// The ledger grows from 1 to 16 shards. 100 consistent exports must each have the exact total, and so must a chain of
+/// 200 backups at 20 random times.
 ///
 /// Exit status: 0 passed. 1 a balance is wrong, a request failed outside a fault, or a cost keeps growing. 2 wrong usage.
 /// 4 an invalid run.

@@ -9,6 +9,8 @@ use std::time::Duration;
 pub const DAYS: u32 = 30;
 /// The days before and after these have no faults, so that their costs can be compared.
 const FAULT_DAYS: Range<u32> = 6..16;
+/// The ledger grows after this many days, so that all days whose costs are compared have the same layout.
+const DAYS_BEFORE_GROWTH: u32 = 2;
 /// The faults occur twice if each then has this much time.
 const FAULT_SLOT_MIN: Duration = Duration::from_secs(60);
 pub const NEW_CLIENTS_PER_SECOND: u32 = 20;
@@ -46,6 +48,10 @@ pub fn selections() -> Vec<FaultSelection> {
 impl Scale {
     pub fn day(self) -> Duration {
         self.time / DAYS
+    }
+
+    pub fn growth_at(self) -> Duration {
+        self.day() * DAYS_BEFORE_GROWTH
     }
 
     /// The reference deployment has about one object for every four transfers of a day.
