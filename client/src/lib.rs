@@ -152,6 +152,7 @@ pub use {
     calls::naming::{BindWhen, Naming, NamingEvent, NamingWatch},
     calls::orphans::{OrphanPages, Orphans},
     calls::outcome::{Explained, LookUp, Trace, Traces},
+    calls::prefix_shards::PrefixShards,
     calls::read::{Get, Read, ReadLevel},
     calls::read_many::ReadMany,
     calls::request_log::{Follow, LogEvent},

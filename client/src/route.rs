@@ -116,6 +116,8 @@ pub struct Route {
     /// Whether the namespace is known to allow transactions across shards. The setting can be turned on at any time, so
     /// `false` is no reason to refuse a request.
     pub transactions: bool,
+    /// The ids and the numbers of shards that the namespace had before it grew.
+    earlier: Vec<(NamespaceId, u32)>,
     /// The caller's site.
     site: String,
 }
@@ -173,6 +175,9 @@ impl Route {
             nodes: BTreeMap::new(),
             managers: wire.managers.clone(),
             transactions: wire.transactions,
+            earlier: (wire.earlier.iter())
+                .map(|it| (NamespaceId(it.namespace_id), it.shard_count))
+                .collect(),
             site: site.to_string(),
         };
         route.learn_nodes(&wire.nodes);
@@ -253,6 +258,12 @@ impl Route {
         self.shards.len() as u32
     }
 
+    /// Returns the number of shards that the namespace had under a former id, if it has grown from that one.
+    pub fn earlier_shard_count(&self, id: NamespaceId) -> Option<u32> {
+        let earlier = self.earlier.iter().find(|(earlier, _)| *earlier == id);
+        earlier.map(|(_, shards)| *shards)
+    }
+
     /// Returns the shard of these keys. Fails with CROSS_SHARD if they are in more than one.
     pub fn shard_of<'a>(
         &self,
@@ -277,7 +288,7 @@ impl Route {
         self.shard_of(keys.min().into_iter())
     }
 
-    /// Replaces the route of a namespace that was recreated under the same name. The higher namespace id wins.
+    /// Replaces the route of a namespace that has grown, or was recreated under the same name. The higher namespace id wins.
     fn replace(&mut self, wire: &v1::RouteResponse) -> bool {
         if wire.namespace_id < self.namespace.0 {
             return false;

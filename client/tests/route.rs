@@ -32,6 +32,7 @@ fn wire(revision: u64, shards: Vec<v1::ShardRoute>) -> v1::RouteResponse {
         nodes: (1..=4).map(node).collect(),
         managers: vec!["10.0.1.1:7420".to_string()],
         transactions: false,
+        earlier: Vec::new(),
     }
 }
 

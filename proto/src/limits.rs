@@ -162,7 +162,7 @@ pub const NAMESPACES_MAX: usize = 10_000;
 /// Default number of shards of a new namespace.
 /// If exceeded: Pass `--shards` to create a namespace with more shards.
 pub const SHARDS_PER_NAMESPACE_DEFAULT: u32 = 16;
-/// Shards of one namespace. The number is fixed when the namespace is created.
+/// Shards of one namespace.
 /// If exceeded: The namespace is refused with `FIELD_INVALID`.
 pub const SHARDS_PER_NAMESPACE_MAX: u32 = 4_096;
 /// Shards of all namespaces together.
@@ -235,8 +235,8 @@ pub const BACKUP_STREAMS_MAX: usize = 8;
 /// Unfinished [restores of single namespaces](../operate/restore.md#restoring-one-namespace) in a cluster.
 /// If exceeded: A further restore is refused with `TOO_LARGE`.
 pub const RESTORES_MAX: usize = 16;
-/// Factor by which a restore can [multiply the number of shards](../operate/scale.md#more-shards).
-/// If exceeded: The restore is refused.
+/// Factor by which one growth or restore can [multiply the number of shards](../operate/scale.md#more-shards).
+/// If exceeded: The command is refused.
 pub const RESTORE_SPLIT_MAX: u32 = 64;
 
 // ---- Distributions

@@ -21,7 +21,7 @@ pub fn shard_of_prefix(prefix: &[u8], shards: u32) -> Option<u32> {
     }
 }
 
-/// `crc32c(tag or whole key) mod shards`; `shards` is the fixed number of shards of the namespace, at least 1.
+/// `crc32c(tag or whole key) mod shards`; `shards` is the number of shards of the namespace, at least 1.
 pub fn shard_index(key: &[u8], shards: u32) -> u32 {
     assert!(shards > 0, "a namespace has at least one shard");
     crc32c::crc32c(tag(key)) % shards

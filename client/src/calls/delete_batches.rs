@@ -3,6 +3,7 @@
 //! Each batch is atomic, the whole deletion is not. A key that is created behind the scan's position may stay, so the deletion ends even
 //! while other clients write.
 
+use super::prefix_shards::PrefixShards;
 use super::scan::Scan;
 use crate::error::Error;
 use crate::namespace::Namespace;
@@ -18,8 +19,8 @@ pub struct DeleteBatches {
     namespace: Namespace,
     prefix: Bytes,
     copies: u32,
-    /// The shards that remain to be scanned, in reverse order. `None` until the route is loaded.
-    shards: Option<Vec<u32>>,
+    /// The shards that remain to be scanned.
+    shards: PrefixShards,
     /// The current shard, and its scan.
     scan: Option<(u32, Scan)>,
     /// Keys that were scanned but not yet deleted. The last batch is deleted next.
@@ -29,11 +30,12 @@ pub struct DeleteBatches {
 impl Namespace {
     /// Removes every object whose key begins with the prefix, however many there are. Readers can see a part of the deletion.
     pub fn delete_prefix_in_batches(&self, prefix: impl Into<Bytes>) -> DeleteBatches {
+        let prefix = prefix.into();
         DeleteBatches {
             namespace: self.clone(),
-            prefix: prefix.into(),
+            shards: self.prefix_shards(prefix.clone()),
+            prefix,
             copies: 0,
-            shards: None,
             scan: None,
             batches: Vec::new(),
         }
@@ -112,6 +114,7 @@ impl DeleteBatches {
             match write.copies(self.copies).await {
                 Ok(written) if written.discarded() => {}
                 Ok(written) => return Ok(written.deleted().unwrap_or(0)),
+                Err(error) if self.shards.has_grown(&error).await => return Ok(0),
                 // The first releases cannot delete a prefix, and a reader may run a deletion that finds nothing.
                 Err(Error::Invalid(_) | Error::Refused(_)) => return Ok(0),
                 Err(error) => return Err(error),
@@ -121,17 +124,9 @@ impl DeleteBatches {
 
     /// Reads the next page of keys. Returns the number of objects deleted at the end of a shard, or `None` after the last shard.
     async fn scan_page(&mut self) -> Result<Option<u64>, Error> {
-        if self.shards.is_none() {
-            let mut shards = self.namespace.shards_of_prefix(&self.prefix).await?;
-            shards.reverse();
-            self.shards = Some(shards);
-        }
         if self.scan.is_none() {
-            self.scan = self
-                .shards
-                .as_mut()
-                .and_then(Vec::pop)
-                .map(|shard| (shard, self.scan(shard)));
+            let next = self.shards.next().await?;
+            self.scan = next.map(|shard| (shard, self.scan(shard)));
         }
         let Some((shard, scan)) = &mut self.scan else {
             return Ok(None);

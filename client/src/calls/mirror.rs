@@ -7,6 +7,8 @@
 //! the mirror yields a page, it reads the log up to that position, and yields the changes to the keys of the earlier
 //! pages. All later reads start after that position, so the servers notice if a failover has cut it off. When all shards
 //! are loaded, a watch delivers the changes.
+//!
+//! When the namespace has grown, the mirror resets all former shards, and begins again.
 
 mod cursor;
 mod event;
@@ -69,6 +71,8 @@ enum Step {
     /// Discard this shard, because its position is no longer in the log.
     Reset(u32),
     Watch(Box<Watch>),
+    /// Discard all shards, because the namespace has grown.
+    ResetAll,
 }
 
 #[derive(Debug)]
@@ -117,21 +121,31 @@ impl Mirror {
             Some(state) => state,
             empty => empty.insert(State::start(&self.source, self.after.as_ref()).await?),
         };
-        let result = state.next().await;
-        // A server's error during a load may come from another namespace of the same name, such as one with fewer shards.
-        if result
-            .as_ref()
-            .is_err_and(|error| error.failure().is_some())
-            && matches!(state.step, Step::Load(_) | Step::CatchUp(..))
-            && let Err(error @ Error::NotFound(_)) = state.check_namespace().await
-        {
-            return Err(error);
+        loop {
+            let mut error = match state.next().await {
+                Ok(kind) => {
+                    return Ok(MirrorEvent {
+                        kind,
+                        cursor: state.cursor.clone(),
+                        shard_count: state.shard_count,
+                    });
+                }
+                Err(error) => error,
+            };
+            // A server's error during a load may come from another namespace of the same name, such as one with fewer shards.
+            if error.failure().is_some()
+                && matches!(state.step, Step::Load(_) | Step::CatchUp(..))
+                && let Err(replaced @ Error::NotFound(_)) = state.check_namespace().await
+            {
+                error = replaced;
+            }
+            let route = self.source.namespace.cache().current();
+            let has_grown = route.and_then(|it| it.earlier_shard_count(state.cursor.namespace));
+            if has_grown.is_none() || matches!(state.step, Step::ResetAll) {
+                return Err(error);
+            }
+            state.step = Step::ResetAll;
         }
-        Ok(MirrorEvent {
-            kind: result?,
-            cursor: state.cursor.clone(),
-            shard_count: state.shard_count,
-        })
     }
 
     /// Converts the mirror into a stream, which ends at the first error.
@@ -154,8 +168,12 @@ impl State {
             return Err(invalid("the cursor belongs to a mirror of another prefix"));
         }
         let cache = source.namespace.cache();
-        let route = cache.look_up(after.map(|it| it.namespace)).await?;
-        let shard_count = route.shard_count();
+        let route = cache.look_up(None).await?;
+        let earlier = after.and_then(|it| route.earlier_shard_count(it.namespace));
+        if earlier.is_none() {
+            cache.check_id(&route, after.map(|it| it.namespace))?;
+        }
+        let shard_count = earlier.unwrap_or(route.shard_count());
         let only = shard_of_prefix(&source.prefix, shard_count);
         let shards = only.map_or(0..shard_count, |shard| shard..shard + 1);
         let empty = || MirrorCursor::new(route.namespace, &source.prefix);
@@ -167,7 +185,7 @@ impl State {
         }
         Ok(State {
             source: source.clone(),
-            step: Step::Load(shards.start),
+            step: earlier.map_or(Step::Load(shards.start), |_| Step::ResetAll),
             shard_count,
             shards,
             cursor,
@@ -202,6 +220,14 @@ impl State {
                     Some(MirrorEventKind::Reset { shard })
                 }
                 Step::Watch(_) => self.watch().await?,
+                Step::ResetAll => {
+                    let first = self.cursor.shards().next().map(|(shard, _)| shard);
+                    match first {
+                        Some(shard) => self.cursor.remove(shard),
+                        None => *self = State::start(&self.source, None).await?,
+                    }
+                    first.map(|shard| MirrorEventKind::Reset { shard })
+                }
             };
             if let Some(event) = event {
                 return Ok(event);
@@ -319,6 +345,9 @@ impl State {
                 is_new.then_some(MirrorEventKind::Change(change))
             }
             Event::Progress(positions) => {
+                if positions.keys().any(|shard| *shard >= self.shard_count) {
+                    self.check_namespace().await?;
+                }
                 let mut has_advanced = false;
                 for (shard, position) in positions {
                     has_advanced |= self.cursor.advance(shard, position);

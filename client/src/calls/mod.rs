@@ -15,6 +15,7 @@ pub(crate) mod namespaces;
 pub(crate) mod naming;
 pub(crate) mod orphans;
 pub(crate) mod outcome;
+pub(crate) mod prefix_shards;
 pub(crate) mod read;
 pub(crate) mod read_many;
 pub(crate) mod request_log;

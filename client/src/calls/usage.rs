@@ -29,10 +29,19 @@ impl Cluster {
 
     /// Returns the sizes of the shards whose primary is the node at this public address, by namespace.
     pub async fn sizes(&self, address: &str) -> Result<v1::GetSizesResponse, Error> {
-        let send = |channel| async move {
-            UsageClient::new(channel)
-                .get_sizes(v1::GetSizesRequest {})
-                .await
+        self.sizes_with(address, v1::GetSizesRequest::default())
+            .await
+    }
+
+    /// Like [`Cluster::sizes`], with the options of the request.
+    pub async fn sizes_with(
+        &self,
+        address: &str,
+        request: v1::GetSizesRequest,
+    ) -> Result<v1::GetSizesResponse, Error> {
+        let send = move |channel| {
+            let request = request.clone();
+            async move { UsageClient::new(channel).get_sizes(request).await }
         };
         any_server::call(self.shared(), self.call_to(address), send).await
     }

@@ -220,6 +220,7 @@ impl Watch {
             after: after
                 .map(|(shard, position)| (*shard, wire_pair(*position)))
                 .collect(),
+            shard_count: 0,
         };
         let send = move |channel| {
             let request = request.clone();

@@ -130,12 +130,13 @@ impl Namespace {
     /// 10,000 objects or 8 MiB in one shard, use [`Namespace::delete_prefix_in_batches`].
     pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64, Error> {
         let prefix = prefix.into();
-        let mut deleted = 0;
-        for shard in self.shards_of_prefix(&prefix).await? {
+        let (mut deleted, mut shards) = (0, self.prefix_shards(prefix.clone()));
+        'shards: while let Some(shard) = shards.next().await? {
             let written = loop {
-                let written = self.delete_prefix_in(shard, prefix.clone()).await?;
-                if !written.discarded() {
-                    break written;
+                match self.delete_prefix_in(shard, prefix.clone()).await {
+                    Ok(written) if written.discarded() => {}
+                    Err(error) if shards.has_grown(&error).await => continue 'shards,
+                    written => break written?,
                 }
             };
             let in_shard = written.deleted().ok_or_else(|| {
@@ -166,6 +167,7 @@ impl Namespace {
             function: "delete-prefix".to_string(),
             input: prefix.into(),
             first_attempt: false,
+            shard_count: self.cache().current().map_or(0, |it| it.shard_count()),
         };
         Write {
             call: Some((shard, Box::new(call))),

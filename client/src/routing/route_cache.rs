@@ -211,8 +211,8 @@ impl RouteCache {
         last_refresh.1.clone()
     }
 
-    /// Fetches the current route from any server. Fails if the namespace does not have the `expected` id, because it was
-    /// deleted and created again.
+    /// Fetches the current route from any server. Fails if the namespace does not have the `expected` id, because it has
+    /// grown, or was deleted and created again.
     pub async fn look_up(
         self: &Arc<Self>,
         expected: Option<NamespaceId>,
@@ -223,13 +223,18 @@ impl RouteCache {
             .await?;
         self.watch();
         let route = self.get(deadline).await?;
+        self.check_id(&route, expected)?;
+        Ok(route)
+    }
+
+    pub fn check_id(&self, route: &Route, expected: Option<NamespaceId>) -> Result<(), Error> {
         if expected.is_some_and(|id| id != route.namespace) {
             let name = &self.name;
             let why =
                 format!("the namespace '{name}' was deleted, and another one has its name now");
             return Err(Error::NotFound(Failure::no(Reason::NamespaceUnknown, why)));
         }
-        Ok(route)
+        Ok(())
     }
 
     /// Applies a server's redirect to the primary.

@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub async fn query_nodes<T, F>(
     client: &Client,
     nodes: &[NodeInfo],
-    request: fn(Cluster, String) -> F,
+    request: impl Fn(Cluster, String) -> F,
 ) -> Vec<(u64, T)>
 where
     F: Future<Output = Result<T, Error>>,

@@ -7,6 +7,7 @@ use foldhash::HashMap;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 use tokio::sync::watch;
 use understudy_etcd::{COMPACTED, TOMBSTONES};
 use understudy_proto::{ClientId, NamespaceId, NodeId, ReplicaId, Revision, ShardId};
@@ -36,6 +37,8 @@ pub struct Directory {
     by_name: HashMap<String, Arc<Namespace>>,
     by_id: HashMap<NamespaceId, Arc<Namespace>>,
     shards: BTreeMap<ShardId, ShardRow>,
+    /// The times at which this process learned of the namespaces that a growth has produced.
+    switched_at: HashMap<NamespaceId, Instant>,
     /// The namespaces that are being restored.
     reservations: BTreeMap<NamespaceId, Arc<Reservation>>,
     nodes: BTreeMap<NodeId, NodeRow>,
@@ -69,6 +72,8 @@ pub struct Unsaved {
 
 /// The minimum interval between two sweeps of the sessions, on the tables' clock.
 const FORGET_SESSIONS_EVERY_MS: u64 = 600_000;
+/// A switch in a snapshot of the tables may be recent unless it is this old on the tables' clock, which moves in steps.
+const OLD_SWITCH_MS: u64 = 3_600_000;
 
 /// The part of a client's session that a node needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -177,6 +182,12 @@ impl Clients for KnownClients {
         namespace.is_some_and(|namespace| namespace.has_transactions())
     }
 
+    fn is_heir(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        let directory = self.directory.read();
+        let row = directory.shard(shard);
+        row.is_some_and(|row| row.heirs.contains(&replica))
+    }
+
     fn is_distribution(&self, shard: ShardId) -> bool {
         let directory = self.directory.read();
         let namespace = directory.namespace_of(shard);
@@ -210,6 +221,11 @@ impl Directory {
 
     pub fn has_namespace(&self, id: NamespaceId) -> bool {
         self.by_id.contains_key(&id)
+    }
+
+    /// Returns the time at which this process learned of the growth that has produced the namespace.
+    pub fn switched_at(&self, id: NamespaceId) -> Option<Instant> {
+        self.switched_at.get(&id).copied()
     }
 
     pub fn shard(&self, shard: ShardId) -> Option<&ShardRow> {
@@ -454,6 +470,15 @@ impl Directory {
             .namespaces()
             .map(|n| (n.name.clone(), Arc::new(n.clone())));
         self.by_name = namespaces.collect();
+        self.switched_at
+            .retain(|id, _| tables.namespace(*id).is_some());
+        for namespace in tables.namespaces() {
+            let switch = namespace.earlier.last();
+            if switch.is_some_and(|it| tables.clock_ms() < it.ended_ms + OLD_SWITCH_MS) {
+                let at = self.switched_at.entry(namespace.id);
+                at.or_insert_with(Instant::now);
+            }
+        }
         let namespaces = self.by_name.values();
         self.by_id = namespaces.map(|n| (n.id, n.clone())).collect();
         let removed: Vec<ShardId> = self
@@ -516,11 +541,15 @@ impl Directory {
             }
             Changed::Namespace(namespace) => {
                 let namespace = Arc::new(*namespace);
-                self.by_id.insert(namespace.id, namespace.clone());
+                let known = self.by_id.insert(namespace.id, namespace.clone());
+                if known.is_none() && !namespace.earlier.is_empty() {
+                    self.switched_at.insert(namespace.id, Instant::now());
+                }
                 self.by_name.insert(namespace.name.clone(), namespace);
             }
             Changed::NamespaceDeleted(id) => {
                 self.by_id.remove(&id);
+                self.switched_at.remove(&id);
                 self.by_name.retain(|_, namespace| namespace.id != id);
                 self.route_changes.send_replace(());
             }

@@ -274,6 +274,7 @@ pub fn route(
             .map(|manager| manager.address.clone())
             .collect(),
         transactions: false,
+        earlier: Vec::new(),
     }
 }
 

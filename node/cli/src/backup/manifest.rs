@@ -100,6 +100,9 @@ pub struct SavedNamespace {
     /// Whether the namespace has the setting `transactions`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub transactions: bool,
+    /// The ids that the namespace had before it grew.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_ids: Vec<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -164,7 +164,8 @@ impl<'a> RestorePoint<'a> {
         let known: BTreeSet<u64> = known.collect();
         let later = self.chain.dirs[self.base..=self.last].iter();
         let later = later.flat_map(|dir| &dir.manifest.namespaces);
-        let later = later.filter(|namespace| !known.contains(&namespace.id));
+        let later = later
+            .filter(|it| !(it.earlier_ids.iter().chain([&it.id])).any(|id| known.contains(id)));
         later.map(|namespace| &*namespace.name).collect()
     }
 

@@ -50,6 +50,7 @@ pub(super) fn read_manifest(path: &Path) -> Result<Manifest, BadBackup> {
             shards: namespace.shards,
             sites: namespace.settings.sites.clone(),
             transactions: namespace.settings.transactions,
+            earlier_ids: Vec::new(),
         }],
         shards: vec![shard],
         files: vec![shard_file, tables_file],

@@ -143,6 +143,10 @@ fn gaps_between(index: usize, older: &Manifest, newer: &Manifest) -> Vec<Gap> {
     let between = |shard: &SavedShard| after_older_ms..ended_ms.max(shard.common_ms.unwrap_or(0));
     let (earlier, later) = (older.shards_by_id(), newer.shards_by_id());
     let old_names = HashSet::<&String>::from_iter(older.namespaces.iter().map(|it| &it.name));
+    let old_ids = HashSet::<u64>::from_iter(older.namespaces.iter().map(|it| it.id));
+    let grown = newer.namespaces.iter();
+    let grown = grown.filter(|it| it.earlier_ids.iter().any(|id| old_ids.contains(id)));
+    let grown = HashSet::<&String>::from_iter(grown.map(|it| &it.name));
     // One such gap is enough for a namespace.
     let mut reported = HashSet::new();
     for shard in &newer.shards {
@@ -158,6 +162,10 @@ fn gaps_between(index: usize, older: &Manifest, newer: &Manifest) -> Vec<Gap> {
             false => "it was created between two backups",
         };
         let (kind, times_ms, why) = match (before.map(|it| (it, it.common_ms)), shard.common_ms) {
+            (None, _) if grown.contains(&shard.namespace) => {
+                let why = "it grew between two backups";
+                (GapKind::Incomplete, between(shard), why.into())
+            }
             (None, _) => (GapKind::Absent, between(shard), created.into()),
             (Some((_, None)), Some(_)) => {
                 let why = "transactions were turned on between two backups";
@@ -185,7 +193,7 @@ fn gaps_between(index: usize, older: &Manifest, newer: &Manifest) -> Vec<Gap> {
         .shards
         .iter()
         .filter(|it| it.shard == 0 && !later.contains_key(&it.shard_id));
-    for shard in deleted {
+    for shard in deleted.filter(|it| !grown.contains(&it.namespace)) {
         let why = "it was deleted between two backups".into();
         add(Some(&shard.namespace), GapKind::Absent, between(shard), why);
     }

@@ -3,6 +3,7 @@
 use super::client::Context;
 use super::cluster::{count_or_dash, manager_json};
 use super::exit::{CommandError, CommandResult, Exit};
+use super::namespace_sizes::growth_notes;
 use super::output::Rows;
 use super::show::or_dash;
 use crate::status_figures::{in_doubt_text, leader_text, running_nodes, voters};
@@ -19,6 +20,11 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn run(context: &Context, cluster: &Cluster, stale: bool) -> CommandResult {
     let (status, unconfirmed) = status_or_stale(cluster).await?;
     let id = ClusterId::from_slice(&status.cluster_id).map(|id| id.to_string());
+    let is_current = unconfirmed.is_none() && status.leader != 0;
+    let growth = match is_current {
+        true => growth_notes(&context.client, cluster).await,
+        false => Vec::new(),
+    };
     let document = json!({
         "cluster_id": id,
         "revision": status.revision,
@@ -45,16 +51,21 @@ pub async fn run(context: &Context, cluster: &Cluster, stale: bool) -> CommandRe
         "feature_level": status.feature_level.as_ref().map(feature_level_json),
         "grants": status.grants,
         "confirmed": unconfirmed.is_none() && !stale,
+        "growth": growth,
     });
-    let is_current = unconfirmed.is_none() && status.leader != 0;
-    context
-        .output
-        .print(&document, || rows(&status, id.as_deref(), is_current))?;
+    context.output.print(&document, || {
+        rows(&status, id.as_deref(), &growth, is_current)
+    })?;
     unconfirmed.map_or(Ok(Exit::Done), Err)
 }
 
 /// `is_current` is false without a leader, because only the leader notices that a node has failed.
-fn rows(status: &v1::StatusResponse, id: Option<&str>, is_current: bool) -> Rows {
+fn rows(
+    status: &v1::StatusResponse,
+    id: Option<&str>,
+    growth: &[String],
+    is_current: bool,
+) -> Rows {
     let health = |text| match is_current {
         true => text,
         false => "unknown".to_string(),
@@ -92,6 +103,7 @@ fn rows(status: &v1::StatusResponse, id: Option<&str>, is_current: bool) -> Rows
             .chain(in_doubt.map(|text| ("transactions", health(text))))
             .chain(backup.map(|text| ("last backup", text)))
             .chain(holds.map(|text| ("log hold", text)))
+            .chain(growth.iter().map(|text| ("growth", text.clone())))
             .chain(blockers)
             .chain(missing)
             .chain(ending),

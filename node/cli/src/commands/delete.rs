@@ -108,11 +108,9 @@ async fn delete_all(
 ) -> Result<u64, CommandError> {
     let namespace = context.namespace();
     let what = describe("prefix deletion", &prefix);
-    let shards = namespace.shards_of_prefix(&prefix).await;
-    let shards = shards
-        .map_err(|error| CommandError::of(what.clone(), &error).before_write(flags.request_id()))?;
-    let mut deleted = 0;
-    for shard in shards {
+    let no_route = |error| CommandError::of(&what, &error).before_write(flags.request_id());
+    let (mut deleted, mut shards) = (0, namespace.prefix_shards(prefix.clone()));
+    while let Some(shard) = shards.next().await.map_err(no_route)? {
         let write = flags.apply(namespace.delete_prefix_in(shard, prefix.clone()));
         let mut error = match write.await.map(|it| (it.deleted(), cut_off(&it))) {
             Ok((_, Some((exit, why)))) => CommandError::new(exit, what, why, ""),
@@ -124,6 +122,7 @@ async fn delete_all(
                 let why = format!("the objects in shard {shard} do not fit into one record");
                 CommandError::new(Exit::Failed, what, why, USE_BATCHES)
             }
+            Err(error) if shards.has_grown(&error).await => continue,
             Err(error)
                 if error
                     .failure()

@@ -50,6 +50,7 @@ mod man;
 mod managers_recover;
 mod member_arg;
 mod namespace;
+mod namespace_growth;
 mod namespace_mode;
 mod namespace_sizes;
 mod naming;

@@ -2,6 +2,7 @@
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
+use super::namespace_growth::GrowthFlags;
 use super::namespace_mode::wait_for_shards;
 use super::namespace_sizes::Sizes;
 use super::output::Rows;
@@ -16,6 +17,9 @@ use understudy_client::v1::namespace_policy::{
 };
 use understudy_client::v1::{NamespaceInfo, NamespacePolicy};
 
+const MODE_WAIT_SECONDS: u64 = 600;
+const WAIT_SECONDS_MAX: u64 = 86_400;
+
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -29,7 +33,7 @@ enum Verb {
     Create {
         /// The namespace's name
         name: String,
-        /// The number of shards, which only a restore can raise [default: 16]
+        /// The number of shards, which `namespace alter --shards` can multiply later [default: 16]
         #[arg(long, value_name = "NUMBER")]
         shards: Option<u32>,
         /// When a write is acknowledged
@@ -52,17 +56,20 @@ enum Verb {
         #[command(flatten)]
         client: ClientFlags,
     },
-    /// Change a namespace's settings
+    /// Change a namespace's settings, or multiply its shards
     #[command(after_long_help = include_str!("help/namespace-alter.txt"))]
+    #[command(group = clap::ArgGroup::new("awaited").multiple(true))]
     Alter {
         /// The namespace's name
         name: String,
         /// When a write is acknowledged. Clients can keep writing during the change. An in_sync namespace with one shard, or with --transactions, cannot become lazy
-        #[arg(long, value_enum)]
+        #[arg(long, value_enum, group = "awaited")]
         mode: Option<Mode>,
-        /// How many seconds to wait until all shards have the new mode. 0: do not wait
-        #[arg(long, value_name = "SECONDS", default_value_t = 600, requires = "mode", value_parser = clap::value_parser!(u64).range(0..=86_400))]
-        wait: u64,
+        /// How many seconds to wait for the new mode or the new shards. 0: do not wait [default: 600 for --mode, 86400 for --shards]
+        #[arg(long, value_name = "SECONDS", requires = "awaited", value_parser = clap::value_parser!(u64).range(0..=WAIT_SECONDS_MAX))]
+        wait: Option<u64>,
+        #[command(flatten)]
+        growth: GrowthFlags,
         #[command(flatten)]
         policy: PolicyFlags,
         #[command(flatten)]
@@ -222,17 +229,22 @@ pub async fn run(args: Args) -> CommandResult {
             name,
             mode,
             wait,
+            growth,
             policy,
             client,
         } => {
             let policy = policy.wire(mode.map_or(WireMode::Unspecified, Mode::wire), 0);
-            alter(
-                &client.connect().await?,
-                &name,
-                policy,
-                Duration::from_secs(wait),
-            )
-            .await
+            let context = &client.connect().await?;
+            let wait = |default| Duration::from_secs(wait.unwrap_or(default));
+            let mut info = NamespaceInfo::default();
+            // The settings change first, because a growth may need --transactions.
+            if !growth.is_requested() || policy != NamespacePolicy::default() {
+                info = alter(context, &name, &policy, wait(MODE_WAIT_SECONDS)).await?;
+            }
+            if growth.is_requested() {
+                info = growth.run(context, &name, wait(WAIT_SECONDS_MAX)).await?;
+            }
+            print_namespace(context, &policy, info)
         }
         Verb::Delete { name, client } => delete(&client.connect().await?, &name).await,
     }
@@ -260,9 +272,9 @@ async fn create(
 async fn alter(
     context: &Context,
     name: &str,
-    policy: NamespacePolicy,
+    policy: &NamespacePolicy,
     wait: Duration,
-) -> CommandResult {
+) -> Result<NamespaceInfo, CommandError> {
     let cluster = context.client.cluster();
     // The managers allow transactions only when all shards are in_sync, so the mode has to change first.
     let has_two_steps = policy.transactions() && policy.mode() == WireMode::InSync;
@@ -285,7 +297,7 @@ async fn alter(
         let altered = cluster.alter_namespace(name, second).await;
         info = altered.map_err(|error| CommandError::of(what, &error))?;
     }
-    print_namespace(context, &policy, info)
+    Ok(info)
 }
 
 /// Returns the flag that the stored policy lacks. A manager of an earlier version ignores settings that it does not
@@ -403,6 +415,12 @@ fn info_json(info: &NamespaceInfo) -> Value {
         "shards_changing_mode": info.shards_changing_mode,
         "copies": policy.copies,
         "shards": policy.shards,
+        "growth": info.growth.as_ref().map(|growth| json!({
+            "shards": growth.shards,
+            "copied_bytes": growth.copied_bytes,
+            "ready_shards": growth.ready_shards,
+            "waits_for": Some(&growth.waits_for).filter(|it| !it.is_empty()),
+        })),
         "sites": policy.sites,
         "min_in_sync": policy.min_in_sync,
         "dedup_entries": policy.dedup_entries,
@@ -430,7 +448,10 @@ fn rows<'a>(infos: impl IntoIterator<Item = &'a NamespaceInfo>, sizes: Option<&S
             info.id.to_string(),
             mode_cell(&policy, info.shards_changing_mode),
             policy.copies.to_string(),
-            policy.shards.to_string(),
+            match &info.growth {
+                Some(growth) => format!("{}->{}", policy.shards, growth.shards),
+                None => policy.shards.to_string(),
+            },
             or_dash(policy.sites.join(",")),
             info.revision.to_string(),
         ];

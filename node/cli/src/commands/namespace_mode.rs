@@ -35,8 +35,10 @@ pub async fn wait_for_shards(
         };
         match polled.map_err(|error| CommandError::of("waiting for the change of mode", &error)) {
             Ok(current) => {
-                let is_same =
-                    |it: &NamespaceInfo| it.id == info.id && mode_of(it) == mode_of(&info);
+                let is_same = |it: &NamespaceInfo| {
+                    (it.id == info.id || it.earlier_ids.contains(&info.id))
+                        && mode_of(it) == mode_of(&info)
+                };
                 info = current.filter(is_same).ok_or_else(|| superseded(&info))?;
             }
             Err(error) if error.is_transient() => {}

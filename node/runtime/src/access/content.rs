@@ -370,6 +370,7 @@ mod tests {
                 function: function.to_string(),
                 input: input.into(),
                 first_attempt: false,
+                shard_count: 0,
             };
             let request = v1::ExecuteRequest {
                 call: Some(call),

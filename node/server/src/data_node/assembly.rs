@@ -133,6 +133,7 @@ pub(super) fn start(
             ..source
         },
         directory,
+        tables_saves: Arc::default(),
         leader_revision: LeaderRevision::default(),
         store_lost: AtomicBool::new(false),
         lacks_leases: AtomicBool::new(false),

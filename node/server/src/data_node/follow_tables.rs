@@ -14,9 +14,9 @@ use crate::shard::Group;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
-use understudy_proto::ShardId;
+use understudy_proto::{Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
-use understudy_protocol::tables::{Changed, Reservation, TableChange, Tables};
+use understudy_protocol::tables::{Changed, Namespace, Reservation, TableChange, Tables};
 use understudy_protocol::time::Duration as CoreDuration;
 use understudy_runtime::clock;
 
@@ -25,6 +25,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for which a manager may send nothing while the leader is known to have a newer revision.
 const LAG_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest delay of a switch by the saving of the tables. A disk that is slower fails the node's replicas too.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time without a leader after which other managers are searched for. This is many times the duration of an
 /// election.
 const LEADERLESS_AFTER: CoreDuration = CoreDuration::from_millis(5_000);
@@ -65,7 +67,7 @@ pub(super) async fn run(node: Arc<Node>) {
                         break;
                     }
                     Ok(Some(update)) => {
-                        if !apply_update(&node, update) {
+                        if !apply_update(&node, update).await {
                             break;
                         }
                         (has_tables, failures) = (true, 0);
@@ -123,8 +125,59 @@ fn removed_restores(node: &Node, update: &TablesUpdate) -> Vec<Arc<Reservation>>
 }
 
 /// Returns false if the update is from managers that a recovery has replaced.
-fn apply_update(node: &Arc<Node>, update: TablesUpdate) -> bool {
+async fn apply_update(node: &Arc<Node>, update: TablesUpdate) -> bool {
+    let revision = node.directory.read().revision;
+    // A manager that is behind has nothing new.
+    if let TablesUpdate::Tables(tables) = &update
+        && tables.revision() < revision
+    {
+        return tables.version().recovery >= node.inventory_source.fence.number();
+    }
     let removed_restores = removed_restores(node, &update);
+    let has_switch = has_switch(node, &update);
+    let Some(applied) = apply_to_directory(node, update) else {
+        return false;
+    };
+    // The replicas now delete the old shards. A recovery of the managers from the old tables would find no data.
+    if has_switch {
+        let saved = node.tables_saves.until_saved(applied.revision);
+        let _ = timeout(SAVE_TIMEOUT, saved).await;
+    }
+    for (shard, assignment, group) in applied.assignments {
+        node.host.assign(shard, assignment, group);
+    }
+    for reservation in removed_restores {
+        tokio::spawn(namespace_restore::discard(node.clone(), reservation));
+    }
+    // Report the revision last, because an admin may be waiting until the node has applied all of it.
+    node.control()
+        .on_tables_applied(applied.revision, applied.grants_changed);
+    if applied.grants_changed {
+        node.wake_heartbeat.notify_one();
+    }
+    true
+}
+
+/// Whether the update has the result of a growth that is new to this process.
+fn has_switch(node: &Node, update: &TablesUpdate) -> bool {
+    let directory = node.directory.read();
+    let is_new = |it: &Namespace| !it.earlier.is_empty() && !directory.has_namespace(it.id);
+    match update {
+        TablesUpdate::Tables(tables) => tables.namespaces().any(is_new),
+        TablesUpdate::Changes(_, changes) => changes
+            .iter()
+            .any(|it| matches!(&it.what, Changed::Namespace(it) if is_new(it))),
+    }
+}
+
+/// An update that the directory has, but the replicas have not.
+struct Applied {
+    revision: Revision,
+    grants_changed: bool,
+    assignments: Vec<(ShardId, Assignment, Option<Group>)>,
+}
+
+fn apply_to_directory(node: &Node, update: TablesUpdate) -> Option<Applied> {
     let deleted = match &update {
         TablesUpdate::Tables(tables) => deleted_shards(node, tables),
         TablesUpdate::Changes(..) => Vec::new(),
@@ -136,7 +189,7 @@ fn apply_update(node: &Arc<Node>, update: TablesUpdate) -> bool {
     };
     // This is checked under the lock, so the inventory that follows a fence has every update that was applied.
     if version.recovery < node.inventory_source.fence.number() {
-        return false;
+        return None;
     }
     let nodes_changed = match &update {
         TablesUpdate::Tables(_) => true,
@@ -155,8 +208,6 @@ fn apply_update(node: &Arc<Node>, update: TablesUpdate) -> bool {
     };
     let old_grants = directory.access().revision();
     let changed: Vec<ShardId> = match update {
-        // A manager that is behind has nothing new.
-        TablesUpdate::Tables(tables) if tables.revision() < directory.revision => return true,
         TablesUpdate::Tables(tables) => directory.replace(&tables),
         TablesUpdate::Changes(revision, changes) => {
             let current = directory.revision;
@@ -203,17 +254,9 @@ fn apply_update(node: &Arc<Node>, update: TablesUpdate) -> bool {
     if let Some(others) = others {
         node.managers.known().set_nodes(node.cluster, others);
     }
-    for (shard, assignment, group) in assignments {
-        node.host.assign(shard, assignment, group);
-    }
-    for reservation in removed_restores {
-        tokio::spawn(namespace_restore::discard(node.clone(), reservation));
-    }
-    // Report the revision last, because an admin may be waiting until the node has applied all of it.
-    let grants_changed = grants > old_grants;
-    node.control().on_tables_applied(revision, grants_changed);
-    if grants_changed {
-        node.wake_heartbeat.notify_one();
-    }
-    true
+    Some(Applied {
+        revision,
+        grants_changed: grants > old_grants,
+        assignments,
+    })
 }

@@ -175,7 +175,8 @@ async fn run_node(config: NodeConfig, process: Process) -> Result<(), RoleError>
         &registered,
     )?);
     let (managers, directory) = (node.managers.clone(), node.directory.clone());
-    let persisting = tables_file::keep_saved(managers, directory, dir.path().to_path_buf());
+    let saves = node.tables_saves.clone();
+    let persisting = tables_file::keep_saved(managers, directory, saves, dir.path().to_path_buf());
     let persisting = tokio::spawn(persisting);
     let result = serve(config, process, node).await;
     persisting.abort();

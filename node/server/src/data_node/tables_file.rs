@@ -16,6 +16,8 @@ use std::mem::take;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
 use understudy_proto::{Revision, ShardId};
 use understudy_protocol::control::message;
 use understudy_protocol::tables::recovery::{CachedTables, LeaderMark};
@@ -161,10 +163,27 @@ impl Saver {
     }
 }
 
+/// Lets other tasks wait for a save.
+#[derive(Debug, Default)]
+pub struct Saves {
+    is_urgent: Notify,
+    revision: watch::Sender<Revision>,
+}
+
+impl Saves {
+    /// Requests a save at once, and waits until the files have this revision.
+    pub async fn until_saved(&self, revision: Revision) {
+        self.is_urgent.notify_one();
+        let mut saved = self.revision.subscribe();
+        let _ = saved.wait_for(|saved| *saved >= revision).await;
+    }
+}
+
 /// Keeps the files up to date with the tables that the node follows.
 pub(super) async fn keep_saved(
     managers: Arc<ManagerClient>,
     directory: Arc<RwLock<Directory>>,
+    saves: Arc<Saves>,
     dir: PathBuf,
 ) {
     let mut saver = Saver {
@@ -174,7 +193,7 @@ pub(super) async fn keep_saved(
     let mut pause = SAVE_INTERVAL;
     let mut warned = false;
     loop {
-        tokio::time::sleep(pause).await;
+        let _ = timeout(pause, saves.is_urgent.notified()).await;
         let led = managers.seen().leader;
         if (directory.read().revision, led) == saver.saved {
             continue;
@@ -185,6 +204,7 @@ pub(super) async fn keep_saved(
             return;
         };
         saver = returned;
+        saves.revision.send_replace(saver.saved.0);
         if let Err(error) = result
             && !std::mem::replace(&mut warned, true)
         {

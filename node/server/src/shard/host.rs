@@ -124,6 +124,11 @@ impl ShardHost {
         threads.map(|thread| thread.runtime.clone()).collect()
     }
 
+    /// Returns the index of the shard's thread in [`ShardHost::runtimes`].
+    pub fn thread_index(&self, shard: ShardId) -> usize {
+        self.thread_of.of(shard)
+    }
+
     fn mailbox(&self, shard: ShardId) -> &Mailbox<Command> {
         &self.threads[self.thread_of.of(shard)].mailbox
     }

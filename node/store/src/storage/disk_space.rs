@@ -113,6 +113,12 @@ impl Gauge {
         self.queued.load(Relaxed)
     }
 
+    /// Returns the bytes that can be written before space is tight.
+    pub fn spare_bytes(&self) -> u64 {
+        let tight = Threshold::TIGHT.bytes(self.reserve.load(Relaxed));
+        self.free.load(Relaxed).saturating_sub(tight)
+    }
+
     /// Classifies the free space that remains after the queued writes.
     pub fn space(&self) -> DiskSpace {
         let reserve = self.reserve.load(Relaxed);

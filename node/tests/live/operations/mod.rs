@@ -2,6 +2,7 @@
 
 mod commands;
 mod disks;
+mod growth;
 mod import;
 mod memory;
 mod prefixes;

@@ -220,6 +220,18 @@ pub fn must_align(namespace: &v1::NamespaceInfo) -> bool {
     policy.is_some_and(|policy| policy.transactions() && policy.shards > 1)
 }
 
+pub(super) fn saved_namespace(namespace: &v1::NamespaceInfo) -> SavedNamespace {
+    let policy = namespace.policy.clone().unwrap_or_default();
+    SavedNamespace {
+        name: namespace.name.clone(),
+        id: namespace.id,
+        shards: policy.shards,
+        transactions: policy.transactions(),
+        sites: policy.sites,
+        earlier_ids: namespace.earlier_ids.clone(),
+    }
+}
+
 /// The cluster's nodes, namespaces and shards at the start of the backup.
 pub(super) struct Inventory {
     status: v1::StatusResponse,
@@ -248,16 +260,7 @@ impl Inventory {
     fn manifest(&self) -> Manifest {
         let id = understudy_client::proto::ClusterId::from_slice(&self.status.cluster_id);
         let level = self.status.feature_level.as_ref();
-        let namespaces = self.namespaces.iter().map(|namespace| {
-            let policy = namespace.policy.clone().unwrap_or_default();
-            SavedNamespace {
-                name: namespace.name.clone(),
-                id: namespace.id,
-                shards: policy.shards,
-                transactions: policy.transactions(),
-                sites: policy.sites,
-            }
-        });
+        let namespaces = self.namespaces.iter().map(saved_namespace);
         let mut feature_level = level.map_or(1, |level| level.level);
         if self.namespaces.iter().any(must_align) {
             // The level may have risen after the status was read.

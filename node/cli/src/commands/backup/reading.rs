@@ -6,7 +6,7 @@
 //! no client that has ended can still write to the restored cluster.
 
 use super::clocks::Primaries;
-use super::create::{Inventory, must_align};
+use super::create::{Inventory, must_align, saved_namespace};
 use super::holds::RunningHold;
 use super::namespace::NamespaceJob;
 use super::rate::RateLimiter;
@@ -115,10 +115,13 @@ impl<'a> BackupJob<'a> {
         let shards = since.map_or(&[][..], |since| &since.shards);
         self.previous = shards.iter().map(|it| (it.shard_id, it.clone())).collect();
         self.read_shards(inventory).await?;
+        while self.save_grown().await? {}
         self.manifest.clock_error_ms = self.primaries.clock_error_ms;
         self.save_tables(since).await?;
         self.check_complete()?;
-        self.check_aligned(inventory).await?;
+        let listed = self.list_namespaces().await?;
+        self.check_aligned(inventory, &listed)?;
+        self.check_grown(inventory, &listed)?;
         Ok((self.dir, self.manifest))
     }
 
@@ -145,11 +148,67 @@ impl<'a> BackupJob<'a> {
         Ok(())
     }
 
-    /// Fails if a namespace has transactions across shards now, but its shards were not aligned.
-    async fn check_aligned(&self, inventory: &Inventory) -> Result<(), CommandError> {
+    async fn list_namespaces(&self) -> Result<Vec<v1::NamespaceInfo>, CommandError> {
         let listed = self.client.cluster().namespaces().await;
-        let listed = listed.map_err(|error| CommandError::of("the backup", &error))?;
-        let all = listed.namespaces.iter().chain(&inventory.namespaces);
+        Ok(listed
+            .map_err(|error| CommandError::of("the backup", &error))?
+            .namespaces)
+    }
+
+    /// Saves a namespace again that has grown since it was listed. Returns false if there is none.
+    async fn save_grown(&mut self) -> Result<bool, CommandError> {
+        let ids = HashSet::<u64>::from_iter(self.manifest.namespaces.iter().map(|it| it.id));
+        let mut listed = self.list_namespaces().await?.into_iter();
+        let Some(grown) = listed.find(|it| it.earlier_ids.iter().any(|id| ids.contains(id))) else {
+            return Ok(false);
+        };
+        let name = &grown.name;
+        note!("namespace {name} has grown during the backup, and is saved again");
+        let others = ids.into_iter().filter(|id| !grown.earlier_ids.contains(id));
+        self.leave_out_deleted(&others.collect())
+            .map_err(cannot_write)?;
+        self.manifest.namespaces.push(saved_namespace(&grown));
+        let shards = self.client.cluster().shards(Some(name)).await;
+        let shards = shards
+            .map_err(|error| CommandError::of("the backup", &error))?
+            .shards;
+        self.shard_count = self.manifest.shards.len() + shards.len();
+        if !shards.is_empty() {
+            NamespaceJob::new(self, &grown, &Vec::from_iter(&shards))
+                .save()
+                .await?;
+        }
+        Ok(true)
+    }
+
+    /// Fails if a namespace was left out because it grew just before the tables were read.
+    fn check_grown(
+        &self,
+        inventory: &Inventory,
+        listed: &[v1::NamespaceInfo],
+    ) -> Result<(), CommandError> {
+        let ids = HashSet::<u64>::from_iter(inventory.namespaces.iter().map(|it| it.id));
+        let saved =
+            HashSet::<&String>::from_iter(self.manifest.namespaces.iter().map(|it| &it.name));
+        let mut missing = listed.iter().filter(|it| !saved.contains(&it.name));
+        match missing.find(|it| it.earlier_ids.iter().any(|id| ids.contains(id))) {
+            None => Ok(()),
+            Some(grown) => Err(CommandError::new(
+                Exit::Unavailable,
+                format!("the backup lacks {}", grown.name),
+                "the namespace grew at the end of the backup",
+                "run the same command again",
+            )),
+        }
+    }
+
+    /// Fails if a namespace has transactions across shards now, but its shards were not aligned.
+    fn check_aligned(
+        &self,
+        inventory: &Inventory,
+        listed: &[v1::NamespaceInfo],
+    ) -> Result<(), CommandError> {
+        let all = listed.iter().chain(&inventory.namespaces);
         let ids: HashSet<u64> = all.filter(|it| must_align(it)).map(|it| it.id).collect();
         let saved = self.manifest.namespaces.iter();
         let saved = saved.filter(|it| ids.contains(&it.id));

@@ -99,7 +99,7 @@ impl BackupJob<'_> {
 
     /// Removes the namespaces that were deleted while the shards were read. `existing` has the ids of the remaining
     /// ones.
-    fn leave_out_deleted(&mut self, existing: &HashSet<u64>) -> io::Result<()> {
+    pub fn leave_out_deleted(&mut self, existing: &HashSet<u64>) -> io::Result<()> {
         let manifest = &mut self.manifest;
         manifest.namespaces.retain(|it| existing.contains(&it.id));
         let names: HashSet<&String> = manifest.namespaces.iter().map(|it| &it.name).collect();

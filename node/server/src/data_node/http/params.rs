@@ -225,6 +225,7 @@ impl WatchParams {
             namespace,
             prefix: self.encoding.decode("prefix", &self.prefix)?,
             after: positions("after", &self.after)?,
+            shard_count: 0,
         })
     }
 }

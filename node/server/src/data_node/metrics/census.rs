@@ -67,6 +67,8 @@ struct ShardState {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NamespaceCount {
     pub size: Size,
+    /// The size of the largest shard.
+    pub largest_bytes: u64,
     /// The number of shards in `size`.
     pub shards: u32,
     /// Whether a shard is extrapolated, or has changed since it was counted.
@@ -120,6 +122,7 @@ impl Census {
             if let (Some(row), Some(size)) = (row, count.size()) {
                 let total = namespaces.entry(row.namespace).or_default();
                 total.size += size;
+                total.largest_bytes = total.largest_bytes.max(size.bytes);
                 total.shards += 1;
                 total.is_estimate |= !count.is_current();
             }

@@ -12,6 +12,7 @@ mod export;
 mod history;
 mod lag;
 mod requests;
+mod thread_load;
 mod transactions;
 
 use super::node::Node;
@@ -22,6 +23,7 @@ use lag::{HeldLogs, Lags};
 use parking_lot::{Mutex, MutexGuard};
 use requests::RequestTotals;
 use std::sync::Arc;
+use thread_load::ThreadLoads;
 use tokio::task::JoinSet;
 use transactions::TransactionSample;
 use understudy_runtime::admin::Admin;
@@ -32,6 +34,7 @@ pub struct Metrics {
     pub objects: Census,
     pub conflicts: Census,
     pub transactions: Mutex<TransactionSample>,
+    pub thread_loads: Mutex<ThreadLoads>,
     totals: Mutex<RequestTotals>,
     lags: Mutex<Lags>,
     held_logs: Mutex<HeldLogs>,
@@ -45,6 +48,7 @@ impl Default for Metrics {
             objects: Census::new(Subject::Objects),
             conflicts: Census::new(Subject::Conflicts),
             transactions: Mutex::default(),
+            thread_loads: Mutex::default(),
             totals: Mutex::default(),
             lags: Mutex::default(),
             held_logs: Mutex::default(),
@@ -60,6 +64,7 @@ pub(super) fn start(admin: &Admin, node: &Arc<Node>) -> JoinSet<()> {
     tasks.spawn(lag::run(node.clone()));
     tasks.spawn(expiry_backlog::start(admin, node.clone()));
     tasks.spawn(history::run(node.clone()));
+    tasks.spawn(thread_load::run(node.clone()));
     let node = node.clone();
     tasks.spawn(async move {
         let metrics = &node.metrics;

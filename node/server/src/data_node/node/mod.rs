@@ -7,6 +7,7 @@
 //! unknown then does not exist.
 
 mod forwarding;
+mod growth;
 mod other_nodes;
 mod relays;
 mod store;
@@ -15,6 +16,7 @@ pub(super) use forwarding::{
     ForwardError, forwarded, forwarded_with_retry, primary_replaced, stream_not_opened,
     without_redirect,
 };
+pub(super) use growth::{SwitchRetries, check_shard_count, has_grown, no_such_shard};
 pub(super) use other_nodes::{distribution_client, request_log_client};
 pub(super) use relays::relayed_deadline_ms;
 pub(super) use store::store_failure;
@@ -28,6 +30,7 @@ use super::sessions::Sessions;
 use super::stall::StallDetector;
 use super::start_check::StartCheck;
 use super::stopping_peers::StoppingPeers;
+use super::tables_file::Saves;
 use super::watch_readers::Scouts;
 use crate::directory::Directory;
 use crate::peers::Peers;
@@ -70,6 +73,7 @@ pub struct Node {
     pub cluster: ClusterId,
     /// The node's in-memory view of the tables, for looking up namespaces, shards and nodes. Not the data directory.
     pub directory: Arc<RwLock<Directory>>,
+    pub tables_saves: Arc<Saves>,
     pub leader_revision: LeaderRevision,
     /// Whether the operator has declared this store lost, according to the leader's last response.
     pub store_lost: AtomicBool,

@@ -1,7 +1,7 @@
 //! The `Usage` service of a data node. It reports a namespace's load on this node, the resources used, the
 //! round-trip times to other nodes, the sizes of namespaces, and the node's recent load.
 
-use crate::data_node::node::Node;
+use crate::data_node::node::{Node, store_failure};
 use bytes::Bytes;
 use futures::future::join_all;
 use std::sync::Arc;
@@ -9,7 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
-use understudy_proto::limits::ROUND_TRIP_NODES_MAX;
+use understudy_proto::failure::Failure;
+use understudy_proto::limits::{RESTORE_SPLIT_MAX, ROUND_TRIP_NODES_MAX};
 use understudy_proto::v1::replica_client::ReplicaClient;
 use understudy_proto::v1::usage_server::Usage;
 use understudy_proto::v1::{
@@ -85,20 +86,29 @@ impl Usage for UsageServer {
 
     async fn get_sizes(
         &self,
-        _: Request<GetSizesRequest>,
+        request: Request<GetSizesRequest>,
     ) -> Result<Response<GetSizesResponse>, Status> {
-        let census = &self.node.metrics.objects;
-        census.refresh(&self.node).await;
-        let counts = census.latest();
+        let (node, request) = (&self.node, request.into_inner());
+        let census = &node.metrics.objects;
+        if !request.cached {
+            census.refresh(node).await;
+        }
+        let growth_bytes = growth_bytes(node, &request).await?;
+        let (counts, loads) = (census.latest(), node.metrics.thread_loads.lock().clone());
         let sizes = counts.iter().map(|(id, count)| NamespaceSize {
             namespace_id: id.0,
             shards: count.shards,
             objects: count.size.objects,
             bytes: count.size.bytes,
             estimated: count.is_estimate,
+            largest_shard_bytes: count.largest_bytes,
+            thread_load: loads.get(id).copied().unwrap_or(0),
         });
-        let namespaces = sizes.collect();
-        Ok(Response::new(GetSizesResponse { namespaces }))
+        Ok(Response::new(GetSizesResponse {
+            namespaces: sizes.collect(),
+            usable_bytes: node.database.spare_bytes(),
+            growth_bytes,
+        }))
     }
 
     async fn get_load_history(
@@ -108,6 +118,24 @@ impl Usage for UsageServer {
         let samples = self.node.metrics.history.lock().clone().into();
         Ok(Response::new(GetLoadHistoryResponse { samples }))
     }
+}
+
+/// Estimates the disk space that this node's replicas need for the requested growth.
+async fn growth_bytes(node: &Node, request: &GetSizesRequest) -> Result<u64, Failure> {
+    let Ok(namespace) = node.namespace(&request.grow_namespace) else {
+        return Ok(0);
+    };
+    let children = (request.grow_shards / namespace.shards).min(RESTORE_SPLIT_MAX);
+    let mut replicas = Vec::new();
+    for shard in namespace.shard_ids() {
+        let view = node.host.view_contents(shard).await;
+        replicas.extend(view.map(|view| (shard, view.log.generation)));
+    }
+    let read = node.read_store(move |database| {
+        let bytes = |(shard, generation)| database.split_bytes(shard, generation, children);
+        Ok(replicas.into_iter().map(bytes).sum())
+    });
+    read.await?.map_err(|error| store_failure(&error))
 }
 
 /// Measures the round trips to the other nodes that are up, concurrently. Nodes that do not respond are omitted.

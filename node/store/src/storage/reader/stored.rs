@@ -15,19 +15,33 @@ use understudy_protocol::store::{
     DiskSpace, Generation, OldEntries, Orphan, Page, Staged, StoreError, Stored,
 };
 
+impl Database {
+    /// Returns the bytes that can be written before disk space is tight.
+    pub fn spare_bytes(&self) -> u64 {
+        self.disk.gauge.spare_bytes()
+    }
+
+    /// Estimates the disk space of a replica's copy into this many children. Each child gets all dedup entries.
+    pub fn split_bytes(&self, shard: ShardId, generation: Generation, children: u32) -> u64 {
+        self.family_bytes(Family::Objects, shard, generation)
+            + self.family_bytes(Family::Dedup, shard, generation) * u64::from(children)
+    }
+
+    fn family_bytes(&self, family: Family, shard: ShardId, generation: Generation) -> u64 {
+        let all = keys::of_generation(shard, generation);
+        let range = [rocksdb::Range::new(&all.from, &all.to)];
+        self.db
+            .get_approximate_sizes_cf(self.family(family), &range)[0]
+    }
+}
+
 impl Stored for Database {
     fn disk_space(&self) -> DiskSpace {
         self.disk.gauge.space()
     }
 
     fn replica_bytes(&self, shard: ShardId, generation: Generation) -> u64 {
-        let all = keys::of_generation(shard, generation);
-        let range = [rocksdb::Range::new(&all.from, &all.to)];
-        let bytes = |family| {
-            self.db
-                .get_approximate_sizes_cf(self.family(family), &range)[0]
-        };
-        bytes(Family::Objects) + bytes(Family::Dedup)
+        self.split_bytes(shard, generation, 1)
     }
 
     fn feature_level(&self) -> FeatureLevel {

@@ -90,6 +90,7 @@ fn a_move_is_cancelled_only_when_it_makes_no_progress() {
             orphans: 0,
             damaged: false,
             transfer_batches,
+            split: None,
         }];
         harness.send(request);
         if transfer_batches == 2 {

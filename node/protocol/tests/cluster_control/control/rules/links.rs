@@ -166,6 +166,7 @@ impl Cluster {
             orphans: 0,
             damaged: false,
             transfer_batches,
+            split: None,
         });
         request.reports = reports.collect();
         request.asks = self.completions(node);

@@ -140,6 +140,7 @@ impl EtcdShard {
                     function: function.to_string(),
                     input: input.clone(),
                     first_attempt: is_first,
+                    shard_count: 0,
                 }),
                 ..v1::ExecuteRequest::default()
             };

@@ -4,11 +4,14 @@
 //! call is a *part*. A call ends at the first part that is incomplete, so the page token is just one shard index and one
 //! key. The number of shards that are counted at once starts at one and doubles while the parts are complete. Many small
 //! shards therefore take few round trips, and few parts of large shards are counted in vain.
+//!
+//! In a namespace that has grown, a token also has the cursors at which the count left the earlier layouts.
 
 use super::range;
-use crate::data_node::node::{Node, forwarded_with_retry, relayed_deadline_ms};
+use crate::data_node::node::{Node, check_shard_count, forwarded_with_retry, relayed_deadline_ms};
 use bytes::Bytes;
 use futures::future::try_join_all;
+use std::cmp::Ordering;
 use std::time::{Duration, Instant};
 use understudy_proto::failure::{Applied, Failure};
 use understudy_proto::limits::{COUNT_BYTES_MAX, COUNT_KEYS_MAX, COUNT_SHARDS_MAX, KEY_BYTES_MAX};
@@ -25,6 +28,8 @@ const CONCURRENCY_MAX: usize = 16;
 const CALL_DURATION: Duration = Duration::from_millis(250);
 /// The first bytes of a page token. No token of a scan starts with them.
 const TOKEN_PREFIX: &[u8] = &[0xff, 0xff, b'n'];
+/// The first bytes of a token with the cursors of several layouts.
+const LAYOUTS_PREFIX: &[u8] = &[0xff, 0xff, b'g'];
 
 /// The point at which a count continues.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -62,6 +67,57 @@ impl Cursor {
     }
 }
 
+/// The cursors that a count has reached, each with the number of shards in its layout.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Cursors(Vec<(u32, Cursor)>);
+
+impl Cursors {
+    /// `plain_shards` is the layout of a token that names none.
+    fn parse(token: &[u8], plain_shards: u32) -> Result<Cursors, Failure> {
+        let Some(mut rest) = token.strip_prefix(LAYOUTS_PREFIX) else {
+            let cursor = Cursor::parse(token)?;
+            return Ok(Cursors(Vec::from_iter(cursor.map(|it| (plain_shards, it)))));
+        };
+        let mut cursors = Cursors::default();
+        while let Some((shards, after)) = rest.split_first_chunk::<4>()
+            && let Some((length, after)) = after.split_first_chunk::<2>()
+            && let Some((plain, after)) = after.split_at_checked(u16::from_be_bytes(*length).into())
+            && let Some(cursor) = Cursor::parse(plain)?
+            && let shards = u32::from_be_bytes(*shards)
+            && cursors.0.last().map_or(0, |it| it.0) <= shards / 2
+            && cursor.index < shards
+        {
+            cursors.0.push((shards, cursor));
+            rest = after;
+        }
+        rest.is_empty().then_some(cursors).ok_or_else(invalid_token)
+    }
+
+    fn token(&self) -> Bytes {
+        let mut token = LAYOUTS_PREFIX.to_vec();
+        for (shards, cursor) in &self.0 {
+            let plain = cursor.token();
+            token.extend(shards.to_be_bytes());
+            token.extend((plain.len() as u16).to_be_bytes());
+            token.extend(plain);
+        }
+        token.into()
+    }
+
+    /// Returns where the count continues in the shard with this index, or `None` if the shard's keys are counted.
+    fn start_of(&self, index: u32) -> Option<Cursor> {
+        let mut start = Cursor::start_of(index);
+        for (shards, cursor) in &self.0 {
+            match (index % shards).cmp(&cursor.index) {
+                Ordering::Less => return None,
+                Ordering::Equal => start.after = start.after.max(cursor.after.clone()),
+                Ordering::Greater => {}
+            }
+        }
+        Some(start)
+    }
+}
+
 fn invalid_token() -> Failure {
     Failure::field(
         "page_token",
@@ -74,9 +130,38 @@ pub(super) async fn run(
     caller: &Principal,
     request: v1::CountRequest,
 ) -> Result<v1::CountResponse, Failure> {
+    if request.shard_count != 0 {
+        return count_page(node, caller, request).await;
+    }
+    let attempt = |deadline_ms| {
+        let request = v1::CountRequest {
+            deadline_ms,
+            ..request.clone()
+        };
+        count_page(node, caller, request)
+    };
+    node.read_across_switch(&request.namespace, request.deadline_ms, attempt)
+        .await
+}
+
+async fn count_page(
+    node: &Node,
+    caller: &Principal,
+    mut request: v1::CountRequest,
+) -> Result<v1::CountResponse, Failure> {
     let namespace = node.resolve_namespace(&request.namespace).await?;
     let level = check(&request)?;
-    let cursor = Cursor::parse(&request.page_token)?;
+    check_shard_count(&namespace, request.shard_count)?;
+    let first = namespace
+        .earlier
+        .first()
+        .filter(|_| request.shard_count == 0);
+    let plain_shards = first.map_or(namespace.shards, |it| it.shards);
+    let mut earlier = Cursors::parse(&request.page_token, plain_shards)?;
+    let cursor = earlier.0.pop_if(|(shards, _)| *shards >= namespace.shards);
+    check_shard_count(&namespace, cursor.as_ref().map_or(0, |it| it.0))?;
+    let cursor = cursor.map(|(_, cursor)| cursor);
+    request.shard_count = namespace.shards;
     let mut shards = range::shards(&namespace, &request.prefix, request.shard)?;
     // A node of an earlier version counts in all shards, so its page token may name a shard that the prefix excludes.
     let is_listed = |cursor: &Cursor| shards.iter().any(|(index, _)| *index == cursor.index);
@@ -87,8 +172,20 @@ pub(super) async fn run(
         .await?;
     let wait = Duration::from_millis(deadline_ms(request.deadline_ms));
     let until = Instant::now() + CALL_DURATION.min(wait / 4);
-    let count_part = |shard, cursor| count_part(node, caller, &request, level, shard, cursor);
-    count_shards(&shards, cursor, until, count_part).await
+    shards.retain(|(index, _)| earlier.start_of(*index).is_some());
+    let count_part = |shard, mut cursor: Cursor| {
+        let start = earlier.start_of(cursor.index);
+        cursor.after = cursor.after.max(start.and_then(|it| it.after));
+        count_part(node, caller, &request, level, shard, cursor)
+    };
+    let mut response = count_shards(&shards, cursor, until, count_part).await?;
+    if first.is_some()
+        && let Some(next) = Cursor::parse(&response.page_token)?
+    {
+        earlier.0.push((namespace.shards, next));
+        response.page_token = earlier.token();
+    }
+    Ok(response)
 }
 
 /// Validates the request, and returns its read level.
@@ -269,6 +366,32 @@ mod tests {
     async fn many_small_shards_take_few_calls() {
         let counted = count_all(&vec![2; 4_096], Duration::from_secs(3_600)).await;
         assert_eq!(counted, (8_192, 4_096 / COUNT_SHARDS_MAX));
+    }
+
+    #[test]
+    fn a_count_continues_in_the_children_of_the_shards_that_it_had_not_finished() {
+        let at = |index, after: &'static str| Cursor {
+            index,
+            after: Some(after.into()),
+        };
+        let mut cursors = Cursors::parse(&at(1, "m").token(), 3).unwrap();
+        let starts = |cursors: &Cursors| Vec::from_iter((0..6).map(|it| cursors.start_of(it)));
+        let whole = |index| Some(Cursor::start_of(index));
+        let expected = [
+            None,
+            Some(at(1, "m")),
+            whole(2),
+            None,
+            Some(at(4, "m")),
+            whole(5),
+        ];
+        assert_eq!(starts(&cursors), expected);
+        cursors.0.push((6, at(4, "t")));
+        let expected = [None, None, None, None, Some(at(4, "t")), whole(5)];
+        assert_eq!(starts(&cursors), expected);
+        let token = cursors.token();
+        assert_eq!(Cursors::parse(&token, 3), Ok(cursors));
+        assert!(Cursors::parse(&token[..token.len() - 1], 3).is_err());
     }
 
     #[tokio::test]

@@ -8,6 +8,7 @@ mod context;
 mod count;
 mod detach;
 mod forward;
+mod other_layout;
 mod range;
 mod read;
 mod read_many;

@@ -2,7 +2,7 @@
 //!
 //! The read bypasses the shard's thread, so the replica's state is checked before and after it.
 
-use crate::data_node::node::{Node, stopping, store_failure};
+use crate::data_node::node::{Node, no_such_shard, stopping, store_failure};
 use crate::shard::{ReadMode, ReadResponder};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -28,12 +28,9 @@ pub(super) fn shards(
     let with_id = |index: u32| namespace.shard(index).map(|shard| (index, shard));
     match only.or_else(|| shard_of_prefix(prefix, namespace.shards)) {
         None => Ok((0..namespace.shards).filter_map(with_id).collect()),
-        Some(index) => with_id(index).map(|one| vec![one]).ok_or_else(|| {
-            Failure::field(
-                "shard",
-                format!("the namespace has {} shards", namespace.shards),
-            )
-        }),
+        Some(index) => Ok(vec![
+            with_id(index).ok_or_else(|| no_such_shard(namespace, "shard", index))?,
+        ]),
     }
 }
 

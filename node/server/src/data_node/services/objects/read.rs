@@ -4,8 +4,9 @@
 //! go to the primary of the smallest key, which reads them at one moment.
 
 use super::forward;
+use super::other_layout::adapt_read;
 use super::write::stopping;
-use crate::data_node::node::{Node, with_setting};
+use crate::data_node::node::{Node, SwitchRetries, with_setting};
 use crate::shard::{ReadMode, ReadResponder};
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -103,7 +104,27 @@ pub(super) async fn run(
     caller: &Principal,
     request: &mut v1::ReadRequest,
 ) -> Result<v1::ReadResponse, Failure> {
+    let (may_forward, retries) = (
+        !request.refuse_forwarding,
+        SwitchRetries::new(request.deadline_ms),
+    );
+    loop {
+        let failure = match attempt(node, caller, request).await {
+            Err(failure) if may_forward => failure,
+            response => return response,
+        };
+        request.deadline_ms = Box::pin(retries.wait(node, &request.namespace, failure)).await?;
+        request.refuse_forwarding = false;
+    }
+}
+
+async fn attempt(
+    node: &Node,
+    caller: &Principal,
+    request: &mut v1::ReadRequest,
+) -> Result<v1::ReadResponse, Failure> {
     let namespace = node.resolve_namespace(&request.namespace).await?;
+    adapt_read(node, &namespace, request);
     let now = clock::now();
     let CheckedRead {
         shard,
@@ -141,7 +162,7 @@ pub(super) async fn run(
     let response = forward::read(node, caller, primary, request, now).await;
     response.map_err(|failure| match failure.reason {
         Reason::CrossShard => {
-            let why = "the primary does not know the namespace's setting --transactions yet; retry";
+            let why = "the primary and this node disagree on the namespace's shards or its setting --transactions; retry";
             Failure::no(Reason::Starting, why)
         }
         _ => failure,

@@ -1,6 +1,7 @@
 //! `ReadMany`: reads keys of several shards, with one ordinary read for each shard. In a namespace with transactions across
 //! shards, one read takes all keys instead, unless the level is `Any`. Only then is the result a snapshot.
 
+use super::other_layout::adapt_tokens;
 use super::scan::{LOCAL_WAIT_DIVISOR, check_tokens};
 use super::{range, read};
 use crate::data_node::node::{Node, forwarded_with_retry};
@@ -14,6 +15,7 @@ use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::limits::{INTERNAL_MESSAGE_BYTES_MAX, KEYS_PER_READ_MAX};
 use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::{ShardId, v1};
+use understudy_protocol::tables::Namespace;
 use understudy_runtime::access::Principal;
 use understudy_wire as wire;
 use understudy_wire::deadline::deadline_ms;
@@ -28,8 +30,32 @@ pub(super) async fn run(
     caller: &Principal,
     request: v1::ReadManyRequest,
 ) -> Result<v1::ReadManyResponse, Failure> {
+    let request = &request;
+    let attempt = |deadline_ms| async move {
+        let namespace = node.resolve_namespace(&request.namespace).await?;
+        let request = v1::ReadManyRequest {
+            deadline_ms,
+            ..request.clone()
+        };
+        let response = read_groups(node, caller, &namespace, request).await;
+        // The keys were grouped by shard, so the shards have changed since.
+        response.map_err(|failure| match failure.reason {
+            Reason::CrossShard => Failure::no(Reason::Starting, "the namespace has grown; retry"),
+            _ => failure,
+        })
+    };
+    node.read_across_switch(&request.namespace, request.deadline_ms, attempt)
+        .await
+}
+
+async fn read_groups(
+    node: &Node,
+    caller: &Principal,
+    namespace: &Namespace,
+    mut request: v1::ReadManyRequest,
+) -> Result<v1::ReadManyResponse, Failure> {
     let until = Instant::now() + Duration::from_millis(deadline_ms(request.deadline_ms));
-    let namespace = node.resolve_namespace(&request.namespace).await?;
+    adapt_tokens(node, namespace, &mut request.level, &mut request.tokens);
     check_tokens(&request.tokens, request.level(), namespace.shards)?;
     let groups = group_by_shard(&request.keys, namespace.shards)?;
     if namespace.has_transactions() && request.level() != v1::ReadLevel::Any {

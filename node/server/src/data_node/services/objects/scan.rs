@@ -9,10 +9,11 @@ mod direction;
 mod local;
 mod page;
 
+use super::other_layout::adapt_tokens;
 use super::range;
 use super::read::bounded;
 use super::shard_list::{self, Group, Shard};
-use crate::data_node::node::{Node, forwarded_with_retry, relayed_deadline_ms};
+use crate::data_node::node::{Node, check_shard_count, forwarded_with_retry, relayed_deadline_ms};
 use crate::shard::ReadMode;
 use direction::Direction;
 use futures::StreamExt;
@@ -126,7 +127,34 @@ pub(super) async fn run(
     headers: &MetadataMap,
     request: v1::ScanRequest,
 ) -> Result<v1::ScanResponse, Failure> {
+    // A caller that assumes a number of shards has to plan its calls again.
+    if request.shard_count != 0 {
+        return read_page(node, caller, headers, request).await;
+    }
+    let attempt = |deadline_ms| {
+        let request = v1::ScanRequest {
+            deadline_ms,
+            ..request.clone()
+        };
+        read_page(node, caller, headers, request)
+    };
+    node.read_across_switch(&request.namespace, request.deadline_ms, attempt)
+        .await
+}
+
+async fn read_page(
+    node: &Node,
+    caller: &Principal,
+    headers: &MetadataMap,
+    mut request: v1::ScanRequest,
+) -> Result<v1::ScanResponse, Failure> {
     let namespace = node.namespace(&request.namespace)?;
+    check_shard_count(&namespace, request.shard_count)?;
+    // A node that lists shards has adapted the tokens already.
+    if request.shard_count == 0 && request.shard.is_none() {
+        adapt_tokens(node, &namespace, &mut request.level, &mut request.tokens);
+    }
+    request.shard_count = namespace.shards;
     let level = ScanLevel::from_request(&request, namespace.shards)?;
     let full = Share {
         objects: match request.limit as usize {

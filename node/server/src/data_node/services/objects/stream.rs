@@ -9,6 +9,7 @@
 mod outgoing;
 
 use super::arrival::Arrivals;
+use super::other_layout::{adapt_read, adapt_write, smallest_key};
 use super::write::{CheckedWrite, Trace};
 use super::{CallContext, ObjectsServer, read, waiting, write};
 use crate::data_node::links::LINK_HEADER;
@@ -46,7 +47,6 @@ use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::access::{Principal, Rights};
 use understudy_runtime::clock;
 use understudy_runtime::traces::{Span, TraceContext};
-use understudy_wire as wire;
 use understudy_wire::stream::RequestBatch;
 
 /// Returns the route of the call. It takes precedence over the route for all methods of the service.
@@ -302,6 +302,11 @@ impl Session {
         arrived: Instant,
     ) {
         let trace = Trace::begin(&self.node, request, self.parent);
+        if let Some(namespace) = &namespace
+            && let Err(failure) = adapt_write(&self.node, namespace, request)
+        {
+            return self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
+        }
         // A write that waits for another node or for newer tables must not block other items.
         let Some(namespace) = namespace.filter(|it| !self.may_wait(it, request)) else {
             return self.execute_in_task(ticket, take(request), arrived, trace);
@@ -352,14 +357,8 @@ impl Session {
 
     /// Whether the shard's primary is certainly another node.
     fn has_remote_primary(&self, namespace: &Namespace, request: &v1::ExecuteRequest) -> bool {
-        let tested = request.preconditions.iter().map(|it| &it.key);
-        let key = request
-            .ops
-            .iter()
-            .filter_map(wire::key_of)
-            .chain(tested)
-            .min();
-        let shard = key.and_then(|key| namespace.shard(shard_index(key, namespace.shards)));
+        let index = smallest_key(request).map(|key| shard_index(key, namespace.shards));
+        let shard = index.or(request.shard).and_then(|it| namespace.shard(it));
         shard.is_some_and(|shard| self.node.other_primary(shard).is_some())
     }
 
@@ -402,6 +401,7 @@ impl Session {
         let Some(namespace) = namespace else {
             return self.read_in_task(ticket, take(request));
         };
+        adapt_read(&self.node, &namespace, request);
         let read = match read::check(&self.node, &namespace, request, self.now) {
             Ok(read) => read,
             Err(failure) => {

@@ -21,7 +21,7 @@ mod remote;
 use super::range;
 use super::shard_list::{self, Group, Shard};
 use crate::client_queue::ClientQueue;
-use crate::data_node::node::Node;
+use crate::data_node::node::{Node, check_shard_count, has_grown};
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -79,6 +79,7 @@ pub(super) async fn start(
 ) -> Result<WatchOut, Failure> {
     wire::check_prefix("prefix", &request.prefix)?;
     let namespace = node.namespace(&request.namespace)?;
+    check_shard_count(&namespace, request.shard_count)?;
     let relayed = shard_list::parse(headers, &namespace)?;
     // A client's watch starts anyway, and ends a moment later. So a client that has no better node outlasts the outage.
     if relayed.is_some() {
@@ -91,6 +92,10 @@ pub(super) async fn start(
     // A shard that cannot have the prefix is never read. It keeps a constant position, because clients wait for a position of
     // every shard.
     let only = shard_of_prefix(&request.prefix, namespace.shards).filter(|_| relayed.is_none());
+    // A watch that began before a growth has missed the first changes of the shards that it does not list.
+    let first_epoch = namespace.earlier.last().map_or(0, |it| it.next_epoch.0);
+    let is_from_before =
+        relayed.is_none() && request.after.values().any(|it| it.epoch < first_epoch);
     let starts = shards.iter().map(|(index, _)| {
         let unread = only.is_some_and(|only| only != *index);
         let after = request.after.remove(index);
@@ -106,6 +111,9 @@ pub(super) async fn start(
         namespace,
         relayed,
     });
+    if is_from_before {
+        watch.out.start_with_gaps();
+    }
     tokio::spawn(watch.clone().run());
     // The node that the client has called decides whether a relayed shard starts too late.
     if watch.relayed.is_none() {
@@ -177,10 +185,14 @@ impl Watch {
         Ok(())
     }
 
-    /// Fails if the namespace was deleted, even if a new namespace has the same name.
+    /// Fails if the namespace has grown, or was deleted, even if a new namespace has the same name.
     fn groups(&self) -> Result<Vec<Group>, Failure> {
         let name = &self.namespace.name;
-        if self.node.namespace(name)?.first_shard != self.namespace.first_shard {
+        let current = self.node.namespace(name)?;
+        if current.earlier.iter().any(|it| it.id == self.namespace.id) {
+            return Err(has_grown(&current, Reason::Starting, "resume the watch"));
+        }
+        if current.first_shard != self.namespace.first_shard {
             let why = format!(
                 "the namespace '{name}' was deleted, and another one has its name now; start a new watch"
             );

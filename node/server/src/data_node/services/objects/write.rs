@@ -9,6 +9,7 @@
 //! starts.
 
 use super::forward::ForwardedWrite;
+use super::other_layout::adapt_write;
 use super::waiting::{self, Retries};
 use crate::data_node::etcd;
 use crate::data_node::node::Node;
@@ -237,7 +238,7 @@ pub(super) fn lacks_transactions(request: &v1::ExecuteRequest, failure: &Failure
     failure.reason == Reason::CrossShard && request.resolves.is_none()
 }
 
-/// A restore may have changed the number of shards. A request that does not fit the shards now may then have run before.
+/// A restore or a growth may have changed the number of shards. A request that does not fit the shards now may then have run before.
 fn qualify_after_restore(namespace: &Namespace, failure: Failure) -> Failure {
     let is_wrong_shard = failure
         .metadata
@@ -279,8 +280,8 @@ pub(super) fn response(
     response
 }
 
-/// Runs the write on the local replica, or forwards it to the primary. If the write asks the node to wait, it is retried
-/// until `is_caller_gone` returns true.
+/// Runs the write on the local replica, or forwards it to the primary. If the write asks the node to wait, or its namespace is
+/// growing, it is retried until `is_caller_gone` returns true.
 pub(super) async fn run(
     node: &Node,
     caller: &Principal,
@@ -289,12 +290,18 @@ pub(super) async fn run(
     trace: &Trace,
     is_caller_gone: impl Fn() -> bool,
 ) -> Result<v1::ExecuteResponse, Failure> {
-    let mut retries = waiting::is_requested(request).then(|| Retries::new(request, arrived));
+    let (is_requested, may_forward) = (waiting::is_requested(request), !request.refuse_forwarding);
+    let mut retries = None;
     let failure = loop {
         let failure = match attempt(node, caller, request, arrived, trace).await {
             Ok(response) => return Ok(response),
             Err(failure) => failure,
         };
+        if retries.is_none()
+            && (is_requested || (may_forward && node.is_switching(&request.namespace)))
+        {
+            retries = Some(Retries::new(request, arrived));
+        }
         let Some(retries) = &mut retries else {
             break failure;
         };
@@ -321,6 +328,9 @@ async fn attempt(
     if let Some((feature, name)) = missing_feature(node, request) {
         Box::pin(node.require_feature(feature, name)).await?;
         namespace = node.namespace(&request.namespace);
+    }
+    if let Ok(namespace) = &namespace {
+        adapt_write(node, namespace, request)?;
     }
     let may_forward = !request.refuse_forwarding;
     let (shard, deadline, mut step) = loop {

@@ -15,14 +15,16 @@ mod scout;
 pub(super) use records::{LogCursor, with_acked_end};
 pub(super) use scout::add_waiter;
 
-use crate::data_node::node::{Node, request_log_client, stream_not_opened, without_redirect};
+use crate::data_node::node::{
+    Node, no_such_shard, request_log_client, stream_not_opened, without_redirect,
+};
 use follow::{Filter, follow};
 use futures::StreamExt;
 use records::RecordReader;
 use std::pin::Pin;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
-use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::failure::Reason;
 use understudy_proto::v1::request_log_server::RequestLog;
 use understudy_proto::{Version, v1};
 use understudy_runtime::access::principal_of;
@@ -64,15 +66,9 @@ impl RequestLog for RequestLogServer {
         let request = request.into_inner();
         caller.check_while_open(request.clone())?;
         let namespace = self.node.resolve_namespace(&request.namespace).await?;
-        let shard = namespace.shard(request.shard).ok_or_else(|| {
-            Failure::field(
-                "shard",
-                format!(
-                    "the namespace has {} shards, numbered from 0",
-                    namespace.shards
-                ),
-            )
-        })?;
+        let shard = namespace
+            .shard(request.shard)
+            .ok_or_else(|| no_such_shard(&namespace, "shard", request.shard))?;
         let after = request
             .after
             .map(|position| wire::to_log_position(Some(position)));

@@ -10,11 +10,14 @@
 
 use super::orphan_reader::OrphanReader;
 use super::part_fates::part_fates;
-use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded, store_failure};
+use crate::data_node::node::{
+    Node, OTHER_NODES_TIMEOUT, check_shard_count, forwarded, store_failure,
+};
 use crate::request_ids;
 use crate::shard::{ClientWrite, DedupLookup, Responder};
 use futures::StreamExt;
 use futures::stream::{Buffered, Iter};
+use std::collections::HashSet;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -80,6 +83,12 @@ pub(super) async fn get(
             .await?;
     }
     let namespace = node.resolve_namespace(&request.namespace).await?;
+    check_shard_count(&namespace, request.shard_count)?;
+    request.shard_count = namespace.shards;
+    // The caller may have the index from another layout.
+    if !request.local_only && (namespace.growth.is_some() || !namespace.earlier.is_empty()) {
+        request.shard = None;
+    }
     if request.shard.is_some_and(|index| index >= namespace.shards) {
         let why = format!("the namespace has {} shards", namespace.shards);
         return Err(Failure::field("shard", why));
@@ -205,6 +214,14 @@ async fn at_all_nodes(
     if may_be_known || response.found.iter().any(is_known) {
         // The request belongs to one shard, so `Expired` entries of other shards are irrelevant.
         response.found.retain(is_known);
+    }
+    if !query.namespace.earlier.is_empty() {
+        // Each child has the entries of its parent.
+        response.found.sort_by_key(|it| it.shard);
+        let mut seen = HashSet::new();
+        response
+            .found
+            .retain(|it| it.r#where() != Where::Log || seen.insert(it.pair));
     }
     response.fenced_shards.clear();
     Ok(response)

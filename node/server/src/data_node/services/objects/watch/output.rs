@@ -57,6 +57,11 @@ impl Output {
         if !self.shards.lock().unstarted.is_empty() {
             let _ = timeout(limit, self.all_started.notified()).await;
         }
+        self.start_with_gaps();
+    }
+
+    /// Makes the shards that have no position begin with a gap.
+    pub fn start_with_gaps(&self) {
         self.shards.lock().unstarted = HashSet::new();
     }
 

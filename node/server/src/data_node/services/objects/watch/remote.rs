@@ -116,6 +116,7 @@ impl Remote<'_> {
             namespace: watch.namespace.name.clone(),
             prefix: watch.prefix.clone(),
             after: shards.iter().filter_map(position).collect(),
+            shard_count: watch.namespace.shards,
         });
         shard_list::attach(&mut request, shards);
         // Even without a memory limit, a change must fit into a message.

@@ -2,7 +2,9 @@
 //! Shards without a reachable primary are reported as unserved.
 
 use super::{decode, keys_of};
-use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded, store_failure};
+use crate::data_node::node::{
+    Node, OTHER_NODES_TIMEOUT, check_shard_count, forwarded, store_failure,
+};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -39,9 +41,11 @@ struct Part {
 
 pub(crate) async fn list(
     node: &Node,
-    request: v1::ListConflictsRequest,
+    mut request: v1::ListConflictsRequest,
 ) -> Result<v1::ListConflictsResponse, Failure> {
     let namespace = node.resolve_namespace(&request.namespace).await?;
+    check_shard_count(&namespace, request.shard_count)?;
+    request.shard_count = namespace.shards;
     let limit = match request.limit as usize {
         0 => DEFAULT_LIMIT,
         limit => limit.min(CONFLICTS_PAGE_MAX),

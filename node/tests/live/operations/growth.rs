@@ -1,0 +1,221 @@
+//! Tests that a namespace grows while clients write, read, watch and back up.
+
+use super::*;
+use crate::cluster;
+use crate::load::Load;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use understudy_client::{Client, Event, MirrorEventKind, Namespace, ReadLevel, Settings};
+
+const LEDGER: &str = "--mode in_sync --shards 1 --transactions";
+
+async fn connect(cluster: &LocalCluster, watch_routes: bool) -> Client {
+    let settings = Settings {
+        watch_routes,
+        deadline: Duration::from_secs(30),
+        ..Settings::default()
+    };
+    let client = Client::connect_with(cluster.endpoints(), settings);
+    client.await.unwrap()
+}
+
+fn json(cluster: &LocalCluster, command: &str) -> Value {
+    serde_json::from_str(&run(cluster, &format!("{command} -o json"), 0).stdout).unwrap()
+}
+
+async fn fill(namespace: &Namespace, prefix: &str, count: usize) {
+    for number in 0..count {
+        let key = format!("{prefix}{number}");
+        namespace.put(key.clone(), key).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_namespace_grows_twice_and_no_write_fails_or_runs_again() {
+    let (cluster, _dir) = cluster::cluster(1, 3, &[]).await;
+    let (client, stale) = (
+        connect(&cluster, true).await,
+        connect(&cluster, false).await,
+    );
+    for (name, policy, flag) in [
+        ("bank", LEDGER, ""),
+        ("shop", "--shards 1", " --separate-keys"),
+    ] {
+        until_success(&cluster, &format!("namespace create {name} {policy}")).await;
+        let (objects, stale) = (client.namespace(name), stale.namespace(name));
+        let deposit = || stale.add("alice", "", 5).idempotency_key("deposit");
+        let first = deposit().await.unwrap();
+        let load = Load::start(&client, name);
+        for shards in [3, 6] {
+            load.wait_for_writes(200).await;
+            let command = format!("namespace alter {name} --shards {shards}{flag}");
+            assert_eq!(json(&cluster, &command)["shards"], shards);
+        }
+        load.wait_for_writes(200).await;
+        let again = deposit().await.unwrap();
+        assert!(again.duplicate);
+        assert_eq!((again.pair, again.outcome), (first.pair, first.outcome));
+        let removed = objects.delete("alice").if_pair("alice", first.pair).await;
+        assert!(removed.unwrap().applied());
+        load.end_and_count(&client, name).await;
+
+        // This client has never learned of the new shards.
+        for number in 0..30 {
+            let key = format!("stale/{number}");
+            stale.put(key.clone(), "v").await.unwrap();
+            let read = stale.get(key).level(ReadLevel::Session).await.unwrap();
+            assert!(read.is_some());
+        }
+        assert_eq!(stale.delete_prefix("stale/").await.unwrap(), 30);
+        until_success(&cluster, &format!("cluster verify -n {name}")).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_watch_gets_gaps_and_a_mirror_stays_exact() {
+    let (cluster, _dir) = cluster::cluster(1, 3, &[]).await;
+    until_success(&cluster, "namespace create shop --shards 2").await;
+    let shop = connect(&cluster, true).await.namespace("shop");
+    fill(&shop, "old/", 20).await;
+    let (mut watch, mut mirror, mut copy) = (shop.watch(""), shop.mirror(""), BTreeMap::new());
+    while !matches!(watch.next().await.unwrap(), Event::Progress(it) if it.len() == 2) {}
+    let stored = loop {
+        let event = mirror.next().await.unwrap();
+        event.apply_to(&mut copy);
+        if event.kind == MirrorEventKind::Loaded {
+            break event.cursor;
+        }
+    };
+    let resumed = (shop.mirror("").after(stored), copy.clone());
+
+    run(
+        &cluster,
+        "namespace alter shop --shards 4 --separate-keys",
+        0,
+    );
+    shop.delete_prefix("old/").await.unwrap();
+    fill(&shop, "new/", 20).await;
+    let checked = async {
+        let mut gaps = BTreeSet::new();
+        while gaps.len() < 4 {
+            if let Event::Gap { shard, .. } = watch.next().await.unwrap() {
+                gaps.insert(shard);
+            }
+        }
+        for (mut mirror, mut copy) in [(mirror, copy), resumed] {
+            while copy.len() != 20 || !copy.keys().all(|key| key.starts_with(b"new/")) {
+                mirror.next().await.unwrap().apply_to(&mut copy);
+            }
+        }
+    };
+    tokio::time::timeout(TIMEOUT, checked).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_growth_that_would_break_an_application_is_refused_and_another_can_be_cancelled() {
+    let slow = ["--full-copy-bytes-per-second=10000"];
+    let (cluster, _dir) = cluster::cluster(1, 1, &slow).await;
+    run(&cluster, "namespace create shop --shards 2 --copies 1", 0);
+    let one = "--shards 1 --copies 1 --mode in_sync --min-in-sync 1";
+    run(&cluster, &format!("namespace create config {one}"), 0);
+    run(&cluster, "etcd enable --copies 1", 0);
+    until_success(
+        &cluster,
+        "namespace alter shop --shards 4 --separate-keys --dry-run",
+    )
+    .await;
+    for (flags, reason) in [
+        ("shop --shards 4", "--separate-keys"),
+        ("shop --shards 1 --separate-keys", "does not shrink"),
+        ("shop --shards 5 --separate-keys", "multiple"),
+        ("shop --cancel-growth", "no growth"),
+        ("config --shards 2 --separate-keys", "distribution"),
+        ("etcd --shards 2 --separate-keys", "single log"),
+    ] {
+        let ended = try_run(&cluster, &format!("namespace alter {flags}"), "");
+        let is_refused = ended.status != 0 && ended.stderr.contains(reason);
+        assert!(is_refused, "{flags}: {}", ended.stderr);
+    }
+
+    let shop = connect(&cluster, true).await.namespace("shop");
+    for number in 0..20 {
+        shop.put(number.to_string(), vec![0; 500_000])
+            .await
+            .unwrap();
+    }
+    let begun = json(
+        &cluster,
+        "namespace alter shop --shards 4 --separate-keys --wait 0",
+    );
+    assert_eq!(begun["growth"]["shards"], 4);
+    let cancelled = json(&cluster, "namespace alter shop --cancel-growth");
+    assert_eq!(
+        (&cancelled["shards"], &cancelled["growth"]),
+        (&2.into(), &Value::Null)
+    );
+    assert_eq!(shop.count().await.unwrap(), 20);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_backup_has_a_namespace_that_grows_meanwhile_and_its_chain_continues() {
+    let (cluster, dir) = cluster::cluster(1, 2, &[]).await;
+    until_success(
+        &cluster,
+        &format!("namespace create bank {LEDGER} --copies 2"),
+    )
+    .await;
+    let client = connect(&cluster, true).await;
+    let bank = client.namespace("bank");
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    fill(&bank, "early/", 10).await;
+    run(&cluster, &format!("backup create {}", path("first")), 0);
+    for number in 0..8 {
+        bank.put(number.to_string(), vec![7; 500_000])
+            .await
+            .unwrap();
+    }
+    let (second, first) = (path("second"), path("first"));
+    let args = [
+        "backup",
+        "create",
+        &second,
+        "--since",
+        &first,
+        "--bytes-per-second",
+        "1000000",
+    ];
+    let mut backup = crate::run_cli::command(&cluster.endpoints().join(","), &args);
+    let backup = std::thread::spawn(move || crate::run_cli::run(&mut backup, b""));
+    let polling = Polling::every_ms(10, TIMEOUT);
+    while !std::fs::exists(&second).unwrap() {
+        pause!(polling, "the backup begins");
+    }
+    run(&cluster, "namespace alter bank --shards 4", 0);
+    let backup = backup.join().unwrap();
+    assert_eq!(backup.status, 0, "{}", backup.stderr);
+    fill(&bank, "late/", 10).await;
+    run(
+        &cluster,
+        &format!("backup create {} --since {second}", path("third")),
+        0,
+    );
+
+    let verified = run(&cluster, &format!("backup verify {}", path("third")), 0);
+    assert!(
+        verified.stdout.contains("it grew between"),
+        "{}",
+        verified.stdout
+    );
+    for (name, objects) in [("first", 10), ("second", 18), ("third", 28)] {
+        run(
+            &cluster,
+            &format!("restore {} --only bank --as {name}", path(name)),
+            0,
+        );
+        assert_eq!(client.namespace(name).count().await.unwrap(), objects);
+    }
+}
