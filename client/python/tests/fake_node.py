@@ -75,6 +75,7 @@ class FakeNode(grpc.GenericRpcHandler):
         # Requests of other types take the default step.
         self.scripted_type = object
         self.namespace_id = 7
+        self.earlier = []
         self.transactions = False
         self.ids = {"understudy-cluster-id": CLUSTER_ID}
         # The primary of each shard, as its id and its address.
@@ -110,6 +111,7 @@ class FakeNode(grpc.GenericRpcHandler):
             self.lookups += 1
             response = naming_pb2.RouteResponse(
                 namespace_id=self.namespace_id,
+                earlier=self.earlier,
                 transactions=self.transactions,
                 shard_count=len(self.primaries) or 1,
                 shards=[{"index": index, "primary": node} for index, (node, _) in enumerate(self.primaries)],

@@ -244,7 +244,8 @@ class AsyncNamespace:
 
         A copy that applies every event stays correct, and can resume from the cursor of any event.
         """
-        return self._driver.iterate(_mirror.mirror(self._scope, prefix, cursor))
+        plan = _mirror.mirror(self._scope, prefix, cursor)
+        return self._driver.iterate(_streams.until_closed(self._scope, plan))
 
     @overload
     def watch(
@@ -263,7 +264,8 @@ class AsyncNamespace:
 
         `progress` adds `Progress` events. The first event is then one that says that the watch has begun.
         """
-        return self._driver.iterate(_streams.watch(self._scope, prefix, cursor, progress))
+        plan = _streams.watch(self._scope, prefix, cursor, progress)
+        return self._driver.iterate(_streams.until_closed(self._scope, plan))
 
     @overload
     def follow(
@@ -301,7 +303,8 @@ class AsyncNamespace:
         `all_parts` adds the parts of applied transactions across shards that change nothing.
         `progress` adds a `Progress` event whenever the cursor advances without a change.
         """
-        return self._driver.iterate(_streams.follow(self._scope, cursor, prefix, shards, progress, all_parts))
+        plan = _streams.follow(self._scope, cursor, prefix, shards, progress, all_parts)
+        return self._driver.iterate(_streams.until_closed(self._scope, plan))
 
 
 class AsyncTransaction(Builder):

@@ -2,6 +2,7 @@
 
 import random
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -99,11 +100,12 @@ def call(
     *,
     optional: bool = False,
     servers: Rotation | None = None,
+    on_refusal: Callable[[], Plan[None]] | None = None,
 ) -> Plan[Any]:
     """Sends the request to one endpoint after another, and returns the first response.
 
     If the method is `optional`, the result is None as soon as one server does not implement it.
-    `servers` replaces the endpoints.
+    `servers` replaces the endpoints. `on_refusal` runs after each temporary error from a server.
     """
     check_size(request)
     servers = servers or core.endpoints
@@ -124,6 +126,8 @@ def call(
                 # The node may be the only one that is cut off from the managers.
                 servers.address_after(address)
             raise error_for(response, write)
+        if on_refusal and response.reason:
+            yield from on_refusal()
         if response.code == "UNIMPLEMENTED":
             unimplemented.add(address)
             if len(unimplemented) == len(servers.addresses):

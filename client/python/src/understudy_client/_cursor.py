@@ -13,7 +13,7 @@ SHARDS_MAX = 4096
 EPOCHS_MAX = 8
 
 _POSITION = r"[0-9]{1,19}\.[0-9]{1,19}"
-_NAMESPACE = re.compile(r"([0-9]{1,20})/(.*)")
+_NAMESPACE = re.compile(r"([0-9]{1,20})(?:-([1-9][0-9]{0,3}))?/(.*)")
 _SHARD = re.compile(rf"([0-9]{{1,4}}):({_POSITION}(?:,{_POSITION}){{0,{EPOCHS_MAX - 1}}})")
 _MIRROR = re.compile(r"mirror/([0-9]{1,20})/([0-9a-f]{8})/(.*)")
 _HEX = r"(?:[0-9a-f]{2})"
@@ -26,12 +26,14 @@ C = TypeVar("C", bound="Cursor")
 class Cursor:
     """A log position for each shard. Store `str(cursor)`, and restore it with `Cursor.parse`."""
 
-    # A namespace that is created again under the same name has another id.
+    # A namespace gets another id if it grows, or is created again under the same name.
     _namespace_id: int
     # A shard's first position is the floor, which is the earliest position that the reader can undo to.
     # Each further one is the last position that was read in an epoch, and helps to locate the divergence
     # point after a failover. Epoch 0 means that only the version is known.
     _ends: Mapping[int, tuple[Position, ...]] = field(default_factory=dict)
+    # The number of shards to which a follower's `shards` refers, or 0 if the namespace has not grown since.
+    _selected_from: int = field(default=0, kw_only=True, repr=False)
 
     @classmethod
     def parse(cls, text: str) -> "Cursor":
@@ -42,16 +44,17 @@ class Cursor:
         if whole is None:
             raise ValueError(f"{text[:100]!r} is not a cursor")
         ends = {}
-        for part in whole[2].split(";", SHARDS_MAX - 1) if whole[2] else ():
+        for part in whole[3].split(";", SHARDS_MAX - 1) if whole[3] else ():
             match = _SHARD.fullmatch(part)
             if match is None:
                 raise ValueError(f"{text[:100]!r} is not a cursor")
             ends[int(match[1])] = tuple(Position(*map(int, end.split("."))) for end in match[2].split(","))
-        return cls(int(whole[1]), ends)
+        return cls(int(whole[1]), ends, _selected_from=int(whole[2] or 0))
 
     def __str__(self) -> str:
         shards = (f"{shard}:{','.join(map(str, ends))}" for shard, ends in sorted(self._ends.items()))
-        return f"{self._namespace_id}/{';'.join(shards)}"
+        suffix = f"-{self._selected_from}" if self._selected_from else ""
+        return f"{self._namespace_id}{suffix}/{';'.join(shards)}"
 
     def position(self, shard: int) -> Position:
         """Returns the position after which the shard's next event comes."""

@@ -9,6 +9,7 @@ the copy contains.
 
 import contextlib
 import time
+from typing import cast
 
 from . import _reads
 from ._core import Scope, call
@@ -22,7 +23,7 @@ from ._generated.request_log_pb2 import FollowResponse
 from ._generated.types_pb2 import LogRecord
 from ._shard_log import ShardLog
 from ._sharding import crc32c, shards_of_prefix
-from ._streams import Reconnects, Watch, change_of, check_namespace, start
+from ._streams import Grown, Reconnects, Watch, change_of, check_namespace, start
 from ._values import Data, Position, object_of, position_of, to_bytes
 
 _FORKED = Failure("ABORTED", "the shard's log ends before the cursor", "FORKED")
@@ -33,18 +34,33 @@ _NEW_EPOCH = Failure("UNAVAILABLE", "a failover may have cut off the position of
 def mirror(scope: Scope, prefix: Data, cursor: Cursor | None) -> Plan[None]:
     prefix = to_bytes("prefix", prefix)
     resumed = None if cursor is None else _checked(cursor, prefix)
+    while True:
+        try:
+            yield from _mirror_layout(scope, prefix, resumed)
+            return
+        except Grown as grown:
+            yield Unsubscribe()
+            old = cast(MirrorCursor, grown.cursor)
+            # The cursor keeps the old id until the copy is empty, so it can resume between the resets.
+            for shard in sorted(old._ends):
+                old = without_shard(old, shard)
+                yield Emit(Reset(shard, old, grown.old_count))
+            resumed = MirrorCursor(grown.namespace_id, _prefix_crc=crc32c(prefix))
+
+
+def _mirror_layout(scope: Scope, prefix: bytes, resumed: MirrorCursor | None) -> Plan[None]:
     started, shard_count = yield from start(scope, resumed)
     resumed = resumed or MirrorCursor(started._namespace_id, _prefix_crc=crc32c(prefix))
+    state = _Mirror(scope, prefix, resumed, shard_count)
     try:
-        yield from _Mirror(scope, prefix, resumed, shard_count).run()
+        yield from state.run()
     except UnderstudyError as error:
         if error.reason != "NAMESPACE_UNKNOWN":
             # A namespace that was created again can cause any error, such as one about a missing shard.
             brief = Scope(scope.core, scope.name, min(scope.timeout, scope.core.settings.attempt_timeout))
             with contextlib.suppress(Unavailable):
-                yield from check_namespace(brief, resumed)
-        if not scope.core.closed:
-            raise
+                yield from check_namespace(brief, state.cursor)
+        raise
 
 
 def _checked(cursor: Cursor, prefix: bytes) -> MirrorCursor:
@@ -67,18 +83,25 @@ class _Mirror:
         if not all(shard in self._shards for shard in cursor._ends):
             raise ValueError("the cursor names a shard that cannot have the prefix")
 
+    @property
+    def cursor(self) -> MirrorCursor:
+        return self._cursor
+
     def run(self) -> Plan[None]:
         while not self._scope.core.closed:
             for shard in self._shards:
                 yield from self._load(shard)
-            yield from check_namespace(self._scope, self._cursor)
+            yield from self._check()
             if not self._scope.core.closed:
                 yield Emit(Loaded(self._cursor))
                 yield from self._watch()
 
+    def _check(self) -> Plan[None]:
+        return check_namespace(self._scope, self._cursor)
+
     def _watch(self) -> Plan[None]:
         """Yields changes until a shard has to be loaded again, or the client is closed."""
-        watch = Watch(self._scope, self._prefix, self._cursor, self._shards)
+        watch = Watch(self._scope, self._prefix, self._cursor, self._shard_count)
         while (event := (yield from watch.next())) is not None:
             if isinstance(event, Gap):
                 yield Unsubscribe()
@@ -93,8 +116,8 @@ class _Mirror:
         while shard not in self._cursor._ends or shard in self._cursor._loading:
             last_key, token = self._cursor._loading.get(shard, (b"", b""))
             request = ScanRequest(namespace=scope.name, shard=shard, prefix=self._prefix, page_token=token)
-            request.limit = _reads.PAGE_OBJECTS
-            page = yield from call(scope.core, SCAN, request, scope.deadline(), None)
+            request.limit, request.shard_count = _reads.PAGE_OBJECTS, self._shard_count
+            page = yield from call(scope.core, SCAN, request, scope.deadline(), None, on_refusal=self._check)
             position = position_of(page.tokens[shard])
             failure = yield from self._catch_up(shard, position, reconnects)
             if failure is None:
@@ -150,7 +173,7 @@ class _Mirror:
         return self._cursor.position(shard)
 
     def _reset(self, shard: int) -> Plan[None]:
-        # The log of a namespace that was created again would cause the same failures.
+        # The log of a namespace that has grown, or was created again, would cause the same failures.
         yield from start(self._scope, self._cursor)
         self._cursor = without_shard(self._cursor, shard)
         yield Emit(Reset(shard, self._cursor, self._shard_count))

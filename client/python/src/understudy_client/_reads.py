@@ -159,7 +159,7 @@ def _read_without_read_many(
     except Refused as error:
         if error.reason != "CROSS_SHARD":
             raise
-    # The namespace was created again, with another layout.
+    # The namespace has grown, or was created again with another layout.
     scope.route = None
     return (yield from _read_by_shard(scope, keys, deadline))
 

@@ -8,10 +8,11 @@ from typing import Generic, TypeVar
 from . import _reads
 from ._core import CLOSED, Scope, error_for
 from ._cursor import START, Cursor, advance, checked, divergence_point, restart
-from ._effects import FOLLOW, WATCH, Emit, Plan, Receive, Sleep, Subscribe
+from ._effects import FOLLOW, WATCH, Emit, Plan, Receive, Sleep, Subscribe, Unsubscribe
 from ._errors import Refused, UnderstudyError
 from ._events import Change, Gap, Progress, Undo, changes_of, transaction_id_of
 from ._failure import STREAM_SILENT, Failure
+from ._generated.naming_pb2 import RouteResponse
 from ._generated.objects_pb2 import WatchRequest, WatchResponse
 from ._generated.request_log_pb2 import FollowRequest
 from ._generated.types_pb2 import LogRecord, Outcome
@@ -27,6 +28,18 @@ FOLLOWED_SHARDS_MAX = 128
 SILENCE_SECONDS = 3
 # These records list the changes that an orphan would have made.
 WITHOUT_EFFECT = (LogRecord.KIND_CONFLICT, LogRecord.KIND_DISCARDED)
+# Every node is asked this often for a namespace that is newer than its route. That takes about a second.
+ROUTE_ROUNDS = 8
+
+
+class Grown(Exception):
+    """The namespace has grown since a cursor was made. Applications never see this exception."""
+
+    def __init__(self, cursor: Cursor, old_count: int, route: RouteResponse) -> None:
+        self.cursor = cursor
+        self.old_count = old_count
+        self.namespace_id = route.namespace_id
+        self.shard_count = route.shard_count
 
 
 class Reconnects:
@@ -65,11 +78,12 @@ class Reconnects:
 class Watch(Generic[C]):
     """A watch of some shards. `cursor` is a new object after each event that has moved it."""
 
-    def __init__(self, scope: Scope, prefix: bytes, cursor: C, shards: range) -> None:
+    def __init__(self, scope: Scope, prefix: bytes, cursor: C, shard_count: int) -> None:
         self.cursor = cursor
         self._scope = scope
         self._prefix = prefix
-        self._shards = shards
+        self._shard_count = shard_count
+        self._shards = shards_of_prefix(prefix, shard_count)
         self._reconnects = Reconnects(scope)
         self._is_open = False
 
@@ -81,6 +95,7 @@ class Watch(Generic[C]):
             if not self._is_open:
                 after = {shard: to_pair(self.cursor.position(shard)) for shard in self._shards}
                 request = WatchRequest(namespace=scope.name, prefix=self._prefix, after=after)
+                request.shard_count = self._shard_count
                 yield Subscribe(reconnects.address, WATCH, {0: request})
                 self._is_open = True
             _, message = yield Receive(reconnects.silence_max)
@@ -125,19 +140,47 @@ class Watch(Generic[C]):
         return is_new
 
 
+def until_closed(scope: Scope, plan: Plan[None]) -> Plan[None]:
+    """Runs a stream's plan. If the client is closed meanwhile, the stream ends without an error."""
+    if scope.core.closed:
+        raise error_for(CLOSED, None)
+    try:
+        yield from plan
+    except UnderstudyError:
+        if not scope.core.closed:
+            raise
+
+
 def watch(scope: Scope, prefix: Data, cursor: Cursor | None, progress: bool) -> Plan[None]:
     prefix = to_bytes("prefix", prefix)
     if cursor is None:
         cursor = yield from _reads.cursor(scope, prefix, all_shards=False)
-    cursor, shard_count = yield from start(scope, checked(cursor))
-    stream = Watch(scope, prefix, cursor, shards_of_prefix(prefix, shard_count))
-    event = yield from stream.next()
-    if progress and event is not None:
-        yield Emit(Progress(cursor))
-    while event is not None:
-        if not isinstance(event, Progress) or (progress and event.cursor is not cursor):
-            yield Emit(event)
-        cursor, event = event.cursor, (yield from stream.next())
+    cursor, has_begun = checked(cursor), False
+    while True:
+        try:
+            _, shard_count = yield from start(scope, cursor)
+            stream = Watch(scope, prefix, cursor, shard_count)
+            while (event := (yield from stream.next())) is not None:
+                if progress and not has_begun:
+                    yield Emit(Progress(cursor))
+                if not isinstance(event, Progress) or (progress and event.cursor is not cursor):
+                    yield Emit(event)
+                cursor, has_begun = event.cursor, True
+            return
+        except Grown as error:
+            grown = error
+        yield Unsubscribe()
+        # The new positions are read first, so that the application's read after a gap covers all of it.
+        ends = (yield from _reads.cursor(scope, prefix, all_shards=False))._ends
+        if progress and not has_begun:
+            yield Emit(Progress(cursor))
+        counts = grown.old_count, grown.shard_count
+        *others, last = sorted({shard for count in counts for shard in shards_of_prefix(prefix, count)})
+        # An application that stops before the last gap gets all of them again.
+        for shard in others:
+            yield Emit(Gap(shard, cursor))
+        cursor, has_begun = Cursor(grown.namespace_id, ends), True
+        yield Emit(Gap(last, cursor))
 
 
 def follow(
@@ -149,12 +192,44 @@ def follow(
     all_parts: bool,
 ) -> Plan[None]:
     prefix = to_bytes("prefix", prefix)
-    cursor, shard_count = yield from start(scope, None if cursor is None else checked(cursor))
-    shards = set(shards_of_prefix(prefix, shard_count) if shards is None else shards)
-    if not shards.issubset(range(shard_count)):
-        raise ValueError(f"the namespace has only the shards 0 to {shard_count - 1}")
+    cursor = None if cursor is None else checked(cursor)
+    selected = None if shards is None else set(shards)
+    while True:
+        try:
+            cursor, shard_count = yield from start(scope, cursor)
+            followed = _followed(prefix, selected, cursor, shard_count)
+            yield from _follow(scope, cursor, prefix, followed, progress, all_parts)
+            return
+        except Grown as grown:
+            yield Unsubscribe()
+            old = grown.cursor
+            # The log of a new shard has no version 1, so each of these shards begins with a gap.
+            selected_from = 0 if selected is None else old._selected_from or grown.old_count
+            cursor = Cursor(grown.namespace_id, _selected_from=selected_from)
+            followed = _followed(prefix, selected, cursor, grown.shard_count)
+            if selected is None:
+                # The shard of a tag may have another index now.
+                for shard in set(shards_of_prefix(prefix, grown.old_count)) - followed:
+                    yield Emit(Gap(shard, old))
+
+
+def _followed(prefix: bytes, selected: set[int] | None, cursor: Cursor, shard_count: int) -> set[int]:
+    """Returns the shards that have the keys of the selected ones, or else those of the prefix."""
+    shards = set(shards_of_prefix(prefix, shard_count))
+    if selected is not None:
+        count = cursor._selected_from or shard_count
+        if not selected.issubset(range(count)):
+            subject = "the cursor's follower began with" if cursor._selected_from else "the namespace has"
+            raise ValueError(f"{subject} only the shards 0 to {count - 1}")
+        shards = {shard for shard in range(shard_count) if shard % count in selected}
     if not 0 < len(shards) <= FOLLOWED_SHARDS_MAX:
         raise ValueError(f"a follower reads 1 to {FOLLOWED_SHARDS_MAX} shards; select them with shards=")
+    return shards
+
+
+def _follow(
+    scope: Scope, cursor: Cursor, prefix: bytes, shards: set[int], progress: bool, all_parts: bool
+) -> Plan[None]:
     reconnects = Reconnects(scope)
     while not scope.core.closed:
         requests = {shard: follow_request(scope, shard, cursor.position(shard), prefix) for shard in shards}
@@ -164,14 +239,15 @@ def follow(
         while not scope.core.closed:
             shard, message = yield Receive(reconnects.silence_max if awaited else math.inf)
             if isinstance(message, Failure):
+                if message.is_final:
+                    # The log of another namespace, or of another layout, would cause the same failures.
+                    yield from check_namespace(scope, cursor)
+                    if scope.core.closed:
+                        return
                 event = _recover(cursor, shard, message)
                 if event is None:
                     yield from reconnects.on_failure(min(awaited) if shard < 0 else shard, message)
                 else:
-                    # Another namespace's log would cause the same failures.
-                    yield from check_namespace(scope, cursor)
-                    if scope.core.closed:
-                        return
                     cursor = event.cursor
                     yield Emit(event)
                 break
@@ -213,20 +289,34 @@ def change_of(
 
 def start(scope: Scope, cursor: Cursor | None) -> Plan[tuple[Cursor, int]]:
     """Returns the cursor, or else one before the first record, and the namespace's number of shards."""
-    namespace_id, shard_count = yield from _reads.layout(scope, scope.deadline())
-    if cursor is not None and cursor._namespace_id != namespace_id:
-        message = f"the cursor belongs to another namespace, or {scope.name!r} was deleted and created again"
-        raise Refused(f"NAMESPACE_UNKNOWN: {message}", "NAMESPACE_UNKNOWN", {"applied": "no"})
-    return cursor or Cursor(namespace_id), shard_count
+    endpoints, deadline = scope.core.endpoints, scope.deadline()
+    for failures in range(1, ROUTE_ROUNDS * len(endpoints.addresses) + 1):
+        route = yield from _reads.route(scope, deadline)
+        if cursor is None or cursor._namespace_id <= route.namespace_id:
+            break
+        # Ids rise, so the node may not have learned of a growth yet.
+        endpoints.address_after(endpoints.address)
+        yield Sleep(endpoints.backoff(failures))
+    cursor = cursor or Cursor(route.namespace_id)
+    _check_route(scope, cursor, route)
+    return cursor, route.shard_count
 
 
 def check_namespace(scope: Scope, cursor: Cursor) -> Plan[None]:
-    """Fails if the name no longer means the cursor's namespace. A closed client is not a failure."""
-    try:
-        yield from start(scope, cursor)
-    except UnderstudyError:
-        if not scope.core.closed:
-            raise
+    """Fails if the name no longer means the cursor's namespace, and raises `Grown` after a growth."""
+    route = yield from _reads.route(scope, scope.deadline())
+    # A lower id comes from a node that is behind.
+    if route.namespace_id > cursor._namespace_id:
+        _check_route(scope, cursor, route)
+
+
+def _check_route(scope: Scope, cursor: Cursor, route: RouteResponse) -> None:
+    for earlier in route.earlier:
+        if earlier.namespace_id == cursor._namespace_id:
+            raise Grown(cursor, earlier.shard_count, route)
+    if cursor._namespace_id != route.namespace_id:
+        message = f"the cursor belongs to another namespace, or {scope.name!r} was deleted and created again"
+        raise Refused(f"NAMESPACE_UNKNOWN: {message}", "NAMESPACE_UNKNOWN", {"applied": "no"})
 
 
 def follow_request(
