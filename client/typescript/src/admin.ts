@@ -122,7 +122,7 @@ async function checkPrimaries(transport: Transport, attempt: Attempt, namespace:
   const route = await transport.unary(Naming.method.route, { namespace }, attempt).catch((error: unknown) => {
     if (!(error instanceof Failure && error.reason === "NAMESPACE_UNKNOWN")) throw error;
   });
-  if (route?.namespaceId !== id || route.shards.filter(({ primary }) => primary !== 0n).length < route.shardCount) {
+  if (!route || ![route, ...route.earlier].some(({ namespaceId }) => namespaceId === id) || route.shards.filter(({ primary }) => primary !== 0n).length < route.shardCount) {
     throw Failure.local("NO_PRIMARY", `the namespace '${namespace}' was created, but not all its shards have a primary yet`, "unknown");
   }
 }

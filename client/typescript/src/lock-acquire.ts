@@ -9,7 +9,7 @@ import { type Bytes, checkOptions, inRange, toKey } from "./input.js";
 import { Claim, forget, Lock, mayPass, type Taken } from "./lock.js";
 import type { Position } from "./position.js";
 import { readLayout } from "./reads.js";
-import { IDLE_MS_MAX, isPositionLost, newCall, reconnecting } from "./reconnect.js";
+import { Grown, IDLE_MS_MAX, isPositionLost, newCall, reconnecting } from "./reconnect.js";
 import { ShardLog } from "./shard-log.js";
 import { shardIndex } from "./shards.js";
 import { type Attempt, STREAMS_PER_CONNECTION, type Transport } from "./transport.js";
@@ -141,7 +141,7 @@ class Acquisition {
       return true;
     } catch (error) {
       if (stop.signal.aborted && !this.signal?.aborted) return remainingMs > WAIT_MS_MAX;
-      if (isPositionLost(error)) return true;
+      if (isPositionLost(error) || error instanceof Grown) return true;
       throw error;
     } finally {
       clearTimeout(timer);

@@ -8,13 +8,14 @@ import { Call } from "./call.js";
 import { NotApplied } from "./errors.js";
 import { type ChangeEvent, decodeWatched, type ProgressEvent } from "./events.js";
 import { Objects } from "./generated/understudy/v1/objects_pb.js";
-import { type Bytes, toKey, toKeyBound } from "./input.js";
+import { acrossGrowths } from "./growth.js";
+import { type Bytes, toKey } from "./input.js";
 import { MirrorCursor } from "./mirror-cursor.js";
 import { asBuffer, decodeObject, type StoredObject } from "./object.js";
 import { comparePositions, type Position, toPosition } from "./position.js";
-import { type Layout, readLayout } from "./reads.js";
-import { checkCancelled, checkNamespace, IDLE_MS_MAX, isPositionLost, newCall, oneStream, reconnecting, type Source } from "./reconnect.js";
-import { retryRead, serverDeadlineMs } from "./retry.js";
+import type { Layout } from "./reads.js";
+import { checkCancelled, checkNamespace, Grown, IDLE_MS_MAX, isPositionLost, newCall, oneStream, reconnecting, retryInLayout, type Source, toPrefix } from "./reconnect.js";
+import { serverDeadlineMs } from "./retry.js";
 import { ShardLog } from "./shard-log.js";
 import { shardIndex } from "./shards.js";
 import type { Attempt } from "./transport.js";
@@ -48,11 +49,25 @@ export type MirrorEvent = PageEvent | ChangeEvent | ResetEvent | LoadedEvent | P
 /** A load that finds only empty shards reports its progress at this interval. */
 const PROGRESS_INTERVAL_MS = 1000;
 
-export async function* mirror(source: Source, from: string | undefined): AsyncGenerator<MirrorEvent, void> {
-  const call = newCall(source);
-  const prefix = toKeyBound("prefix", source.options.prefix);
-  const layout = await readLayout(source.sender, source.namespace, call);
-  const cursor = new MirrorCursor(layout, prefix, from);
+export function mirror(source: Source, from: string | undefined): AsyncGenerator<MirrorEvent, void> {
+  const prefix = toPrefix(source);
+  return acrossGrowths<MirrorCursor, MirrorEvent>(source, from, {
+    start: (layout) => new MirrorCursor(layout, prefix, from),
+    run: (layout, cursor) => mirrorLayout(source, layout, prefix, cursor),
+    *move(old, cursor, grown) {
+      // The cursor keeps the old id until the copy is empty, so it can resume between the resets.
+      for (const shard of cursor.shards) if (cursor.get(shard)) yield reset(old, cursor, shard);
+      return new MirrorCursor(grown, prefix, undefined);
+    },
+  });
+}
+
+function reset({ shardCount }: Layout, cursor: MirrorCursor, shard: number): ResetEvent {
+  cursor.delete(shard);
+  return { kind: "reset", shard, covers: (key) => shardIndex(toKey(key), shardCount) === shard, cursor: cursor.toString() };
+}
+
+async function* mirrorLayout(source: Source, layout: Layout, prefix: Buffer, cursor: MirrorCursor): AsyncGenerator<MirrorEvent, void> {
   try {
     for await (const event of new Mirror(source, layout, prefix, cursor).run()) {
       checkCancelled(source);
@@ -63,13 +78,13 @@ export async function* mirror(source: Source, from: string | undefined): AsyncGe
   }
 }
 
-/** Returns NAMESPACE_UNKNOWN in place of the error if the namespace was created again, which can cause any error. */
-async function explain(source: Source, layout: Layout, error: NotApplied): Promise<NotApplied> {
+/** Returns NAMESPACE_UNKNOWN or `Grown` in place of the error if the namespace was created again or has grown, which can cause any error. */
+async function explain(source: Source, layout: Layout, error: NotApplied): Promise<NotApplied | Grown> {
   if (error.reason === "NAMESPACE_UNKNOWN") return error;
   try {
     await checkNamespace(source, layout, new Call(source.sender.attemptTimeoutMs, { signal: source.options.signal }));
   } catch (other) {
-    if (other instanceof NotApplied && other.reason === "NAMESPACE_UNKNOWN") return other;
+    if (other instanceof Grown || (other instanceof NotApplied && other.reason === "NAMESPACE_UNKNOWN")) return other;
   }
   return error;
 }
@@ -103,9 +118,8 @@ class Mirror {
 
   async #reset(shard: number): Promise<ResetEvent> {
     await checkNamespace(this.source, this.layout);
-    this.cursor.delete(shard);
-    const { shardCount } = this.layout;
-    return { kind: "reset", shard, covers: (key) => shardIndex(toKey(key), shardCount) === shard, cursor: this.#report() };
+    this.#reportedAt = performance.now();
+    return reset(this.layout, this.cursor, shard);
   }
 
   async *#loadPageOrReset(shard: number): AsyncGenerator<MirrorEvent, void> {
@@ -139,8 +153,9 @@ class Mirror {
 
   async #scan(shard: number, pageToken: Buffer | undefined, call: Call) {
     const { sender, namespace } = this.source;
-    const page = await retryRead(sender, call, (attempt) =>
-      sender.transport.unary(Objects.method.scan, { namespace, shard, prefix: this.prefix, pageToken, deadlineMs: serverDeadlineMs(attempt) }, attempt),
+    const request = { namespace, shard, shardCount: this.layout.shardCount, prefix: this.prefix, pageToken };
+    const page = await retryInLayout(this.source, this.layout, call, (attempt) =>
+      sender.transport.unary(Objects.method.scan, { ...request, deadlineMs: serverDeadlineMs(attempt) }, attempt),
     );
     const position = page.tokens[shard];
     if (!position) throw new NotApplied({ reason: "INTERNAL", message: `the scan of shard ${shard} has no log position` });
@@ -154,7 +169,7 @@ class Mirror {
     if (order < 0) throw new NotApplied({ reason: "FORKED", message: "the scan is behind the copy" });
     const open = (attempt: Attempt) => this.#log.open(this.source.sender.transport, { shard, after, follow: false }, attempt);
     let call = newCall(this.source);
-    for await (const steps of oneStream(this.source, call, open)) {
+    for await (const steps of oneStream(this.source, this.layout, call, open)) {
       for (const { position, event } of steps) {
         // A later epoch does not prove that the log contains `target`. Its branch may be cut off now, and return with another failover.
         if (comparePositions(position, target) > 0) return position.epoch === target.epoch;
@@ -178,7 +193,7 @@ class Mirror {
     let isChecked = false;
     const open = (attempt: Attempt) => {
       isChecked = false;
-      return sender.transport.stream(Objects.method.watch, { namespace, prefix, after: cursor.positions() }, attempt, IDLE_MS_MAX);
+      return sender.transport.stream(Objects.method.watch, { namespace, prefix, after: cursor.positions(), shardCount: layout.shardCount }, attempt, IDLE_MS_MAX);
     };
     const advance = (shard: number, position: Position) => {
       const state = cursor.get(shard);

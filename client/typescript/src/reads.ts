@@ -13,6 +13,7 @@ import { decodeObject, type StoredObject } from "./object.js";
 import { retryRead, type Sender, serverDeadlineMs } from "./retry.js";
 import { retryAtPrimary } from "./routing.js";
 import { shardIndex } from "./shards.js";
+import type { Attempt } from "./transport.js";
 
 /** The option `timeoutMs` applies to each page. */
 export interface RangeOptions extends CallOptions {
@@ -21,7 +22,7 @@ export interface RangeOptions extends CallOptions {
   start?: Bytes | undefined;
   /** The key at which the range ends, exclusive. */
   end?: Bytes | undefined;
-  /** The index of the only shard to read. */
+  /** The index of the only shard to read. If the namespace grows during the call, the call still reads all keys of that shard. */
   shard?: number | undefined;
 }
 
@@ -34,11 +35,13 @@ export interface ScanOptions extends RangeOptions {
   pageSize?: number | undefined;
 }
 
-/** The properties of a namespace. The id and the shard count change only if it is deleted and created again. */
+/** The properties of a namespace. The id and the shard count change if it grows, or is deleted and created again. */
 export interface Layout {
   readonly namespaceId: bigint;
   readonly shardCount: number;
   readonly transactions: boolean;
+  /** The layouts from which the namespace has grown, oldest first. */
+  readonly earlier: readonly Pick<Layout, "namespaceId" | "shardCount">[];
 }
 
 export const SHARDS_MAX = 4096;
@@ -50,8 +53,9 @@ const LAYOUT_WAIT_MAX_MS = 250;
 const RANGE_OPTIONS = ["prefix", "start", "end", "shard"];
 
 export async function readLayout(sender: Sender, namespace: string, call: Call): Promise<Layout> {
-  const { namespaceId, shardCount, transactions } = await retryRead(sender, call, (attempt) => sender.transport.unary(Naming.method.route, { namespace }, attempt));
-  return { namespaceId, shardCount: inRange("the server's shard count", shardCount, 1, SHARDS_MAX), transactions };
+  const { namespaceId, shardCount, transactions, earlier } = await retryRead(sender, call, (attempt) => sender.transport.unary(Naming.method.route, { namespace }, attempt));
+  for (const layout of [...earlier, { shardCount }]) inRange("the server's shard count", layout.shardCount, 1, SHARDS_MAX);
+  return { namespaceId, shardCount, transactions, earlier };
 }
 
 export class Reader {
@@ -97,18 +101,26 @@ export class Reader {
     const { sender } = this;
     const newCall = () => new Call(sender.timeoutMs, options, RANGE_OPTIONS);
     let call = newCall();
-    const range = this.#range(options);
+    const range = await this.#range(options, call);
     let total = 0;
     for (let pageToken: Uint8Array = new Uint8Array(); ; call = newCall()) {
-      const page = await retryRead(sender, call, (attempt) =>
+      const page = await this.#page(range.shardCount, call, (attempt) =>
         sender.transport.unary(Objects.method.count, { ...range, pageToken, deadlineMs: serverDeadlineMs(attempt) }, attempt).catch((error: unknown) => {
           throw isUnimplemented(error) ? Failure.local("UNIMPLEMENTED", `${attempt.address}: the server cannot count keys`, "no") : error;
         }),
       );
+      if (!page) return this.#countInOldShard(options, range.shardCount);
       total += Number(page.count);
       if (page.pageToken.length === 0) return total;
       pageToken = page.pageToken;
     }
+  }
+
+  /** Counts the keys that were in one of `oldCount` shards before a growth. */
+  async #countInOldShard(options: RangeOptions, oldCount: number): Promise<number> {
+    let total = 0;
+    for await (const { key } of this.scan({ ...options, shard: undefined, keysOnly: true })) if (shardIndex(key, oldCount) === options.shard) total++;
+    return total;
   }
 
   /** Returns `undefined` if the server does not implement ReadMany. */
@@ -156,30 +168,51 @@ export class Reader {
     const newCall = () => new Call(sender.timeoutMs, options, [...RANGE_OPTIONS, "reverse", "keysOnly", "pageSize"]);
     let call = newCall();
     const range = {
-      ...this.#range(options),
+      ...(await this.#range(options, call)),
       reverse: Boolean(options.reverse),
       keysOnly: Boolean(options.keysOnly),
       limit: inRange("pageSize", options.pageSize ?? 1000, 1, PAGE_SIZE_MAX),
     };
+    const { shard, shardCount } = range;
     for (let pageToken: Uint8Array = new Uint8Array(); ; call = newCall()) {
-      const page = await retryRead(sender, call, (attempt) =>
+      const page = await this.#page(range.shardCount, call, (attempt) =>
         sender.transport.unary(Objects.method.scan, { ...range, pageToken, deadlineMs: serverDeadlineMs(attempt) }, attempt),
       );
+      if (!page) {
+        // The shard's keys are in several shards now, so the scan continues in all, and omits the other keys.
+        [range.shard, range.shardCount] = [undefined, 0];
+        continue;
+      }
       if (range.reverse && !page.reversed) throw new NotApplied({ reason: "UNIMPLEMENTED", message: "the node's version cannot scan in reverse" });
-      yield* page.objects.map(decodeObject);
+      const objects = page.objects.map(decodeObject);
+      yield* range.shard === shard ? objects : objects.filter(({ key }) => shardIndex(key, shardCount) === shard);
       if (page.pageToken.length === 0) return;
       pageToken = page.pageToken;
     }
   }
 
-  #range(options: RangeOptions) {
-    return {
+  /** Returns `undefined` if the request assumes a number of shards, and the namespace has more. */
+  #page<T>(shardCount: number, call: Call, send: (attempt: Attempt) => Promise<T>): Promise<T | undefined> {
+    return retryRead(this.sender, call, (attempt) =>
+      send(attempt).catch(async (error: unknown) => {
+        const mayHaveGrown = shardCount > 0 && error instanceof Failure && error.reason === "STARTING";
+        if (mayHaveGrown && (await readLayout(this.sender, this.namespace, call)).shardCount > shardCount) return undefined;
+        throw error;
+      }),
+    );
+  }
+
+  /** The result's `shardCount` is the number of shards to which `shard` refers, or 0. */
+  async #range(options: RangeOptions, call: Call) {
+    const range = {
       namespace: this.namespace,
       prefix: toKeyBound("prefix", options.prefix),
       start: toKeyBound("start", options.start),
       end: toKeyBound("end", options.end),
       shard: options.shard === undefined ? undefined : inRange("shard", options.shard, 0, SHARDS_MAX - 1),
     };
+    const shardCount = range.shard === undefined ? 0 : (await readLayout(this.sender, this.namespace, call)).shardCount;
+    return { ...range, shardCount: (range.shard ?? 0) < shardCount ? shardCount : 0 };
   }
 
   /** Reads without ReadMany, which old nodes and managers do not implement. */
@@ -189,7 +222,7 @@ export class Reader {
     } catch (error) {
       if (!hasReason(error, "CROSS_SHARD")) throw error;
     }
-    // The namespace was created again, with another layout.
+    // The namespace has grown, or was created again with another layout.
     this.#cached = undefined;
     return this.#readByShard(keys, call);
   }
