@@ -74,7 +74,7 @@ async function* followShard(source: Source, layout: Layout, shard: number, keyPr
   const open = (attempt: Attempt) => {
     const after = trail.at(-1);
     const start = after && lacksEpoch(after) ? { fromVersion: after.version + 1n } : { after };
-    const request = { namespace: source.namespace, shard, keyPrefix, ...start, follow: true, view: FollowRequest_View.CHANGES };
+    const request = { namespace: source.namespace, shard, shardCount: layout.shardCount, keyPrefix, ...start, follow: true, view: FollowRequest_View.CHANGES };
     return source.sender.transport.stream(RequestLog.method.follow, request, attempt, undefined);
   };
   for (;;) {

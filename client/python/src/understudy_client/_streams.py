@@ -198,7 +198,7 @@ def follow(
         try:
             cursor, shard_count = yield from start(scope, cursor)
             followed = _followed(prefix, selected, cursor, shard_count)
-            yield from _follow(scope, cursor, prefix, followed, progress, all_parts)
+            yield from _follow(scope, cursor, prefix, followed, shard_count, progress, all_parts)
             return
         except Grown as grown:
             yield Unsubscribe()
@@ -228,11 +228,19 @@ def _followed(prefix: bytes, selected: set[int] | None, cursor: Cursor, shard_co
 
 
 def _follow(
-    scope: Scope, cursor: Cursor, prefix: bytes, shards: set[int], progress: bool, all_parts: bool
+    scope: Scope,
+    cursor: Cursor,
+    prefix: bytes,
+    shards: set[int],
+    shard_count: int,
+    progress: bool,
+    all_parts: bool,
 ) -> Plan[None]:
     reconnects = Reconnects(scope)
     while not scope.core.closed:
         requests = {shard: follow_request(scope, shard, cursor.position(shard), prefix) for shard in shards}
+        for request in requests.values():
+            request.shard_count = shard_count
         yield Subscribe(reconnects.address, FOLLOW, requests)
         # Only the first message of each stream is certain to come.
         awaited = set(shards)
@@ -247,6 +255,9 @@ def _follow(
                 event = _recover(cursor, shard, message)
                 if event is None:
                     yield from reconnects.on_failure(min(awaited) if shard < 0 else shard, message)
+                    if message.reason == "STARTING":
+                        # The node may know another number of shards.
+                        yield from check_namespace(scope, cursor)
                 else:
                     cursor = event.cursor
                     yield Emit(event)

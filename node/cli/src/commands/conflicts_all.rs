@@ -249,8 +249,15 @@ fn has_key_with_prefix(conflict: &Conflict, prefix: &[u8]) -> bool {
 
 /// Converts the error of a decision. A retry needs no request id, because a decision removes its conflict.
 fn write_error(what: &str, error: &Error) -> CommandError {
+    let is_separated = error
+        .failure()
+        .is_some_and(|it| it.reason == Reason::CrossShard);
     let mut error = CommandError::of(what, error);
-    if error.exit == Exit::Unknown {
+    if is_separated {
+        error.why =
+            "a growth or a restore has moved the write's keys into different shards".to_string();
+        error.todo = "print its changes with `conflicts show -o json`, discard it with --keep, and send them as ordinary writes".to_string();
+    } else if error.exit == Exit::Unknown {
         error.todo = "run the same command again; no conflict is resolved twice".to_string();
     }
     error

@@ -236,13 +236,23 @@ pub async fn run(args: Args) -> CommandResult {
             let policy = policy.wire(mode.map_or(WireMode::Unspecified, Mode::wire), 0);
             let context = &client.connect().await?;
             let wait = |default| Duration::from_secs(wait.unwrap_or(default));
+            if let Some(unchanged) = growth.check(context, &name, &policy).await? {
+                return print_namespace(context, &NamespacePolicy::default(), unchanged);
+            }
             let mut info = NamespaceInfo::default();
             // The settings change first, because a growth may need --transactions.
             if !growth.is_requested() || policy != NamespacePolicy::default() {
                 info = alter(context, &name, &policy, wait(MODE_WAIT_SECONDS)).await?;
             }
             if growth.is_requested() {
-                info = growth.run(context, &name, wait(WAIT_SECONDS_MAX)).await?;
+                let grown = growth.run(context, &name, wait(WAIT_SECONDS_MAX)).await;
+                info = grown.map_err(|mut error| {
+                    if info.id != 0 {
+                        let changed = "the other settings were changed";
+                        error.todo = error.todo.replace("nothing was changed", changed);
+                    }
+                    error
+                })?;
             }
             print_namespace(context, &policy, info)
         }

@@ -7,10 +7,12 @@ use super::output::{Progress, note};
 use crate::each_node::query_nodes;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
+use understudy_client::Error;
 use understudy_client::proto::member_name;
 use understudy_client::proto::shell::namespace_command;
+use understudy_client::v1::namespace_policy::Mode;
 use understudy_client::v1::{
-    GetSizesRequest, GrowNamespaceRequest, NamespaceGrowth, NamespaceInfo,
+    GetSizesRequest, GrowNamespaceRequest, NamespaceGrowth, NamespaceInfo, NamespacePolicy,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,8 +28,8 @@ pub struct GrowthFlags {
     /// With --shards, in a namespace without --transactions: accept that keys which share a shard today may no longer be usable in one request
     #[arg(long, requires = "shards")]
     separate_keys: bool,
-    /// With --shards and no other setting: check the growth and the nodes' free disk space, and change nothing
-    #[arg(long, requires = "shards", conflicts_with_all = ["mode", "PolicyFlags"])]
+    /// With --shards: check the growth and the nodes' free disk space, and change nothing
+    #[arg(long, requires = "shards")]
     dry_run: bool,
     /// Cancel the growth, unless the namespace has switched to its new shards
     #[arg(long, conflicts_with_all = ["shards", "mode", "PolicyFlags"])]
@@ -39,49 +41,81 @@ impl GrowthFlags {
         self.shards.is_some() || self.cancel_growth
     }
 
-    /// Runs the request, and returns the namespace.
+    fn request(&self, name: &str) -> GrowNamespaceRequest {
+        GrowNamespaceRequest {
+            name: name.to_string(),
+            shards: self.shards.unwrap_or(0),
+            separate_keys: self.separate_keys,
+            cancel: self.cancel_growth,
+            ..GrowNamespaceRequest::default()
+        }
+    }
+
+    /// Checks the growth as if the namespace had the `changes` of the same command, some of which cannot be taken back.
+    /// Returns the namespace if the command is a dry run.
+    pub async fn check(
+        &self,
+        context: &Context,
+        name: &str,
+        changes: &NamespacePolicy,
+    ) -> Result<Option<NamespaceInfo>, CommandError> {
+        let Some(shards) = self.shards else {
+            return Ok(None);
+        };
+        let request = GrowNamespaceRequest {
+            dry_run: true,
+            with_transactions: changes.transactions(),
+            ..self.request(name)
+        };
+        let info = context.client.cluster().grow_namespace(request).await;
+        let info = info.map_err(|error| failed(name, &error))?;
+        if info.growth.is_none() && shard_count(&info) != shards {
+            let has_transactions =
+                changes.transactions() || info.policy.iter().any(|it| it.transactions());
+            if shard_count(&info) == 1 && changes.mode() == Mode::InSync && !has_transactions {
+                let what = "an in_sync namespace with one shard grows only with transactions";
+                return Err(CommandError::usage(
+                    what,
+                    "add --transactions, or change the mode after the growth",
+                ));
+            }
+            check_subscribers(context, &info).await?;
+            check_disks(context, name, shards, self.dry_run).await?;
+        }
+        if self.dry_run {
+            note!("namespace '{name}' can grow to {shards} shards; nothing was changed");
+        }
+        Ok(self.dry_run.then_some(info))
+    }
+
+    /// Starts or cancels the growth, and returns the namespace.
     pub async fn run(
         &self,
         context: &Context,
         name: &str,
         wait: Duration,
     ) -> Result<NamespaceInfo, CommandError> {
-        let (cluster, shards) = (context.client.cluster(), self.shards.unwrap_or(0));
-        let request = |dry_run| GrowNamespaceRequest {
-            request_id: None,
-            name: name.to_string(),
-            shards,
-            separate_keys: self.separate_keys,
-            dry_run,
-            cancel: self.cancel_growth,
-        };
-        if self.cancel_growth {
+        let info = context
+            .client
+            .cluster()
+            .grow_namespace(self.request(name))
+            .await;
+        let Some(shards) = self.shards else {
             let what = format!("cancelling the growth of namespace '{name}'");
-            let cancelled = cluster.grow_namespace(request(false)).await;
-            return cancelled.map_err(|error| CommandError::of(what, &error));
-        }
-        let failed = |error| CommandError::of(format!("growing namespace '{name}'"), &error);
-        let info = cluster
-            .grow_namespace(request(true))
-            .await
-            .map_err(failed)?;
-        if info.growth.is_none() && shard_count(&info) != shards {
-            check_subscribers(context, &info).await?;
-            check_disks(context, name, shards, self.dry_run).await?;
-        }
-        if self.dry_run {
-            note!("namespace '{name}' can grow to {shards} shards; nothing was changed");
+            return info.map_err(|error| CommandError::of(what, &error));
+        };
+        let info = info.map_err(|error| failed(name, &error))?;
+        if wait.is_zero() || info.growth.is_none() {
             return Ok(info);
         }
-        let info = cluster
-            .grow_namespace(request(false))
-            .await
-            .map_err(failed)?;
-        match wait.is_zero() {
-            true => Ok(info),
-            false => wait_for_switch(context, info, shards, wait).await,
-        }
+        let cancel = namespace_command("alter", name, "--cancel-growth");
+        note!("the growth has begun, and continues if this command ends; `{cancel}` stops it");
+        wait_for_switch(context, info, shards, wait).await
     }
+}
+
+fn failed(name: &str, error: &Error) -> CommandError {
+    CommandError::of(format!("growing namespace '{name}'"), error)
 }
 
 fn shard_count(info: &NamespaceInfo) -> u32 {

@@ -101,6 +101,17 @@ impl Tables {
         shards: u32,
         may_separate_keys: bool,
     ) -> Result<(), Refusal> {
+        self.check_growth_as_if(name, shards, may_separate_keys, false)
+    }
+
+    /// Like [`Tables::check_growth`], for a namespace that may be about to get transactions.
+    pub fn check_growth_as_if(
+        &self,
+        name: &str,
+        shards: u32,
+        may_separate_keys: bool,
+        with_transactions: bool,
+    ) -> Result<(), Refusal> {
         let namespace = self.known_namespace(name)?;
         let old = namespace.shards;
         match namespace.growth {
@@ -122,7 +133,7 @@ impl Tables {
             let why = format!("has to be a multiple of the current {old}, and at most {max}");
             return Err(invalid("shards", &why));
         }
-        let why = match namespace.settings.transactions {
+        let why = match namespace.settings.transactions || with_transactions {
             _ if name == ETCD_NAMESPACE => {
                 "the namespace etcd keeps its one shard, because etcd's revisions come from a single log"
             }

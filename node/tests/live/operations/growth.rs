@@ -3,6 +3,7 @@
 use super::*;
 use crate::cluster;
 use crate::load::Load;
+use futures::StreamExt;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_client::{Client, Event, MirrorEventKind, Namespace, ReadLevel, Settings};
@@ -88,12 +89,27 @@ async fn a_watch_gets_gaps_and_a_mirror_stays_exact() {
             break event.cursor;
         }
     };
+    let of_shard = || shop.scan().shard(1).page_size(2);
+    let expected = of_shard()
+        .objects()
+        .map(Result::unwrap)
+        .collect::<Vec<_>>()
+        .await;
+    let mut scan = of_shard();
+    let mut scanned = scan.next_page().await.unwrap().unwrap().objects;
     let resumed = (shop.mirror("").after(stored), copy.clone());
 
     run(
         &cluster,
         "namespace alter shop --shards 4 --separate-keys",
         0,
+    );
+    while let Some(page) = scan.next_page().await.unwrap() {
+        scanned.extend(page.objects);
+    }
+    assert_eq!(
+        scanned, expected,
+        "a scan of one shard continues in its children"
     );
     shop.delete_prefix("old/").await.unwrap();
     fill(&shop, "new/", 20).await;
@@ -131,6 +147,7 @@ async fn a_growth_that_would_break_an_application_is_refused_and_another_can_be_
         ("shop --shards 4", "--separate-keys"),
         ("shop --shards 1 --separate-keys", "does not shrink"),
         ("shop --shards 5 --separate-keys", "multiple"),
+        ("shop --shards 5 --mode in_sync --transactions", "multiple"),
         ("shop --cancel-growth", "no growth"),
         ("config --shards 2 --separate-keys", "distribution"),
         ("etcd --shards 2 --separate-keys", "single log"),
@@ -151,6 +168,10 @@ async fn a_growth_that_would_break_an_application_is_refused_and_another_can_be_
         "namespace alter shop --shards 4 --separate-keys --wait 0",
     );
     assert_eq!(begun["growth"]["shards"], 4);
+    assert_eq!(
+        begun["mode"], "lazy",
+        "a refused command changes no setting"
+    );
     let cancelled = json(&cluster, "namespace alter shop --cancel-growth");
     assert_eq!(
         (&cancelled["shards"], &cancelled["growth"]),

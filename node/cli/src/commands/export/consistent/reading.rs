@@ -312,8 +312,8 @@ fn trimmed(index: u32) -> CommandError {
 fn deleted() -> CommandError {
     CommandError::new(
         Exit::NotFound,
-        "the namespace was deleted during the export",
+        "the namespace was deleted during the export, or has grown",
         "",
-        "",
+        "if it has grown, run the same command again",
     )
 }

@@ -123,7 +123,8 @@ impl Namespaces<'_> {
             .await?;
         if req.dry_run {
             let view = self.0.group.read(timeout).await?;
-            view.with(|tables| tables.check_growth(&name, shards, req.separate_keys))?;
+            let (may_separate, as_if) = (req.separate_keys, req.with_transactions);
+            view.with(|tables| tables.check_growth_as_if(&name, shards, may_separate, as_if))?;
             return Ok(self.info(&self.find(&name, timeout).await?, timeout).await);
         }
         let step = match req.cancel {

@@ -7,6 +7,7 @@
 
 mod direction;
 mod local;
+mod one_shard;
 mod page;
 
 use super::other_layout::adapt_tokens;
@@ -18,6 +19,7 @@ use crate::shard::ReadMode;
 use direction::Direction;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use one_shard::OneShard;
 use page::{Page, Part, Share};
 use std::collections::HashMap;
 use std::time::Duration;
@@ -154,6 +156,13 @@ async fn read_page(
     if request.shard_count == 0 && request.shard.is_none() {
         adapt_tokens(node, &namespace, &mut request.level, &mut request.tokens);
     }
+    let one_shard = OneShard::take(&namespace, &mut request)?;
+    let descendants = one_shard.and_then(|it| it.descendants(&namespace));
+    if descendants.is_some() {
+        // The session's tokens are under the former index.
+        (request.shard, request.tokens) = (None, HashMap::new());
+        request.set_level(v1::ReadLevel::Primary);
+    }
     request.shard_count = namespace.shards;
     let level = ScanLevel::from_request(&request, namespace.shards)?;
     let full = Share {
@@ -166,9 +175,11 @@ async fn read_page(
             bytes => bytes.min(SCAN_PAGE_BYTES_MAX),
         },
     };
-    let (shards, may_forward) = match shard_list::parse(headers, &namespace)? {
-        Some(listed) => (listed, false),
-        None => (
+    let may_relay = descendants.is_none();
+    let (shards, may_forward) = match (shard_list::parse(headers, &namespace)?, descendants) {
+        (Some(listed), _) => (listed, false),
+        (None, Some(descendants)) => (descendants, true),
+        (None, None) => (
             range::shards(&namespace, routing_prefix(&request), request.shard)?,
             may_forward(node, &request, &level),
         ),
@@ -192,15 +203,21 @@ async fn read_page(
         at_primaries,
     };
     let mut primaries = shards.iter().filter_map(|it| node.other_primary(it.1));
-    if may_forward
+    let mut page = if may_forward
+        && may_relay
         && at_primaries
         && let Some(relay) = primaries.find_map(|it| node.relay_to(it))
     {
         let mut query = scan.request.clone();
         query.deadline_ms = relayed_deadline_ms(scan.timeout());
-        return scan.call(relay, None, query).await;
+        scan.call(relay, None, query).await?
+    } else {
+        scan.assemble(shards, Page::new(full, direction)).await?
+    };
+    if let Some(one_shard) = one_shard {
+        one_shard.name_in(&mut page.page_token);
     }
-    scan.assemble(shards, Page::new(full, direction)).await
+    Ok(page)
 }
 
 /// Returns the prefix that selects the shards. A scan for one key without its value reads all shards, because clients send it to

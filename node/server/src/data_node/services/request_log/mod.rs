@@ -16,7 +16,7 @@ pub(super) use records::{LogCursor, with_acked_end};
 pub(super) use scout::add_waiter;
 
 use crate::data_node::node::{
-    Node, no_such_shard, request_log_client, stream_not_opened, without_redirect,
+    Node, check_shard_count, no_such_shard, request_log_client, stream_not_opened, without_redirect,
 };
 use follow::{Filter, follow};
 use futures::StreamExt;
@@ -66,6 +66,7 @@ impl RequestLog for RequestLogServer {
         let request = request.into_inner();
         caller.check_while_open(request.clone())?;
         let namespace = self.node.resolve_namespace(&request.namespace).await?;
+        check_shard_count(&namespace, request.shard_count)?;
         let shard = namespace
             .shard(request.shard)
             .ok_or_else(|| no_such_shard(&namespace, "shard", request.shard))?;

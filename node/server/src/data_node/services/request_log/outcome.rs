@@ -215,8 +215,14 @@ async fn at_all_nodes(
         // The request belongs to one shard, so `Expired` entries of other shards are irrelevant.
         response.found.retain(is_known);
     }
-    if !query.namespace.earlier.is_empty() {
-        // Each child has the entries of its parent.
+    if let Some(earlier) = query.namespace.earlier.last() {
+        // Each child has the entries of its parent, which do not show where the request's keys are now.
+        let is_inherited = |it: &Found| it.pair.is_some_and(|it| it.epoch < earlier.next_epoch.0);
+        if response.found.iter().any(is_inherited) {
+            let is_settled =
+                |it: &Part| matches!(it.fate(), part::Fate::Applied | part::Fate::Failed);
+            response.parts.retain(|it| !is_settled(it));
+        }
         response.found.sort_by_key(|it| it.shard);
         let mut seen = HashSet::new();
         response

@@ -256,6 +256,7 @@ impl Remote<'_> {
             after: self.watch.out.position(index),
             key_prefix: self.watch.prefix.clone(),
             view: View::Changes.into(),
+            shard_count: self.watch.namespace.shards,
             ..v1::FollowRequest::default()
         }
     }
