@@ -3,6 +3,7 @@
 
 use super::event::{Event, Packet};
 use super::faults::{Moment, Trigger};
+use super::growth::GrowthCounts;
 use super::network::{Endpoint, Network};
 use super::releases::Releases;
 use super::sites::Sites;
@@ -14,7 +15,8 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use understudy_forecast::queue::Queue;
 use understudy_proto::{LogPosition, NodeId, ReplicaId, RequestId, ShardId};
-use understudy_protocol::invariants::{Checked, Invariants, Violation};
+use understudy_protocol::assignment::Children;
+use understudy_protocol::invariants::{Checked, Invariants, Parent, Violation};
 use understudy_protocol::policy::{ConflictPolicy, ReplicationFormat};
 use understudy_protocol::record::conflict::{
     Conflict, ConflictRef, is_reserved, parse_conflict_key,
@@ -22,6 +24,7 @@ use understudy_protocol::record::conflict::{
 use understudy_protocol::record::replication_format::SentRecord;
 use understudy_protocol::shard::message::Records;
 use understudy_protocol::store::{Batch, StoreChange};
+use understudy_protocol::transaction::Layout;
 
 /// The offset that keeps managers' ids apart from nodes' ids.
 const FIRST_MANAGER: u64 = 1_000;
@@ -83,6 +86,11 @@ pub struct Env {
     pub transaction_rng: SeededRng,
     /// The index of a shard that neither receives nor sends messages of transactions, except for its own `Prepare`.
     pub silent_shard: Option<u32>,
+    /// The children of each shard that a growth has replaced.
+    pub splits: BTreeMap<ShardId, Children>,
+    /// The old shards and the new layout, if the current event has switched a namespace.
+    pub switched: Option<(Vec<Parent>, Layout)>,
+    pub growths: GrowthCounts,
 }
 
 /// A conflict, with the last write position of each of its objects when the conflict was found.
@@ -134,6 +142,9 @@ impl Env {
             former_node: None,
             gateway: None,
             silent_shard: None,
+            splits: BTreeMap::new(),
+            switched: None,
+            growths: GrowthCounts::default(),
             transaction_rng: Transactions::rng(seed),
         }
     }

@@ -24,6 +24,7 @@ use understudy_protocol::shard::subscriber_call::{SubscriberReply, SubscriberReq
 use understudy_protocol::shard::{Freshness, ReadLevel};
 use understudy_protocol::tables::recovery::TablesVersion;
 use understudy_protocol::tables::{Command, CommandResponse, LaunchId, Refusal, ShardRow};
+use understudy_protocol::transaction::Layout;
 
 /// One event of the queue.
 #[derive(Clone, Debug)]
@@ -144,6 +145,8 @@ pub enum Packet {
         /// All clients whose sessions have ended, as of that revision.
         ended_clients: BTreeSet<ClientId>,
         feature_level: FeatureLevel,
+        /// The shards of the namespace that grows, in worlds that have one.
+        layout: Option<Layout>,
     },
     Execute {
         call: u64,

@@ -1,6 +1,9 @@
 //! The result and statistics of one seed.
 
+use super::growth::GrowthCounts;
 use super::history::History;
+use std::ops::AddAssign;
+use understudy_protocol::invariants::TransactionCounts;
 
 /// The outcome of a seed. Each variant has its own exit code.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -98,5 +101,19 @@ impl SeedResult {
             SeedResult::Panicked { what } => format!("the code under test panicked: {what}"),
             SeedResult::NotConverged { what } => format!("I13, no convergence: {what}"),
         }
+    }
+}
+
+/// The counts that the released [`Statistics`] has no fields for.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Counts {
+    pub transactions: TransactionCounts,
+    pub growths: GrowthCounts,
+}
+
+impl AddAssign for Counts {
+    fn add_assign(&mut self, other: Counts) {
+        self.transactions += other.transactions;
+        self.growths += other.growths;
     }
 }

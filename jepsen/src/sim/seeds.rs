@@ -2,6 +2,7 @@
 //! *future* is an alternative continuation of a seed's run, and a *world* is the set of parameters that a seed draws.
 
 use super::history::History;
+use super::seed_report::Counts;
 use super::world::World;
 use super::{Future, SeedReport, SeedResult, Simulation, Statistics, TraceMode};
 use std::cell::RefCell;
@@ -9,7 +10,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use understudy_protocol::invariants::TransactionCounts;
 
 thread_local! {
     static PANICKED: RefCell<Option<String>> = const { RefCell::new(None) };
@@ -32,11 +32,7 @@ pub fn run_future(seed: u64, future: Option<Future>, mode: TraceMode) -> SeedRep
     run_and_count(seed, future, mode).0
 }
 
-fn run_and_count(
-    seed: u64,
-    future: Option<Future>,
-    mode: TraceMode,
-) -> (SeedReport, TransactionCounts) {
+fn run_and_count(seed: u64, future: Option<Future>, mode: TraceMode) -> (SeedReport, Counts) {
     let simulate = || Simulation::new(seed, future, mode).run_and_count();
     let run = catch_unwind(AssertUnwindSafe(simulate));
     run.unwrap_or_else(|_| {
@@ -51,7 +47,7 @@ fn run_and_count(
             history: History::default(),
             near_miss_us: None,
         };
-        (report, TransactionCounts::default())
+        (report, Counts::default())
     })
 }
 
@@ -186,12 +182,12 @@ pub fn run_many(options: Options) -> Summary {
     run_many_and_count(options).0
 }
 
-pub(super) fn run_many_and_count(options: Options) -> (Summary, TransactionCounts) {
+pub(super) fn run_many_and_count(options: Options) -> (Summary, Counts) {
     let began = Instant::now();
     let next = AtomicU64::new(options.start);
     let stop = AtomicBool::new(false);
     let summary = Mutex::new(Summary::default());
-    let transactions = Mutex::new(TransactionCounts::default());
+    let total = Mutex::new(Counts::default());
     let futures = Mutex::new(Vec::new());
     let take_future = || futures.lock().expect("the mutex is not poisoned").pop();
     let work = || {
@@ -211,7 +207,7 @@ pub(super) fn run_many_and_count(options: Options) -> (Summary, TransactionCount
                 continue;
             }
             let (report, counts) = run_once_or_twice(number, future, options);
-            *transactions.lock().expect("the mutex is not poisoned") += counts;
+            *total.lock().expect("the mutex is not poisoned") += counts;
             let clean = report.result == SeedResult::Clean;
             if let (true, None, Some(at_us)) = (clean, future, report.near_miss_us) {
                 let all = (1..=options.futures).map(|n| (number, Future { number: n, at_us }));
@@ -238,15 +234,11 @@ pub(super) fn run_many_and_count(options: Options) -> (Summary, TransactionCount
     summary.failed.sort_by_key(|(seed, _, _)| *seed);
     summary.hashes.sort_unstable();
     summary.took = began.elapsed();
-    let transactions = transactions.into_inner();
-    (summary, transactions.expect("the mutex is not poisoned"))
+    let total = total.into_inner();
+    (summary, total.expect("the mutex is not poisoned"))
 }
 
-fn run_once_or_twice(
-    seed: u64,
-    future: Option<Future>,
-    options: Options,
-) -> (SeedReport, TransactionCounts) {
+fn run_once_or_twice(seed: u64, future: Option<Future>, options: Options) -> (SeedReport, Counts) {
     let mode = match options.twice || options.hashes {
         true => TraceMode::Hash,
         false => TraceMode::Nothing,

@@ -169,8 +169,8 @@ impl Cluster {
         self.election_timeout_max = Duration::from_millis(300);
     }
 
-    /// Returns the operator's commands that set up the cluster. With `transactions`, the first namespace has all shards.
-    pub fn commands(&self, transactions: bool) -> Vec<Command> {
+    /// Returns the operator's commands that set up the cluster. With `is_single`, the first namespace has all shards.
+    pub fn commands(&self, is_single: bool, transactions: bool) -> Vec<Command> {
         let default = Duration::from_millis(100);
         let change = SettingsChange {
             heartbeat_interval: (self.interval != default).then_some(self.interval),
@@ -179,11 +179,12 @@ impl Cluster {
             lease: self.lease,
             ..SettingsChange::default()
         };
+        let shards = self.shards / if is_single { 1 } else { 2 };
         let mut commands = vec![
             Command::SetSettings(change),
-            self.namespace(0, transactions),
+            self.namespace(0, shards, transactions),
         ];
-        commands.extend((!transactions).then(|| self.namespace(1, false)));
+        commands.extend((!is_single).then(|| self.namespace(1, shards, false)));
         commands
     }
 
@@ -197,7 +198,7 @@ impl Cluster {
         small_namespace("later", 2)
     }
 
-    fn namespace(&self, half: usize, transactions: bool) -> Command {
+    fn namespace(&self, half: usize, shards: u32, transactions: bool) -> Command {
         let mode = match self.in_sync[half] {
             true => ReplicationMode::InSync,
             false => ReplicationMode::Lazy,
@@ -209,7 +210,7 @@ impl Cluster {
         };
         Command::CreateNamespace {
             name: NAMESPACES[half].to_string(),
-            shards: self.shards / if transactions { 1 } else { 2 },
+            shards,
             settings: NamespaceSettings {
                 copies: self.copies as u32,
                 mode,

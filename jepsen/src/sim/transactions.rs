@@ -1,7 +1,9 @@
-//! The situation in which the clients use one `in_sync` namespace with transactions across shards. All seeds from
-//! [`FIRST_SEED`] on have it, together with any other situation except a change of mode, an upgrade and a distribution.
+//! The situation in which the clients use one `in_sync` namespace with transactions across shards. The seeds from
+//! [`FIRST_SEED`] on have it, together with any other situation except a change of mode, an upgrade and a distribution. Among the
+//! seeds of `growth`, only some do.
 
 use super::event::{Event, Wake};
+use super::growth::Growth;
 use super::setup::Cluster;
 use super::simulation::{POLL_US, Simulation};
 use super::timeout::CONVERGE_US;
@@ -34,7 +36,7 @@ pub struct Transactions {
 
 impl Transactions {
     pub fn is_enabled(seed: u64) -> bool {
-        seed >= FIRST_SEED
+        seed >= FIRST_SEED && (!Growth::is_enabled(seed) || Growth::has_transactions(seed))
     }
 
     /// Draws the situation, and gives the cluster the shards of its namespace.
@@ -135,7 +137,7 @@ mod tests {
         for seed in FIRST_SEED..FIRST_SEED + SEEDS {
             let (report, counts) = Simulation::new(seed, None, TraceMode::Nothing).run_and_count();
             assert_eq!(report.result, SeedResult::Clean, "seed {seed}");
-            sum += counts;
+            sum += counts.transactions;
         }
         assert_eq!(coverage_gap(sum, SEEDS), None);
         assert!(sum.failed > 0 && sum.read_only > 0, "{sum:?}");

@@ -11,6 +11,7 @@
 
 use super::expiry::Expiry;
 use super::faults::{Fault, FaultMix, FollowUps};
+use super::growth::Growth;
 use super::idle_check::Rest;
 use super::mode_changes;
 use super::permanent_fault::{Brokenness, Lasting};
@@ -23,7 +24,7 @@ use super::transactions::Transactions;
 use super::upgrade::Upgrade;
 use crate::rng::{Purpose, SeededRng};
 use std::fmt;
-use understudy_protocol::features::{Feature, FeatureLevel, TRANSACTIONS};
+use understudy_protocol::features::{Feature, FeatureLevel, GROWTH, TRANSACTIONS};
 use understudy_protocol::policy::DedupRetention;
 
 /// The share of plain worlds.
@@ -76,6 +77,8 @@ pub struct World {
     pub upgrade: Option<Upgrade>,
     /// The clients use one namespace, with transactions across shards. A separate range of seeds has this situation.
     pub transactions: Option<Transactions>,
+    /// The clients use one namespace, which grows. A separate range of seeds has this situation.
+    pub growth: Option<Growth>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -115,6 +118,7 @@ enum Part {
     ModeChanges,
     Upgrade,
     Transactions,
+    Growth,
 }
 
 impl World {
@@ -181,6 +185,7 @@ impl World {
         let mut world = World {
             seed,
             upgrade: None,
+            growth: None,
             transactions,
             mode_changes,
             expiry,
@@ -207,7 +212,21 @@ impl World {
         if Upgrade::is_enabled(seed) && transactions.is_none() {
             world.upgrade = Upgrade::draw(&mut rng(Part::Upgrade), &world);
         }
+        if Growth::is_enabled(seed) {
+            Growth::add_to(&mut world, &mut rng(Part::Growth));
+        }
         world
+    }
+
+    /// Returns whether one namespace has all the clients' shards.
+    pub fn has_one_namespace(&self) -> bool {
+        self.transactions.is_some() || self.growth.is_some()
+    }
+
+    /// Returns the largest number of shards that the clients use.
+    pub fn shards_max(&self) -> u32 {
+        let last = self.growth.as_ref().and_then(|it| it.shards.last());
+        last.copied().unwrap_or(self.cluster.shards)
     }
 
     /// Returns whether the world's description contains all of these strings.
@@ -227,7 +246,9 @@ impl World {
         let given_up = self.lasting.as_ref().is_some_and(given_up);
         let needs_operator =
             given_up || self.faults.declares_stores_lost() || self.former.is_some();
-        if self.transactions.is_some() {
+        if self.growth.is_some() {
+            GROWTH.level()
+        } else if self.transactions.is_some() {
             TRANSACTIONS.level()
         } else if self.expiry.is_some() {
             Feature::Expiry.level()
@@ -329,6 +350,9 @@ impl fmt::Display for World {
         }
         if let Some(transactions) = &self.transactions {
             write!(f, "\n{transactions:?}")?;
+        }
+        if let Some(growth) = &self.growth {
+            write!(f, "\n{growth:?}")?;
         }
         for fault in &self.mode_changes {
             write!(f, "\n{fault:?}")?;

@@ -22,7 +22,8 @@ use values::values_are_explained;
 impl Simulation {
     /// Checks I2 for every shard at this instant, with each process judging its lease by its own clock.
     pub(in crate::sim) fn check_holders(&mut self) {
-        for shard in self.all_shards() {
+        let replaced = Vec::from_iter(self.env.splits.keys().copied());
+        for shard in self.all_shards().chain(replaced) {
             self.check_holders_of(shard);
         }
     }
@@ -100,6 +101,7 @@ impl Simulation {
         reason
             .or_else(|| self.distribution_lag())
             .or_else(|| self.unfinished_upgrade())
+            .or_else(|| self.unfinished_growth())
     }
 
     /// Reports a site that has a free node, and two replicas fewer than another site.
@@ -160,7 +162,7 @@ impl Simulation {
         ))
     }
 
-    fn are_all_damaged(&self, row: &ShardRow, shard: ShardId) -> bool {
+    pub(in crate::sim) fn are_all_damaged(&self, row: &ShardRow, shard: ShardId) -> bool {
         row.complete_replicas().all(|replica| {
             let host = self.env.hosts.get(&replica.node);
             host.is_none_or(|host| is_damaged(&self.hosts[*host], shard))

@@ -5,6 +5,7 @@ mod mutants;
 
 pub use mutants::Mutants;
 
+use super::growth::{self, Growth, GrowthCounts};
 use super::seeds::{self, COVERAGE_SEEDS_MIN, Options, Summary};
 use super::transactions::{self, FIRST_SEED, Transactions};
 use super::{Future, SeedResult, TraceMode};
@@ -25,7 +26,7 @@ const FAILURES: &str = "\
 Exit status:
   0  clean
   1  an invariant is broken, or two runs of a seed differ. Or 100 seeds and more showed too little:
-     too few deltas, damaged copies, requests that never ran, updates with consent, or transactions
+     too few deltas, damaged copies, requests that never ran, updates with consent, transactions or growths
   2  wrong usage
   3  the code under test panicked
   4  the cluster did not converge, or never came to rest
@@ -57,6 +58,9 @@ pub struct Fuzz {
     /// Run the seeds with transactions across shards. They begin at 1000000000, which is added to a lower --start
     #[arg(long)]
     transactions: bool,
+    /// Run the seeds in which a namespace grows. They begin at 2000000000, which is added to a lower --start
+    #[arg(long, conflicts_with = "transactions")]
+    growth: bool,
     /// Seeds at a time [default: one for each core]
     #[arg(long)]
     threads: Option<usize>,
@@ -104,8 +108,13 @@ impl Fuzz {
         choose_mutant(self.mutant.as_deref())?;
         seeds::catch_panics();
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let start = match self.transactions && self.start < FIRST_SEED {
-            true => FIRST_SEED + self.start,
+        let first = match (self.growth, self.transactions) {
+            (true, _) => growth::FIRST_SEED,
+            (_, true) => FIRST_SEED,
+            _ => 0,
+        };
+        let start = match self.start < first {
+            true => first + self.start,
             false => self.start,
         };
         let options = Options {
@@ -133,9 +142,13 @@ impl Fuzz {
             summary.seeds > 0,
             "no seed ran: no world matches the options"
         );
-        let gap = if Transactions::is_enabled(start) {
-            say!("{}", describe_transactions(counts));
-            let gap = transactions::coverage_gap(counts, summary.seeds);
+        let gap = if Growth::is_enabled(start) {
+            say!("{}", describe_growths(counts.growths));
+            let gap = counts.growths.coverage_gap(summary.seeds);
+            gap.filter(|_| summary.seeds >= COVERAGE_SEEDS_MIN)
+        } else if Transactions::is_enabled(start) {
+            say!("{}", describe_transactions(counts.transactions));
+            let gap = transactions::coverage_gap(counts.transactions, summary.seeds);
             gap.filter(|_| summary.seeds >= COVERAGE_SEEDS_MIN)
         } else {
             summary.coverage_gap()
@@ -219,6 +232,13 @@ fn describe_transactions(counts: TransactionCounts) -> String {
         counts.snapshots,
         counts.losses,
         counts.reported
+    )
+}
+
+fn describe_growths(counts: GrowthCounts) -> String {
+    format!(
+        "growth: {} switches, {} of them under faults, {} children began with open transactions, {} cancellations",
+        counts.switches, counts.under_faults, counts.with_transactions, counts.cancellations
     )
 }
 

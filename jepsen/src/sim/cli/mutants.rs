@@ -43,6 +43,8 @@ impl Mutants {
             let mut search = vec!["--for", &time];
             if Mutant::OF_TRANSACTIONS.contains(mutant) {
                 search.push("--transactions");
+            } else if Mutant::OF_GROWTH.contains(mutant) {
+                search.push("--growth");
             }
             let run = match first.transpose()? {
                 Some(caught @ (_, Some(_))) => caught,

@@ -4,9 +4,10 @@
 //! The client tries the shard's cached replicas in order, follows redirects to the primary, and asks the managers when
 //! the list is exhausted. After an attempt with an unknown outcome, the step stays *unknown* unless a later attempt
 //! succeeds. `requests` builds requests from steps, `outcome_query` looks up unknown outcomes, and `gateway` models
-//! callers that share a client id.
+//! callers that share a client id. `growth` follows a namespace that grows.
 
 mod gateway;
+mod growth;
 mod outcome_query;
 mod requests;
 
@@ -24,6 +25,7 @@ use std::collections::{BTreeMap, VecDeque};
 use understudy_client::ShardTokens;
 use understudy_proto::failure::{Advice, Applied, Failure, Reason};
 use understudy_proto::{ClientId, LogPosition, NodeId, RequestId, Sequence, ShardId};
+use understudy_protocol::assignment::Children;
 use understudy_protocol::request::Request;
 use understudy_protocol::shard::{Freshness, ReadLevel};
 use understudy_protocol::tables::Command;
@@ -49,7 +51,9 @@ pub struct ClusterLayout {
     pub shards: u32,
     pub managers: usize,
     pub nodes: usize,
-    /// True if all shards belong to one namespace with transactions across shards.
+    /// True if all shards belong to one namespace.
+    pub is_single: bool,
+    /// True if that namespace has transactions across shards.
     pub has_transactions: bool,
 }
 
@@ -61,7 +65,9 @@ pub struct Client {
     /// A separate random stream for resolving conflicts, so that those draws do not shift any others.
     decisions: SeededRng,
     workload: MixedWorkload,
+    /// The initial layout, and the children of each shard that the client knows to be replaced.
     layout: ClusterLayout,
+    splits: BTreeMap<ShardId, Children>,
     sequence: u64,
     calls: u64,
     /// The nodes of each shard's replicas, the primary first.
@@ -118,7 +124,7 @@ struct Task {
 impl Client {
     pub fn new(world: &World, number: usize, layout: ClusterLayout) -> Client {
         let seed = world.seed;
-        let mut workload = MixedWorkload::new(seed, number as u64, layout.shards);
+        let mut workload = MixedWorkload::new(seed, number as u64, world.shards_max());
         if world.fresh_readers && number >= READERS_FROM {
             workload.read_fresh();
         }
@@ -133,6 +139,7 @@ impl Client {
             id: ClientId::from_parts(wall_ms(0) + number as u64, rng.next_u128() >> 54),
             workload,
             layout,
+            splits: BTreeMap::new(),
             sequence: 0,
             calls: 0,
             routes: BTreeMap::new(),
@@ -286,6 +293,7 @@ impl Client {
 
     /// Makes one call: to the next replica in the list, or to a manager if the list is exhausted.
     fn attempt(&mut self, env: &mut Env) {
+        self.reroute();
         self.calls += 1;
         let call = self.calls;
         let manager = self.rng.index(self.layout.managers);
@@ -368,6 +376,8 @@ impl Client {
     pub fn on_located(&mut self, call: u64, shard: ShardId, replicas: Vec<usize>, env: &mut Env) {
         if !replicas.is_empty() {
             self.routes.insert(shard, replicas);
+        } else if self.is_current(call) {
+            self.learn_split(shard, env);
         }
         if self.is_current(call) {
             self.wake(PAUSE_US / 3, Wake::Retry { call }, env);

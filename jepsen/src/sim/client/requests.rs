@@ -31,9 +31,9 @@ pub enum PreparedStep {
 
 impl ClusterLayout {
     /// The first half of the shards belongs to the first namespace and the rest to the second, so that their modes can
-    /// differ. A namespace with transactions has all shards.
+    /// differ. A single namespace has all shards, and keeps this id in fingerprints when it grows.
     pub fn namespace_of(&self, shard: ShardId) -> NamespaceId {
-        if self.has_transactions {
+        if self.is_single {
             return NamespaceId(1);
         }
         let number = shard.0 - self.first_shard.0;
@@ -154,7 +154,7 @@ impl Client {
             Step::Misuse { operations } => {
                 let own = shard(step.key()?);
                 let (shard, last, _) = self.last.clone()?;
-                if self.layout.has_transactions && shard != own {
+                if self.layout.is_single && shard != own {
                     // The last update resolved a conflict in another shard.
                     return None;
                 }

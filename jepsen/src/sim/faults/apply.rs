@@ -148,6 +148,14 @@ impl Simulation {
                 self.faults_done += 1;
                 None
             }
+            FaultKind::Grow => {
+                self.grow();
+                None
+            }
+            FaultKind::CancelGrowth => {
+                self.cancel_growth();
+                None
+            }
             FaultKind::RemoveLevelCap => {
                 self.end_capped_phase();
                 None
@@ -342,7 +350,11 @@ impl Simulation {
         }
     }
 
-    pub(in crate::sim) fn shard(&self, number: u32) -> ShardId {
+    /// Returns the shard with this index, or its ancestor if the namespace has yet to grow that far.
+    pub(in crate::sim) fn shard(&self, mut number: u32) -> ShardId {
+        if self.env.world.growth.is_some() {
+            number %= self.layout.shards;
+        }
         ShardId(self.layout.first_shard.0 + u64::from(number))
     }
 

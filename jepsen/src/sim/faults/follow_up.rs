@@ -31,6 +31,14 @@ pub enum Moment {
     Elected,
     /// A node's process started.
     Started,
+    /// The managers have accepted a growth.
+    GrowthBegun,
+    /// A replica of a growing namespace responds to a seal.
+    ParentSealed,
+    /// The managers have replaced a namespace's shards by their children.
+    Switched,
+    /// A node learns of that switch.
+    Adopts,
 }
 
 /// A moment, with the shard and node at which it occurred.
@@ -71,6 +79,9 @@ enum Blow {
     PrimaryLosesManagers,
     ManagersPause,
     LeaderDies,
+    /// All nodes and managers crash. Only the moments of a growth have this fault and the next.
+    PowerCut,
+    CancelGrowth,
 }
 
 /// The possible faults for each target: the primary, its disk, another replica, the managers. A repeated entry is drawn
@@ -125,6 +136,14 @@ const MOMENTS: [(Moment, u32, [u32; 4]); 9] = [
     (Moment::Started, 200, [500, 100, 500, 300]),
 ];
 
+/// The same for the worlds in which a namespace grows.
+const GROWTH_MOMENTS: [(Moment, u32, [u32; 4]); 4] = [
+    (Moment::GrowthBegun, 400, [400, 100, 600, 200]),
+    (Moment::ParentSealed, 600, [350, 200, 500, 350]),
+    (Moment::Switched, 500, [500, 200, 600, 300]),
+    (Moment::Adopts, 400, [500, 200, 600, 200]),
+];
+
 /// The minimum time between two reactions to the same kind of moment.
 const COOLDOWN_US: u64 = 500_000;
 
@@ -155,6 +174,23 @@ impl FollowUps {
         }
         let most = rng.between(5, 40) as u32;
         FollowUps { reactions, most }
+    }
+
+    /// Adds reactions to the steps of a growth.
+    pub fn with_growth(others: Option<FollowUps>, rng: &mut SeededRng) -> FollowUps {
+        let (reactions, most) = (Vec::new(), rng.between(1, 6) as u32);
+        let mut all = others.unwrap_or(FollowUps { reactions, most });
+        for (after, share, hit_chances) in GROWTH_MOMENTS {
+            let mut reaction = Reaction::draw(rng, after, hit_chances);
+            reaction.waits_us = *rng.pick(&[1, 3_000, 30_000, 150_000, 300_000]);
+            reaction.lasts_us = *rng.pick(&[30_000, 300_000, 1_500_000, 3_000_000]);
+            for blow in [Blow::PowerCut, Blow::CancelGrowth] {
+                reaction.blows.extend(rng.permille(120).then_some(blow));
+            }
+            all.reactions
+                .extend(rng.permille(share).then_some(reaction));
+        }
+        all
     }
 }
 
@@ -247,7 +283,7 @@ impl Simulation {
         let affected = trigger.node.filter(|node| *node != primary);
         let other = affected.or((!others.is_empty()).then(|| *rng.pick(&others)));
         Some(Target {
-            shard: (shard.0 - self.layout.first_shard.0) as u32,
+            shard: shard.0.saturating_sub(self.layout.first_shard.0) as u32,
             primary,
             other: other.unwrap_or((primary + 1) % self.hosts.len()),
         })
@@ -314,6 +350,8 @@ impl Target {
             },
             Blow::ManagersPause => FaultKind::NoManagers { paused: true },
             Blow::LeaderDies => FaultKind::CrashLeader,
+            Blow::PowerCut => FaultKind::PowerCut,
+            Blow::CancelGrowth => FaultKind::CancelGrowth,
         }
     }
 }

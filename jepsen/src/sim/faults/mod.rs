@@ -102,6 +102,9 @@ pub enum FaultKind {
     MadeAgain,
     /// The operator changes each namespace to its other mode.
     ChangeMode,
+    /// The operator begins the next growth of the namespace.
+    Grow,
+    CancelGrowth,
     /// The operator removes the cap on the feature level, which is the last step of an upgrade.
     RemoveLevelCap,
     /// The operator wrongly declares the node's store lost, or names the store of `other` by mistake, and notices

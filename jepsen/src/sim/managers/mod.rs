@@ -9,6 +9,7 @@ use crate::rng::{Purpose, SeededRng};
 use crate::sim::env::{Clock, Env, wall_ms};
 use crate::sim::event::{Event, Packet};
 use crate::sim::network::Endpoint;
+use crate::sim::setup::NAMESPACES;
 use crate::sim::sites::Sites;
 use former::Former;
 use raft::COMMIT_MAX_US;
@@ -254,7 +255,12 @@ impl Managers {
                 let rows = rows_after(&self.members[manager].tables, after);
                 if let Some(rows) = rows {
                     let ended_clients = self.ended_clients(manager);
+                    let first = self.members[manager]
+                        .tables
+                        .namespace_by_name(NAMESPACES[0]);
+                    let growing = first.filter(|_| env.world.growth.is_some());
                     let packet = Packet::Rows {
+                        layout: growing.map(|it| it.layout()),
                         after,
                         version: self.members[manager].tables.version(),
                         rows,

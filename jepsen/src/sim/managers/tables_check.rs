@@ -16,12 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{Epoch, Incarnation, ProcessId, ReplicaId, Revision, ShardId};
 use understudy_protocol::assignment::InSyncSet;
 use understudy_protocol::features::Feature;
-use understudy_protocol::invariants::{Checked, Row, Violation};
+use understudy_protocol::invariants::{Checked, Parent, Row, Violation};
 use understudy_protocol::tables::command::{RowChange, RowOp};
 use understudy_protocol::tables::watch::Changed;
 use understudy_protocol::tables::{
-    Applied, Command, Envelope, Refusal, ShardRow, Tables, invariants,
+    Applied, Command, CommandResponse, Envelope, GrowthStep, Refusal, SealedParent, ShardRow,
+    Tables, invariants,
 };
+use understudy_protocol::transaction::Layout;
 
 #[derive(Debug, Default)]
 pub struct TablesCheck {
@@ -53,8 +55,19 @@ impl TablesCheck {
         }
         let promotions = promotions(&envelope.command, tables);
         let stale = stale_rows(&envelope.command, tables);
+        let parents = parents(&envelope.command, tables);
         let applied = tables.apply(index, envelope);
         self.results.push(applied.clone());
+        if let (Command::Grow(step), Ok(CommandResponse::Namespace(namespace))) =
+            (&envelope.command, &applied.response)
+            && !applied.changes.is_empty()
+        {
+            match step {
+                GrowthStep::Begin { .. } => env.trigger(Moment::GrowthBegun, None, None),
+                GrowthStep::Cancel { .. } => env.growths.cancellations += 1,
+                GrowthStep::Switch { .. } => on_switch(parents, namespace.layout(), env),
+            }
+        }
         if let Command::DeclareStoreLost { copy: replica } = &envelope.command
             && applied.response.is_ok()
         {
@@ -170,6 +183,32 @@ impl TablesCheck {
         }
         tables
     }
+}
+
+/// Returns the shards that the command would replace by their children.
+fn parents(command: &Command, tables: &Tables) -> Vec<Parent> {
+    let Command::Grow(GrowthStep::Switch { namespace, parents }) = command else {
+        return Vec::new();
+    };
+    let shards = tables.namespace(*namespace).into_iter();
+    let shards = shards.flat_map(|it| it.shard_ids()).zip(parents);
+    let parent = |(shard, sealed): (ShardId, &SealedParent)| {
+        Some(Parent {
+            shard,
+            children: tables.shard(shard)?.children?,
+            heirs: sealed.heirs.iter().copied().collect(),
+        })
+    };
+    shards.filter_map(parent).collect()
+}
+
+fn on_switch(parents: Vec<Parent>, new: Layout, env: &mut Env) {
+    env.note(format_args!("SWITCH to {new:?}"));
+    let checked = env.invariants.on_switch(&parents, new);
+    env.splits
+        .extend(parents.iter().map(|it| (it.shard, it.children)));
+    env.switched = checked.is_ok().then_some((parents, new));
+    env.check(checked);
 }
 
 fn on_row(shard: ShardId, entry: &ShardRow, env: &mut Env) {

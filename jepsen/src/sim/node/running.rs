@@ -12,10 +12,12 @@ use super::scrub::{PAGE_BYTES, Scrubs};
 use super::start_check::check_at_start;
 use crate::sim::env::Env;
 use crate::sim::event::Packet;
+use crate::sim::faults::Moment;
 use crate::sim::network::Endpoint;
 use crate::sim::setup::{Cluster, compaction_rule};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ClientId, Epoch, ProcessId, Revision, ShardId};
+use understudy_protocol::assignment::Assignment;
 use understudy_protocol::control::message::HeartbeatResponse;
 use understudy_protocol::control::{Arrival, HeartbeatFollowUp, NodeControl};
 use understudy_protocol::pace::SnapshotPace;
@@ -27,6 +29,7 @@ use understudy_protocol::store::StoreError;
 use understudy_protocol::tables::ShardRow;
 use understudy_protocol::testing::KnownClients;
 use understudy_protocol::time::{Duration, Instant};
+use understudy_protocol::transaction::Layout;
 
 /// The heartbeat interval.
 pub(super) const INTERVAL: Duration = Duration::from_millis(100);
@@ -299,10 +302,15 @@ impl Running {
                 rows,
                 ended_clients: ended,
                 feature_level,
+                layout,
             } if after <= self.known_revision => {
+                // A real node never follows older tables than its previous process did. Only a growth depends on that.
+                if platform.env.world.growth.is_some() && version < platform.disk.tables_version {
+                    return;
+                }
                 platform.disk.tables_version = platform.disk.tables_version.max(version);
                 platform.disk.keep_feature_level(feature_level);
-                self.on_rows(version.revision, rows, ended, platform);
+                self.on_rows(version.revision, rows, ended, layout, platform);
             }
             Packet::Seal(request) if request.to == self.id => self.on_seal(from, request, platform),
             Packet::HandOver(request) if request.to == self.id => {
@@ -363,6 +371,7 @@ impl Running {
         revision: Revision,
         rows: Vec<(ShardId, ShardRow)>,
         ended: BTreeSet<ClientId>,
+        layout: Option<Layout>,
         platform: &mut Platform,
     ) {
         if revision <= self.known_revision {
@@ -371,6 +380,9 @@ impl Running {
         self.known_revision = revision;
         self.clients.ended = ended;
         self.clients.revision = revision;
+        let heirs = rows.iter().map(|(shard, row)| (*shard, row.heirs.clone()));
+        self.clients.heirs.extend(heirs);
+        let replaced = layout.map_or_else(Vec::new, |it| self.set_layout(it, platform));
         for (shard, row) in rows {
             let assignment = row.assignment(self.id.copy());
             if self.copies.must_open(shard, &assignment) {
@@ -379,7 +391,37 @@ impl Running {
             self.rows.insert(shard, row);
             self.step(shard, Input::Assignment(Box::new(assignment)), platform);
         }
+        for shard in replaced {
+            let deleted = Box::new(Assignment::for_deleted(revision));
+            self.step(shard, Input::Assignment(deleted), platform);
+        }
         self.control.on_tables_applied(revision, false);
+    }
+
+    /// Follows the layout of the namespace that grows. If the layout is new, returns the shards of all earlier ones.
+    fn set_layout(&mut self, layout: Layout, platform: &mut Platform) -> Vec<ShardId> {
+        if self.clients.layout.replace(layout) == Some(layout) {
+            return Vec::new();
+        }
+        let (env, clients) = (&mut *platform.env, &mut self.clients);
+        for shard in (0..layout.shards).map(|index| layout.shard(index)) {
+            let cluster = &env.world.cluster;
+            clients
+                .conflict_policies
+                .insert(shard, cluster.conflicts[0]);
+            clients
+                .replication_formats
+                .insert(shard, cluster.formats[0]);
+        }
+        let replaced = Vec::from_iter(env.splits.range(..layout.first).map(|(shard, _)| *shard));
+        for shard in &replaced {
+            self.rows.remove(shard);
+            clients.heirs.remove(shard);
+        }
+        if !replaced.is_empty() {
+            env.trigger(Moment::Adopts, None, Some(platform.node));
+        }
+        replaced
     }
 }
 

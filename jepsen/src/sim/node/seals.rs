@@ -5,6 +5,7 @@ use super::calls::PendingCall;
 use super::platform::Platform;
 use super::running::Running;
 use crate::sim::event::Packet;
+use crate::sim::faults::Moment;
 use crate::sim::network::Endpoint;
 use understudy_protocol::control::message::{
     Claim, HandOverOutcome, HandOverRequest, HandOverResponse, SealOutcome, SealRequest,
@@ -93,6 +94,12 @@ impl Running {
                 PendingCall::Subscriber { .. } => return,
             };
             let row = self.rows.get(&shard);
+            if row.is_some_and(|row| row.children.is_some()) {
+                let node = Some(platform.node);
+                platform
+                    .env
+                    .trigger(Moment::ParentSealed, Some(shard), node);
+            }
             if complete {
                 let interval = self.control.interval();
                 let offered =

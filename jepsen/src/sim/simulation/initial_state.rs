@@ -32,19 +32,21 @@ impl Simulation {
             ClusterSize {
                 nodes,
                 managers,
-                shards,
+                shards: world.shards_max(),
                 phase_us: faults_us,
             },
         );
         let has_transactions = world.transactions.is_some();
+        let is_single = world.has_one_namespace();
         let layout = ClusterLayout {
+            is_single,
             has_transactions,
             first_shard: ShardId(1),
             shards,
             managers,
             nodes,
         };
-        let mut setup = cluster.commands(has_transactions);
+        let mut setup = cluster.commands(is_single, has_transactions);
         let mut env = Env::new(world, Trace::new(mode));
         for number in 0..shards {
             let shard = ShardId(layout.first_shard.0 + u64::from(number));
@@ -59,7 +61,7 @@ impl Simulation {
             // `Found` founds the cluster, which gives the cluster its id.
             setup.insert(0, Command::Found { cluster });
         }
-        let has_distribution = distribution::is_enabled(seed) && !has_transactions;
+        let has_distribution = distribution::is_enabled(seed) && !is_single;
         let distribution = (has_distribution && !env.world.dense).then(|| {
             // The distribution's shard comes after all others.
             let shard = ShardId(layout.first_shard.0 + u64::from(shards));
@@ -98,7 +100,10 @@ impl Simulation {
             initial_log.extend(upgrade.initial_log());
             plan.faults.extend(upgrade.steps.iter().cloned());
         }
-        if has_transactions {
+        if let Some(growth) = &env.world.growth {
+            plan.faults.extend(growth.steps.iter().cloned());
+        }
+        if is_single {
             // The namespace is created before the leader could raise the level.
             initial_log.extend(log_at_level(FeatureLevel::KNOWN, false));
         }

@@ -26,13 +26,12 @@ use super::managers::Managers;
 use super::network::Endpoint;
 use super::node::Host;
 use super::progress::TrialCalls;
-use super::seed_report::{SeedReport, SeedResult, Statistics};
+use super::seed_report::{Counts, SeedReport, SeedResult, Statistics};
 use super::timeout::{CONVERGE_US, ConvergenceTimeout};
 use super::workload::{Operation, Step};
 use crate::rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ReplicaId, ShardId};
-use understudy_protocol::invariants::TransactionCounts;
 
 /// The time that the cluster gets to start before faults begin.
 pub(super) const START_US: u64 = 2_500_000;
@@ -95,7 +94,7 @@ impl Simulation {
     }
 
     /// Like `run`, and also returns the counts that the released `Statistics` has no fields for.
-    pub(super) fn run_and_count(mut self) -> (SeedReport, TransactionCounts) {
+    pub(super) fn run_and_count(mut self) -> (SeedReport, Counts) {
         self.start();
         let converged = self.run_phases();
         let statistics = Statistics {
@@ -141,7 +140,11 @@ impl Simulation {
             history: self.history,
             near_miss_us: self.env.near_miss_us,
         };
-        (report, self.env.invariants.transaction_counts())
+        let counts = Counts {
+            transactions: self.env.invariants.transaction_counts(),
+            growths: self.env.growths,
+        };
+        (report, counts)
     }
 
     pub(super) fn start(&mut self) {
@@ -206,6 +209,7 @@ impl Simulation {
             self.run_idle(&rest);
         }
         if self.layout.has_transactions
+            && self.layout.shards > 1
             && self.env.world.rest.is_none()
             && self.run_progress_trial()?
         {
@@ -251,6 +255,9 @@ impl Simulation {
             self.switch_future_if_due();
             self.events += 1;
             self.on_event(event);
+            if let Some((parents, layout)) = self.env.switched.take() {
+                self.on_switch(&parents, layout);
+            }
             self.check_clock_setting();
             for trigger in std::mem::take(&mut self.env.triggers) {
                 self.follow_up(trigger);
@@ -303,6 +310,7 @@ impl Simulation {
             self.revoke_lost_stores();
             self.declare_lost_primaries_stopped();
             self.promote_waiting_shards();
+            self.cancel_blocked_growth();
             self.run_until(self.env.now_us() + POLL_US);
             let previous = std::mem::replace(&mut pending, self.pending_reason());
             if let Some(what) = pending.as_ref().filter(|_| pending != previous) {

@@ -85,6 +85,34 @@ impl Branches {
         Ok(true)
     }
 
+    /// Gives a child its parent's records, as `reduce` changes them, and an epoch start at `base` that follows `end`.
+    pub(super) fn inherit(
+        &mut self,
+        parent: ShardId,
+        child: ShardId,
+        (end, base): (LogPosition, LogPosition),
+        reduce: impl Fn(&mut Record),
+    ) {
+        let of_parent = self.records.iter().filter(|(key, _)| key.0 == parent);
+        let mut records = Vec::from_iter(of_parent.map(|(_, it)| it.record.clone()));
+        let last = self.get(parent, end).expect("the parent's log was formed");
+        let encoded = last.encoded.clone();
+        records.push(Record {
+            position: base,
+            previous: end,
+            ..last.record.with_body(Body::EpochStart)
+        });
+        for mut record in records {
+            record.shard = child;
+            reduce(&mut record);
+            // No replica of the child may store these records, so any encoding will do.
+            let (key, encoded) = ((child, record.position), encoded.clone());
+            self.records.insert(key, LoggedRecord { record, encoded });
+        }
+        let policy = self.known_policy(parent);
+        self.policies.extend(policy.map(|it| (child, it)));
+    }
+
     /// Returns the number of expired dedup entries, and the number of conflicts that their expiry caused.
     pub fn expiry_counts(&self) -> (usize, usize) {
         (self.expired_entries, self.may_have_run)

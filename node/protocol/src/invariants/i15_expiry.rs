@@ -84,6 +84,16 @@ impl Expiries {
         Ok(())
     }
 
+    pub(super) fn inherit(&mut self, parent: ShardId, child: ShardId) {
+        if self.shards.contains(&parent) {
+            self.shards.insert(child);
+        }
+        if let Some(lives) = &mut self.lives {
+            let of_parent = lives.clone().into_iter().filter(|(key, _)| key.0 == parent);
+            lives.extend(of_parent.map(|((_, key, at_ms), end_us)| ((child, key, at_ms), end_us)));
+        }
+    }
+
     pub(super) fn end_of_life_us(&self, shard: ShardId, key: &Bytes, at_ms: u64) -> Option<u64> {
         self.lives
             .as_ref()?

@@ -20,6 +20,7 @@
 //!
 //! `shard/primary/transactions/mod.rs` has the argument, and `shard/local/clock.rs` that for the times.
 
+mod growth;
 mod log;
 mod messages;
 mod timeline;

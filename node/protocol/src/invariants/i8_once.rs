@@ -61,6 +61,12 @@ pub(super) fn check_not_run(shard: ShardId, id: RequestId, replicas: &ReplicaSha
 }
 
 impl NeverRun {
+    pub(super) fn inherit(&mut self, parent: ShardId, child: ShardId) {
+        let of_parent = self.0.iter().filter(|it| it.0 == parent);
+        let inherited = Vec::from_iter(of_parent.map(|it| (child, it.1)));
+        self.0.extend(inherited);
+    }
+
     /// Records the guarantee, and checks that no replica that may serve has the request.
     pub(super) fn add(
         &mut self,

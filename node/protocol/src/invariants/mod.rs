@@ -15,6 +15,7 @@ mod i13_convergence;
 mod i14_most_advanced;
 mod i15_expiry;
 mod i16_transactions;
+mod i17_growth;
 mod i1_one_primary;
 mod i2_leases;
 mod i3_versions;
@@ -37,6 +38,7 @@ pub use i2_leases::Holder;
 pub use i6_committed::Commit;
 pub use i13_convergence::{ShardReports, unconverged};
 pub use i16_transactions::TransactionCounts;
+pub use i17_growth::Parent;
 pub use shadow::ReplicaShadow;
 
 use crate::assignment::InSyncSet;
@@ -130,6 +132,9 @@ pub struct Invariants {
     merged: usize,
     /// Shards whose namespace was deleted.
     deleted: BTreeSet<ShardId>,
+    /// Shards that their children have replaced.
+    replaced: BTreeSet<ShardId>,
+    descents: BTreeMap<ShardId, i17_growth::Descent>,
     now_us: u64,
 }
 
@@ -213,6 +218,9 @@ impl Invariants {
     ) -> Checked {
         let shard = batch.shard;
         let shadow = self.copies.entry((shard, replica)).or_default();
+        if shadow.still_awaits_adoption(batch) {
+            return Ok(());
+        }
         let (before, base) = (shadow.position(), shadow.base());
         let promised = shadow
             .meta
@@ -280,7 +288,9 @@ impl Invariants {
 
     /// Checks that a replica that was opened after a process start is at its disk's log position.
     pub fn on_opened(&self, replica: ReplicaId, shard: ShardId, durable: LogPosition) -> Checked {
-        let position = self.position(replica, shard);
+        let shadow = self.copies.get(&(shard, replica));
+        let shadow = shadow.filter(|it| !it.awaits_adoption);
+        let position = shadow.map_or(LogPosition::ZERO, ReplicaShadow::position);
         i12_position::opened_at_disk_position(replica, shard, position, durable)
     }
 
@@ -292,6 +302,9 @@ impl Invariants {
     /// Checks the set of processes that currently hold a lease for the shard.
     pub fn on_holders(&self, shard: ShardId, holders: &[Holder]) -> Checked {
         i2_leases::check_one_holder(shard, holders)?;
+        if let Some(holder) = holders.first() {
+            self.check_not_replaced(holder.process, shard)?;
+        }
         let row = self.rows.get(&shard);
         let primary = row.and_then(|row| Some((row.primary?, row.epoch)));
         i2_leases::holder_is_primary(shard, holders, primary)
@@ -319,6 +332,7 @@ impl Invariants {
         holds: bool,
     ) -> Checked {
         i2_leases::served_inside_its_lease(process, shard, serving, holds)?;
+        self.check_not_replaced(process, shard)?;
         let position = self.position(process.copy(), shard);
         i3_versions::responding_epoch_has_a_record(process, shard, serving, position)
     }
@@ -402,7 +416,11 @@ impl Invariants {
 
     /// Records that a write was acknowledged at `at_us` on the driver's clock.
     pub fn on_acknowledged(&mut self, shard: ShardId, position: LogPosition, at_us: u64) {
-        self.acknowledgements.add(shard, position, at_us);
+        // A bounded read of an old layout must not miss the write either.
+        let parent = |it: &ShardId| Some(self.descents.get(it)?.parent);
+        for shard in std::iter::successors(Some(shard), parent) {
+            self.acknowledgements.add(shard, position, at_us);
+        }
     }
 
     /// Checks the response to a read of `keys`. A bounded-staleness read must include all writes acknowledged up to
@@ -603,6 +621,7 @@ impl Invariants {
             self.committed.extend_to(shard, last, &self.branches)?;
         }
         self.acknowledged.on_row(shard, &row);
+        self.check_descent(shard, &row)?;
         self.committed
             .candidates_have_all(shard, &row, &self.copies)?;
         i7_secondaries::check_base(shard, &row, &self.copies, self.now_us)?;
@@ -691,7 +710,8 @@ impl Invariants {
         shard: ShardId,
         stored: &dyn Stored,
     ) -> Checked {
-        let Some(shadow) = self.copies.get(&(shard, replica)) else {
+        let shadow = self.copies.get(&(shard, replica));
+        let Some(shadow) = shadow.filter(|it| !it.awaits_adoption) else {
             return Ok(());
         };
         i3_versions::check_log(replica, shard, shadow, stored)?;
@@ -708,6 +728,10 @@ impl Invariants {
 
     /// Checks that no acknowledged write of the shard is lost.
     pub fn check_acknowledged(&mut self, shard: ShardId) -> Checked {
+        if self.replaced.contains(&shard) {
+            // I17 follows the writes into the children.
+            return Ok(());
+        }
         let row = self.rows.entry(shard).or_default();
         self.acknowledged
             .all_are_kept(shard, row, &self.copies, &self.branches)

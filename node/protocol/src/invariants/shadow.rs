@@ -13,7 +13,7 @@ use crate::dedup::DedupEntry;
 use crate::object::Object;
 use crate::record::conflict::id_of_unreadable;
 use crate::record::{Body, EncodedRecord, Record};
-use crate::store::{Batch, Generation, Meta, StoreChange, Stored};
+use crate::store::{Batch, Generation, INHERITED, Meta, StoreChange, Stored};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{LogPosition, ReplicaId, RequestId, ShardId};
@@ -35,6 +35,8 @@ pub struct ReplicaShadow {
     pub(super) advanced_us: u64,
     /// The orphans that mark lost records. Each maps the last lost position to the position before the first.
     pub(super) lost: BTreeMap<LogPosition, LogPosition>,
+    /// True while the shadow describes a child's first contents, which the replica has not adopted yet.
+    pub(super) awaits_adoption: bool,
 }
 
 /// The effects of one batch.
@@ -89,6 +91,18 @@ impl ReplicaShadow {
     /// Returns the positions of the records in the orphan log.
     pub fn orphans(&self) -> impl Iterator<Item = LogPosition> + '_ {
         self.orphans.iter().copied()
+    }
+
+    /// Returns true if the batch neither adopts nor drops the contents that await adoption.
+    pub(super) fn still_awaits_adoption(&mut self, batch: &Batch) -> bool {
+        let ends_wait = |change: &StoreChange| match change {
+            StoreChange::PutMeta(meta) => meta.live.generation == INHERITED,
+            change => matches!(change, StoreChange::DropGeneration { .. }),
+        };
+        if self.awaits_adoption && batch.changes.iter().any(ends_wait) {
+            *self = ReplicaShadow::default();
+        }
+        self.awaits_adoption
     }
 
     /// Applies a durable batch to the shadow.

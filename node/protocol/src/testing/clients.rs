@@ -6,7 +6,7 @@ use crate::policy::{
 use crate::shard::effect::{ClientSession, Clients};
 use crate::transaction::Layout;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{ClientId, Revision, ShardId};
+use understudy_proto::{ClientId, ReplicaId, Revision, ShardId};
 
 /// All sessions are open, except those in `ended`.
 #[derive(Clone, Default, Debug)]
@@ -34,6 +34,8 @@ pub struct KnownClients {
     pub layout: Option<Layout>,
     /// Whether the namespace of `layout` allows transactions across shards.
     pub transactions: bool,
+    /// The stores that have each child's first contents.
+    pub heirs: BTreeMap<ShardId, BTreeSet<ReplicaId>>,
 }
 
 impl Clients for KnownClients {
@@ -89,6 +91,10 @@ impl Clients for KnownClients {
 
     fn has_transactions(&self, shard: ShardId) -> bool {
         self.transactions && self.layout(shard).is_some()
+    }
+
+    fn is_heir(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        (self.heirs.get(&shard)).is_some_and(|heirs| heirs.contains(&replica))
     }
 
     fn is_distribution(&self, shard: ShardId) -> bool {

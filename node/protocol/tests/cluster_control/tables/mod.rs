@@ -15,6 +15,7 @@ mod access;
 mod features;
 mod forced;
 mod full;
+mod growth;
 mod harness;
 mod in_sync;
 mod late;
