@@ -397,6 +397,7 @@ impl Replica {
     /// Deletes the replica, as the managers allowed at `revision`. Does nothing if a newer assignment lists the
     /// replica, if it still has orphans to submit, if it is primary, or if a child has yet to adopt its data.
     fn on_delete(&mut self, context: &Context<'_>, revision: Revision, out: &mut Vec<Effect>) {
+        self.local.drop_orphans_if_deleted(context, out);
         let me = self.local.id();
         let assignment = self.local.try_assignment();
         let listed_since = assignment

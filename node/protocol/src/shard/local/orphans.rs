@@ -76,6 +76,19 @@ impl LocalReplica {
         self.orphans_batch = self.persist(settled.into_iter().map(drop).collect(), out);
     }
 
+    /// Drops a page of the orphans of a deleted shard, which no primary can reconcile. A namespace grows only when no cut is
+    /// open, so a parent has orphans only on a store that was declared lost.
+    pub fn drop_orphans_if_deleted(&mut self, context: &Context<'_>, out: &mut Vec<Effect>) {
+        let is_deleted = self.try_assignment().is_some_and(|it| it.is_deleted());
+        if !is_deleted || self.orphans == 0 || !self.is_orphan_log_flushed() {
+            return;
+        }
+        if let Ok(page) = context.stored.orphans(self.shard, None, SUBMIT_BYTES_MAX) {
+            let positions = page.items.iter().map(|it| it.record.position);
+            self.drop_orphans(positions.collect(), out);
+        }
+    }
+
     /// Whether the orphan log already has this record. A record can be orphaned, return with another branch, and be
     /// orphaned again.
     pub(super) fn is_orphan(
