@@ -32,7 +32,7 @@ const PLANS_FROM_SEVERAL_SHARDS: usize = 3;
 const CALM_PERMILLE: u32 = 500;
 /// The share of the worlds in which faults follow the steps of a growth.
 const AIMED_PERMILLE: u32 = 800;
-const CANCEL_PERMILLE: u32 = 200;
+const CANCEL_PERMILLE: u32 = 120;
 const FAULTS_US_MAX: u64 = 10_000_000;
 
 #[derive(Clone, Debug)]
@@ -41,6 +41,8 @@ pub struct Growth {
     pub shards: &'static [u32],
     /// The operator's commands.
     pub steps: Vec<Fault>,
+    /// If set, a growth also begins this long before a node breaks for good, all nodes stop, or the managers are lost.
+    lead_us: Option<u64>,
 }
 
 /// The numbers of the events that growths have reached.
@@ -120,7 +122,12 @@ impl Growth {
                 steps.push(step(at_us + rng.below(800_000), FaultKind::CancelGrowth));
             }
         }
-        world.growth = Some(Growth { shards, steps });
+        let lead_us = rng.permille(800).then(|| rng.below(500_000));
+        world.growth = Some(Growth {
+            shards,
+            steps,
+            lead_us,
+        });
     }
 }
 
@@ -142,6 +149,16 @@ impl Simulation {
             };
             self.managers.command(Command::Grow(step), &mut self.env);
         }
+    }
+
+    /// Runs until `until_us`. A growth may begin shortly before that time, so that the next phase interrupts it.
+    pub(super) fn run_into_growth(&mut self, until_us: u64) {
+        let growth = self.env.world.growth.as_ref();
+        if let Some(lead_us) = growth.and_then(|it| it.lead_us) {
+            self.run_until(until_us.saturating_sub(lead_us));
+            self.grow();
+        }
+        self.run_until(until_us);
     }
 
     pub(super) fn cancel_growth(&mut self) {

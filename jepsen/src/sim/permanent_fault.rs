@@ -91,7 +91,7 @@ impl Lasting {
 impl Simulation {
     /// Breaks one node permanently, and checks that the other nodes keep serving.
     pub(super) fn run_with_broken_node(&mut self, lasting: &Lasting) -> Result<(), String> {
-        self.run_until(self.env.now_us() + lasting.after_us);
+        self.run_into_growth(self.env.now_us() + lasting.after_us);
         let Some(node) = self.pick_node(lasting.whose) else {
             return Ok(());
         };

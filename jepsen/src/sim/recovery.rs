@@ -54,7 +54,7 @@ impl Simulation {
     /// Loses and recovers the managers if the world says so. Returns the tables of the former managers.
     pub(super) fn replace_managers(&mut self, former: &FormerManagers) -> Result<Tables, String> {
         self.wake_clients();
-        self.run_until(self.env.now_us() + WORK_US);
+        self.run_into_growth(self.env.now_us() + WORK_US);
         let saved = self.managers.tables_at(former.log_permille, &mut self.env);
         let Some(recovery) = &former.recovery else {
             return Ok(saved);

@@ -36,7 +36,7 @@ impl StopAll {
 impl Simulation {
     pub(super) fn stop_all(&mut self, stop: &StopAll) {
         self.wake_clients();
-        self.run_until(self.env.now_us() + WORK_US);
+        self.run_into_growth(self.env.now_us() + WORK_US);
         self.env.note(format_args!("EVERYTHING STOPS"));
         self.disturbances.disturb_all(self.env.now_us() + EXIT_US);
         let mut rng = SeededRng::new(self.env.seed, Purpose::Stops, 0);

@@ -227,7 +227,7 @@ mutants! {
     // ---- Faults of a namespace that grows.
     /// The leader switches to the children without waiting for the seals of the parent's secondaries (I17).
     GrowWithoutSeal = "grow-without-seal";
-    /// The copy into the children leaves out the dedup entries (I8).
+    /// The copy into the children leaves out the dedup entries (I17).
     SplitDropsDedup = "split-drops-dedup";
     /// A replica reports final children before they are durable (I17).
     SwitchBeforeDurable = "switch-before-durable";

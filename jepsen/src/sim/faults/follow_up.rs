@@ -184,8 +184,8 @@ impl FollowUps {
             let mut reaction = Reaction::draw(rng, after, hit_chances);
             reaction.waits_us = *rng.pick(&[1, 3_000, 30_000, 150_000, 300_000]);
             reaction.lasts_us = *rng.pick(&[30_000, 300_000, 1_500_000, 3_000_000]);
-            for blow in [Blow::PowerCut, Blow::CancelGrowth] {
-                reaction.blows.extend(rng.permille(120).then_some(blow));
+            for (blow, chance) in [(Blow::PowerCut, 150), (Blow::CancelGrowth, 70)] {
+                reaction.blows.extend(rng.permille(chance).then_some(blow));
             }
             all.reactions
                 .extend(rng.permille(share).then_some(reaction));

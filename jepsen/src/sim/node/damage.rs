@@ -48,6 +48,11 @@ impl Damage {
             .retain(|shard, _| !self.detected.contains_key(shard));
     }
 
+    /// Cancels the failures of a replica whose shard is gone. No later read would make it fail and use them up.
+    pub fn cancel(&mut self, shard: ShardId) {
+        self.scheduled.remove(&shard);
+    }
+
     /// Falsifies the replica's log checksum, so that its primary makes it receive a snapshot.
     pub fn corrupt_checksum(&mut self, shard: ShardId) {
         self.differing.insert(shard);

@@ -14,6 +14,8 @@ use understudy_protocol::testing::MemoryStore;
 
 use crate::sim::env::Env;
 
+const PARTIAL_PERMILLE: u32 = 400;
+
 #[derive(Debug)]
 pub struct Disk {
     pub store: MemoryStore,
@@ -65,15 +67,20 @@ impl Disk {
         self.store.feature_level = self.store.feature_level.max(level);
     }
 
-    /// Starts a sync of all unsynced batches. Returns its duration and the number of batches.
-    pub fn begin_sync(&mut self) -> Option<(u64, usize)> {
+    /// Starts a sync of all unsynced batches, or sometimes only of the oldest ones if it `may_be_partial`. Returns its duration
+    /// and the number of batches.
+    pub fn begin_sync(&mut self, may_be_partial: bool) -> Option<(u64, usize)> {
         if self.syncing || self.hung > 0 || self.unsynced.is_empty() {
             return None;
         }
         self.syncing = true;
         let longest_us = self.sync_max_us.max(self.slow_us);
         let duration_us = self.rng.between(self.sync_min_us, longest_us);
-        Some((duration_us, self.unsynced.len()))
+        let mut batches = self.unsynced.len();
+        if may_be_partial && self.rng.permille(PARTIAL_PERMILLE) {
+            batches -= self.rng.index(batches.min(3));
+        }
+        Some((duration_us, batches))
     }
 
     /// Completes a sync and returns the batches that became durable. If the disk hangs, the sync has no effect.

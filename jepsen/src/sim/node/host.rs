@@ -232,7 +232,9 @@ impl Host {
 
     /// Runs after each event: starts one sync for all writes, and restarts a process that has to exit.
     fn after_event(&mut self, env: &mut Env) {
-        if let Some((delay, batches)) = self.disk.begin_sync() {
+        // A seal writes the promise and the children in two batches of one step, which a real store may sync separately.
+        let may_be_partial = env.world.growth.is_some();
+        if let Some((delay, batches)) = self.disk.begin_sync(may_be_partial) {
             self.after(delay, NodeEvent::Synced { batches }, env);
         }
         if self.process.as_ref().is_some_and(Process::must_exit) {

@@ -416,6 +416,7 @@ impl Running {
         let replaced = Vec::from_iter(env.splits.range(..layout.first).map(|(shard, _)| *shard));
         for shard in &replaced {
             self.rows.remove(shard);
+            self.damage.cancel(*shard);
             clients.heirs.remove(shard);
         }
         if !replaced.is_empty() {

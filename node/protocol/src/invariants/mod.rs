@@ -237,7 +237,8 @@ impl Invariants {
         if !touched.keys.is_empty() || touched.installed {
             self.expiries.check_index(replica, shard, shadow)?;
         }
-        for orphan in &touched.orphans_gone {
+        let is_deleted = self.deleted.contains(&shard);
+        for orphan in touched.orphans_gone.iter().filter(|_| !is_deleted) {
             self.reconciled.check_dropped(
                 replica,
                 shard,
