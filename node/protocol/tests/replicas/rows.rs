@@ -11,7 +11,7 @@ use understudy_protocol::replicas::Notice;
 use understudy_protocol::request::{Op, Request};
 use understudy_protocol::shard::effect::{self, Caller, Input};
 use understudy_protocol::shard::message::{Branch, BranchMode, Message};
-use understudy_protocol::store::StoreError;
+use understudy_protocol::store::{Batch, NO_GENERATION, StoreChange, StoreError};
 use understudy_protocol::time::{Duration, Instant};
 
 #[test]
@@ -130,6 +130,41 @@ fn replicas_of_a_deleted_shard_are_released() {
     assert_eq!(primary.reported(), vec![false]);
     assert_eq!(primary.store.shards().unwrap(), vec![]);
     assert!(primary.copies.get(SHARD).is_none());
+}
+
+/// A store that was declared lost returns after its namespace has grown, so no primary can reconcile its orphans.
+#[test]
+fn replica_of_a_deleted_shard_is_deleted_despite_its_orphans() {
+    let me = process(1, 1);
+    let mut old = Process::new(me);
+    old.assign(assignment(1, 1, me, &[]));
+    old.write(SHARD, 1, vec![put(1)]);
+    let record = old.store.open_shard(SHARD).unwrap().last.unwrap();
+    let changes = vec![StoreChange::MoveToOrphans {
+        generation: NO_GENERATION,
+        record,
+        epoch_starts: vec![LogPosition::new(1, 1)],
+    }];
+    let (shard, number) = (SHARD, 1);
+    let batch = Batch {
+        shard,
+        number,
+        changes,
+    };
+    old.store.write(batch).unwrap();
+    old.store.sync();
+
+    let mut returned = Process::new(process(1, 2));
+    returned.store = old.store;
+    let saved = returned.store.open_shard(SHARD).unwrap();
+    returned.copies.open(SHARD, saved, returned.now);
+    let revision = Revision(2);
+    returned.step(Input::Delete { revision });
+    assert_eq!(returned.reported(), vec![true], "the shard may still exist");
+    returned.assign(Assignment::for_deleted(revision));
+    returned.step(Input::Delete { revision });
+    assert_eq!(returned.reported(), vec![false]);
+    assert_eq!(returned.store.shards().unwrap(), vec![]);
 }
 
 /// The process restarted, and follows a manager that has been partitioned since before the shard was placed.
