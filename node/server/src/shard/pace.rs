@@ -18,6 +18,8 @@ use understudy_store::storage::Database;
 
 /// The most that all primaries of a node cache of their logs, however much memory it has.
 const CACHED_LOGS_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// The rate at which all replicas of a node together copy into their children. Without it, each would take a chunk on every tick.
+const SPLIT_BYTES_PER_SECOND: u64 = 32 * 1024 * 1024;
 
 thread_local! {
     /// A limit for the whole node would let the shards of one data thread use the share of all threads.
@@ -27,6 +29,8 @@ thread_local! {
 /// The node's budgets, across all its shards.
 pub struct NodePace {
     snapshot_rate: Mutex<SnapshotPace>,
+    /// The time of the next chunk of a copy into children. Unused time is not saved up, so the chunks never come in a burst.
+    next_split: AtomicU64,
     /// The approximate time of the last read or write, on any data thread.
     last_request: AtomicU64,
     peers: Arc<Peers>,
@@ -50,6 +54,7 @@ impl NodePace {
         let copies = Mutex::new(SnapshotPace::new(bytes_per_second, clock::now()));
         NodePace {
             snapshot_rate: copies,
+            next_split: AtomicU64::new(0),
             last_request: AtomicU64::new(0),
             peers,
             database,
@@ -90,6 +95,17 @@ impl Pace for NodePace {
 
     fn on_chunk_sent(&self, bytes: u64, now: Instant) {
         self.snapshot_rate.lock().spend(bytes, now);
+    }
+
+    fn may_split_chunk(&self, now: Instant) -> bool {
+        now.0 >= self.next_split.load(Relaxed) && self.may_send_chunk(now)
+    }
+
+    fn on_chunk_split(&self, bytes: u64, now: Instant) {
+        let micros = bytes * 1_000_000 / SPLIT_BYTES_PER_SECOND;
+        self.next_split.fetch_max(now.0, Relaxed);
+        self.next_split.fetch_add(micros, Relaxed);
+        self.on_chunk_sent(bytes, now);
     }
 
     fn book_expiries(&self, objects: usize, now: Instant) -> Instant {

@@ -63,6 +63,16 @@ pub trait Pace {
     /// Charges a chunk of about `bytes` to the rate limit.
     fn on_chunk_sent(&self, bytes: u64, now: Instant);
 
+    /// Whether the rate limits allow another chunk of a copy into a shard's children now.
+    fn may_split_chunk(&self, now: Instant) -> bool {
+        self.may_send_chunk(now)
+    }
+
+    /// Charges such a chunk to the rate limits.
+    fn on_chunk_split(&self, bytes: u64, now: Instant) {
+        self.on_chunk_sent(bytes, now);
+    }
+
     /// Books the deletion of this many expired objects with the rate limit. Returns the time from which it may run.
     fn book_expiries(&self, objects: usize, now: Instant) -> Instant {
         let _ = objects;

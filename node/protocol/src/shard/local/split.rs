@@ -256,7 +256,7 @@ impl LocalReplica {
         let Some(splitting) = splitting.filter(|it| is_due && it.batch <= persisted) else {
             return Ok(());
         };
-        if context.pace.is_writer_full() || !context.pace.may_send_chunk(context.now) {
+        if context.pace.is_writer_full() || !context.pace.may_split_chunk(context.now) {
             return Ok(());
         }
         let (stored, overlay) = (context.stored, &self.live.overlay);
@@ -295,7 +295,7 @@ impl LocalReplica {
             }
             Phase::Copied | Phase::Sealed { .. } => return Ok(()),
         };
-        context.pace.on_chunk_sent(bytes as u64, context.now);
+        context.pace.on_chunk_split(bytes as u64, context.now);
         splitting.batch = self.batches.next();
         self.persist(Vec::new(), out);
         Ok(())
