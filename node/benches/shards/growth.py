@@ -1,7 +1,7 @@
 """Measures how long a namespace takes to grow from one shard, and how much that delays puts.
 
-HTTP clients put at a fixed rate, and never retry. A latency counts from the time at which the put was due.
-The exit status is 1 if a put failed.
+HTTP clients put at a fixed rate, and never retry. The percentiles count from the time at which a put
+was due, and the longest put from the time at which it was sent. The exit status is 1 if a put failed.
 """
 
 import argparse
@@ -31,12 +31,9 @@ AFTERMATH_SECONDS = 2
 @dataclass
 class Put:
     due: float
+    sent: float
     ended: float
     error: str
-
-    @property
-    def ms(self) -> float:
-        return (self.ended - self.due) * 1_000
 
 
 def run_client(cluster: Cluster, number: int, rate: int, stop: threading.Event) -> list[Put]:
@@ -47,6 +44,7 @@ def run_client(cluster: Cluster, number: int, rate: int, stop: threading.Event) 
     while not stop.wait(due - time.monotonic()):
         body = json.dumps({"value": base64.b64encode(rng.randbytes(VALUE_BYTES * 3 // 4)).decode()})
         path = f"/v1/bench/objects/{rng.choice(keys)}"
+        sent = time.monotonic()
         try:
             connection.request("PUT", path, body.encode(), {"Content-Type": "application/json"})
             response = connection.getresponse()
@@ -55,7 +53,7 @@ def run_client(cluster: Cluster, number: int, rate: int, stop: threading.Event) 
         except (OSError, http.client.HTTPException) as failure:
             connection.close()
             error = repr(failure)
-        puts.append(Put(due, time.monotonic(), error))
+        puts.append(Put(due, sent, time.monotonic(), error))
         due += CLIENTS / rate
     return puts
 
@@ -67,7 +65,7 @@ def disk_mb(cluster: Cluster) -> int:
 
 
 def percentiles(puts: list[Put]) -> str:
-    times = sorted(put.ms for put in puts)
+    times = sorted((put.ended - put.due) * 1_000 for put in puts)
     if not times:
         return "no puts"
     p50, p99 = (times[math.ceil(share * len(times)) - 1] for share in (0.5, 0.99))
@@ -76,12 +74,13 @@ def percentiles(puts: list[Put]) -> str:
 
 def report(puts: list[Put], began: float, ended: float) -> None:
     before = [put for put in puts if began - BASELINE_SECONDS <= put.due and put.ended < began]
-    during = [put for put in puts if began <= put.ended and put.due < ended + AFTERMATH_SECONDS]
-    after = [put for put in puts if ended + AFTERMATH_SECONDS <= put.due]
-    longest = max(during, key=lambda put: put.ms)
-    others = [put for put in during if put.ended < longest.due or longest.ended < put.due]
+    during = [put for put in puts if began <= put.ended and put.sent < ended + AFTERMATH_SECONDS]
+    after = [put for put in puts if ended + AFTERMATH_SECONDS <= put.sent]
+    longest = max(during, key=lambda put: put.ended - put.sent)
+    pause_ms = (longest.ended - longest.sent) * 1_000
+    others = [put for put in during if put.ended < longest.sent or longest.ended < put.due]
     print(f"growth             {ended - began:.1f} s")
-    print(f"longest put        {longest.ms:.0f} ms, due {longest.due - began:.1f} s after the growth began")
+    print(f"longest put        {pause_ms:.0f} ms, sent {longest.sent - began:.1f} s after the growth began")
     print(f"puts before        {percentiles(before)}")
     print(f"other puts during  {percentiles(others)}")
     print(f"puts after         {percentiles(after)}")
@@ -108,8 +107,8 @@ def measure(cluster: Cluster, args: argparse.Namespace) -> None:
                     disk.append(disk_mb(cluster))
 
             sampler = pool.submit(sample_disk)
-            grow = f"namespace alter bench --shards {args.shards} --separate-keys --wait"
-            cluster.run(grow, timeout=timeout)
+            grow = f"namespace alter bench --shards {args.shards} --separate-keys --wait {timeout}"
+            cluster.run(grow, timeout=timeout + 10)
             ended = time.monotonic()
             time.sleep(AFTERMATH_SECONDS + args.settle)
         finally:
