@@ -49,6 +49,11 @@ impl Namespace {
         self.cache.get(deadline).await
     }
 
+    /// Looks the route up again, and returns it.
+    pub async fn look_up_route(&self) -> Result<Arc<Route>, Error> {
+        self.cache.look_up(None).await
+    }
+
     /// Returns this session's token for a shard: the newest log position that a response has reported.
     pub fn token(&self, shard: u32) -> LogPosition {
         self.tokens.get(shard)

@@ -217,17 +217,9 @@ impl Simulation {
         let is_left = |shard: &ShardId| {
             self.env.splits.contains_key(shard) || self.env.invariants.row(*shard).is_none()
         };
-        // After a recovery of the managers, the ids of old shards are unknown, and only the operator deletes their replicas.
-        let is_unknown = |shard: &ShardId| {
-            self.env.splits.contains_key(shard) && !self.managers.tables().shard_is_deleted(*shard)
-        };
         self.hosts.iter().find_map(|host| {
             let store = &host.disk.store;
-            let shards = store.shards().unwrap_or_default();
-            if shards.iter().any(is_unknown) {
-                return None;
-            }
-            let shards = shards.into_iter();
+            let shards = store.shards().unwrap_or_default().into_iter();
             let shard = shards
                 .filter(is_left)
                 .chain(store.marked_children())

@@ -120,7 +120,7 @@ impl Recovery {
 
     async fn compute(
         dir: DataDir,
-        lost: LostManager,
+        mut lost: LostManager,
         options: &RecoveryOptions,
         fence: Option<u64>,
     ) -> Result<Recovery, RoleError> {
@@ -161,6 +161,9 @@ impl Recovery {
         if source.is_none() {
             check_not_rolled_back(&lost.tables, &lost.terms, &inventories)
                 .map_err(RoleError::Failed)?;
+        }
+        for tables in inventories.iter().flat_map(|it| &it.tables) {
+            lost.on_leader_seen(tables.led.term);
         }
         let id = new_id(options.id, &lost, &inventories)?;
         let previous = lost.managers.get(&lost.id).cloned().unwrap_or_default();

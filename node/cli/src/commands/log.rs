@@ -60,7 +60,13 @@ pub async fn run(args: Args) -> CommandResult {
     let prefix = prefix.map(|text| args.encoding.decode("the prefix", text));
     let prefix = prefix.transpose()?;
     let context = args.client.connect().await?;
-    let shard = args.shard(&context).await?;
+    let route = context.namespace().route().await;
+    let shards = route.map_err(|error| read_error(&error))?.shard_count();
+    let by_key = args
+        .key
+        .as_ref()
+        .map(|key| shard_index(key.as_bytes(), shards));
+    let shard = by_key.or(args.shard).unwrap_or_default();
     let mut log = context.namespace().request_log(shard);
     if let Some(version) = args.from {
         log = log.from_version(version);
@@ -93,6 +99,9 @@ pub async fn run(args: Args) -> CommandResult {
             event = log.next() => event.map_err(|error| read_error(&error))?,
             () = reader.closed() => break,
         };
+        if matches!(event, Some(LogEvent::Gap { .. })) {
+            check_shards(&context, shards).await?;
+        }
         match event {
             None => break,
             Some(LogEvent::Progress { .. }) => started = true,
@@ -137,13 +146,16 @@ fn read_error(error: &Error) -> CommandError {
     }
 }
 
-impl Args {
-    async fn shard(&self, context: &Context) -> Result<u32, CommandError> {
-        let Some(key) = &self.key else {
-            return Ok(self.shard.unwrap_or_default());
-        };
-        let route = context.namespace().route().await;
-        let route = route.map_err(|error| CommandError::of("finding the shard", &error))?;
-        Ok(shard_index(key.as_bytes(), route.shard_count().max(1)))
+/// Fails if the namespace has grown, because the shard's index then stands for a part of its former keys.
+async fn check_shards(context: &Context, shards: u32) -> Result<(), CommandError> {
+    let route = context.namespace().look_up_route().await;
+    match route.map_err(|error| read_error(&error))?.shard_count() {
+        now if now > shards => Err(CommandError::new(
+            Exit::Failed,
+            "the log has ended",
+            format!("the namespace has grown from {shards} to {now} shards"),
+            "run the command again with --key, or for each of the new shards",
+        )),
+        _ => Ok(()),
     }
 }

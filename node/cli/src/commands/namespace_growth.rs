@@ -155,8 +155,18 @@ async fn check_disks(
         cluster.sizes_with(&address, request.clone()).await
     })
     .await;
-    if responses.is_empty() {
-        note!("the free disk space was not checked, because no node reported it");
+    if nodes.is_empty() {
+        note!(
+            "the free disk space was not checked, because the nodes cannot be listed; that needs the grant `read --cluster`"
+        );
+    }
+    for node in nodes.iter().filter(|it| it.state != "removed") {
+        if !responses.iter().any(|(id, _)| *id == node.node) {
+            let node = member_name::node(node.node, &node.name);
+            note!(
+                "{node} has not reported its free disk space; while it is down, the switch may wait for it"
+            );
+        }
     }
     responses.sort_by_key(|(id, _)| *id);
     for (id, sizes) in responses {

@@ -149,6 +149,12 @@ impl LostManager {
         failure.is_some_and(|failure| failure.reason == Reason::FieldInvalid)
     }
 
+    /// Makes the new manager's term exceed that of a leader that a node has seen. Repeated recoveries raise the term faster
+    /// than the time rises.
+    pub fn on_leader_seen(&mut self, term: u64) {
+        self.term = self.term.max(term);
+    }
+
     /// Writes a data directory in which manager `id` is the only member of the group.
     pub async fn write_new(
         &self,

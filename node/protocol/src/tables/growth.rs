@@ -35,6 +35,7 @@ pub struct Growth {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EarlierLayout {
     pub id: NamespaceId,
+    pub first_shard: ShardId,
     pub shards: u32,
     /// The first epoch of shard 0 in the next layout. All epochs of this layout are lower.
     pub next_epoch: Epoch,
@@ -153,6 +154,14 @@ impl Tables {
 }
 
 impl Naming {
+    /// Whether a growth has replaced the shard. That is certain even after a recovery of the managers.
+    pub(super) fn is_replaced(&self, shard: ShardId) -> bool {
+        let mut earlier = self.namespaces.values().flat_map(|it| &it.earlier);
+        earlier.any(|it| {
+            (it.first_shard.0..it.first_shard.0 + u64::from(it.shards)).contains(&shard.0)
+        })
+    }
+
     /// Cancels all growths. After a recovery of the managers their ids count as unknown, and could never be deleted.
     pub(super) fn cancel_growths(&mut self) {
         for namespace in self.namespaces.values_mut() {

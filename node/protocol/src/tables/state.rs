@@ -117,10 +117,11 @@ impl Tables {
         &self.naming.shards
     }
 
-    /// Whether the shard existed and its namespace was deleted, so that its replicas may be deleted.
+    /// Whether the shard existed and its namespace was deleted or has grown, so that its replicas may be deleted.
     pub fn shard_is_deleted(&self, shard: ShardId) -> bool {
         let mut unknown = self.naming.unknown.iter();
-        !unknown.any(|(first, last)| (*first..=*last).contains(&shard))
+        let is_unknown = unknown.any(|(first, last)| (*first..=*last).contains(&shard));
+        (!is_unknown || self.naming.is_replaced(shard))
             && shard <= self.naming.last_shard
             && shard > ShardId::ZERO
             && !self

@@ -99,6 +99,12 @@ async fn a_watch_gets_gaps_and_a_mirror_stays_exact() {
     let mut scanned = scan.next_page().await.unwrap().unwrap().objects;
     let resumed = (shop.mirror("").after(stored), copy.clone());
 
+    let args = ["log", "--key", "old/1", "--follow", "-n", "shop"];
+    let mut log = crate::run_cli::command(&cluster.endpoints().join(","), &args);
+    let mut log =
+        crate::running::Running(log.stdout(std::process::Stdio::piped()).spawn().unwrap());
+    std::io::Read::read_exact(log.0.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+
     run(
         &cluster,
         "namespace alter shop --shards 4 --separate-keys",
@@ -127,6 +133,11 @@ async fn a_watch_gets_gaps_and_a_mirror_stays_exact() {
         }
     };
     tokio::time::timeout(TIMEOUT, checked).await.unwrap();
+    let polling = Polling::every_ms(50, TIMEOUT);
+    while log.0.try_wait().unwrap().is_none() {
+        pause!(polling, "`log --follow` ends");
+    }
+    assert_eq!(log.0.wait().unwrap().code(), Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -55,12 +55,14 @@ async fn a_new_manager_continues_alone_with_all_that_the_directory_has() {
     group.stop(TIMEOUT).await;
     drop(group);
 
-    let lost = LostManager::read(old.path(), 1).await.unwrap();
+    let mut lost = LostManager::read(old.path(), 1).await.unwrap();
     assert_eq!(lost.managers.keys().copied().collect::<Vec<_>>(), [1]);
     assert!(lost.tables.binding("a").is_some());
     let there = node_at("127.0.0.1:2");
     let now = 1_795_365_000_000;
     let recovered = recover(lost.tables.clone(), &[], MANAGER_BINDINGS, now).unwrap();
+    let seen = now + 3_000_000;
+    lost.on_leader_seen(seen);
     lost.write_new(new.path(), 4, &there, &recovered.tables)
         .await
         .unwrap();
@@ -74,8 +76,8 @@ async fn a_new_manager_continues_alone_with_all_that_the_directory_has() {
             .await
             .unwrap();
         assert!(has(&group, "a").await);
-        // The term is above those of earlier recoveries from the same directory.
-        assert!(group.acknowledged().await.unwrap() > term + now);
+        // The term is above those of earlier recoveries from the same directory, and above those that nodes have seen.
+        assert!(group.acknowledged().await.unwrap() > term + seen);
         let members: Vec<u64> = group.managers().iter().map(|manager| manager.id).collect();
         assert_eq!(members, [4]);
         commit(&group, bind(sequence, "b", "x")).await;

@@ -106,6 +106,7 @@ impl Tables {
         };
         new.earlier.push(EarlierLayout {
             id,
+            first_shard: old.first_shard,
             shards: old.shards,
             next_epoch,
             ended_ms: self.clock_ms(),

@@ -87,7 +87,9 @@ impl Tables {
             rows.push((*id, row));
         }
         self.naming.shards.extend(rows);
-        replicas.retain(|_, held| held.values().any(|it| it.present));
+        replicas.retain(|shard, held| {
+            held.values().any(|it| it.present) && !self.naming.is_replaced(*shard)
+        });
         let unknown = replicas.iter().map(|(shard, held)| UnknownShard {
             shard: *shard,
             copies: held.iter().map(replica_report).collect(),

@@ -118,6 +118,13 @@ fn the_switch_replaces_the_namespace_and_its_rows() {
         assert!(!new.is_epoch_of_sibling(index, Epoch(1)));
     }
     assert_eq!(Tables::decode(&tables.encode()).as_ref(), Ok(tables));
+    let recovered = understudy_protocol::tables::recovery::recover(
+        tables.clone(),
+        &[],
+        "m/",
+        1_800_000_000_000,
+    );
+    assert!(recovered.unwrap().tables.shard_is_deleted(shard));
     assert_refused(&mut harness, command, "not growing");
     assert_refused(&mut harness, cancel(None), "no growth to cancel");
 }
