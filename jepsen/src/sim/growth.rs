@@ -8,6 +8,7 @@ use super::world::World;
 use crate::rng::SeededRng;
 use std::ops::AddAssign;
 use understudy_proto::{ReplicaId, ShardId};
+use understudy_protocol::control::message::SplitStage;
 use understudy_protocol::invariants::Parent;
 use understudy_protocol::store::{INHERITED, Stored};
 use understudy_protocol::tables::{Command, GrowthStep, Namespace};
@@ -206,6 +207,17 @@ impl Simulation {
             self.env.growths.with_transactions += u64::from(has_transactions);
         }
         self.env.trigger(Moment::Switched, None, None);
+    }
+
+    /// Whether a replica still copies its contents. With tiny chunks and a slow disk, that outlasts the time limit for
+    /// convergence. A copy that never ends fails at the event limit.
+    pub(super) fn is_copying_to_children(&self) -> bool {
+        let mut processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
+        processes.any(|process| {
+            let report = |shard| process.replica(shard)?.split_report();
+            let mut reports = self.all_shards().filter_map(report);
+            reports.any(|it| it.stage == SplitStage::Copying)
+        })
     }
 
     /// Reports a growth that has not ended, or data that it has left behind (I13).

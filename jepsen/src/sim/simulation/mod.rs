@@ -320,7 +320,10 @@ impl Simulation {
                 return Ok(());
             }
             if timeout.poll_expired(self) {
-                break;
+                if !self.is_copying_to_children() {
+                    break;
+                }
+                timeout = ConvergenceTimeout::new(self.env.now_us());
             }
         }
         match pending {
