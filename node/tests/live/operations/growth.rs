@@ -218,7 +218,7 @@ async fn a_backup_has_a_namespace_that_grows_meanwhile_and_its_chain_continues()
         "--since",
         &first,
         "--bytes-per-second",
-        "1000000",
+        "1048576",
     ];
     let mut backup = crate::run_cli::command(&cluster.endpoints().join(","), &args);
     let backup = std::thread::spawn(move || crate::run_cli::run(&mut backup, b""));
