@@ -184,28 +184,38 @@ impl Cluster {
         name: &str,
         policy: v1::NamespacePolicy,
     ) -> Result<v1::NamespaceInfo, Error> {
+        self.alter(name, policy, None).await
+    }
+
+    /// Starts, checks or cancels the multiplication of a namespace's shards. The growth is over once the namespace is listed
+    /// without `growth`.
+    pub async fn grow_namespace(
+        &self,
+        name: &str,
+        request: v1::GrowNamespaceRequest,
+    ) -> Result<v1::NamespaceInfo, Error> {
+        let policy = v1::NamespacePolicy {
+            shards: request.shards,
+            ..v1::NamespacePolicy::default()
+        };
+        self.alter(name, policy, Some(request)).await
+    }
+
+    async fn alter(
+        &self,
+        name: &str,
+        policy: v1::NamespacePolicy,
+        grow: Option<v1::GrowNamespaceRequest>,
+    ) -> Result<v1::NamespaceInfo, Error> {
         check::name("name", name).map_err(Error::Invalid)?;
         let id = self.session.next_request_id();
         let request = v1::AlterNamespaceRequest {
             request_id: Some(wire_request_id(id)),
             name: name.to_string(),
             policy: Some(policy),
+            grow,
         };
         let response = rpc!(self, Idempotent::WithId(id), alter_namespace, request).await;
-        self.session.settle(id, &response);
-        response
-    }
-
-    /// Starts, checks or cancels the multiplication of a namespace's shards. The request's id is filled in. The growth is
-    /// over once the namespace is listed without `growth`.
-    pub async fn grow_namespace(
-        &self,
-        mut request: v1::GrowNamespaceRequest,
-    ) -> Result<v1::NamespaceInfo, Error> {
-        check::name("name", &request.name).map_err(Error::Invalid)?;
-        let id = self.session.next_request_id();
-        request.request_id = Some(wire_request_id(id));
-        let response = rpc!(self, Idempotent::WithId(id), grow_namespace, request).await;
         self.session.settle(id, &response);
         response
     }

@@ -71,12 +71,11 @@ impl Understudy {
     async fn grow_to(&self, shards: u32, until: Instant) -> anyhow::Result<()> {
         let cluster = self.admin_client()?.cluster();
         let request = GrowNamespaceRequest {
-            name: self.namespace().to_string(),
             shards,
             separate_keys: !self.allows_transactions(),
             ..GrowNamespaceRequest::default()
         };
-        while let Err(error) = cluster.grow_namespace(request.clone()).await {
+        while let Err(error) = cluster.grow_namespace(self.namespace(), request).await {
             let is_transient =
                 matches!(error, Error::OutcomeUnknown { .. } | Error::Unavailable(_));
             ensure!(is_transient && Instant::now() < until, error);

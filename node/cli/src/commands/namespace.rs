@@ -33,7 +33,7 @@ enum Verb {
     Create {
         /// The namespace's name
         name: String,
-        /// The number of shards, which `namespace alter --shards` can multiply later [default: 16]
+        /// The number of shards, which can be multiplied later [default: 16]
         #[arg(long, value_name = "NUMBER")]
         shards: Option<u32>,
         /// When a write is acknowledged

@@ -41,9 +41,8 @@ impl GrowthFlags {
         self.shards.is_some() || self.cancel_growth
     }
 
-    fn request(&self, name: &str) -> GrowNamespaceRequest {
+    fn request(&self) -> GrowNamespaceRequest {
         GrowNamespaceRequest {
-            name: name.to_string(),
             shards: self.shards.unwrap_or(0),
             separate_keys: self.separate_keys,
             cancel: self.cancel_growth,
@@ -65,9 +64,9 @@ impl GrowthFlags {
         let request = GrowNamespaceRequest {
             dry_run: true,
             with_transactions: changes.transactions(),
-            ..self.request(name)
+            ..self.request()
         };
-        let info = context.client.cluster().grow_namespace(request).await;
+        let info = context.client.cluster().grow_namespace(name, request).await;
         let info = info.map_err(|error| failed(name, &error))?;
         if info.growth.is_none() && shard_count(&info) != shards {
             let has_transactions =
@@ -98,7 +97,7 @@ impl GrowthFlags {
         let info = context
             .client
             .cluster()
-            .grow_namespace(self.request(name))
+            .grow_namespace(name, self.request())
             .await;
         let Some(shards) = self.shards else {
             let what = format!("cancelling the growth of namespace '{name}'");

@@ -69,7 +69,6 @@ pub const fn needs_of(call: Call) -> Needs {
         // the cluster's time.
         Call::ClusterCreateNamespace
         | Call::ClusterAlterNamespace
-        | Call::ClusterGrowNamespace
         | Call::ClusterDeleteNamespace
         | Call::ClusterListNamespaces
         | Call::ClusterListSessions

@@ -105,8 +105,8 @@ section! {
         /// Number of data threads. Each serves a part of the node's shards and client connections. 0: one for every two
         /// processors, but at most one for every 64 MiB of the memory limit.
         shard_threads: u32 = 0 => 0..=1_024,
-        /// Rate limit for all shard snapshots that this node sends to rebuild replicas on other nodes.
-        /// Normal replication is not limited. The shard's log is not trimmed during a transfer, unless a disk is
+        /// Rate limit for all shard snapshots that this node sends to rebuild replicas on other nodes, and for its copies
+        /// while a namespace grows. Normal replication is not limited. The shard's log is not trimmed during a transfer, unless a disk is
         /// nearly full. 0: no limit.
         full_copy_bytes_per_second: u64 = 0,
         /// Time limit for a graceful shutdown, in which the node hands its primaries over to other nodes and flushes

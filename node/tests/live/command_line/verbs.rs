@@ -394,6 +394,7 @@ async fn the_cluster_is_shown_and_run() {
         keys(&status),
         names([
             "certificates_ending",
+            "growth",
             "cluster_id",
             "revision",
             "leader",
@@ -501,6 +502,7 @@ async fn the_cluster_is_shown_and_run() {
             "copies",
             "shards",
             "shards_changing_mode",
+            "growth",
             "sites",
             "min_in_sync",
             "dedup_entries",

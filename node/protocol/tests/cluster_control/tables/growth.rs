@@ -97,6 +97,8 @@ fn a_cancellation_ends_only_its_growth_and_the_ids_are_not_reused() {
 #[test]
 fn the_switch_replaces_the_namespace_and_its_rows() {
     let (mut harness, shard, nodes) = sealed();
+    let cluster = understudy_proto::ClusterId(1);
+    harness.run(Command::Found { cluster }).unwrap();
     let (old, command) = (namespace(&harness), switch(&harness, &nodes));
     harness.run(command.clone()).unwrap();
 

@@ -101,7 +101,6 @@ needs_admin_right! {
     // A namespace that does not exist yet has no grants of its own.
     v1::CreateNamespaceRequest: "create" |_| Resource::AllNamespaces;
     v1::AlterNamespaceRequest: "alter" |request| all_of(&request.name);
-    v1::GrowNamespaceRequest: "grow" |request| all_of(&request.name);
     v1::DeleteNamespaceRequest: "delete" |request| all_of(&request.name);
 }
 

@@ -264,21 +264,6 @@ impl Cluster for ClusterServer {
         Ok(Response::new(altered))
     }
 
-    async fn grow_namespace(
-        &self,
-        request: Request<GrowNamespaceRequest>,
-    ) -> Result<Response<NamespaceInfo>, Status> {
-        let caller = principal_of(&request)?;
-        caller.check(request.get_ref())?;
-        let id = request.get_ref().request_id.as_ref();
-        self.access.check_owner(&caller, id)?;
-        let timeout = call_timeout(&request);
-        let growing = Namespaces(&self.access)
-            .grow(request.into_inner(), timeout)
-            .await?;
-        Ok(Response::new(growing))
-    }
-
     async fn delete_namespace(
         &self,
         request: Request<DeleteNamespaceRequest>,

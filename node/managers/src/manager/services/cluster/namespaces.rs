@@ -6,7 +6,8 @@ use tokio::time::{Instant, sleep};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits;
 use understudy_proto::v1::{
-    AlterNamespaceRequest, CreateNamespaceRequest, GrowNamespaceRequest, NamespaceInfo, RequestId,
+    AlterNamespaceRequest, CreateNamespaceRequest, GrowNamespaceRequest, NamespaceInfo,
+    NamespacePolicy, RequestId,
 };
 use understudy_protocol::features::{Feature, FeatureLevel, GROWTH, TRANSACTIONS};
 use understudy_protocol::tables::{
@@ -63,11 +64,22 @@ impl Namespaces<'_> {
         timeout: Duration,
     ) -> Result<NamespaceInfo, Failure> {
         let policy = req.policy.unwrap_or_default();
+        if let Some(grow) = req.grow {
+            if (NamespacePolicy {
+                shards: 0,
+                ..policy
+            }) != NamespacePolicy::default()
+            {
+                let why = "a request with `grow` changes no other setting";
+                return Err(Failure::field("policy", why));
+            }
+            return self.grow(req.request_id, req.name, grow, timeout).await;
+        }
         let old = self.find(&req.name, timeout).await?;
         if policy.shards != 0 && policy.shards != old.shards {
             return Err(Failure::field(
                 "policy.shards",
-                "this call cannot change the number of shards: use GrowNamespace, or `understudy namespace alter NAME --shards N`",
+                "the number of shards changes only with the field `grow`",
             ));
         }
         let new = namespace_settings(&policy, old.settings.clone());
@@ -109,12 +121,14 @@ impl Namespaces<'_> {
         Ok(self.info(&altered?, timeout).await)
     }
 
-    pub async fn grow(
+    async fn grow(
         &self,
+        id: Option<RequestId>,
+        name: String,
         req: GrowNamespaceRequest,
         timeout: Duration,
     ) -> Result<NamespaceInfo, Failure> {
-        let (name, shards) = (req.name, req.shards);
+        let shards = req.shards;
         if req.cancel && (shards != 0 || req.dry_run) {
             let why = "cancel excludes shards and dry_run";
             return Err(Failure::field("cancel", why));
@@ -138,9 +152,7 @@ impl Namespaces<'_> {
                 }
             }
         };
-        let row = self
-            .run(req.request_id, Command::Grow(step), timeout)
-            .await?;
+        let row = self.run(id, Command::Grow(step), timeout).await?;
         Ok(self.info(&row?, timeout).await)
     }
 
