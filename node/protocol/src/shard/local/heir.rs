@@ -2,8 +2,8 @@
 //! communicate only through the child's *marker* in the store ([`MARKER`]).
 //!
 //! The data belongs to the parent while the marker exists. An *heir*, which the child's row names for good, adopts the data and
-//! deletes the marker in one batch. The parent of an heir stays until then, and any other parent drops the data. So exactly one
-//! of the two acts, and no data is left without a replica that knows of it.
+//! deletes the marker in one batch. The parent of an heir stays until then, and any other parent drops the data. So either the
+//! heir adopts the data or the parent drops it, and the data always has an owner.
 
 use super::generation::GenerationState;
 use super::replica::{AssignedRole, LocalReplica, end_of};
