@@ -42,7 +42,7 @@ instructions count_core count_cluster released released_tests library_api rust_a
 # The slow suites that take no flags.
 workflows dependencies advisories slow transactions growth failure_states report-page site shop stubs runtimes mutants black_box upgrade: FORCE
 	@bash .ci/run $@
-long-chain object-storage package crates cargo_install installers build_released build_tuned build_mutants: FORCE
+growth_libraries long-chain object-storage package crates cargo_install installers build_released build_tuned build_mutants: FORCE
 	@bash .ci/run $@
 
 # Repeats the gate's Rust tests, to find races. Example: REPEAT_RUNS=2 REPEAT_BUSY_RUNS=1 make repeat

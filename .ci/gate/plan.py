@@ -67,6 +67,7 @@ SLOW_SUITES = [
     Part("slow", Lane.TESTS, "build_tests"),
     Part("transactions", Lane.TESTS, "build_tools"),
     Part("growth", Lane.TESTS, "build_tools"),
+    Part("growth_libraries", Lane.TESTS, "build_program"),
     Part("failure_states", Lane.TESTS, "build_tests"),
     Part("shop", Lane.TESTS, "build_program"),
     Part("long-chain", Lane.TESTS, "build_program"),
