@@ -262,6 +262,16 @@ mod tests {
     }
 
     #[test]
+    fn a_copy_that_never_ends_is_detected() {
+        crate::sim::node::STALLS_SPLITS.set(true);
+        let result = seeds::run(FIRST_SEED, TraceMode::Nothing).result;
+        assert!(
+            format!("{result:?}").contains("still growing"),
+            "{result:?}"
+        );
+    }
+
+    #[test]
     fn a_seed_with_a_growing_namespace_replays() {
         let hash = || seeds::run(FIRST_SEED + 1, TraceMode::Hash).hash;
         let first = hash();

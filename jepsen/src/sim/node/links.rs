@@ -66,7 +66,18 @@ impl Links {
     }
 }
 
+#[cfg(test)]
+thread_local! {
+    /// Plants a bug: no replica makes progress with its copy into its children.
+    pub static STALLS_SPLITS: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
 impl Pace for Links {
+    #[cfg(test)]
+    fn may_split_chunk(&self, now: Instant) -> bool {
+        !STALLS_SPLITS.get() && self.may_send_chunk(now)
+    }
+
     fn may_send_chunk(&self, now: Instant) -> bool {
         self.snapshot_pace.may_send_chunk(now)
     }

@@ -19,3 +19,5 @@ mod step;
 mod transactions;
 
 pub use host::Host;
+#[cfg(test)]
+pub use links::STALLS_SPLITS;

@@ -13,18 +13,10 @@ const EXPORTS: u32 = 100;
 /// Returns one sentence for each export that failed or is not exact. The command has to outlast each fault by itself.
 pub async fn run(servers: &Understudy, scale: Scale) -> Vec<String> {
     let (began, mut findings) = (Instant::now(), Vec::new());
-    let mut was_repeated = false;
     for number in 1..=EXPORTS {
         sleep_until(began + scale.time * number / (EXPORTS + 1)).await;
         let at = began.elapsed();
-        let mut audited = audit(servers, scale.accounts()).await;
-        // The export that spans the ledger's one growth ends with the advice to run it again.
-        let asks_to_repeat = |error: &anyhow::Error| error.to_string().contains("has grown");
-        if !was_repeated && audited.as_ref().is_err_and(asks_to_repeat) {
-            note!("repeating export {number}, because the ledger has grown");
-            was_repeated = true;
-            audited = audit(servers, scale.accounts()).await;
-        }
+        let audited = audit(servers, scale.accounts()).await;
         let took = began.elapsed() - at;
         match &audited {
             Ok(()) => note!("export {number} is exact, and took {took:.1?}"),
