@@ -91,10 +91,11 @@ def measure(cluster: Cluster, args: argparse.Namespace) -> None:
     cluster.run(f"namespace create bench --shards 1 {args.policy}")
     cluster.run("cluster wait --timeout 90")
     # A benchmark of gets first writes all its keys.
-    keys = args.megabytes * 1_000_000 // VALUE_BYTES
-    fill = f"bench --puts 0 --keys {keys} --value-size {VALUE_BYTES} --rate 100 --warm-up 0 --duration 1"
+    size = args.object_bytes
+    keys = args.megabytes * 1_000_000 // size
+    fill = f"bench --puts 0 --keys {keys} --value-size {size} --rate 100 --warm-up 0 --duration 1"
     cluster.run(fill, timeout=timeout)
-    print(f"{keys} objects of {VALUE_BYTES} bytes, {args.rate} puts a second, 1 to {args.shards} shards")
+    print(f"{keys} objects of {size} bytes, {args.rate} puts a second, 1 to {args.shards} shards")
     stop = threading.Event()
     with ThreadPoolExecutor(CLIENTS + 1) as pool:
         try:
@@ -131,12 +132,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary")
     parser.add_argument("--megabytes", type=int, default=100, help="the size of the values (%(default)s)")
+    parser.add_argument("--object-bytes", type=int, default=1_000, help="the size of each (%(default)s)")
     parser.add_argument("--shards", type=int, default=8, help="the new number of shards (%(default)s)")
     parser.add_argument("--rate", type=int, default=300, help="puts a second (%(default)s)")
     parser.add_argument("--settle", type=int, default=30, help="seconds of load afterwards (%(default)s)")
     parser.add_argument("--policy", default="--mode in_sync --transactions", help="flags of the namespace")
     args = parser.parse_args()
-    if min(args.megabytes, args.shards - 1, args.rate, args.settle) < 1:
+    if min(args.megabytes, args.object_bytes, args.shards - 1, args.rate, args.settle) < 1:
         parser.error("all numbers must be positive, and --shards at least 2")
     with local_cluster(args.binary) as cluster:
         measure(cluster, args)
