@@ -195,7 +195,8 @@ reasons! {
     /// The caller wants to resume from a log position or a metadata revision that the server no longer keeps.
     ///
     /// - Applied: no
-    /// - Metadata: `first` is the oldest log version or revision that is still available.
+    /// - Metadata: `first` is the oldest log version or revision that is still available. If the namespace has
+    ///   [grown](../operate/scale.md#more-shards) since the position, there is only `shards`, the new number of shards.
     /// - What to do: Read the current state in full, and [resume from the position of that
     ///   read](request-log.md#missing-nothing). If this happens often, [keep more
     ///   log](../internals/replication.md#how-long-a-log-is-kept).

@@ -80,6 +80,7 @@ impl GrowthFlags {
             }
             check_subscribers(context, &info).await?;
             check_disks(context, name, shards, self.dry_run).await?;
+            note_backup_gap(context).await;
         }
         if self.dry_run {
             note!("namespace '{name}' can grow to {shards} shards; nothing was changed");
@@ -134,6 +135,16 @@ async fn check_subscribers(context: &Context, info: &NamespaceInfo) -> Result<()
         "it has subscribers, which need a single log",
         "keep its one shard, or remove the subscribers first",
     ))
+}
+
+/// A chain of backups shows itself by its hold on the logs.
+async fn note_backup_gap(context: &Context) {
+    let status = context.client.cluster().status().await;
+    if status.is_ok_and(|it| !it.log_holds.is_empty()) {
+        note!(
+            "the times between the two backups around the switch cannot be restored; make one backup just before the switch, and one just after it"
+        );
+    }
 }
 
 /// A node that does not respond is skipped. It cancels the growth by itself if its disk gets full.

@@ -69,6 +69,8 @@ async fn search_own_log(namespace: &Namespace, conflict: &Conflict) -> Option<bo
         let log = namespace.request_log(id.shard).key_prefix(key.clone());
         match has_applied(log.after(after), id.request_id).await {
             Ok(result) => return result,
+            // The namespace has grown, and the shard has a new log.
+            Err(Error::Compacted(_)) if after != LogPosition::ZERO => after = LogPosition::ZERO,
             Err(error) => {
                 let cut = Follow::cut_of(&error).filter(|cut| *cut < after)?;
                 // If the log lacks the part's epoch, the branches may have diverged anywhere.

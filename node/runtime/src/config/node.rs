@@ -107,7 +107,7 @@ section! {
         shard_threads: u32 = 0 => 0..=1_024,
         /// Rate limit for all shard snapshots that this node sends to rebuild replicas on other nodes, and for its copies
         /// while a namespace grows. Normal replication is not limited. The shard's log is not trimmed during a transfer, unless a disk is
-        /// nearly full. 0: no limit.
+        /// nearly full. 0: no limit for snapshots, and 32 MiB a second for a growth.
         full_copy_bytes_per_second: u64 = 0,
         /// Time limit for a graceful shutdown, in which the node hands its primaries over to other nodes and flushes
         /// its store.

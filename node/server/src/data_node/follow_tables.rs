@@ -141,7 +141,11 @@ async fn apply_update(node: &Arc<Node>, update: TablesUpdate) -> bool {
     // The replicas now delete the old shards. A recovery of the managers from the old tables would find no data.
     if has_switch {
         let saved = node.tables_saves.until_saved(applied.revision);
-        let _ = timeout(SAVE_TIMEOUT, saved).await;
+        if timeout(SAVE_TIMEOUT, saved).await.is_err() {
+            tracing::warn!(
+                "tables: switching to a namespace's new shards although the tables are not saved; a recovery of the managers needs another node's tables"
+            );
+        }
     }
     for (shard, assignment, group) in applied.assignments {
         node.host.assign(shard, assignment, group);

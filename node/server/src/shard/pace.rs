@@ -18,8 +18,9 @@ use understudy_store::storage::Database;
 
 /// The most that all primaries of a node cache of their logs, however much memory it has.
 const CACHED_LOGS_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// The rate at which all replicas of a node together copy into their children. Without it, each would take a chunk on every tick.
-const SPLIT_BYTES_PER_SECOND: u64 = 32 * 1024 * 1024;
+/// The rate at which all replicas of a node together copy into their children, if snapshots have no limit. Without it, each
+/// replica would take a chunk on every tick.
+const SPLIT_BYTES_PER_SECOND_DEFAULT: u64 = 32 * 1024 * 1024;
 
 thread_local! {
     /// A limit for the whole node would let the shards of one data thread use the share of all threads.
@@ -31,6 +32,7 @@ pub struct NodePace {
     snapshot_rate: Mutex<SnapshotPace>,
     /// The time of the next chunk of a copy into children. Unused time is not saved up, so the chunks never come in a burst.
     next_split: AtomicU64,
+    split_bytes_per_second: u64,
     /// The approximate time of the last read or write, on any data thread.
     last_request: AtomicU64,
     peers: Arc<Peers>,
@@ -55,6 +57,10 @@ impl NodePace {
         NodePace {
             snapshot_rate: copies,
             next_split: AtomicU64::new(0),
+            split_bytes_per_second: match bytes_per_second {
+                0 => SPLIT_BYTES_PER_SECOND_DEFAULT,
+                limit => limit,
+            },
             last_request: AtomicU64::new(0),
             peers,
             database,
@@ -102,7 +108,7 @@ impl Pace for NodePace {
     }
 
     fn on_chunk_split(&self, bytes: u64, now: Instant) {
-        let micros = bytes * 1_000_000 / SPLIT_BYTES_PER_SECOND;
+        let micros = bytes * 1_000_000 / self.split_bytes_per_second;
         self.next_split.fetch_max(now.0, Relaxed);
         self.next_split.fetch_add(micros, Relaxed);
         self.on_chunk_sent(bytes, now);

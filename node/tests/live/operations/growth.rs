@@ -3,10 +3,15 @@
 use super::*;
 use crate::cluster;
 use crate::load::Load;
+use crate::small_disk::Disk;
 use futures::StreamExt;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_client::{Client, Event, MirrorEventKind, Namespace, ReadLevel, Settings};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use understudy_client::v1::request_log_client::RequestLogClient;
+use understudy_client::v1::{Call, ExecuteRequest, FollowRequest, objects_client::ObjectsClient};
+use understudy_client::v1::{WatchRequest, watch_response::Kind};
+use understudy_client::{Client, Error, Event, MirrorEventKind, Namespace, ReadLevel, Settings};
 
 const LEDGER: &str = "--mode in_sync --shards 1 --transactions";
 
@@ -138,6 +143,165 @@ async fn a_watch_gets_gaps_and_a_mirror_stays_exact() {
         pause!(polling, "`log --follow` ends");
     }
     assert_eq!(log.0.wait().unwrap().code(), Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn streams_that_name_no_layout_end_with_a_gap() {
+    let (cluster, _dir) = cluster::cluster(1, 3, &[]).await;
+    until_success(&cluster, &format!("namespace create bank {LEDGER}")).await;
+    let bank = connect(&cluster, true).await.namespace("bank");
+    let before = bank.put("alice", "1").await.unwrap().pair;
+    let endpoint = cluster.member("node-1").unwrap().endpoint();
+    let mut log = RequestLogClient::connect(endpoint.clone()).await.unwrap();
+    let follow = FollowRequest {
+        namespace: "bank".to_string(),
+        follow: true,
+        ..FollowRequest::default()
+    };
+    let mut records = log.follow(follow.clone()).await.unwrap().into_inner();
+    let mut objects = ObjectsClient::connect(endpoint).await.unwrap();
+    let watch = objects.watch(WatchRequest {
+        namespace: "bank".to_string(),
+        ..WatchRequest::default()
+    });
+    let mut events = watch.await.unwrap().into_inner();
+    run(&cluster, "namespace alter bank --shards 4", 0);
+
+    let checked = async {
+        let mut gaps = 0;
+        while let Ok(event) = events.message().await {
+            gaps += usize::from(matches!(event.unwrap().kind, Some(Kind::Gap(_))));
+        }
+        assert!(gaps > 0, "the watch ended without a gap");
+        let end = loop {
+            if let Err(status) = records.next().await.unwrap() {
+                break status;
+            }
+        };
+        assert_eq!(end.code(), tonic::Code::OutOfRange, "{end}");
+
+        // The library must not resume in one of the four shards that have the keys now.
+        let resumed = bank.request_log(0).after(before).next().await;
+        let is_explained =
+            matches!(&resumed, Err(Error::Compacted(it)) if it.message.contains("grown"));
+        assert!(is_explained, "{resumed:?}");
+
+        let mut records = log.follow(follow).await.unwrap().into_inner();
+        let end = loop {
+            if let Err(status) = records.next().await.unwrap() {
+                break status;
+            }
+        };
+        assert_eq!(end.code(), tonic::Code::Unavailable, "{end}");
+    };
+    tokio::time::timeout(TIMEOUT, checked).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_prefix_deletion_that_names_no_layout_reaches_the_new_shards_once() {
+    let (cluster, _dir) = cluster::cluster(1, 3, &[]).await;
+    until_success(&cluster, &format!("namespace create bank {LEDGER}")).await;
+    let client = connect(&cluster, true).await;
+    let bank = client.namespace("bank");
+    fill(&bank, "early/", 20).await;
+    fill(&bank, "late/", 30).await;
+    let endpoint = cluster.member("node-1").unwrap().endpoint();
+    let mut objects = ObjectsClient::connect(endpoint).await.unwrap();
+    let deletion = |prefix: &'static str| ExecuteRequest {
+        request_id: Some(understudy_wire::request_id(
+            client.session().next_request_id(),
+        )),
+        namespace: "bank".to_string(),
+        shard: Some(0),
+        call: Some(Call {
+            function: "delete-prefix".to_string(),
+            input: prefix.into(),
+            ..Call::default()
+        }),
+        ..ExecuteRequest::default()
+    };
+    let (early, late) = (deletion("early/"), deletion("late/"));
+    let first = objects.execute(early.clone()).await.unwrap().into_inner();
+    run(&cluster, "namespace alter bank --shards 4", 0);
+    let done = objects.execute(late.clone()).await.unwrap().into_inner();
+    assert_eq!(bank.count().await.unwrap(), 0);
+    assert!(
+        format!("{:?}", done.outcome).contains("b\"30\""),
+        "{done:?}"
+    );
+    for (request, response) in [(early, first), (late, done)] {
+        let again = objects.execute(request).await.unwrap().into_inner();
+        assert_eq!(again.outcome, response.outcome);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn counts_and_exports_are_exact_across_a_switch() {
+    let (cluster, _dir) = cluster::cluster(1, 3, &[]).await;
+    until_success(&cluster, &format!("namespace create bank {LEDGER}")).await;
+    let bank = connect(&cluster, true).await.namespace("bank");
+    fill(&bank, "account/", 50).await;
+    let is_grown = AtomicBool::new(false);
+    let commands = ["count", "export", "export --consistent"];
+    std::thread::scope(|scope| {
+        for command in commands {
+            let (cluster, is_grown) = (&cluster, &is_grown);
+            scope.spawn(move || {
+                while !is_grown.load(Relaxed) {
+                    let output = run(cluster, &format!("{command} -n bank"), 0).stdout;
+                    match command {
+                        "count" => assert_eq!(output.trim(), "50"),
+                        _ => assert_eq!(output.matches("\"key\"").count(), 50, "{command}"),
+                    }
+                }
+            });
+        }
+        let grow = |shards| {
+            try_run(
+                &cluster,
+                &format!("namespace alter bank --shards {shards}"),
+                "",
+            )
+        };
+        let growths = [2, 4, 8].map(grow);
+        is_grown.store(true, Relaxed);
+        for ended in growths {
+            assert_eq!(ended.status, 0, "{}", ended.stderr);
+        }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_growth_is_refused_until_the_disk_has_space_for_it() {
+    let dir = tempfile::tempdir().unwrap();
+    // The node's reserve is 64 MiB, and a growth leaves twice as much.
+    let disk = match Disk::mount(&dir.path().join("node-1"), 512) {
+        Ok(disk) => disk,
+        Err(why) => return println!("skipped: no small file system can be mounted here: {why}"),
+    };
+    let cluster = cluster::start(&cluster::shape(1, 1, dir.path())).await;
+    until_success(&cluster, "namespace create shop --shards 1 --copies 1").await;
+    let shop = connect(&cluster, true).await.namespace("shop");
+    fill(&shop, "item/", 50).await;
+    let filler = disk.fill_to(100);
+    let grow = "namespace alter shop --shards 2 --separate-keys";
+    let polling = Polling::every_ms(100, TIMEOUT);
+    while try_run(&cluster, &format!("{grow} --dry-run"), "").status == 0 {
+        pause!(polling, "the node notices its full disk");
+    }
+    let refused = run(&cluster, grow, 1);
+    assert!(
+        refused.stderr.contains("add disk space"),
+        "{}",
+        refused.stderr
+    );
+    std::fs::remove_file(filler).unwrap();
+    until_success(&cluster, grow).await;
+    assert_eq!(shop.count().await.unwrap(), 50);
 }
 
 #[tokio::test(flavor = "multi_thread")]

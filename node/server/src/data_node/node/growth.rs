@@ -9,8 +9,10 @@ use understudy_protocol::tables::Namespace;
 use understudy_wire::deadline::deadline_ms;
 
 /// The time after a switch within which other nodes, and clients that watch their routes, learn of it.
-const SWITCH_WINDOW: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_millis(20);
+pub(in crate::data_node) const SWITCH_WINDOW: Duration = Duration::from_secs(10);
+/// The longest wait for the result of a switch, in calls that have to end even if the failure had another cause.
+pub(in crate::data_node) const SWITCH_WAIT: Duration = Duration::from_secs(3);
+pub(in crate::data_node) const SWITCH_POLL: Duration = Duration::from_millis(20);
 
 impl Node {
     /// Whether the namespace's growth has ended so recently that callers may not know it.
@@ -58,12 +60,12 @@ impl SwitchRetries {
     pub async fn wait(&self, node: &Node, name: &str, failure: Failure) -> Result<u32, Failure> {
         let left = self.0.saturating_duration_since(Instant::now());
         let is_final = failure.ends_retries() || failure.reason == Reason::Overloaded;
-        if is_final || left < RETRY_DELAY * 4 || node.stop.is_stopping() || !node.is_switching(name)
+        if is_final || left < SWITCH_POLL * 4 || node.stop.is_stopping() || !node.is_switching(name)
         {
             return Err(failure);
         }
-        sleep(RETRY_DELAY).await;
-        Ok((left - RETRY_DELAY).as_millis() as u32)
+        sleep(SWITCH_POLL).await;
+        Ok((left - SWITCH_POLL).as_millis() as u32)
     }
 }
 

@@ -16,7 +16,10 @@ pub(super) use forwarding::{
     ForwardError, forwarded, forwarded_with_retry, primary_replaced, stream_not_opened,
     without_redirect,
 };
-pub(super) use growth::{SwitchRetries, check_shard_count, has_grown, no_such_shard};
+pub(super) use growth::{
+    SWITCH_POLL, SWITCH_WAIT, SWITCH_WINDOW, SwitchRetries, check_shard_count, has_grown,
+    no_such_shard,
+};
 pub(super) use other_nodes::{distribution_client, request_log_client};
 pub(super) use relays::relayed_deadline_ms;
 pub(super) use store::store_failure;

@@ -131,9 +131,13 @@ async fn growth_bytes(node: &Node, request: &GetSizesRequest) -> Result<u64, Fai
         let view = node.host.view_contents(shard).await;
         replicas.extend(view.map(|view| (shard, view.log.generation)));
     }
+    if replicas.is_empty() {
+        return Ok(0);
+    }
     let read = node.read_store(move |database| {
         let bytes = |(shard, generation)| database.split_bytes(shard, generation, children);
-        Ok(replicas.into_iter().map(bytes).sum())
+        let in_files: u64 = replicas.into_iter().map(bytes).sum();
+        Ok(in_files + database.unflushed_split_bytes(children))
     });
     read.await?.map_err(|error| store_failure(&error))
 }

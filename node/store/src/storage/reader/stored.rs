@@ -27,6 +27,12 @@ impl Database {
             + self.family_bytes(Family::Dedup, shard, generation) * u64::from(children)
     }
 
+    /// Returns an upper limit for the bytes that `split_bytes` misses in all replicas together, because no file has them yet.
+    pub fn unflushed_split_bytes(&self, children: u32) -> u64 {
+        let bytes = |family| (self.db).int_property(family, "rocksdb.cur-size-all-mem-tables");
+        bytes(Family::Objects) + bytes(Family::Dedup) * u64::from(children)
+    }
+
     fn family_bytes(&self, family: Family, shard: ShardId, generation: Generation) -> u64 {
         let all = keys::of_generation(shard, generation);
         let range = [rocksdb::Range::new(&all.from, &all.to)];

@@ -6,7 +6,7 @@ use super::{CommandError, Exit, cluster_error};
 use crate::backup::{Clocks, SavedShard, Tail, common_time};
 use crate::commands::backup::{ATTEMPTS, Primaries, RETRY_DELAY, RunningHold, must_align};
 use crate::commands::client::Context;
-use crate::commands::output::Progress;
+use crate::commands::output::{Progress, note};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
@@ -32,7 +32,8 @@ pub struct Reader<'a> {
     client: &'a Client,
     namespace: Namespace,
     prefix: Bytes,
-    /// The nodes and shards when the export began.
+    /// The namespace's id, the nodes and the shards when the export began.
+    namespace_id: u64,
     nodes: Vec<v1::NodeInfo>,
     shards: Vec<v1::ShardInfo>,
     copies: Mutex<Copies>,
@@ -40,11 +41,22 @@ pub struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     pub async fn new(context: &'a Context, prefix: Bytes) -> Result<Reader<'a>, CommandError> {
-        let cluster = context.client.cluster();
-        let shards = cluster.shards(Some(context.namespace_name())).await;
+        Reader::of(&context.client, context.namespace(), prefix).await
+    }
+
+    async fn of(
+        client: &'a Client,
+        namespace: Namespace,
+        prefix: Bytes,
+    ) -> Result<Reader<'a>, CommandError> {
+        let cluster = client.cluster();
+        // The id is read first, so that every later growth changes it.
+        let found = cluster.find_namespace(namespace.name()).await;
+        let shards = cluster.shards(Some(namespace.name())).await;
         Ok(Reader {
-            client: &context.client,
-            namespace: context.namespace(),
+            client,
+            namespace,
+            namespace_id: found.map_err(cluster_error)?.map_or(0, |it| it.id),
             shards: shards.map_err(cluster_error)?.shards,
             nodes: cluster.nodes().await.map_err(cluster_error)?.nodes,
             copies: Mutex::new(Copies::new(prefix.clone())),
@@ -53,19 +65,30 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns all shards at the cut, and the index of a shard that may lack orphaned writes, if there is one.
-    pub async fn read(self) -> Result<(Copies, Option<u32>), CommandError> {
-        let namespace_id = self.listed().await?.id;
-        let hold = RunningHold::take(self.client.cluster(), namespace_id, (0, 0)).await;
-        let cut = self.read_held(&hold, namespace_id).await;
-        hold.release().await;
-        Ok((self.copies.into_inner(), cut?))
+    /// Begins again if the namespace grows meanwhile.
+    pub async fn read(mut self) -> Result<(Copies, Option<u32>), CommandError> {
+        loop {
+            let hold = RunningHold::take(self.client.cluster(), self.namespace_id, (0, 0)).await;
+            let cut = self.read_held(&hold).await;
+            hold.release().await;
+            if cut.is_ok() || !self.has_grown().await {
+                return Ok((self.copies.into_inner(), cut?));
+            }
+            note!("the namespace has grown, so the export begins again");
+            self = Reader::of(self.client, self.namespace, self.prefix).await?;
+            self.namespace
+                .look_up_route()
+                .await
+                .map_err(cluster_error)?;
+        }
     }
 
-    async fn read_held(
-        &self,
-        hold: &RunningHold,
-        namespace_id: u64,
-    ) -> Result<Option<u32>, CommandError> {
+    async fn has_grown(&self) -> bool {
+        let listed = self.listed().await;
+        listed.is_ok_and(|it| it.earlier_ids.contains(&self.namespace_id))
+    }
+
+    async fn read_held(&self, hold: &RunningHold) -> Result<Option<u32>, CommandError> {
         let mut primaries = Primaries::of(self.client, &self.nodes, &self.shards);
         let mut attempts = 1;
         loop {
@@ -77,7 +100,7 @@ impl<'a> Reader<'a> {
             };
             tokio::select! {
                 copied = copy => copied?,
-                error = self.follow(&mut primaries, hold, namespace_id) => return Err(error),
+                error = self.follow(&mut primaries, hold) => return Err(error),
             }
             match self.cut(&mut primaries).await {
                 Err(error) if error.is_transient() && attempts < ATTEMPTS => attempts += 1,
@@ -147,19 +170,14 @@ impl<'a> Reader<'a> {
     }
 
     /// Keeps reading the logs, so that they need to be held only briefly. Returns only an error that no retry can cure.
-    async fn follow(
-        &self,
-        primaries: &mut Primaries<'_>,
-        hold: &RunningHold,
-        namespace_id: u64,
-    ) -> CommandError {
+    async fn follow(&self, primaries: &mut Primaries<'_>, hold: &RunningHold) -> CommandError {
         let shards = Vec::from_iter(&self.shards);
         loop {
             sleep(FOLLOW_INTERVAL).await;
             let since_ms = hold.now_ms();
             let ends = primaries.clocks(&shards, 0).await;
             match self.append_all(&ends, u64::MAX).await {
-                Ok(()) if ends.len() == shards.len() => hold.advance(namespace_id, since_ms),
+                Ok(()) if ends.len() == shards.len() => hold.advance(self.namespace_id, since_ms),
                 Err(error) if !error.is_transient() => return error,
                 _ => {}
             }
@@ -286,8 +304,12 @@ async fn next_part(parts: &mut Stream, index: u32) -> Result<v1::ShardPart, Comm
 
 async fn read_head(parts: &mut Stream, index: u32, id: u64) -> Result<v1::ShardHead, CommandError> {
     let first = next_part(parts, index).await?;
-    // A namespace that was deleted and created again has other shard ids.
-    first.head.filter(|_| first.shard == id).ok_or_else(deleted)
+    // Shard ids rise when a namespace grows, or is created again. So a lower id comes from a node that is behind.
+    match first.head {
+        Some(head) if first.shard == id => Ok(head),
+        Some(_) if first.shard < id => Err(unsteady(index)),
+        _ => Err(deleted()),
+    }
 }
 
 /// Returns the error for an attempt that can be repeated.
@@ -312,8 +334,8 @@ fn trimmed(index: u32) -> CommandError {
 fn deleted() -> CommandError {
     CommandError::new(
         Exit::NotFound,
-        "the namespace was deleted during the export, or has grown",
+        "the namespace was deleted during the export",
         "",
-        "if it has grown, run the same command again",
+        "",
     )
 }

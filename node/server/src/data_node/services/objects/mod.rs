@@ -9,6 +9,7 @@ mod count;
 mod detach;
 mod forward;
 mod other_layout;
+mod prefix_deletion;
 mod range;
 mod read;
 mod read_many;

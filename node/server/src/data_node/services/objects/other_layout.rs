@@ -39,7 +39,6 @@ pub(super) fn smallest_key(request: &v1::ExecuteRequest) -> Option<&Bytes> {
 }
 
 pub(super) fn adapt_write(
-    node: &Node,
     namespace: &Namespace,
     request: &mut v1::ExecuteRequest,
 ) -> Result<(), Failure> {
@@ -50,7 +49,7 @@ pub(super) fn adapt_write(
         None => smallest_key(request),
         // All keys with this prefix have its tag.
         Some(call) if tag(&call.input).len() < call.input.len() => Some(&call.input),
-        Some(call) => return check_call(node, namespace, call),
+        Some(call) => return check_call(namespace, call),
     };
     let mut shard = request.shard;
     let is_earlier = key.is_some_and(|key| translate(namespace, key, &mut shard));
@@ -60,12 +59,8 @@ pub(super) fn adapt_write(
 }
 
 /// A caller that deletes a prefix in each shard that it knows would leave the keys of the other shards, without an error.
-fn check_call(node: &Node, namespace: &Namespace, call: &v1::Call) -> Result<(), Failure> {
-    let is_outdated = match call.shard_count {
-        0 => node.has_just_grown(namespace),
-        count => count < namespace.shards,
-    };
-    if !is_outdated {
+fn check_call(namespace: &Namespace, call: &v1::Call) -> Result<(), Failure> {
+    if call.shard_count == 0 || call.shard_count >= namespace.shards {
         return check_shard_count(namespace, call.shard_count);
     }
     let failure = has_grown(

@@ -11,7 +11,7 @@ mod outgoing;
 use super::arrival::Arrivals;
 use super::other_layout::{adapt_read, adapt_write, smallest_key};
 use super::write::{CheckedWrite, Trace};
-use super::{CallContext, ObjectsServer, read, waiting, write};
+use super::{CallContext, ObjectsServer, prefix_deletion, read, waiting, write};
 use crate::data_node::links::LINK_HEADER;
 use crate::data_node::node::Node;
 use crate::framing::MessageReader;
@@ -303,12 +303,15 @@ impl Session {
     ) {
         let trace = Trace::begin(&self.node, request, self.parent);
         if let Some(namespace) = &namespace
-            && let Err(failure) = adapt_write(&self.node, namespace, request)
+            && let Err(failure) = adapt_write(namespace, request)
         {
             return self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
         }
         // A write that waits for another node or for newer tables must not block other items.
-        let Some(namespace) = namespace.filter(|it| !self.may_wait(it, request)) else {
+        let is_divided =
+            |it: &Namespace| prefix_deletion::divide(&self.node, it, request).is_some();
+        let Some(namespace) = namespace.filter(|it| !self.may_wait(it, request) && !is_divided(it))
+        else {
             return self.execute_in_task(ticket, take(request), arrived, trace);
         };
         let write = match write::check(&self.node, Ok(namespace), request, arrived) {

@@ -114,7 +114,7 @@ pub(super) async fn start(
     if is_from_before {
         watch.out.start_with_gaps();
     }
-    tokio::spawn(watch.clone().run());
+    tokio::spawn(watch.clone().run(request.shard_count == 0));
     // The node that the client has called decides whether a relayed shard starts too late.
     if watch.relayed.is_none() {
         watch.out.wait_for_starts(START_WAIT).await;
@@ -131,13 +131,25 @@ impl Watch {
         Duration::from_millis(noticed_after.as_millis()) + UNREADABLE_MARGIN
     }
 
-    async fn run(self: Arc<Watch>) {
+    /// `has_any_layout` is true if the client has not named the number of shards, and so may not be able to resume after a growth.
+    async fn run(self: Arc<Watch>, has_any_layout: bool) {
         let failure = tokio::select! {
             Err(failure) = self.follow() => failure,
             Err(failure) = self.report_progress() => failure,
             () = self.out.queue.closed() => return,
         };
+        if has_any_layout && self.relayed.is_none() && self.grown().is_some() {
+            let shards = range::shards(&self.namespace, &self.prefix, None).unwrap_or_default();
+            let indexes = shards.into_iter().map(|(index, _)| index);
+            self.out.send_last_gaps(indexes).await;
+        }
         drop(self.out.queue.send(Err(failure.into())).await);
+    }
+
+    /// Returns the namespace if it has grown since the watch began.
+    fn grown(&self) -> Option<Arc<Namespace>> {
+        let current = self.node.namespace(&self.namespace.name).ok();
+        current.filter(|it| it.earlier.iter().any(|it| it.id == self.namespace.id))
     }
 
     /// Reports the positions to a client regularly, until the node has lost its leases.
@@ -189,8 +201,8 @@ impl Watch {
     fn groups(&self) -> Result<Vec<Group>, Failure> {
         let name = &self.namespace.name;
         let current = self.node.namespace(name)?;
-        if current.earlier.iter().any(|it| it.id == self.namespace.id) {
-            return Err(has_grown(&current, Reason::Starting, "resume the watch"));
+        if let Some(grown) = self.grown() {
+            return Err(has_grown(&grown, Reason::Starting, "resume the watch"));
         }
         if current.first_shard != self.namespace.first_shard {
             let why = format!(

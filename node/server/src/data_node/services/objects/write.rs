@@ -10,6 +10,7 @@
 
 use super::forward::ForwardedWrite;
 use super::other_layout::adapt_write;
+use super::prefix_deletion;
 use super::waiting::{self, Retries};
 use crate::data_node::etcd;
 use crate::data_node::node::Node;
@@ -17,6 +18,7 @@ use crate::request_ids::{self, IdClaim};
 use crate::shard::admission::admit_forwarded;
 use crate::shard::{ClientWrite, Responder};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -330,7 +332,10 @@ async fn attempt(
         namespace = node.namespace(&request.namespace);
     }
     if let Ok(namespace) = &namespace {
-        adapt_write(node, namespace, request)?;
+        if let Some(calls) = prefix_deletion::divide(node, namespace, request) {
+            return attempt_all(node, caller, calls, arrived, trace).await;
+        }
+        adapt_write(namespace, request)?;
     }
     let may_forward = !request.refuse_forwarding;
     let (shard, deadline, mut step) = loop {
@@ -376,6 +381,18 @@ async fn attempt(
         trace,
     };
     forwarded.run(request).await
+}
+
+/// Makes one attempt at each part of a divided prefix deletion.
+fn attempt_all<'a>(
+    node: &'a Node,
+    caller: &'a Principal,
+    calls: Vec<v1::ExecuteRequest>,
+    arrived: Instant,
+    trace: &'a Trace,
+) -> BoxFuture<'a, Result<v1::ExecuteResponse, Failure>> {
+    let run = move |mut call| async move { attempt(node, caller, &mut call, arrived, trace).await };
+    Box::pin(prefix_deletion::run_all(calls, run))
 }
 
 /// The next step of an attempt.

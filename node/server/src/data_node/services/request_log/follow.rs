@@ -82,8 +82,8 @@ impl Filter {
 pub(super) async fn follow(
     mut reader: RecordReader,
     filter: Filter,
-    request: v1::FollowRequest,
-    out: ClientQueue<v1::FollowResponse>,
+    request: &v1::FollowRequest,
+    out: &ClientQueue<v1::FollowResponse>,
 ) -> Result<(), Failure> {
     // Other namespaces may have thousands of followed shards, whose tails would take too much memory.
     if request.follow && filter.prefix.is_empty() && request.namespace == etcd::NAMESPACE {

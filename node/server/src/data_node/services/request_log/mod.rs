@@ -5,6 +5,7 @@
 
 mod conflicts;
 mod follow;
+mod growth;
 mod orphan_reader;
 mod orphans;
 mod outcome;
@@ -74,6 +75,7 @@ impl RequestLog for RequestLogServer {
             .after
             .map(|position| wire::to_log_position(Some(position)));
         let filter = Filter::new(&request)?;
+        let followed = (shard, growth::epoch_of(&self.node, shard));
         match RecordReader::open(
             self.node.clone(),
             shard,
@@ -84,10 +86,18 @@ impl RequestLog for RequestLogServer {
         {
             Ok(reader) => {
                 let (out, stream) = crate::client_queue::ClientQueue::open();
+                let node = self.node.clone();
                 tokio::spawn(async move {
-                    let errors = out.clone();
-                    if let Err(failure) = follow(reader, filter, request, out).await {
-                        let _ = errors.send(Err(without_redirect(failure).into())).await;
+                    let following = async {
+                        let failure = follow(reader, filter, &request, &out).await.err()?;
+                        Some(growth::explain_end(&node, &namespace, followed, failure).await)
+                    };
+                    let failure = tokio::select! {
+                        failure = following => failure,
+                        failure = growth::until_reconnect(&node, &namespace, &request) => Some(failure),
+                    };
+                    if let Some(failure) = failure {
+                        let _ = out.send(Err(without_redirect(failure).into())).await;
                     }
                 });
                 Ok(Response::new(stream))
@@ -112,7 +122,7 @@ impl RequestLog for RequestLogServer {
                     let _keep_alive = &dedicated;
                 }))))
             }
-            Err(failure) => Err(failure.into()),
+            Err(failure) => Err(growth::explain_start(&namespace, after, failure).into()),
         }
     }
 

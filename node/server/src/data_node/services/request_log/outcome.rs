@@ -11,7 +11,8 @@
 use super::orphan_reader::OrphanReader;
 use super::part_fates::part_fates;
 use crate::data_node::node::{
-    Node, OTHER_NODES_TIMEOUT, check_shard_count, forwarded, store_failure,
+    Node, OTHER_NODES_TIMEOUT, SWITCH_POLL, SWITCH_WAIT, check_shard_count, forwarded,
+    store_failure,
 };
 use crate::request_ids;
 use crate::shard::{ClientWrite, DedupLookup, Responder};
@@ -60,7 +61,7 @@ pub(super) async fn get(
 ) -> Result<v1::GetOutcomeResponse, Failure> {
     let until = Instant::now() + caller_timeout(&request);
     let caller = principal_of(&request)?;
-    let mut request = request.into_inner();
+    let request = request.into_inner();
     let id = request_ids::of_lookup(&request);
     let own = id.as_ref().is_ok_and(|id| {
         // An idempotency key has no owner and may be guessed, so its lookup needs rights for the whole namespace.
@@ -82,6 +83,34 @@ pub(super) async fn get(
         node.require_feature(Feature::IdempotencyKeys, "idempotency keys")
             .await?;
     }
+    // No shard serves during a switch. The wait leaves time for a last round, in case the cause is another one.
+    let now = Instant::now();
+    let retry_until = now + SWITCH_WAIT.min(until.saturating_duration_since(now) * 3 / 4);
+    let response = loop {
+        let response = look_up(node, &caller, request.clone(), id, until).await?;
+        let is_final =
+            request.local_only || is_complete(&response) || response.found.iter().any(is_known);
+        if is_final || Instant::now() >= retry_until || !node.is_switching(&request.namespace) {
+            break response;
+        }
+        tokio::time::sleep(SWITCH_POLL).await;
+    };
+    if response.found.iter().any(has_objects) {
+        // The outcome does not name the keys that were read, so the caller needs read access to the whole log.
+        let namespace = &request.namespace;
+        caller.require(Right::Read, Resource::Log { namespace })?;
+    }
+    Ok(response)
+}
+
+/// Looks the request up in the namespace's current shards.
+async fn look_up(
+    node: &Node,
+    caller: &Principal,
+    mut request: v1::GetOutcomeRequest,
+    id: RequestId,
+    until: Instant,
+) -> Result<v1::GetOutcomeResponse, Failure> {
     let namespace = node.resolve_namespace(&request.namespace).await?;
     check_shard_count(&namespace, request.shard_count)?;
     request.shard_count = namespace.shards;
@@ -111,19 +140,17 @@ pub(super) async fn get(
         indexes,
         id,
     };
-    let response = match request.local_only {
-        true => at_this_node(node, &query, request.fence, until).await?,
-        false => match through_relay(node, &caller, &request, until).await {
-            Some(response) => response,
-            None => at_all_nodes(node, &query, until).await?,
+    match request.local_only {
+        true => at_this_node(node, &query, request.fence, until).await,
+        false => match through_relay(node, caller, &request, until).await {
+            Some(response) => Ok(response),
+            None => at_all_nodes(node, &query, until).await,
         },
-    };
-    if response.found.iter().any(has_objects) {
-        // The outcome does not name the keys that were read, so the caller needs read access to the whole log.
-        let namespace = &request.namespace;
-        caller.require(Right::Read, Resource::Log { namespace })?;
     }
-    Ok(response)
+}
+
+fn is_complete(response: &v1::GetOutcomeResponse) -> bool {
+    response.unreachable_nodes.is_empty() && response.unserved_shards.is_empty()
 }
 
 /// Whether the outcome contains objects that the request read. An empty result, as of an addition with `no_result`,
@@ -174,16 +201,13 @@ async fn at_all_nodes(
     query: &Query<'_>,
     until: Instant,
 ) -> Result<v1::GetOutcomeResponse, Failure> {
-    let complete = |response: &v1::GetOutcomeResponse| {
-        response.unreachable_nodes.is_empty() && response.unserved_shards.is_empty()
-    };
     let mut response = query_all(node, query, false, until).await?;
-    if !response.found.iter().any(is_known) && complete(&response) {
+    if !response.found.iter().any(is_known) && is_complete(&response) {
         // An orphan may have been resubmitted meanwhile to a log that was already searched. A second round finds it.
         response = query_all(node, query, false, until).await?;
     }
     let (has_transactions, was_complete) =
-        (query.namespace.has_transactions(), complete(&response));
+        (query.namespace.has_transactions(), is_complete(&response));
     let mut parts = part_fates(&response);
     if response.found.is_empty() && was_complete {
         if query.request.look_only {
@@ -193,7 +217,7 @@ async fn at_all_nodes(
         }
         response = query_all(node, query, true, until).await?;
     }
-    let never_runs = response.found.is_empty() && complete(&response);
+    let never_runs = response.found.is_empty() && is_complete(&response);
     if never_runs {
         parts.clear();
     } else if has_transactions && was_complete {
@@ -210,7 +234,7 @@ async fn at_all_nodes(
         }
     }
     response.parts = if has_transactions { parts } else { Vec::new() };
-    let may_be_known = has_transactions && !complete(&response);
+    let may_be_known = has_transactions && !is_complete(&response);
     if may_be_known || response.found.iter().any(is_known) {
         // The request belongs to one shard, so `Expired` entries of other shards are irrelevant.
         response.found.retain(is_known);

@@ -104,6 +104,17 @@ impl Output {
         }
     }
 
+    /// Reports a gap in each of these shards, whose logs have ended. The positions follow, because a client may forget them at a
+    /// gap, and needs them to resume.
+    pub async fn send_last_gaps(&self, indexes: impl Iterator<Item = u32>) {
+        for shard in indexes {
+            if let first @ Some(_) = self.position(shard) {
+                self.send(Kind::Gap(Gap { shard, first })).await;
+            }
+        }
+        self.send_positions().await;
+    }
+
     /// Sends a batch of changes that takes `bytes` of memory.
     pub async fn send_changes(&self, turn: Option<Turn>, bytes: usize, changes: Vec<Change>) {
         if changes.is_empty() {
