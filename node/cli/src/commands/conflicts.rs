@@ -20,13 +20,14 @@ use serde_json::{Value, json};
 use std::io::BufRead;
 use std::path::PathBuf;
 use understudy_client::object::pair;
+use understudy_client::proto::NamespaceId;
 use understudy_client::proto::NodeId;
 use understudy_client::proto::failure::Reason;
 use understudy_client::proto::shell::namespace_flag;
 use understudy_client::v1::get_outcome_response::found::Where;
 use understudy_client::{
-    Conflict, ConflictId, ConflictSummary, CurrentObject, FailedOp, Level, LogEvent, LogPosition,
-    Namespace, Outcome, RequestId, Written, v1,
+    Conflict, ConflictId, ConflictSummary, CurrentObject, Error, FailedOp, Level, LogEvent,
+    LogPosition, Namespace, Outcome, RequestId, Written, v1,
 };
 use understudy_wire::json::{Line, parse};
 
@@ -203,8 +204,13 @@ fn summary_row(conflict: &ConflictSummary) -> [String; 3] {
     ]
 }
 
+pub const SEPARATED: &str =
+    "a growth or a restore has moved the write's keys into different shards";
+pub const SEPARATED_ADVICE: &str = "print its changes with `conflicts show -o json`, discard it with --keep, and send them as ordinary writes";
+
 async fn show(context: &Context, id: ConflictId) -> CommandResult {
     let conflict = fetch_conflict(context, id).await?;
+    let id = conflict.id;
     let part = part_of(&context.namespace(), &conflict).await?;
     let evidence = match part {
         Some(part) => Some(Evidence::collect(&context.namespace(), &conflict, part).await),
@@ -230,7 +236,9 @@ async fn show(context: &Context, id: ConflictId) -> CommandResult {
         note!(
             "`understudy conflicts resolve {id} --keep --shown {state} {namespace}` keeps what is here, and discards the write"
         );
-        if conflict.cut_off_ops().is_some() && part != Some(Part::Lost) {
+        if conflict.cut_off.changes.len() > conflict.here.len() {
+            note!("{SEPARATED}, so it cannot be taken; {SEPARATED_ADVICE}");
+        } else if conflict.cut_off_ops().is_some() && part != Some(Part::Lost) {
             note!(
                 "with --take instead of --keep, the write is applied unless its object has expired"
             );
@@ -255,8 +263,29 @@ async fn show(context: &Context, id: ConflictId) -> CommandResult {
 }
 
 async fn fetch_conflict(context: &Context, id: ConflictId) -> Result<Conflict, CommandError> {
-    let found = context.namespace().conflict(id).await;
+    let namespace = context.namespace();
+    let mut found = namespace.conflict(id).await;
+    if matches!(found, Err(Error::NotFound(_))) {
+        for shard in later_shards(context, id.shard).await.unwrap_or_default() {
+            found = namespace.conflict(ConflictId { shard, ..id }).await;
+            if !matches!(found, Err(Error::NotFound(_))) {
+                break;
+            }
+        }
+    }
     found.map_err(|error| CommandError::of(format!("the conflict {id}"), &error))
+}
+
+/// Returns the other shards to which growths may have moved a conflict of this shard.
+async fn later_shards(context: &Context, shard: u32) -> Option<Vec<u32>> {
+    let (cluster, name) = (context.client.cluster(), context.namespace_name());
+    let info = cluster.find_namespace(name).await.ok()??;
+    let route = context.namespace().route().await.ok()?;
+    let ids = info.earlier_ids.into_iter().map(NamespaceId);
+    let mut counts = ids.filter_map(|id| route.earlier_shard_count(id));
+    let stride = counts.find(|count| shard < *count)?;
+    let shards = (shard..route.shard_count()).step_by(stride as usize);
+    Some(shards.skip(1).collect())
 }
 
 /// Returns the part of a transaction across shards that the conflict reports, if any.
@@ -300,18 +329,18 @@ fn facts(conflict: &Conflict) -> Rows {
 fn print_sides(conflict: &Conflict) -> std::io::Result<()> {
     let mut table = Table::new(&["KEY", "CUT OFF", "HERE", "LAST WRITTEN"]);
     let changes = &conflict.cut_off.changes;
-    for (change, current) in changes.iter().zip(&conflict.here) {
-        let last = current
-            .object
-            .as_ref()
-            .map(|object| object.pair.to_string());
-        let object = match &current.object {
-            None => "absent".to_string(),
-            Some(_) if current.left_out => "(too large to show)".to_string(),
-            Some(object) => object_text(object),
+    for (index, change) in changes.iter().enumerate() {
+        let current = conflict.here.get(index);
+        let stored = current.and_then(|it| it.object.as_ref());
+        let last = stored.map(|object| object.pair.to_string());
+        let object = match (current, stored) {
+            (None, _) => "(in another shard)".to_string(),
+            (_, None) => "absent".to_string(),
+            (Some(current), _) if current.left_out => "(too large to show)".to_string(),
+            (_, Some(object)) => object_text(object),
         };
         table.push([
-            to_text(&current.key),
+            to_text(&change.key),
             match change_text(change) {
                 text if text.is_empty() => "only read".to_string(),
                 text => text,
@@ -399,15 +428,15 @@ async fn decide(context: &Context, id: ConflictId, resolve: Resolve) -> CommandR
         }
         Err(error) => {
             let mut failed = failed(context.output, &what, &error);
+            let reason = error.failure().map(|it| it.reason);
             if decision.used_second_request() && error.request_id().is_some() {
                 failed.todo = format!(
                     "run `understudy conflicts show {id}`, and decide again if the conflict is still open"
                 );
-            } else if error
-                .failure()
-                .is_some_and(|it| it.reason == Reason::TooLarge)
-            {
+            } else if reason == Some(Reason::TooLarge) {
                 failed.todo = keep_instead(id);
+            } else if reason == Some(Reason::CrossShard) && resolve.choice.take {
+                (failed.why, failed.todo) = (SEPARATED.into(), SEPARATED_ADVICE.into());
             }
             Err(failed)
         }

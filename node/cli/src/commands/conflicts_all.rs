@@ -6,7 +6,7 @@
 //! The operator has not seen the objects, so a decision has no conditions on them. Busy objects cannot make it fail.
 
 use super::client::Context;
-use super::conflicts::{nothing_to_take, part_of};
+use super::conflicts::{SEPARATED, SEPARATED_ADVICE, nothing_to_take, part_of};
 use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::output::{Progress, Rows, note};
 use super::show::failed_text;
@@ -254,9 +254,7 @@ fn write_error(what: &str, error: &Error) -> CommandError {
         .is_some_and(|it| it.reason == Reason::CrossShard);
     let mut error = CommandError::of(what, error);
     if is_separated {
-        error.why =
-            "a growth or a restore has moved the write's keys into different shards".to_string();
-        error.todo = "print its changes with `conflicts show -o json`, discard it with --keep, and send them as ordinary writes".to_string();
+        (error.why, error.todo) = (SEPARATED.into(), SEPARATED_ADVICE.into());
     } else if error.exit == Exit::Unknown {
         error.todo = "run the same command again; no conflict is resolved twice".to_string();
     }

@@ -131,6 +131,8 @@ pub async fn run(args: Args) -> CommandResult {
     Ok(Exit::Done)
 }
 
+const AFTER_GROWTH: &str = "run the command again with --key, or for each of the new shards";
+
 /// Converts a read error. If a failover truncated the log before the position, says where to resume.
 fn read_error(error: &Error) -> CommandError {
     match Follow::cut_of(error) {
@@ -142,7 +144,13 @@ fn read_error(error: &Error) -> CommandError {
                 "discard what you read after your last record up to {cut}, and resume after that record (--after)"
             ),
         ),
-        None => CommandError::of("reading the log", error),
+        None => {
+            let mut failed = CommandError::of("reading the log", error);
+            if matches!(error, Error::Compacted(it) if it.metadata.contains_key("shards")) {
+                failed.todo = AFTER_GROWTH.to_string();
+            }
+            failed
+        }
     }
 }
 
@@ -154,7 +162,7 @@ async fn check_shards(context: &Context, shards: u32) -> Result<(), CommandError
             Exit::Failed,
             "the log has ended",
             format!("the namespace has grown from {shards} to {now} shards"),
-            "run the command again with --key, or for each of the new shards",
+            AFTER_GROWTH,
         )),
         _ => Ok(()),
     }

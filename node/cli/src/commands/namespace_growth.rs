@@ -68,6 +68,14 @@ impl GrowthFlags {
         };
         let info = context.client.cluster().grow_namespace(name, request).await;
         let info = info.map_err(|error| failed(name, &error))?;
+        let mode = match changes.mode() {
+            Mode::Unspecified => info.policy.clone().unwrap_or_default().mode(),
+            mode => mode,
+        };
+        if changes.transactions() && mode != Mode::InSync {
+            let what = "transactions need the mode in_sync";
+            return Err(CommandError::usage(what, "add --mode in_sync"));
+        }
         if info.growth.is_none() && shard_count(&info) != shards {
             let has_transactions =
                 changes.transactions() || info.policy.iter().any(|it| it.transactions());
@@ -83,7 +91,15 @@ impl GrowthFlags {
             note_backup_gap(context).await;
         }
         if self.dry_run {
-            note!("namespace '{name}' can grow to {shards} shards; nothing was changed");
+            match shard_count(&info) == shards {
+                true => note!("namespace '{name}' has {shards} shards already"),
+                false => {
+                    note!("namespace '{name}' can grow to {shards} shards; nothing was changed")
+                }
+            }
+            if *changes != NamespacePolicy::default() {
+                note!("the other settings are checked only when they are changed");
+            }
         }
         Ok(self.dry_run.then_some(info))
     }

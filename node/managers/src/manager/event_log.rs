@@ -1,4 +1,4 @@
-//! The log lines for changes of nodes and of primaries. `failovers` finds these changes in the tables, at every manager.
+//! The log lines for changes of nodes and of primaries, and for growths. `failovers` finds these changes in the tables, at every manager.
 //!
 //! The process-wide rate limiter allows each log statement a burst of 100 lines and then one line in 10 s, and drops the rest. A
 //! node can be the primary of thousands of shards. So the first shard events get a line each, and further ones are summarised.
@@ -36,6 +36,12 @@ pub(super) enum Event {
     },
     /// A shard changes its primary. `to` is zero while the new primary is not chosen.
     Shard(Phase, FailoverInfo),
+    /// A namespace's growth to this number of shards has begun or ended.
+    Growth {
+        namespace: String,
+        shards: u32,
+        step: &'static str,
+    },
 }
 
 #[derive(Debug, Default)]
@@ -75,6 +81,11 @@ impl EventLog {
         match event {
             Event::Node { old, new } => log_node(old.as_deref(), &new),
             Event::Shard(phase, info) => self.record_shard(phase, info, now),
+            Event::Growth {
+                namespace,
+                shards,
+                step,
+            } => tracing::info!(namespace, shards, "growth: {step}"),
         }
     }
 

@@ -16,7 +16,9 @@ use understudy_proto::limits::FAILOVERS_KEPT;
 use understudy_proto::v1::cluster_client::ClusterClient;
 use understudy_proto::v1::{FailoverInfo, ListFailoversRequest, ListFailoversResponse};
 use understudy_proto::{Epoch, Incarnation, NodeId, ProcessId, Revision, ShardId};
-use understudy_protocol::tables::{Changed, NodeRow, NodeState, PendingFailover, ShardRow, Tables};
+use understudy_protocol::tables::{
+    Changed, Growth, Namespace, NodeRow, NodeState, PendingFailover, ShardRow, Tables,
+};
 use understudy_runtime::admin::Admin;
 use understudy_runtime::channels::Channels;
 use understudy_runtime::clock;
@@ -42,6 +44,8 @@ struct History {
     revision: Option<Revision>,
     shards: BTreeMap<ShardId, ObservedShard>,
     nodes: BTreeMap<NodeId, NodeRow>,
+    /// The growths in progress, by the names of their namespaces.
+    growths: BTreeMap<String, Growth>,
     /// The completed failovers, oldest first, with one entry for each shard and epoch.
     past: VecDeque<FailoverInfo>,
     /// The time from which the history lacks no failover.
@@ -182,6 +186,7 @@ impl History {
                     match &change.what {
                         Changed::Shard(shard, row) => self.on_shard(tables, *shard, row, at_ms),
                         Changed::Node(row) => self.on_node(row),
+                        Changed::Namespace(namespace) => self.on_namespace(namespace),
                         Changed::ShardDeleted(shard) => drop(self.shards.remove(shard)),
                         _ => {}
                     }
@@ -195,6 +200,7 @@ impl History {
                 self.shards
                     .retain(|shard, _| tables.shard(*shard).is_some());
                 tables.nodes().for_each(|row| self.on_node(row));
+                tables.namespaces().for_each(|it| self.on_namespace(it));
                 for (shard, row) in tables.shards() {
                     self.on_shard(tables, *shard, row, at_ms);
                 }
@@ -207,6 +213,26 @@ impl History {
         let old = self.nodes.insert(row.id, row.clone()).map(Box::new);
         let new = Box::new(row.clone());
         self.events.push(Event::Node { old, new });
+    }
+
+    fn on_namespace(&mut self, namespace: &Namespace) {
+        let name = &namespace.name;
+        let (step, shards) = match (self.growths.remove(name), namespace.growth) {
+            (old, Some(growth)) => {
+                self.growths.insert(name.clone(), growth);
+                ((old != Some(growth)).then_some("begun"), growth.shards)
+            }
+            (Some(old), None) if old.first_shard == namespace.first_shard => {
+                (Some("switched to the new shards"), old.shards)
+            }
+            (Some(old), None) => (Some("cancelled"), old.shards),
+            (None, None) => return,
+        };
+        self.events.extend(step.map(|step| Event::Growth {
+            namespace: name.clone(),
+            shards,
+            step,
+        }));
     }
 
     fn on_shard(&mut self, tables: &Tables, shard: ShardId, row: &ShardRow, at_ms: u64) {

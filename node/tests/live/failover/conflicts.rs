@@ -362,6 +362,46 @@ async fn all_conflicts_with_a_prefix_are_taken_in_log_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
+async fn after_a_growth_a_conflict_keeps_its_old_id_and_shows_all_its_keys() {
+    let (mut cluster, _dir) = cluster::cluster(1, NODES, &[]).await;
+    let client = with_namespaces(&cluster, &[("orders", CutOff::Hold)]).await;
+    let orders = client.namespace("orders");
+    let (primary, other) = kill_secondary(&mut cluster, &client).await;
+    for key in ["a", "b", "c", "d"] {
+        let write = orders
+            .put(key, "cut off")
+            .put(format!("{key}/second"), "cut off");
+        write.put(format!("{key}/third"), "cut off").await.unwrap();
+    }
+    fail_over(&mut cluster, &client, &primary, &other).await;
+    let old_ids = until_conflicts(&cluster, 4).await;
+    let ask = |command: &str| {
+        let args = Vec::from_iter(command.split(' '));
+        let ended = run_cli::ask(&cluster.endpoints().join(","), &args, b"");
+        assert_eq!(ended.status, 0, "{command}: {}", ended.stderr);
+        ended.stdout
+    };
+    ask("namespace alter orders --shards 4 --separate-keys");
+    assert_ne!(until_conflicts(&cluster, 4).await, old_ids);
+    let show = |id| ask(&format!("conflicts show {id} -n orders"));
+    let shown = String::from_iter(old_ids.iter().map(show));
+    assert!(shown.contains("(in another shard)"), "{shown}");
+    for key in ["/second:", "/third:"] {
+        assert_eq!(shown.matches(key).count(), 4, "{shown}");
+    }
+    for id in old_ids {
+        ask(&format!("conflicts resolve {id} --keep -n orders"));
+    }
+    until_conflicts(&cluster, 0).await;
+    let log = std::fs::read_to_string(&cluster.member("manager-1").unwrap().log).unwrap();
+    assert!(
+        log.contains("growth: begun") && log.contains("growth: switched"),
+        "{log}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
 async fn taking_all_conflicts_leaves_out_a_write_whose_retry_ran() {
     let (mut cluster, _dir) = cluster::cluster(1, NODES, &[]).await;
     let client = with_namespaces(&cluster, &[("orders", CutOff::Unspecified)]).await;

@@ -323,6 +323,7 @@ async fn a_growth_that_would_break_an_application_is_refused_and_another_can_be_
         ("shop --shards 1 --separate-keys", "does not shrink"),
         ("shop --shards 5 --separate-keys", "multiple"),
         ("shop --shards 5 --mode in_sync --transactions", "multiple"),
+        ("shop --shards 4 --transactions --dry-run", "in_sync"),
         ("shop --cancel-growth", "no growth"),
         ("config --shards 2 --separate-keys", "distribution"),
         ("etcd --shards 2 --separate-keys", "single log"),
@@ -338,6 +339,9 @@ async fn a_growth_that_would_break_an_application_is_refused_and_another_can_be_
             .await
             .unwrap();
     }
+    let dry_run = "namespace alter shop --shards 4 --separate-keys --dry-run";
+    let estimate = run(&cluster, dry_run, 0).stderr;
+    assert!(estimate.contains("MiB of disk space"), "{estimate}");
     let begun = json(
         &cluster,
         "namespace alter shop --shards 4 --separate-keys --wait 0",

@@ -30,7 +30,8 @@ impl Database {
     /// Returns an upper limit for the bytes that `split_bytes` misses in all replicas together, because no file has them yet.
     pub fn unflushed_split_bytes(&self, children: u32) -> u64 {
         let bytes = |family| (self.db).int_property(family, "rocksdb.cur-size-all-mem-tables");
-        bytes(Family::Objects) + bytes(Family::Dedup) * u64::from(children)
+        let deferred = self.deferred.young_bytes() as u64;
+        deferred + bytes(Family::Objects) + bytes(Family::Dedup) * u64::from(children)
     }
 
     fn family_bytes(&self, family: Family, shard: ShardId, generation: Generation) -> u64 {

@@ -247,7 +247,13 @@ fn qualify_after_restore(namespace: &Namespace, failure: Failure) -> Failure {
         .get("field")
         .is_some_and(|it| it == "shard");
     match namespace.origin.is_some() && (is_wrong_shard || failure.reason == Reason::CrossShard) {
-        true => failure.for_this_attempt(true),
+        true => Failure {
+            message: format!(
+                "{}. If this is a retry, the request may have run before the namespace grew or was restored, so look up its outcome first",
+                failure.message
+            ),
+            ..failure.for_this_attempt(true)
+        },
         false => failure,
     }
 }

@@ -88,8 +88,7 @@ pub(super) async fn get(
     let retry_until = now + SWITCH_WAIT.min(until.saturating_duration_since(now) * 3 / 4);
     let response = loop {
         let response = look_up(node, &caller, request.clone(), id, until).await?;
-        let is_final =
-            request.local_only || is_complete(&response) || response.found.iter().any(is_known);
+        let is_final = request.local_only || is_complete(&response);
         if is_final || Instant::now() >= retry_until || !node.is_switching(&request.namespace) {
             break response;
         }
