@@ -275,6 +275,8 @@ impl LocalReplica {
             || self.meta.children.is_some()
             || self.live.position > LogPosition::ZERO
             || self.orphans > 0
+            // Only a deletion or a rebuild ends the damage, and an unassigned replica is not rebuilt.
+            || self.is_damaged()
     }
 
     pub fn not_primary(&self) -> Failure {

@@ -283,7 +283,9 @@ impl LocalReplica {
                 let share = bytes / splitting.children.count as usize;
                 let page = stored.dedup_after(shard, generation, *after, share)?;
                 let after = page.items.last().map(|(id, _)| *id);
+                bytes = 0;
                 for (id, entry) in page.items {
+                    bytes += entry.encode().len() * splitting.children.count as usize;
                     if overlay.dedup(id).is_none() {
                         splitting.put_dedup(id, Some(entry));
                     }
