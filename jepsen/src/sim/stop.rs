@@ -77,8 +77,11 @@ impl Simulation {
         let processes = self.hosts.iter().filter_map(|host| host.process.as_ref());
         let known = processes.flat_map(|process| {
             self.all_shards().filter_map(|shard| {
-                let row = process.replica(shard)?.assignment()?;
-                Some(((shard, process.id()?.copy()), row.epoch))
+                let row = process.replica(shard).and_then(|it| it.assignment());
+                // A node that has not learned of a switch knows no epoch of the children.
+                let unknown = (self.env.growths.switches > 0).then_some(Epoch::ZERO);
+                let epoch = row.map(|row| row.epoch).or(unknown)?;
+                Some(((shard, process.id()?.copy()), epoch))
             })
         });
         known.collect()

@@ -69,7 +69,15 @@ impl Client {
         if env.conflicts.is_empty() || !self.decisions.permille(RESOLVE_PERMILLE) {
             return None;
         }
-        let conflict = env.conflicts[self.decisions.index(env.conflicts.len())].clone();
+        let mut conflict = env.conflicts[self.decisions.index(env.conflicts.len())].clone();
+        if env.world.growth.is_some() {
+            // The server refuses a resolution whose keys a growth has separated.
+            let shard_of = |key: &Bytes| shard_index(key, env.world.shards_max());
+            let first = conflict.objects.first().map(|(key, _)| shard_of(key));
+            conflict
+                .objects
+                .retain(|(key, _)| Some(shard_of(key)) == first);
+        }
         self.sequence += 1;
         let id = RequestId {
             client: self.id,

@@ -295,10 +295,11 @@ impl Simulation {
     /// the first second.
     fn converge(&mut self, working: bool) -> Result<(), String> {
         let mut timeout = ConvergenceTimeout::new(self.env.now_us());
+        let (began_us, mut switches) = (timeout.began_us, self.env.growths.switches);
         let mut pending = None;
         while !self.is_over() {
             // The clients work a little longer and then stop, because the replicas could never be equal otherwise.
-            let idle = !working || self.env.now_us() - timeout.began_us > 1_000_000;
+            let idle = !working || self.env.now_us() - began_us > 1_000_000;
             self.clients
                 .iter_mut()
                 .for_each(|client| client.resting = idle);
@@ -318,6 +319,10 @@ impl Simulation {
             }
             if idle && pending.is_none() {
                 return Ok(());
+            }
+            // The managers spread the new shards only after the switch.
+            if std::mem::replace(&mut switches, self.env.growths.switches) != switches {
+                timeout = ConvergenceTimeout::new(self.env.now_us());
             }
             if timeout.poll_expired(self) {
                 if !self.is_copying_to_children() {
