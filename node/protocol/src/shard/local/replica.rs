@@ -265,7 +265,7 @@ impl LocalReplica {
     }
 
     /// Whether the replica exists: the assignment lists it or waits for its orphans, or it holds data that only the
-    /// managers may release for deletion. A promise alone does not count.
+    /// managers may release for deletion, or it is damaged. A promise alone does not count.
     pub fn is_present(&self) -> bool {
         let assignment = self.assignment.as_ref();
         assignment
