@@ -1,4 +1,4 @@
-"""Forks after an `AsyncClient`, gevent and eventlet. Each program runs in a process of its own."""
+"""Forks, gevent and eventlet. Each program runs in a process of its own."""
 
 import pytest
 from test_cluster import python
@@ -43,6 +43,29 @@ for write in (lambda: asyncio.run(shop.add(key, 1)), lambda: Client(endpoints).n
     assert any("AsyncClient" in str(each.message) for each in warned) == (case == "open")
 if case == "open":
     loop.run_until_complete(client.close())
+"""
+FORK_AFTER_CLOSE = """
+import asyncio, contextlib, os, sys
+
+def print_threads():
+    for task in os.listdir("/proc/self/task"):
+        with contextlib.suppress(OSError), open(f"/proc/self/task/{task}/comm") as name:
+            print(name.read(), flush=True)
+# Hooks run in reverse order, so this one runs after the library's.
+os.register_at_fork(before=print_threads)
+from understudy_client import AsyncClient, Client, _runtime
+
+endpoints, key, api = sys.argv[1:]
+_runtime.SHUTDOWN_WAIT_MAX = 30
+for _ in range(30):
+    if api == "asyncio":
+        asyncio.run(AsyncClient(endpoints, timeout=30).namespace("shop").add(key, 1))
+    else:
+        with Client(endpoints, timeout=30) as client:
+            client.namespace("shop").add(key, 1)
+    if os.fork() == 0:
+        os._exit(0)
+    os.wait()
 """
 GEVENT = """
 from gevent import monkey
@@ -89,6 +112,13 @@ for call in (lambda: next(shop.watch()), shop.lock(key).acquire):
 @pytest.mark.parametrize(("case", "expected"), [("ended", "2 3"), ("closed", "2 3"), ("open", "refused")])
 def test_a_child_works_or_is_refused_after_an_async_client(cluster, key, case, expected):
     assert set(python(ASYNC_FORK, ",".join(cluster.nodes), key, case).split()) == set(expected.split())
+
+
+@pytest.mark.parametrize("api", ["asyncio", "blocking"])
+def test_a_fork_waits_until_grpcio_has_shut_down(cluster, key, api):
+    threads = set(python(FORK_AFTER_CLOSE, ",".join(cluster.nodes), key, api).split())
+    assert threads
+    assert not threads & {"event_engine", "lifeguard", "grpc_global_tim", "grpc_shutdown"}
 
 
 def test_streams_and_locks_let_other_greenlets_run(cluster, key):

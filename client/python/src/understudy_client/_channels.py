@@ -52,8 +52,11 @@ def open_channel(api: Any, core: Core, address: str) -> Any:
     _runtime.prepare_channel(is_asyncio=api is not grpc)
     target, pem = f"dns:///{address}", core.settings.pem
     if pem is None:
-        return api.insecure_channel(target, _OPTIONS)
-    return api.secure_channel(target, grpc.ssl_channel_credentials(*pem), _OPTIONS)
+        channel = api.insecure_channel(target, _OPTIONS)
+    else:
+        channel = api.secure_channel(target, grpc.ssl_channel_credentials(*pem), _OPTIONS)
+    _runtime.track_channel(channel)
+    return channel
 
 
 def stub(create: Callable[..., Any], method: Method) -> Any:

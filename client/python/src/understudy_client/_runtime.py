@@ -1,12 +1,16 @@
 """Adapts grpcio to the process, and refuses the situations in which grpcio would crash or block it."""
 
+import contextlib
 import functools
 import gc
 import importlib
 import os
 import sys
 import threading
+import time
 import warnings
+import weakref
+from pathlib import Path
 
 from ._process import process_id
 
@@ -15,12 +19,20 @@ from ._process import process_id
 GEVENT_THREADS = 1024
 # The time that the polling thread of `grpc.aio` gets to end before a fork, in seconds.
 POLLER_WAIT_MAX = 0.1
+# The time that grpcio gets to shut down before a fork, in seconds. Channels of other libraries can keep it
+# running.
+SHUTDOWN_WAIT_MAX = 2.0
+# The prefixes of the names of grpcio's native threads.
+_NATIVE_THREADS = ("event_engine", "lifeguard", "grpc_", "timer_manager")
 _OPEN_AT_FORK = (
     "an AsyncClient or another channel of grpc.aio was open during the fork; "
     "close it before the fork, or use the start method 'spawn'"
 )
 
 _has_used_asyncio = False
+_channels: "weakref.WeakSet[object]" = weakref.WeakSet()
+# Whether a channel was opened since a fork last waited for grpcio's shutdown.
+_may_shut_down = False
 # The process that has forked while its polling thread was running.
 _polling_parent: tuple[int, int] | None = None
 
@@ -34,6 +46,12 @@ def prepare_channel(is_asyncio: bool) -> None:
     monkey = sys.modules.get("gevent.monkey")
     if not is_asyncio and monkey is not None and monkey.is_module_patched("threading"):
         _init_gevent()
+
+
+def track_channel(channel: object) -> None:
+    global _may_shut_down
+    _may_shut_down = True
+    _channels.add(channel)
 
 
 def check_streams_work() -> None:
@@ -53,17 +71,49 @@ def _init_gevent() -> None:
     importlib.import_module("grpc.experimental.gevent").init_gevent()
 
 
-def _before_fork() -> None:
+def _pollers() -> list[threading.Thread]:
     """`grpc.aio` runs a polling thread until its last channel is freed, and a fork is unsafe meanwhile."""
-    global _polling_parent
-    if not _has_used_asyncio or _polling_parent not in (None, process_id()):
+    threads = threading.enumerate() if _has_used_asyncio else []
+    return [thread for thread in threads if "_poll_wrapper" in thread.name]
+
+
+def _has_native_threads() -> bool:
+    """Always returns False outside Linux."""
+    tasks = Path("/proc/self/task")
+    for task in tasks.iterdir() if tasks.is_dir() else ():
+        # The thread may have ended meanwhile.
+        with contextlib.suppress(OSError):
+            if (task / "comm").read_text(errors="replace").startswith(_NATIVE_THREADS):
+                return True
+    return False
+
+
+def _wait_for_shutdown() -> None:
+    """grpcio's threads end shortly after its last channel is freed.
+
+    Its fork handlers no longer stop them then, so a child could inherit one of their locks, and hang.
+    """
+    global _may_shut_down
+    if _channels or not _may_shut_down:
         return
-    pollers = [thread for thread in threading.enumerate() if "_poll_wrapper" in thread.name]
-    for poller in pollers:
+    _may_shut_down = False
+    # The pauses are counted, because a test framework may have stopped the clock.
+    for _ in range(int(SHUTDOWN_WAIT_MAX * 1000)):
+        if _channels or not (_pollers() or _has_native_threads()):
+            return
+        time.sleep(0.001)
+
+
+def _before_fork() -> None:
+    global _polling_parent
+    if _polling_parent not in (None, process_id()):
+        return
+    for poller in _pollers():
         # The traceback of a failed call can keep a closed channel in a reference cycle.
         gc.collect()
         poller.join(POLLER_WAIT_MAX)
-    _polling_parent = process_id() if any(poller.is_alive() for poller in pollers) else None
+    _wait_for_shutdown()
+    _polling_parent = process_id() if _pollers() else None
     if _polling_parent is not None:
         # grpcio's own threads can crash the child before a call could raise the error.
         message = f"grpcio can crash the child process, because {_OPEN_AT_FORK}"
