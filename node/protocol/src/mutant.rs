@@ -65,6 +65,8 @@ mutants! {
     CountWhatIsStaged = "count-what-is-staged";
     /// A joining replica counts as a secondary that has the write (I7).
     CountJoiningCopies = "count-joining-copies";
+    /// A stopping node exits as soon as it has stopped writing, although replicas may lack records (I7).
+    ExitBeforeReplicated = "exit-before-replicated";
     /// Any acknowledgement counts as progress, even from a stalled replica (I13).
     AnswerIsProgress = "answer-is-progress";
     /// A primary does not withdraw an assignment request that has become obsolete.

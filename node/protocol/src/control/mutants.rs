@@ -80,3 +80,9 @@ pub fn lacks_site(lacks_site: bool) -> bool {
 pub fn are_heirs_sealed(are_sealed: bool, is_primary_sealed: bool) -> bool {
     are_sealed || (is_primary_sealed && Mutant::GrowWithoutSeal.on())
 }
+
+/// Returns whether a node that has stopped writing may exit.
+// in shutdown.rs: return match `timed_out || (state.lacking == 0 && state.writing == 0)` {
+pub fn may_exit(may_exit: bool) -> bool {
+    may_exit || Mutant::ExitBeforeReplicated.on()
+}
