@@ -65,10 +65,21 @@ pub(super) struct WriteRequest<'a> {
     pub write: &'a Write,
     pub bytes: usize,
     pub consent_ms: u32,
+    /// The namespace's number of shards when the write was sent.
+    pub shard_count: u32,
     pub trace: Option<Box<TraceContext>>,
 }
 
 impl WriteRequest<'_> {
+    /// Returns the call with the number of shards that its index refers to. A call may be built before any route is known.
+    fn call(&self) -> Option<v1::Call> {
+        let mut call = v1::Call::clone(&self.write.call.as_ref()?.1);
+        if call.shard_count == 0 {
+            call.shard_count = self.shard_count;
+        }
+        Some(call)
+    }
+
     fn resolution(&self) -> Option<v1::Resolution> {
         self.write
             .resolves
@@ -102,7 +113,7 @@ impl ShardRequest for WriteRequest<'_> {
             site: write.namespace.shared().settings.site.clone(),
             consent_ms: self.consent_ms,
             consent_willing: write.consent.willing,
-            call: write.call.as_ref().map(|(_, call)| v1::Call::clone(call)),
+            call: self.call(),
             // A key travels as its request id. The client retries by itself, so the node must not wait.
             idempotency_key: Bytes::new(),
             wait: false,
@@ -148,8 +159,8 @@ impl ShardRequest for WriteRequest<'_> {
         item.bytes(11, write.namespace.shared().settings.site.as_bytes());
         item.uint(12, self.consent_ms);
         item.uint(13, write.consent.willing);
-        if let Some((_, call)) = &write.call {
-            item.message(14, &**call);
+        if let Some(call) = self.call() {
+            item.message(14, &call);
         }
         item.into_write()
     }
@@ -252,6 +263,7 @@ mod tests {
                     write: &any_write(&namespace, rng),
                     bytes: 0,
                     consent_ms: any_number(rng) as u32,
+                    shard_count: 4,
                     trace: None,
                 };
                 let (index, forward) = (any_number(rng) as u32, rng.random());

@@ -64,15 +64,16 @@ impl Write {
             _ => start_deadline,
         };
         let bytes = self.check().map_err(Error::Invalid)?;
-        let index = {
+        let (index, shard_count) = {
             let route = namespace.cache().get(start_deadline).await?;
             // An earlier call may have run before a restore moved the keys out of the conflict's shard.
             let may_have_moved = self.resolves.is_some() && self.request_id.is_some();
-            self.shard_index(&route)
-                .map_err(|failure| match may_have_moved {
-                    true => Error::Invalid(failure.for_this_attempt(false)),
-                    false => Error::Invalid(failure),
-                })?
+            let index = self.shard_index(&route);
+            let index = index.map_err(|failure| match may_have_moved {
+                true => Error::Invalid(failure.for_this_attempt(false)),
+                false => Error::Invalid(failure),
+            })?;
+            (index, route.shard_count())
         };
         if consent_ms > 0 {
             Box::pin(namespace.check_consent(start_deadline)).await?;
@@ -82,6 +83,7 @@ impl Write {
             write: self,
             bytes,
             consent_ms,
+            shard_count,
             trace,
         };
         let attempts = Attempts::new(Some(request.open.id), true);
