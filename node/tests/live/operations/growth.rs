@@ -207,6 +207,9 @@ async fn a_prefix_deletion_that_names_no_layout_reaches_the_new_shards_once() {
     let bank = client.namespace("bank");
     fill(&bank, "early/", 20).await;
     fill(&bank, "late/", 30).await;
+    fill(&bank, "one/", 20).await;
+    let fresh = connect(&cluster, true).await.namespace("bank");
+    let built_without_route = fresh.delete_prefix_in(0, "one/");
     let endpoint = cluster.member("node-1").unwrap().endpoint();
     let mut objects = ObjectsClient::connect(endpoint).await.unwrap();
     let deletion = |prefix: &'static str| ExecuteRequest {
@@ -226,7 +229,10 @@ async fn a_prefix_deletion_that_names_no_layout_reaches_the_new_shards_once() {
     let first = objects.execute(early.clone()).await.unwrap().into_inner();
     run(&cluster, "namespace alter bank --shards 4", 0);
     let done = objects.execute(late.clone()).await.unwrap().into_inner();
-    assert_eq!(bank.count().await.unwrap(), 0);
+    // Today's library always names a layout, so only the shard that it names is affected.
+    let deleted = built_without_route.await.unwrap().deleted().unwrap();
+    assert!((1..20).contains(&deleted), "{deleted}");
+    assert_eq!(bank.count().await.unwrap(), 20 - deleted);
     assert!(
         format!("{:?}", done.outcome).contains("b\"30\""),
         "{done:?}"
@@ -372,7 +378,11 @@ async fn a_backup_has_a_namespace_that_grows_meanwhile_and_its_chain_continues()
     let bank = client.namespace("bank");
     let path = |name: &str| dir.path().join(name).display().to_string();
     fill(&bank, "early/", 10).await;
-    run(&cluster, &format!("backup create {}", path("first")), 0);
+    let plan = || run(&cluster, "namespace alter bank --shards 4 --dry-run", 0).stderr;
+    assert!(!plan().contains("cannot be restored"));
+    let create = format!("backup create {} --hold chain", path("first"));
+    run(&cluster, &create, 0);
+    assert!(plan().contains("cannot be restored"));
     for number in 0..8 {
         bank.put(number.to_string(), vec![7; 500_000])
             .await

@@ -6,19 +6,27 @@
 
 use crate::data_node::node::{Node, SWITCH_WINDOW};
 use std::collections::HashSet;
-use understudy_proto::failure::Failure;
+use std::iter::StepBy;
+use std::ops::Range;
+use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::shard_of_key::tag;
 use understudy_proto::v1;
 use understudy_protocol::computed::DELETE_PREFIX;
 use understudy_protocol::tables::Namespace;
 
-/// Returns the calls that replace the request, beginning with the one for its own shard. Returns `None` for most requests.
+/// The shards in which a call runs, beginning with the one that the request names.
+pub(super) struct Division {
+    indexes: StepBy<Range<u32>>,
+    shard_count: u32,
+}
+
+/// Returns `None` for most requests.
 #[inline]
 pub(super) fn divide(
     node: &Node,
     namespace: &Namespace,
     request: &v1::ExecuteRequest,
-) -> Option<Vec<v1::ExecuteRequest>> {
+) -> Option<Division> {
     let call = request.call.as_ref()?;
     let has_tag = tag(&call.input).len() < call.input.len();
     if call.shard_count != 0 || call.function != DELETE_PREFIX || has_tag {
@@ -31,36 +39,40 @@ pub(super) fn divide(
     let mut layouts = namespace.earlier.iter();
     let oldest = layouts.find(|it| index < it.shards && last.ended_ms < it.ended_ms + window_ms);
     let stride = oldest.map_or(namespace.shards, |it| it.shards);
-    let part = |shard| v1::ExecuteRequest {
-        shard: Some(shard),
-        refuse_forwarding: false,
-        call: Some(v1::Call {
-            shard_count: namespace.shards,
-            ..call.clone()
-        }),
-        ..request.clone()
-    };
-    let shards = (index..namespace.shards).step_by(stride as usize);
-    Some(shards.map(part).collect())
+    Some(Division {
+        indexes: (index..namespace.shards).step_by(stride as usize),
+        shard_count: namespace.shards,
+    })
 }
 
-/// Runs the calls in turn. Returns the first response with the sum of all, or the first result that is not a success.
+/// Runs the call in each shard in turn. Returns the first response with the sum of all, or the first result that is not a success.
 pub(super) async fn run_all<F>(
-    calls: Vec<v1::ExecuteRequest>,
+    division: Division,
+    request: &v1::ExecuteRequest,
     run: impl Fn(v1::ExecuteRequest) -> F,
 ) -> Result<v1::ExecuteResponse, Failure>
 where
     F: Future<Output = Result<v1::ExecuteResponse, Failure>>,
 {
     let (mut first, mut sum, mut positions) = (None, 0, HashSet::new());
-    for call in calls {
-        let mut response = run(call).await.map_err(|failure| match first {
+    for index in division.indexes {
+        let mut part = request.clone();
+        (part.shard, part.refuse_forwarding) = (Some(index), false);
+        part.call.get_or_insert_default().shard_count = division.shard_count;
+        let mut response = run(part).await.map_err(|failure| match first {
             Some(_) => Failure::unknown(failure.reason, failure.message),
             None => failure,
         })?;
         let deleted = output(&mut response).and_then(|it| str::from_utf8(it).ok()?.parse().ok());
         let Some::<u64>(deleted) = deleted else {
-            return Ok(response);
+            // The outcome would state that nothing was deleted.
+            let why = format!(
+                "the namespace has grown, and the prefix was deleted in some new shards, but not in shard {index}; delete it again"
+            );
+            return match first {
+                Some(_) => Err(Failure::unknown(Reason::NotAllowed, why)),
+                None => Ok(response),
+            };
         };
         // If the call ran before the switch, every shard repeats that response.
         if positions.insert(response.pair) {
@@ -85,5 +97,50 @@ fn output(response: &mut v1::ExecuteResponse) -> Option<&mut bytes::Bytes> {
     match component.value.as_mut()?.kind.as_mut()? {
         v1::value::Kind::Data(bytes) => Some(bytes),
         v1::value::Kind::Counter(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use understudy_proto::failure::Applied;
+
+    /// Runs a deletion in two shards, of which one has too many objects.
+    async fn delete_with_large_shard(large: u32) -> Result<v1::ExecuteResponse, Failure> {
+        let division = Division {
+            indexes: (0..2).step_by(1),
+            shard_count: 2,
+        };
+        let run = |part: v1::ExecuteRequest| async move {
+            let kind = Some(v1::value::Kind::Data("1".into()));
+            let component = v1::Component {
+                value: Some(v1::Value { kind }),
+                ..v1::Component::default()
+            };
+            let object = Some(v1::Object {
+                components: vec![component],
+                ..v1::Object::default()
+            });
+            let kind = Some(v1::op_result::Kind::Object(v1::ObjectOrAbsent { object }));
+            let mut outcome = v1::Outcome::default();
+            match part.shard == Some(large) {
+                true => outcome.set_failed(v1::outcome::FailedOp::TooLarge),
+                false => outcome.results.push(v1::OpResult { kind }),
+            }
+            Ok(v1::ExecuteResponse {
+                outcome: Some(outcome),
+                ..v1::ExecuteResponse::default()
+            })
+        };
+        run_all(division, &v1::ExecuteRequest::default(), run).await
+    }
+
+    #[tokio::test]
+    async fn a_partial_deletion_does_not_report_that_nothing_ran() {
+        let outcome = delete_with_large_shard(0).await.unwrap().outcome.unwrap();
+        assert_eq!(outcome.failed(), v1::outcome::FailedOp::TooLarge);
+        let failure = delete_with_large_shard(1).await.unwrap_err();
+        assert_eq!(failure.applied, Applied::Unknown);
+        assert!(failure.ends_retries());
     }
 }

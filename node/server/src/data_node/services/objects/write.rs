@@ -338,8 +338,8 @@ async fn attempt(
         namespace = node.namespace(&request.namespace);
     }
     if let Ok(namespace) = &namespace {
-        if let Some(calls) = prefix_deletion::divide(node, namespace, request) {
-            return attempt_all(node, caller, calls, arrived, trace).await;
+        if let Some(division) = prefix_deletion::divide(node, namespace, request) {
+            return attempt_all(node, caller, division, request, arrived, trace).await;
         }
         adapt_write(namespace, request)?;
     }
@@ -393,12 +393,13 @@ async fn attempt(
 fn attempt_all<'a>(
     node: &'a Node,
     caller: &'a Principal,
-    calls: Vec<v1::ExecuteRequest>,
+    division: prefix_deletion::Division,
+    request: &'a v1::ExecuteRequest,
     arrived: Instant,
     trace: &'a Trace,
 ) -> BoxFuture<'a, Result<v1::ExecuteResponse, Failure>> {
     let run = move |mut call| async move { attempt(node, caller, &mut call, arrived, trace).await };
-    Box::pin(prefix_deletion::run_all(calls, run))
+    Box::pin(prefix_deletion::run_all(division, request, run))
 }
 
 /// The next step of an attempt.

@@ -46,6 +46,8 @@ use understudy_wire::log_record::log_record;
 
 /// The time that each shard adds to a round's limit. Slow disks and distant replicas need it for each fence.
 const TIME_PER_SHARD: Duration = Duration::from_millis(2);
+/// The longest pause between two rounds during a growth.
+const ROUND_PAUSE_MAX: Duration = Duration::from_millis(320);
 
 /// The request, with its namespace and shards resolved.
 struct Query<'a> {
@@ -86,13 +88,16 @@ pub(super) async fn get(
     // No shard serves during a switch. The wait leaves time for a last round, in case the cause is another one.
     let now = Instant::now();
     let retry_until = now + SWITCH_WAIT.min(until.saturating_duration_since(now) * 3 / 4);
+    let mut pause = SWITCH_POLL;
     let response = loop {
         let response = look_up(node, &caller, request.clone(), id, until).await?;
         let is_final = request.local_only || is_complete(&response);
         if is_final || Instant::now() >= retry_until || !node.is_switching(&request.namespace) {
             break response;
         }
-        tokio::time::sleep(SWITCH_POLL).await;
+        // Each round queries every node, and a node may be down for the whole copy.
+        tokio::time::sleep_until(retry_until.min(Instant::now() + pause)).await;
+        pause = (pause * 2).min(ROUND_PAUSE_MAX);
     };
     if response.found.iter().any(has_objects) {
         // The outcome does not name the keys that were read, so the caller needs read access to the whole log.
