@@ -206,6 +206,8 @@ impl History {
                 }
             }
         }
+        self.growths
+            .retain(|name, _| tables.namespace_by_name(name).is_some());
         self.revision = Some(tables.revision());
     }
 
@@ -483,6 +485,24 @@ mod tests {
             log[34].starts_with(completed) && log[34].contains(summary),
             "{log:#?}"
         );
+    }
+
+    #[test]
+    fn the_growth_of_a_deleted_namespace_is_forgotten() {
+        let mut fixture = Fixture::default();
+        let name = || "main".to_string();
+        fixture.run(Command::CreateNamespace {
+            name: name(),
+            shards: 1,
+            settings: NamespaceSettings::default(),
+        });
+        let growth = Growth {
+            first_shard: ShardId(2),
+            shards: 2,
+        };
+        fixture.history.growths.insert(name(), growth);
+        fixture.run(Command::DeleteNamespace { name: name() });
+        assert!(fixture.history.growths.is_empty());
     }
 
     fn info(shard: u64, epoch: u64, at_ms: u64) -> FailoverInfo {
