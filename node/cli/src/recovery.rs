@@ -81,6 +81,8 @@ pub struct Recovery {
     pub unreachable: Vec<(String, String)>,
     /// The nodes whose version cannot be fenced.
     pub outdated: Vec<NodeId>,
+    /// The namespaces whose growth the recovery cancels.
+    pub growing: Vec<String>,
 }
 
 impl Recovery {
@@ -165,6 +167,18 @@ impl Recovery {
         for tables in inventories.iter().flat_map(|it| &it.tables) {
             lost.on_leader_seen(tables.led.term);
         }
+        let is_source = |it: &&Inventory| it.node == report.newer.map(|(node, _)| node);
+        let adopted = inventories.iter().filter(is_source);
+        let mut namespaces = match report.newer {
+            Some(_) => Vec::from_iter(
+                adopted
+                    .flat_map(|it| &it.tables)
+                    .flat_map(|it| &it.namespaces),
+            ),
+            None => Vec::from_iter(lost.tables.namespaces()),
+        };
+        namespaces.retain(|it| it.growth.is_some());
+        let growing = namespaces.iter().map(|it| it.name.clone()).collect();
         let id = new_id(options.id, &lost, &inventories)?;
         let previous = lost.managers.get(&lost.id).cloned().unwrap_or_default();
         let known = managers_known_to_nodes(&report, cluster, &options.connector).await;
@@ -184,6 +198,7 @@ impl Recovery {
             report,
             id,
             unreachable,
+            growing,
             outdated: inventories
                 .iter()
                 .filter(|it| it.fence.is_none())

@@ -83,6 +83,9 @@ pub async fn run(args: Args) -> CommandResult {
     for namespace in &plan.report.transactions_at_risk {
         note!("{}", half_applied::warning(namespace));
     }
+    for name in &plan.growing {
+        note!("the recovery cancels the growth of namespace '{name}'; start it again afterwards");
+    }
     let without: BTreeSet<u64> = without.collect::<Result<_, _>>()?;
     if plan.is_from_nodes() {
         note!(

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 use understudy_client::Error;
 use understudy_client::proto::member_name;
-use understudy_client::proto::shell::namespace_command;
+use understudy_client::proto::shell::{namespace_command, namespace_flag};
 use understudy_client::v1::namespace_policy::Mode;
 use understudy_client::v1::{
     GetSizesRequest, GrowNamespaceRequest, NamespaceGrowth, NamespaceInfo, NamespacePolicy,
@@ -87,15 +87,17 @@ impl GrowthFlags {
                 ));
             }
             check_subscribers(context, &info).await?;
+            check_conflicts(context, &info).await?;
             check_disks(context, name, shards, self.dry_run).await?;
             note_backup_gap(context).await;
         }
         if self.dry_run {
-            match shard_count(&info) == shards {
-                true => note!("namespace '{name}' has {shards} shards already"),
-                false => {
-                    note!("namespace '{name}' can grow to {shards} shards; nothing was changed")
-                }
+            if shard_count(&info) == shards {
+                note!("namespace '{name}' has {shards} shards already");
+            } else if info.growth.is_some() {
+                note!("namespace '{name}' is already growing to {shards} shards");
+            } else {
+                note!("namespace '{name}' can grow to {shards} shards; nothing was changed");
             }
             if *changes != NamespacePolicy::default() {
                 note!("the other settings are checked only when they are changed");
@@ -151,6 +153,29 @@ async fn check_subscribers(context: &Context, info: &NamespaceInfo) -> Result<()
         "it has subscribers, which need a single log",
         "keep its one shard, or remove the subscribers first",
     ))
+}
+
+/// The advice on a half-applied transaction comes from the shards' logs, which the switch deletes.
+async fn check_conflicts(context: &Context, info: &NamespaceInfo) -> Result<(), CommandError> {
+    if shard_count(info) == 1 || !info.policy.iter().any(|it| it.transactions()) {
+        return Ok(());
+    }
+    let namespace = context.client.namespace(&info.name);
+    let mut pages = namespace.conflicts().page_size(1);
+    while let Ok(Some(page)) = pages.next_page().await {
+        if !page.conflicts.is_empty() {
+            return Err(CommandError::new(
+                Exit::Failed,
+                format!("namespace '{}' cannot grow", info.name),
+                "it has conflicts, and only the old shards can tell which parts of a transaction were applied",
+                format!(
+                    "resolve them first: `understudy conflicts list {}`",
+                    namespace_flag(&info.name)
+                ),
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// A chain of backups shows itself by its hold on the logs.

@@ -19,6 +19,7 @@ use understudy_protocol::assignment::Assignment;
 use understudy_protocol::tables::{Changed, Namespace, Reservation, TableChange, Tables};
 use understudy_protocol::time::Duration as CoreDuration;
 use understudy_runtime::clock;
+use understudy_runtime::process::RoleError;
 
 /// The delay before trying the next manager.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -31,7 +32,8 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// election.
 const LEADERLESS_AFTER: CoreDuration = CoreDuration::from_millis(5_000);
 
-pub(super) async fn run(node: Arc<Node>) {
+/// Follows the tables until the process has to exit, and returns the reason.
+pub(super) async fn run(node: Arc<Node>) -> RoleError {
     let mut manager_index = 0;
     let mut failures = 0;
     let mut has_tables = false;
@@ -67,6 +69,14 @@ pub(super) async fn run(node: Arc<Node>) {
                         break;
                     }
                     Ok(Some(update)) => {
+                        if let Some(name) = undone_growth(&node, &update) {
+                            return RoleError::DirUnusable(format!(
+                                "the namespace '{name}' has grown, but a recovery of the managers has returned it to its old \
+                                 shards, which lack the writes since the switch. To give up these writes, rename the file \
+                                 TABLES. To keep them, back up the namespace, and recover again with --tables-from and this \
+                                 node's name"
+                            ));
+                        }
                         if !apply_update(&node, update).await {
                             break;
                         }
@@ -90,6 +100,22 @@ pub(super) async fn run(node: Arc<Node>) {
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
+}
+
+/// Returns a namespace whose switch this node has seen, and a recovery of the managers has not. The node has deleted the old
+/// shards. If it joined, it would report that it has no orphans, and the writes to the new shards would vanish silently.
+fn undone_growth(node: &Node, update: &TablesUpdate) -> Option<String> {
+    let TablesUpdate::Tables(tables) = update else {
+        return None;
+    };
+    let known = node.inventory_source.newest_tables();
+    let known = known.filter(|it| it.recovery < tables.version().recovery)?;
+    let mut namespaces = known.namespaces.into_iter();
+    let undone = namespaces.find(|grown| {
+        let recovered = tables.namespace_by_name(&grown.name);
+        recovered.is_some_and(|it| grown.earlier.iter().any(|old| old.id == it.id))
+    });
+    undone.map(|it| it.name)
 }
 
 /// Returns whether no leader has responded to a heartbeat for a while.

@@ -52,8 +52,7 @@ impl InventorySource {
         }
         // Read the tables after the replicas, so that the replicas show nothing from tables newer than the reported
         // ones.
-        let live_tables = self.directory.as_ref();
-        let live_tables = live_tables.and_then(|directory| directory.read().export());
+        let tables = self.newest_tables();
         Ok(Inventory {
             cluster: self.cluster,
             node: self.node,
@@ -63,11 +62,16 @@ impl InventorySource {
             copies,
             newest_client_ms,
             forgot_by: forgot,
-            tables: live_tables.or_else(|| self.saved_tables.clone()),
+            tables,
             feature_level: self.database.feature_level(),
             fence: Some(self.fence.number()),
             cluster_time_ms: 0,
         })
+    }
+
+    pub(super) fn newest_tables(&self) -> Option<CachedTables> {
+        let live = self.directory.as_ref().and_then(|it| it.read().export());
+        live.or_else(|| self.saved_tables.clone())
     }
 }
 

@@ -355,7 +355,7 @@ async fn serve(
         }
         // Without these tasks the node would act on stale tables, or report a stale state.
         result = &mut table_follower => {
-            return Err(RoleError::Failed(format!("the task that follows the managers' tables ended: {result:?}")));
+            return Err(result.unwrap_or_else(|error| RoleError::Failed(format!("the task that follows the managers' tables ended: {error}"))));
         }
         result = &mut health_checks => {
             return Err(RoleError::Failed(format!("the health check task ended: {result:?}")));

@@ -56,6 +56,46 @@ async fn old_directory_is_completed_from_the_tables_of_the_nodes() {
     lost.come_back(&old).await;
 }
 
+/// The directory stands for survivors that have missed the switch.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn nodes_refuse_a_recovery_that_undoes_a_growth_and_their_advice_keeps_the_writes() {
+    let mut lost = Lost::start().await;
+    let old = lost.root.path().join("before-growth");
+    lost.cluster.stop_member("manager-3").await.unwrap();
+    copy(&lost.dir("manager-3"), &old);
+    serving::restart(&mut lost.cluster, "manager-3", START_TIMEOUT).await;
+    let endpoints = lost.cluster.endpoints().join(",");
+    let grow = format!("namespace alter lazy --shards 8 --separate-keys -o json -e {endpoints}");
+    run_json(&Vec::from_iter(grow.split(' '))).unwrap();
+    lost.write("lazy", "since").await;
+    lost.make("later", Mode::Lazy).await;
+    lost.wait_until_remembered("later").await;
+    lost.kill_all().await;
+
+    let manager = lost.recover_from(&old, "directory").await;
+    let (polling, mut ended) = (Polling::every_ms(50, START_TIMEOUT), Vec::new());
+    while ended.len() < usize::from(NODES) {
+        ended.extend(lost.cluster.take_exited());
+        pause!(polling, "only {ended:?} ended");
+    }
+    for (node, status) in ended {
+        assert_eq!(status.code(), Some(3), "{node}");
+        let log = std::fs::read_to_string(&lost.cluster.member(&node).unwrap().log).unwrap();
+        assert!(log.contains("the namespace 'lazy' has grown"), "{log}");
+    }
+    drop(manager);
+
+    let _manager = lost.recover_from(&old, "node-1").await;
+    for node in lost.nodes() {
+        let ready = lost.cluster.wait_member_ready(&node, START_TIMEOUT);
+        ready.await.unwrap();
+    }
+    lost.client = control_client(lost.cluster.endpoints()).await.unwrap();
+    lost.promote_all().await;
+    lost.read_back().await;
+}
+
 /// The old managers' machines get power again, and start them as usual.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
@@ -352,6 +392,19 @@ impl Lost {
         serving::until_healthy(&client, NODES, START_TIMEOUT).await;
         self.client = client;
         first
+    }
+
+    /// Starts the nodes, and recovers one manager with the tables that `source` names.
+    async fn recover_from(&mut self, dir: &Path, source: &str) -> Running {
+        for node in self.nodes() {
+            self.cluster.restart(&node).unwrap();
+        }
+        let data_dir = format!("--data-dir={}", dir.display());
+        let recover = ["cluster", "managers", "recover", &data_dir, "-o", "json"];
+        self.until_all_respond(&recover).await;
+        let done = run_json(&[&recover[..], &["--tables-from", source, "--yes"]].concat()).unwrap();
+        let id = done["manager"]["id"].as_u64().unwrap();
+        start_manager(id, dir, self.cluster.member("manager-3").unwrap().ports)
     }
 
     /// Recovers one manager from the third manager's directory, while the nodes in `off` are down.

@@ -314,7 +314,7 @@ async fn a_growth_is_refused_until_the_disk_has_space_for_it() {
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_growth_that_would_break_an_application_is_refused_and_another_can_be_cancelled() {
     let slow = ["--full-copy-bytes-per-second=10000"];
-    let (cluster, _dir) = cluster::cluster(1, 1, &slow).await;
+    let (mut cluster, _dir) = cluster::cluster(1, 1, &slow).await;
     run(&cluster, "namespace create shop --shards 2 --copies 1", 0);
     let one = "--shards 1 --copies 1 --mode in_sync --min-in-sync 1";
     run(&cluster, &format!("namespace create config {one}"), 0);
@@ -348,10 +348,9 @@ async fn a_growth_that_would_break_an_application_is_refused_and_another_can_be_
     let dry_run = "namespace alter shop --shards 4 --separate-keys --dry-run";
     let estimate = run(&cluster, dry_run, 0).stderr;
     assert!(estimate.contains("MiB of disk space"), "{estimate}");
-    let begun = json(
-        &cluster,
-        "namespace alter shop --shards 4 --separate-keys --wait 0",
-    );
+    let begin = "namespace alter shop --shards 4 --separate-keys --wait 0";
+    let begun = json(&cluster, begin);
+    assert!(run(&cluster, dry_run, 0).stderr.contains("already growing"));
     assert_eq!(begun["growth"]["shards"], 4);
     assert_eq!(
         begun["mode"], "lazy",
@@ -363,6 +362,13 @@ async fn a_growth_that_would_break_an_application_is_refused_and_another_can_be_
         (&2.into(), &Value::Null)
     );
     assert_eq!(shop.count().await.unwrap(), 20);
+
+    run(&cluster, begin, 0);
+    cluster.stop_member("manager-1").await.unwrap();
+    let dir = cluster.member("manager-1").unwrap().dir.display();
+    let recover = format!("cluster managers recover --data-dir {dir}");
+    let preview = try_run(&cluster, &recover, "").stderr;
+    assert!(preview.contains("growth of namespace 'shop'"), "{preview}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

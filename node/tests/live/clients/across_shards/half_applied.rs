@@ -73,6 +73,12 @@ async fn following_the_advice_applies_a_lost_part_exactly_once() {
         lookup.stdout
     );
 
+    // A growth would delete the logs on which the advice depends.
+    let endpoints = bank.cluster.endpoints().join(",");
+    let grow = ["namespace", "alter", "bank", "--shards=16", "--dry-run"];
+    let refusal = ask(&endpoints, &grow, b"").stderr;
+    assert!(refusal.contains("it has conflicts"), "{refusal}");
+
     let listed = bank.run(&["conflicts", "list"], "").remove(0);
     for (index, conflict) in listed["conflicts"].as_array().unwrap().iter().enumerate() {
         let (id, advice) = (
@@ -101,4 +107,5 @@ async fn following_the_advice_applies_a_lost_part_exactly_once() {
         bank.run(&["get", &payee()], "")[0]["objects"][0]["value"]["counter"],
         100
     );
+    assert_eq!(ask(&endpoints, &grow, b"").status, 0);
 }
