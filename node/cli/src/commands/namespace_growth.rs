@@ -160,18 +160,16 @@ async fn check_conflicts(context: &Context, info: &NamespaceInfo) -> Result<(), 
     if shard_count(info) == 1 || !info.policy.iter().any(|it| it.transactions()) {
         return Ok(());
     }
-    let namespace = context.client.namespace(&info.name);
-    let mut pages = namespace.conflicts().page_size(1);
+    let namespace = namespace_flag(&info.name);
+    let conflicts = context.client.namespace(&info.name).conflicts();
+    let mut pages = conflicts.page_size(1);
     while let Ok(Some(page)) = pages.next_page().await {
         if !page.conflicts.is_empty() {
             return Err(CommandError::new(
                 Exit::Failed,
                 format!("namespace '{}' cannot grow", info.name),
                 "it has conflicts, and only the old shards can tell which parts of a transaction were applied",
-                format!(
-                    "resolve them first: `understudy conflicts list {}`",
-                    namespace_flag(&info.name)
-                ),
+                format!("resolve them first: `understudy conflicts list {namespace}`"),
             ));
         }
     }
