@@ -22,6 +22,7 @@ use understudy_etcd::messages::etcdserverpb::lease_client::LeaseClient;
 use understudy_etcd::messages::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest};
 
 const PORT_BASE: u16 = 42_000;
+const LOG_AGE_MS: u64 = 100 * 365 * 24 * 3_600 * 1_000;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; the gate's part `released` runs it"]
@@ -211,6 +212,8 @@ async fn opens_whole(archive: &str) {
 
     let shape = Shape {
         port_base: PORT_BASE,
+        // Log records age on the wall clock, and the recordings are older than the default retention of a day.
+        node_flags: vec![format!("--retention-log-age-ms={LOG_AGE_MS}")],
         ..cluster::shape(3, 3, &dir.path().join("data"))
     };
     wait_for_ports().await;
