@@ -34,7 +34,7 @@ setup:
 # The parts of the gate.
 fmt alerts scripts clippy unit doc fuzz conformance build_program build_tools build_tests: FORCE
 	@bash .ci/run $@
-live processes process_tests network_faults demo_run libraries python_library typescript_library: FORCE
+live processes process_tests network_faults demo_run request_paths libraries python_library typescript_library: FORCE
 	@bash .ci/run $@
 instructions count_core count_cluster released released_tests library_api rust_api: FORCE
 	@bash .ci/run $@
@@ -42,7 +42,7 @@ instructions count_core count_cluster released released_tests library_api rust_a
 # The slow suites that take no flags.
 workflows dependencies advisories slow transactions growth failure_states report-page site shop stubs runtimes mutants black_box upgrade: FORCE
 	@bash .ci/run $@
-growth_libraries long-chain object-storage package crates cargo_install installers build_released build_tuned build_mutants: FORCE
+all_request_paths growth_libraries long-chain object-storage package crates cargo_install installers build_released build_tuned build_mutants: FORCE
 	@bash .ci/run $@
 
 # Repeats the gate's Rust tests, to find races. Example: REPEAT_RUNS=2 REPEAT_BUSY_RUNS=1 make repeat

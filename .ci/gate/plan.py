@@ -42,6 +42,7 @@ GATE = [
     Part("conformance", Lane.TESTS, "build_program"),
     Part("count_cluster", Lane.TESTS, "build_program"),
     Part("demo_run", Lane.TESTS, "build_program"),
+    Part("request_paths", Lane.TESTS, "build_program"),
     Part("network_faults", Lane.TESTS, "build_tools"),
     # No test waits for the following parts, so they fill the time in which the tests wait.
     Part("clippy", Lane.BACKGROUND),
@@ -69,6 +70,7 @@ SLOW_SUITES = [
     Part("growth", Lane.TESTS, "build_tools"),
     Part("growth_libraries", Lane.TESTS, "build_program"),
     Part("failure_states", Lane.TESTS, "build_tests"),
+    Part("all_request_paths", Lane.TESTS, "build_program"),
     Part("shop", Lane.TESTS, "build_program"),
     Part("long-chain", Lane.TESTS, "build_program"),
     Part("object-storage", Lane.TESTS, "build_program"),
@@ -93,9 +95,9 @@ EVERYTHING = GATE + SLOW_SUITES
 GROUPS = {
     "instructions": ["count_core", "count_cluster"],
     "libraries": ["python_library", "typescript_library"],
-    "live": ["process_tests", "network_faults", "demo_run"],
+    "live": ["process_tests", "network_faults", "demo_run", "request_paths"],
     "package": ["crates", "cargo_install", "installers"],
-    "processes": ["process_tests", "network_faults", "demo_run", "fuzz"],
+    "processes": ["process_tests", "network_faults", "demo_run", "request_paths", "fuzz"],
     "released": ["released_tests", "library_api", "rust_api"],
     # .ci/run runs the setup before any part.
     "setup": [],
