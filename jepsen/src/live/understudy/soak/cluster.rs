@@ -5,7 +5,7 @@ use super::client::{SHOP, Shopper};
 use super::mirror::Prices;
 use super::resources::{Resources, SAMPLES_PER_DAY};
 use super::scale::{CACHE_MIB, DAYS, Scale, TRIM_STEP_BYTES, WRITE_BUFFER_MIB};
-use super::{audit, backups};
+use super::{audit, backups, neighbours};
 use crate::faults::PlannedFault;
 use crate::process::Start;
 use crate::system::{Client, Guarantees, Host, Member, Role, System};
@@ -14,7 +14,7 @@ use crate::understudy::{COPIES, ClusterPlan, Mode, NAMESPACE, Understudy};
 use crate::workload::{Interface, Workload};
 use crate::{Lane, note, report};
 use anyhow::Context;
-use futures::future::{BoxFuture, join4};
+use futures::future::{BoxFuture, join5};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -37,7 +37,7 @@ pub struct Cluster {
     backup: OnceLock<String>,
     /// The origin of the history's clock.
     began: OnceLock<Instant>,
-    /// Set when the workload ends. The strings are the findings of the audits.
+    /// Set when the workload ends. The strings are the findings of the audits and the neighbours.
     observed: Mutex<Option<(Resources, Prices, Vec<String>)>>,
 }
 
@@ -194,8 +194,12 @@ impl System for Cluster {
             let backups = backups::take(&self.servers, self.scale, store);
             // A single growth starts in the middle of the given time.
             let growth = self.servers.grow(2 * self.scale.growth_at());
+            let hosts = self.servers.hosts.get();
+            let nodes = &hosts.context("the cluster was not prepared")?[ZONES.len()..];
+            let neighbours = neighbours::run(nodes, self.scale);
+            let all = join5(self.measure(), audits, neighbours, backups, growth);
             let (resources, findings, backup) = tokio::select! {
-                (resources, findings, backup, ()) = join4(self.measure(), audits, backups, growth) => (resources?, findings, backup?),
+                (resources, audits, neighbours, backup, ()) = all => (resources?, [audits, neighbours].concat(), backup?),
                 () = prices.follow(None) => unreachable!("the mirror has no end"),
             };
             std::fs::write(

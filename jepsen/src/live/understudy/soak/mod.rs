@@ -2,13 +2,14 @@
 //!
 //! `scale` derives all sizes and times from the length of the run. `cluster` is the system under test, `workload` generates
 //! and judges the operations, and `client` executes them. `resources` measures the servers, and `mirror` follows the prices.
-//! `audit` exports the ledger, and `backups` backs it up and restores it.
+//! `audit` exports the ledger, and `backups` backs it up and restores it. `neighbours` adds a stalled and a greedy client.
 
 mod audit;
 mod backups;
 mod client;
 mod cluster;
 mod mirror;
+mod neighbours;
 mod resources;
 mod scale;
 mod workload;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 pub const DAYS: u32 = 30;
 /// The days before and after these have no faults, so that their costs can be compared.
-const FAULT_DAYS: Range<u32> = 6..16;
+pub const FAULT_DAYS: Range<u32> = 6..16;
 /// The ledger grows after this many days, so that all days whose costs are compared have the same layout.
 const DAYS_BEFORE_GROWTH: u32 = 2;
 /// The faults occur twice if each then has this much time.
