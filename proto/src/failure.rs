@@ -165,7 +165,7 @@ reasons! {
     ///   of writing again.
     NotAllowed = "NOT_ALLOWED", FailedPrecondition, Stop;
     /// This node is not the shard's primary, and the client has asked it not to forward the request. A scan or backup
-    /// of one chosen replica also gets this error. An item of `ExecuteStream` can get it while the shard is moving.
+    /// of one chosen replica also gets this error.
     ///
     /// - Applied: no
     /// - Metadata: `shard` and its `epoch` (the primary's term). If the node knows the primary, `primary` is its node
@@ -223,7 +223,8 @@ reasons! {
     /// because it has reached a [per-client limit](limits.md#what-one-client-may-take).
     ///
     /// - Applied: no, or unknown if the error ends a whole stream
-    /// - Metadata: `bound` names the per-client limit (`connections`, `requests` or `bytes`), and `limit` is its value.
+    /// - Metadata: `bound` names the per-client limit (`connections`, `requests` or `bytes`), and `limit` is its value. A
+    ///   node that is [short of memory](../operate/sizing.md#memory) lowers the limit `bytes` to what the client holds.
     /// - What to do: Reduce the load, spread the keys over more shards, or add nodes. At a per-client limit, share
     ///   connections or raise the limit. The Rust client waits, and retries at the same node.
     Overloaded = "OVERLOADED", Unavailable, TryElsewhere;

@@ -297,8 +297,8 @@ pub const SHARD_MAILBOX_MAX: usize = 65_536;
 /// Writes of one shard that wait for the disk or for replication.
 /// If exceeded: Further writes get `OVERLOADED`.
 pub const PENDING_RECORDS_MAX: usize = 16_384;
-/// Memory of one data thread's writes that wait for other replicas or a hand-over, with their objects and outcomes. One
-/// shard gets at most half.
+/// Memory of one data thread's writes that wait for other replicas or a hand-over, with their objects and outcomes. Small
+/// writes, and those of clients that hold little memory, may use twice as much. One shard gets at most half.
 /// If exceeded: Further writes get `OVERLOADED`.
 pub const PENDING_WRITES_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Total size of the writes queued for a node's disk. The limit is lower while RocksDB's compactions lag.
@@ -332,6 +332,9 @@ pub const SCRUB_PAGES_MAX: usize = 4;
 /// Connections to a server's public port.
 /// If exceeded: A new connection waits until another one closes.
 pub const PUBLIC_CONNECTIONS_MAX: usize = 16_384;
+/// New connections that wait at a port until the server accepts them. The kernel's `net.core.somaxconn` may lower this.
+/// If exceeded: The client's kernel repeats its attempt after a second.
+pub const LISTEN_QUEUE_MAX: usize = 4_096;
 /// Connections to a server's internal port.
 /// If exceeded: A new connection waits until another one closes.
 pub const INTERNAL_CONNECTIONS_MAX: usize = 1_024;
@@ -348,6 +351,13 @@ pub const FIRST_WORDS_MS_MAX: u64 = 10_000;
 /// event.
 /// If exceeded: The server closes the connection. A slow request body first gets status 408.
 pub const HTTP_WAIT_MS_MAX: u64 = 60_000;
+/// Time for which an HTTP/1 connection may be idle, until the headers of its next request are complete.
+/// If exceeded: The server closes the connection. Give a proxy a shorter idle timeout for its connections to the nodes.
+pub const HTTP_IDLE_MS_MAX: u64 = 120_000;
+/// Part of an HTTP request's body that the server reads and discards after it has responded, so that the response reaches
+/// a client that is still sending.
+/// If exceeded: The server closes the connection, or resets the HTTP/2 stream. So it does after 5 s without data, or after a minute.
+pub const HTTP_DISCARDED_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Lifetime of a connection to the admin port.
 /// If exceeded: The server closes the connection.
 pub const ADMIN_CONNECTION_MS_MAX: u64 = 10_000;

@@ -39,9 +39,13 @@ def test_lost_responses_have_one_effect(cluster, connect, wait, key):
         assert client.delete_namespace(name)
 
 
-def test_without_direct_routing_an_endpoint_has_to_be_a_manager(cluster, connect):
-    with pytest.raises(Refused, match="manager"):
-        connect(cluster.nodes, direct_routing=False).delete_namespace("absent")
+def test_a_node_passes_the_commands_on_to_the_managers(cluster, connect, key):
+    client, name = connect(cluster.nodes, direct_routing=False), key[1:-1]
+    client.create_namespace(name, shards=1).put("k", "v")
+    with pytest.raises(Refused, match="ALREADY_EXISTS"):
+        client.create_namespace(name, shards=1)
+    assert client.delete_namespace(name)
+    assert not client.delete_namespace(name, if_exists=True)
 
 
 def test_a_creation_waits_for_the_primaries(node, connect, wait):

@@ -110,6 +110,8 @@ def secure_node(binary, certs):
             "grant worker write shop --prefix jobs/",
             "token create robot --file robot.token",
             "grant robot read shop --prefix public/",
+            "token create owner --file owner.token",
+            "grant owner admin --all-namespaces",
         ]:
             line += f" --endpoints https://{manager} --tls-cert certs/alice.crt --deadline-ms 30000"
             subprocess.run([binary, *line.split()], cwd=certs.parent, check=True, timeout=60)
@@ -132,6 +134,22 @@ def test_a_caller_with_the_least_permissions_reads_directly(certs, secure_node, 
     refused = certs.parent / "log.refused"
     eventually(lambda: refused.exists() and "Execute" in refused.read_text())
     assert "Health" not in refused.read_text()
+
+
+def test_namespace_commands_through_a_node_have_the_callers_permissions(certs, secure_node, connect, key):
+    def client(name):
+        token = (certs.parent / f"{name}.token").read_text()
+        return connect(secure_node, tls=Tls(certs / "ca.crt"), token=token, direct_routing=False)
+
+    def is_created():
+        with contextlib.suppress(Refused):
+            return client("owner").create_namespace(key[1:-1], shards=1, copies=1)
+
+    eventually(is_created)
+    for command in client("robot").create_namespace, client("robot").delete_namespace:
+        with pytest.raises(Refused, match="PERMISSION_DENIED"):
+            command(key[1:-1])
+    assert client("owner").delete_namespace(key[1:-1])
 
 
 def test_a_prefix_grant_is_enough_for_locks_and_mirrors(certs, secure_node, connect, key, monkeypatch):

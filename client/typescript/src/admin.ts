@@ -1,4 +1,4 @@
-// Creates and deletes namespaces. Only the managers serve these commands, and any server knows their addresses.
+// Creates and deletes namespaces. Nodes pass these commands on to the managers.
 
 import { Call, type CallOptions, retryCall } from "./call.js";
 import { type ErrorDetails, NotApplied, OutcomeUnknown } from "./errors.js";
@@ -106,13 +106,13 @@ function toPolicy(options: NamespaceOptions) {
   };
 }
 
-/** Tries the addresses that the managers advertise, and then the endpoints, of which some may be managers. */
+/** Tries the endpoints, and then the addresses that the managers advertise, which earlier versions of the nodes need. */
 async function atManagers<T>(sender: Sender, call: Call, send: (transport: Transport, attempt: Attempt) => Promise<T>): Promise<Ending<T>> {
   // Without direct routing, the client connects only to its endpoints.
   if (!sender.routes) return retry(sender, call, (attempt) => send(sender.transport, attempt));
   const route = await retry(sender, call, (attempt) => sender.transport.unary(Naming.method.route, {}, attempt));
   if (route.failure) return { failure: route.failure, mayHaveRun: false };
-  const addresses = [...new Set([...route.response.managers.filter(isAddress), ...sender.transport.addresses()])];
+  const addresses = [...new Set([...sender.transport.addresses(), ...route.response.managers.filter(isAddress)])];
   const transport = sender.transport.dedicated();
   return retry({ ...sender, transport }, call, (attempt) => send(transport, attempt), addresses).finally(() => transport.close());
 }

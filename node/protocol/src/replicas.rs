@@ -30,6 +30,7 @@ pub struct Replicas {
     changed: Vec<ShardId>,
     writers: Writers,
     load: SharedLoad,
+    lent_bytes: usize,
     ticks: Ticks,
 }
 
@@ -138,6 +139,7 @@ impl Replicas {
             changed: Vec::new(),
             writers: Writers::default(),
             load: SharedLoad::default(),
+            lent_bytes: 0,
             ticks: Ticks::default(),
         }
     }
@@ -150,6 +152,16 @@ impl Replicas {
                 slot.replica.set_interval(interval);
             }
         }
+    }
+
+    /// Returns the memory of the pending writes of all replicas.
+    pub fn pending_bytes(&self) -> usize {
+        self.load.total.pending_bytes
+    }
+
+    /// Sets the part of the limit for pending writes that other drivers are using.
+    pub fn set_lent_bytes(&mut self, bytes: usize) {
+        self.lent_bytes = bytes;
     }
 
     /// Opens a replica from its saved state, which may be empty.
@@ -313,7 +325,8 @@ impl Replicas {
             _ => false,
         };
         let old_report = (!slot.is_changed && is_routine()).then(|| report(shard, &slot.replica));
-        let others = self.load.without(slot);
+        let mut others = self.load.without(slot);
+        others.pending_bytes += self.lent_bytes;
         slot.replica.set_shared_load(others, &self.load.catch_ups);
 
         slot.replica.step(context, input, &mut out.effects);

@@ -1,8 +1,8 @@
 //! A pool of connections to other processes: one per address, opened on first use and kept alive.
 //!
 //! A *reader* is a client for which this process forwards long-running streams, such as watches. These streams use
-//! [`DedicatedChannels`], because a stalled reader exhausts the flow control window that all streams of a connection
-//! share.
+//! [`DedicatedChannels`], so that a reader's data does not delay other requests. Where readers share a connection, its window
+//! covers the windows of all its streams, so a stalled reader stops only its own.
 
 use crate::connector::{Connector, kept_alive};
 use crate::identity::{Channel, ServerId};
@@ -15,10 +15,14 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use understudy_proto::limits::LONG_STREAM_CONNECTIONS_MAX;
 
-const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
-/// The stream window for readers. A reader has one stream per shard, and the data buffered on all of them must stay
-/// below h2's limit for small frames.
-const READER_WINDOW: u32 = 256 * 1024;
+/// The flow control windows of each stream and of the whole connection.
+type Windows = (u32, u32);
+const CALL_WINDOWS: Windows = (4 * 1024 * 1024, 16 * 1024 * 1024);
+/// The largest window of HTTP/2.
+const UNLIMITED: u32 = i32::MAX as u32;
+const READER_WINDOWS: Windows = (256 * 1024, UNLIMITED);
+/// There may be thousands of these streams, and each buffers its window.
+const SHARING_READER_WINDOWS: Windows = (64 * 1024, UNLIMITED);
 
 /// The pool size from which connections that were idle for [`IDLE_MAX`] are evicted. Without eviction, the pool would
 /// grow whenever a process changes its address.
@@ -99,7 +103,7 @@ impl Channels {
 
     /// Returns the connection to `host:port`, for requests to the `expected` server. Fails if the address is invalid.
     pub fn get(&self, address: &str, expected: ServerId) -> Result<Channel, String> {
-        let channel = self.get_or_connect(&self.pool, address, STREAM_WINDOW, Instant::now())?;
+        let channel = self.get_or_connect(&self.pool, address, CALL_WINDOWS, Instant::now())?;
         Ok(channel.expecting(expected))
     }
 
@@ -107,7 +111,7 @@ impl Channels {
         &self,
         open: &Pool,
         address: &str,
-        stream_window: u32,
+        windows: Windows,
         now: Instant,
     ) -> Result<Channel, String> {
         let mut open = open.lock();
@@ -115,7 +119,7 @@ impl Channels {
             *used = now;
             return Ok(channel.clone());
         }
-        let channel = self.connect(address, stream_window)?;
+        let channel = self.connect(address, windows)?;
         if open.len() >= EVICT_FROM {
             // Clones of an evicted channel keep working.
             open.retain(|_, (_, used)| now.duration_since(*used) < IDLE_MAX);
@@ -124,14 +128,14 @@ impl Channels {
         Ok(channel)
     }
 
-    fn connect(&self, address: &str, stream_window: u32) -> Result<Channel, String> {
+    fn connect(&self, address: &str, windows: Windows) -> Result<Channel, String> {
         let _entered = self.runtime.as_ref().map(Handle::enter);
         let (interval, timeout) = (self.connector.timeouts().keepalive(), self.ping_timeout);
         self.connector.checked_channel(address, move |endpoint| {
             kept_alive(endpoint, interval)
                 .keep_alive_timeout(timeout)
-                .initial_stream_window_size(stream_window)
-                .initial_connection_window_size(16 * 1024 * 1024)
+                .initial_stream_window_size(windows.0)
+                .initial_connection_window_size(windows.1)
         })
     }
 }
@@ -149,11 +153,14 @@ impl DedicatedChannels {
         }
         let Ok(permit) = self.channels.permits.clone().try_acquire_owned() else {
             let overflow = &self.channels.overflow;
-            return self
-                .channels
-                .get_or_connect(overflow, address, READER_WINDOW, Instant::now());
+            return self.channels.get_or_connect(
+                overflow,
+                address,
+                SHARING_READER_WINDOWS,
+                Instant::now(),
+            );
         };
-        let channel = self.channels.connect(address, READER_WINDOW)?;
+        let channel = self.channels.connect(address, READER_WINDOWS)?;
         own.insert(address.to_string(), (channel.clone(), permit));
         Ok(channel)
     }
@@ -169,7 +176,7 @@ mod tests {
         let (channels, began) = (Channels::new(Connector::plain()), Instant::now());
         let get = |port: u32, now| {
             let address = format!("127.0.0.1:{port}");
-            let got = channels.get_or_connect(&channels.pool, &address, STREAM_WINDOW, now);
+            let got = channels.get_or_connect(&channels.pool, &address, CALL_WINDOWS, now);
             got.unwrap();
         };
         for moves in 0..3 * EVICT_FROM as u32 {

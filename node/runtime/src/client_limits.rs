@@ -2,7 +2,8 @@
 //! connections, pending requests and their bytes. A client that exceeds its share is refused, and other clients are
 //! unaffected.
 //!
-//! Members of the cluster have no limits, because they work for all clients. Counters are updated once per connection,
+//! Members of the cluster have no such limits, because they work for all clients. But everybody has accounts in the
+//! [pool](crate::memory::pool) of memory. Counters are updated once per connection,
 //! call and stream message, not for each request in a stream, and only connections of the same client share them.
 
 mod call;
@@ -11,11 +12,13 @@ pub use call::{Call, Unsent};
 
 use crate::admin::LimitUsage;
 use crate::config::PerClient;
+use crate::memory::pool::{Accounts, Borrower};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
@@ -27,6 +30,10 @@ pub const MEMBER: &str = "understudy-member";
 
 /// The metadata key of a refusal that names the limit which the client has reached.
 pub const BOUND: &str = "bound";
+
+/// The header with which a member asks for a response only if it is small. The refusal of another one has the size under the same
+/// key in its metadata.
+pub const SMALL_RESPONSE: &str = "understudy-small-response";
 
 /// A limited resource.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -104,6 +111,7 @@ struct Share {
     used: [AtomicU64; Limit::ALL.len()],
     /// Whether a refusal of this client was logged.
     warned: AtomicBool,
+    accounts: Arc<Accounts>,
 }
 
 impl Shares {
@@ -149,7 +157,7 @@ impl Shares {
 
     /// Registers a new connection. Returns `None` if it must be closed at once, because even the overflow is used up.
     pub fn connect(self: &Arc<Shares>, from: IpAddr) -> Option<Arc<ConnectionSlot>> {
-        let address = self.share_of(network(from).to_string());
+        let address = self.share_of(network(from).to_string(), false);
         let open_count = address.open_connections.fetch_add(1, Relaxed);
         if open_count >= self.limits.connections + self.overflow_max() {
             address.open_connections.fetch_sub(1, Relaxed);
@@ -161,10 +169,11 @@ impl Shares {
             address,
             caller: OnceLock::new(),
             admitted: Mutex::new(false),
+            memory: OnceLock::new(),
         }))
     }
 
-    fn share_of(&self, client: String) -> Arc<Share> {
+    fn share_of(&self, client: String, is_member: bool) -> Arc<Share> {
         let mut table = self.table.lock();
         if let Some(share) = table.shares.get(&client).and_then(Weak::upgrade) {
             return share;
@@ -178,6 +187,7 @@ impl Shares {
             open_connections: AtomicU64::new(0),
             used: Default::default(),
             warned: AtomicBool::new(false),
+            accounts: Accounts::new(is_member),
         });
         table.shares.insert(client, Arc::downgrade(&share));
         share
@@ -225,7 +235,8 @@ pub enum PeerKind {
 
 #[derive(Debug)]
 enum CallerShare {
-    Member,
+    /// A member, with the share that has its accounts.
+    Member(Arc<Share>),
     /// A client, with the share of its certificate.
     Client(Option<Arc<Share>>),
 }
@@ -239,19 +250,16 @@ pub struct ConnectionSlot {
     caller: OnceLock<CallerShare>,
     /// Whether the connection is within its client's connection limit. If it is not, each call tries again to admit it.
     admitted: Mutex<bool>,
+    memory: OnceLock<Borrower>,
 }
 
 impl ConnectionSlot {
-    /// Begins a call. `identify` runs only for the connection's first call. Returns `None` for a member, which has no
-    /// limits.
+    /// Begins a call. `identify` runs only for the connection's first call.
     pub fn call(
         self: &Arc<ConnectionSlot>,
         identify: impl FnOnce() -> PeerKind,
-    ) -> Result<Option<Arc<Call>>, Failure> {
-        let caller = self.caller.get_or_init(|| self.classify(identify()));
-        if matches!(caller, CallerShare::Member) {
-            return Ok(None);
-        }
+    ) -> Result<Call, Failure> {
+        self.caller.get_or_init(|| self.classify(identify()));
         let mut admitted = self.admitted.lock();
         if !*admitted {
             self.acquire(Limit::Connections, 1)?;
@@ -259,28 +267,37 @@ impl ConnectionSlot {
         }
         drop(admitted);
         self.acquire(Limit::Requests, 1)?;
-        Ok(Some(Arc::new(Call::new(self.clone()))))
+        Ok(Call::new(self.clone()))
     }
 
     fn classify(&self, peer: PeerKind) -> CallerShare {
+        let share_of = |name, is_member| self.shares.share_of(name, is_member);
         match peer {
             PeerKind::Member => {
                 self.address.open_connections.fetch_sub(1, Relaxed);
-                CallerShare::Member
+                CallerShare::Member(share_of(format!("member {}", self.address.client), true))
             }
             PeerKind::Client(name) => {
-                let share = name.map(|name| self.shares.share_of(format!("client {name}")));
-                CallerShare::Client(share)
+                CallerShare::Client(name.map(|name| share_of(format!("client {name}"), false)))
             }
         }
     }
 
-    fn all_shares(&self) -> impl Iterator<Item = &Share> {
-        let certificate = match self.caller.get() {
-            Some(CallerShare::Client(share)) => share.as_deref(),
-            _ => None,
+    /// Calls `visit` with the shares whose limits apply, until it fails.
+    #[inline]
+    fn each_share<E>(&self, visit: impl Fn(&Share) -> Result<(), E>) -> Result<(), E> {
+        let Some(CallerShare::Client(certificate)) = self.caller.get() else {
+            return Ok(());
         };
-        std::iter::once(&*self.address).chain(certificate)
+        visit(&self.address)?;
+        certificate.as_deref().map_or(Ok(()), visit)
+    }
+
+    fn accounts(&self) -> &Arc<Accounts> {
+        match self.caller.get() {
+            Some(CallerShare::Member(share) | CallerShare::Client(Some(share))) => &share.accounts,
+            _ => &self.address.accounts,
+        }
     }
 
     /// Takes the amount from all shares of the connection, or from none if one would exceed its limit.
@@ -291,31 +308,31 @@ impl ConnectionSlot {
     }
 
     fn add(&self, bound: Limit, amount: u64) {
-        for share in self.all_shares() {
+        let Ok(()) = self.each_share(|share| {
             share.used[bound as usize].fetch_add(amount, Relaxed);
-        }
+            Ok::<(), Infallible>(())
+        });
     }
 
     fn release(&self, bound: Limit, amount: u64) {
-        for share in self.all_shares() {
-            share.used[bound as usize].fetch_sub(amount, Relaxed);
-        }
+        self.add(bound, amount.wrapping_neg());
     }
 
     /// Fails if any share exceeds its limit multiplied by `factor`.
     fn check_within(&self, bound: Limit, factor: u64) -> Result<(), Failure> {
         let limit = self.shares.limit(bound).saturating_mul(factor);
-        let exceeds = |share: &&Share| share.used[bound as usize].load(Relaxed) > limit;
-        match self.all_shares().find(exceeds) {
-            Some(share) => Err(self.shares.refuse(share, bound)),
-            None => Ok(()),
-        }
+        self.each_share(
+            |share| match share.used[bound as usize].load(Relaxed) > limit {
+                true => Err(self.shares.refuse(share, bound)),
+                false => Ok(()),
+            },
+        )
     }
 }
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        if !matches!(self.caller.get(), Some(CallerShare::Member)) {
+        if !matches!(self.caller.get(), Some(CallerShare::Member(_))) {
             self.address.open_connections.fetch_sub(1, Relaxed);
         }
         if *self.admitted.get_mut() {
@@ -326,24 +343,24 @@ impl Drop for ConnectionSlot {
 
 #[cfg(test)]
 mod tests {
-    use super::call::LARGE_RESPONSE;
     use super::*;
+    use crate::memory::pool::{LARGE_BYTES, Use};
     use understudy_proto::failure::Applied;
 
     #[test]
     fn unread_responses_count_towards_the_limit() {
-        let large = LARGE_RESPONSE as u64;
+        let large = LARGE_BYTES as u64;
         let shares = shares(10, 100, 2 * large);
         let slot = shares.connect("10.0.0.1".parse().unwrap()).unwrap();
-        let stream = slot.call(client).unwrap().unwrap();
-        let first = stream.add_stream_item(LARGE_RESPONSE).unwrap();
+        let stream = slot.call(client).unwrap();
+        let first = stream.add_stream_item(LARGE_BYTES).unwrap();
         assert!(first.is_some() && stream.add_stream_item(10).unwrap().is_none());
-        let call = slot.call(client).unwrap().unwrap();
-        assert_eq!(bound(call.add_response(LARGE_RESPONSE)), None);
-        let refused = stream.add_stream_item(LARGE_RESPONSE);
+        let call = slot.call(client).unwrap();
+        assert_eq!(bound(call.add_response(LARGE_BYTES, true)), None);
+        let refused = stream.add_stream_item(LARGE_BYTES);
         assert_eq!(bound(refused).as_deref(), Some("bytes"));
         drop(first);
-        assert_eq!(bound(stream.add_stream_item(LARGE_RESPONSE)), None);
+        assert_eq!(bound(stream.add_stream_item(LARGE_BYTES)), None);
         drop((stream, call));
         let left = &slot.address.used[Limit::Bytes as usize];
         assert_eq!(left.load(Relaxed), 0);
@@ -390,12 +407,14 @@ mod tests {
         assert_eq!(bound(last.call(client)), None);
         // A member at the same address does not use the client's share.
         let member = from("10.0.0.1").unwrap();
-        assert!(member.call(|| PeerKind::Member).unwrap().is_none());
+        let call = member.call(|| PeerKind::Member).unwrap();
+        assert_eq!(bound(call.receive(LARGE_BYTES as u64, 0)), None);
+        assert_eq!(call.memory().held(Use::Request), LARGE_BYTES);
         assert!(from("10.0.0.1").is_some());
         drop((slots, last));
         assert_eq!(
             shares
-                .share_of("10.0.0.1".to_string())
+                .share_of("10.0.0.1".to_string(), false)
                 .open_connections
                 .load(Relaxed),
             0
@@ -424,9 +443,9 @@ mod tests {
         let shares = shares(10, 100, 1_000);
         let slot = shares.connect("10.0.0.1".parse().unwrap()).unwrap();
         let has = |bound: Limit| slot.address.used[bound as usize].load(Relaxed);
-        let call = slot.call(client).unwrap().unwrap();
+        let call = slot.call(client).unwrap();
         assert_eq!(bound(call.receive(600, 0)), None);
-        let other = slot.call(client).unwrap().unwrap();
+        let other = slot.call(client).unwrap();
         assert_eq!(bound(other.receive(401, 0)).as_deref(), Some("bytes"));
         drop(other);
         // A second message releases the first.
@@ -435,7 +454,7 @@ mod tests {
         assert_eq!(has(Limit::Bytes), 200);
         drop(call);
 
-        let stream = slot.call(client).unwrap().unwrap();
+        let stream = slot.call(client).unwrap();
         stream.begin_stream();
         assert_eq!(bound(stream.receive(900, 900)), None);
         assert_eq!(bound(stream.add_requests(9)), None);

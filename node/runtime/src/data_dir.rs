@@ -79,6 +79,13 @@ impl DataDir {
             |what: &str, error: io::Error| unusable(path, &format!("cannot {what}: {error}"));
         let created = !path.exists();
         fs::create_dir_all(path).map_err(|error| io_error("create the directory", error))?;
+        if created {
+            // Otherwise a power cut could remove the directory with all its synced files. An ancestor may be unreadable.
+            let ancestors = fs::canonicalize(path).unwrap_or_default();
+            for ancestor in ancestors.ancestors().skip(1) {
+                let _ = File::open(ancestor).and_then(|directory| directory.sync_all());
+            }
+        }
         let lock = lock(path)?;
         replacement::finish(path)
             .map_err(|error| io_error("finish replacing its contents", error))?;

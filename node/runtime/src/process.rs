@@ -8,8 +8,10 @@ use crate::admin::Admin;
 use crate::config::Listen;
 use crate::listening::{ConnectionLimits, Listener};
 use crate::transport::Transport;
+use socket2::SockRef;
 use std::fmt;
 use tokio::net::TcpListener;
+use understudy_proto::limits::LISTEN_QUEUE_MAX;
 
 pub use crate::ports::{BoundAddrs, advertised};
 pub use crate::stop::{Stop, Stopper, stopper};
@@ -87,7 +89,12 @@ impl Listeners {
 
 /// Binds one port. `key` is the name of its setting, for error messages.
 pub async fn bind(key: &str, address: &str) -> Result<TcpListener, RoleError> {
-    TcpListener::bind(address).await.map_err(|error| {
+    let bound = TcpListener::bind(address).await.and_then(|listener| {
+        // A second call replaces tokio's queue of 128 connections.
+        SockRef::from(&listener).listen(LISTEN_QUEUE_MAX as i32)?;
+        Ok(listener)
+    });
+    bound.map_err(|error| {
         let why = match error.kind() {
             std::io::ErrorKind::AddrInUse => {
                 format!("{key} = {address} is in use by another process; stop that one or choose another port")

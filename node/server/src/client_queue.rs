@@ -1,4 +1,4 @@
-//! The queue from the tasks of a response stream to the stream's connection, limited by the node's backlog.
+//! The queue from the tasks of a response stream to the stream's connection, which borrows its memory from the node's pool.
 //!
 //! The queue holds a few small messages, or one large batch. A stream that waits holds only its positions in the log.
 
@@ -6,17 +6,20 @@ use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use std::ops::Deref;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use tokio::sync::{OwnedMutexGuard, mpsc};
 use tonic::Status;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::VALUE_BYTES_MAX;
-use understudy_runtime::memory::backlog::{BACKLOG, Held, LARGE_BYTES, Reader};
+use understudy_runtime::memory::pool::{Borrower, LARGE_BYTES, Loan, POOL, Use};
 
 pub const QUEUE_LEN: usize = 16;
 /// The size that is assumed for a batch before it is read: a record with the request, the old value and the new value.
 const READ_BYTES: usize = 3 * VALUE_BYTES_MAX;
+/// The least that a stream holds while its client does not read: the queue, and the buffers and windows on both sides of it.
+const BLOCKED_BYTES_MIN: usize = 384 * 1024;
 
 type Message<T> = Result<T, Status>;
 
@@ -25,22 +28,24 @@ pub struct ClientQueue<T> {
     /// Emptied by an eviction, which drops the queued messages and closes `sender`.
     receiver: Weak<Mutex<Option<mpsc::Receiver<Message<T>>>>>,
     turn: Arc<tokio::sync::Mutex<()>>,
+    memory: Borrower,
 }
 
 /// The right to read one batch. The tasks of a stream take turns, so that a stalled stream holds only one batch.
 pub struct Turn {
     _guard: OwnedMutexGuard<()>,
-    _reserved: Held,
+    _reserved: Loan,
 }
 
 impl<T: Send + 'static> ClientQueue<T> {
-    pub fn open() -> (ClientQueue<T>, BoxStream<'static, Message<T>>) {
+    pub fn open(memory: Borrower) -> (ClientQueue<T>, BoxStream<'static, Message<T>>) {
         let (sender, receiver) = mpsc::channel(QUEUE_LEN);
         let receiver = Arc::new(Mutex::new(Some(receiver)));
         let queue = ClientQueue {
             sender,
             receiver: Arc::downgrade(&receiver),
             turn: Arc::default(),
+            memory: memory.clone(),
         };
         let mut eviction = Some(
             "the stream was read too slowly, and this node needs the memory; resume the stream",
@@ -53,17 +58,22 @@ impl<T: Send + 'static> ClientQueue<T> {
                     .map(|why| Err(Failure::no(Reason::Overloaded, why).into())),
             ),
         });
+        let messages = messages.inspect(move |_| memory.on_progress());
         (queue, Box::pin(messages))
     }
 
-    /// Returns `None` if the client is gone.
-    pub async fn turn(&self, reader: Reader) -> Option<Turn> {
+    /// Waits for room in the account for `purpose`. Returns `None` if the client is gone.
+    pub async fn turn(&self, purpose: Use) -> Option<Turn> {
         let _guard = self.turn.clone().lock_owned().await;
         self.sender.reserve().await.ok().map(drop)?;
         Some(Turn {
             _guard,
-            _reserved: BACKLOG.reserve(reader, READ_BYTES).await,
+            _reserved: self.memory.borrow(purpose, READ_BYTES).await,
         })
+    }
+
+    pub fn has_room(&self, bytes: usize) -> bool {
+        bytes < LARGE_BYTES || self.memory.has_room(Use::Stream, bytes)
     }
 
     /// Runs `sending`, which queues a batch of this size. Returns `None` if the client is gone.
@@ -73,16 +83,19 @@ impl<T: Send + 'static> ClientQueue<T> {
         bytes: usize,
         sending: impl Future<Output = Option<()>>,
     ) -> Option<()> {
-        if bytes < LARGE_BYTES {
-            drop(turn);
-            return sending.await;
+        let (mut sending, is_large) = (pin!(sending), bytes >= LARGE_BYTES);
+        let _guard = turn.filter(|_| is_large).map(|turn| turn._guard);
+        if !is_large && let Poll::Ready(sent) = futures::poll!(&mut sending) {
+            return sent;
         }
-        let (_held, _guard) = (BACKLOG.hold(bytes), turn.map(|turn| turn._guard));
         let receiver = self.receiver.clone();
-        let _wait = BACKLOG
-            .wait_for_client(move || drop(receiver.upgrade().and_then(|it| it.lock().take())));
+        let evict = move || drop(receiver.upgrade().and_then(|it| it.lock().take()));
+        let _unread = (self.memory).until_read(Use::Stream, bytes.max(BLOCKED_BYTES_MIN), evict);
         sending.await?;
-        self.sender.reserve_many(QUEUE_LEN).await.ok().map(drop)
+        match is_large {
+            true => self.sender.reserve_many(QUEUE_LEN).await.ok().map(drop),
+            false => Some(()),
+        }
     }
 }
 
@@ -92,6 +105,7 @@ impl<T> Clone for ClientQueue<T> {
             sender: self.sender.clone(),
             receiver: self.receiver.clone(),
             turn: self.turn.clone(),
+            memory: self.memory.clone(),
         }
     }
 }
@@ -104,19 +118,21 @@ impl<T> Deref for ClientQueue<T> {
     }
 }
 
-/// Holds each large message back until the backlog has room for its encoding. This is enough for a stream that shares its
+/// Holds each large message back until the client has room for its encoding. This is enough for a stream that shares its
 /// data with other streams, or of which there are few.
 pub fn paced<T: prost::Message>(
+    memory: Borrower,
     messages: impl Stream<Item = Message<T>>,
 ) -> impl Stream<Item = Message<T>> {
-    messages.then(|message| async move {
-        if BACKLOG.is_limited()
-            && message
-                .as_ref()
-                .is_ok_and(|it| it.encoded_len() >= LARGE_BYTES)
-        {
-            BACKLOG.reserve(Reader::Stream, 0).await;
+    messages.then(move |message| {
+        let sized = message.as_ref().ok().filter(|_| !POOL.is_mostly_free());
+        let large = sized.map(T::encoded_len).filter(|it| *it >= LARGE_BYTES);
+        let large = large.map(|bytes| (bytes, memory.clone()));
+        async move {
+            if let Some((bytes, memory)) = large {
+                memory.borrow(Use::Stream, bytes).await;
+            }
+            message
         }
-        message
     })
 }

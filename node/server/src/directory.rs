@@ -354,6 +354,12 @@ impl Directory {
         self.shards.get(&shard)?.primary.map(|primary| primary.node)
     }
 
+    /// Whether the shard is gone, or has a primary on another node than `primary`.
+    pub fn is_replaced(&self, shard: ShardId, primary: NodeId) -> bool {
+        let row = self.shards.get(&shard);
+        row.is_none_or(|row| row.primary.is_some_and(|it| it.node != primary))
+    }
+
     /// Subscribes to changes of primaries and to deletions of namespaces.
     pub fn route_changes(&self) -> watch::Receiver<()> {
         self.route_changes.subscribe()
@@ -534,6 +540,7 @@ impl Directory {
             }
             Changed::ShardDeleted(shard) => {
                 self.shards.remove(&shard);
+                self.route_changes.send_replace(());
                 return Some(shard);
             }
             Changed::Node(node) => {

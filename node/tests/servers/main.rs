@@ -18,6 +18,7 @@ mod nodes;
 #[path = "../live/polling.rs"]
 mod polling;
 mod prefixes;
+mod proxies;
 #[path = "../live/proxy.rs"]
 mod proxy;
 mod relays;

@@ -130,8 +130,39 @@ async fn a_stream_refuses_compression_and_ends_at_an_oversized_message() {
 
         let oversized = vec![7; PUBLIC_MESSAGE_BYTES_MAX].into();
         let messages = vec![read(1, "a".into()), read(2, oversized), read(3, "a".into())];
-        let responses = exchange(&node, messages).await;
-        assert!(responses.iter().map(|it| it.tag).eq([1]));
+        let responses = objects.execute_stream(stream::iter(messages)).await;
+        let mut responses = responses.unwrap().into_inner();
+        let first = responses.message().await.unwrap().unwrap();
+        assert!(first.answers.iter().map(|it| it.tag).eq([1]));
+        let end = responses.message().await.unwrap_err();
+        assert_eq!(end.code(), Code::OutOfRange, "{end}");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn items_that_allow_forwarding_are_served_while_their_primary_stops() {
+    run(async |addresses, stoppers| {
+        let client = client(addresses).await;
+        let shop = create(&client, "shop", policy(1, 3), false).await;
+        shop.put("a", "1").await.unwrap();
+        wait_until_routed(&addresses[1..], "shop").await;
+        let primary_of = |response: &v1::StreamAnswer| match &response.kind {
+            Some(ResponseKind::Read(found)) => found.node,
+            other => panic!("{other:?}"),
+        };
+        let mut nodes = Vec::new();
+        for address in &addresses[1..] {
+            nodes.push(connect(address).await);
+        }
+        let get = async |node| primary_of(&exchange(node, vec![read(1, "a".into())]).await[0]);
+        let first = get(&nodes[0]).await;
+        let listed = client.cluster().nodes().await.unwrap().nodes;
+        let name = &listed.iter().find(|it| it.node == first).unwrap().name;
+        let stopped: usize = name[1..].parse().unwrap();
+        stoppers[stopped].stop();
+        let others = [stopped % 3, (stopped + 1) % 3].map(|at| &nodes[at]);
+        while tokio::join!(get(others[0]), get(others[1])) == (first, first) {}
     })
     .await;
 }

@@ -1,4 +1,4 @@
-"""The plans that create and delete namespaces. Only managers serve these commands."""
+"""The plans that create and delete namespaces. Nodes pass these commands on to the managers."""
 
 import time
 from typing import Any, Literal, TypeVar
@@ -87,12 +87,12 @@ class _Command(Request):
 
 
 def _managers(scope: Scope, deadline: float) -> Plan[Rotation]:
-    """Returns the managers' addresses, followed by the endpoints, which may lead to managers too."""
+    """Returns the endpoints, followed by the managers' addresses, which earlier versions of the nodes need."""
     core, found = scope.core, []
     if core.settings.direct_routing:
         route = yield from call(core, ROUTE, RouteRequest(), deadline, None)
         found = [address for address in route.managers if is_address(address)]
-    addresses = list(dict.fromkeys([*found, *core.settings.addresses]))
+    addresses = list(dict.fromkeys([core.endpoints.address, *core.settings.addresses, *found]))
     return Rotation(addresses, addresses[0])
 
 

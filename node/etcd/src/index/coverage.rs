@@ -20,6 +20,21 @@ impl Coverage {
         (from < to).then(|| (from.clone(), to.clone()))
     }
 
+    /// Returns the ranges' number, and the size of their keys.
+    pub fn size(&self) -> (usize, usize) {
+        let bytes = self.0.iter().map(|(from, to)| from.len() + to.len());
+        (self.0.len(), bytes.sum())
+    }
+
+    pub fn remove(&mut self, from: &Bytes, to: &Bytes) {
+        for (start, end) in std::mem::take(&mut self.0) {
+            let before = (start.clone(), end.clone().min(from.clone()));
+            let parts = [before, (start.max(to.clone()), end)];
+            self.0
+                .extend(parts.into_iter().filter(|(start, end)| start < end));
+        }
+    }
+
     /// Covers a range that lies within a gap.
     pub fn fill(&mut self, from: &Bytes, to: &Bytes) {
         let end = self.0.remove(to);

@@ -8,7 +8,7 @@
 mod coverage;
 mod query;
 
-pub use query::{Hit, View, Write};
+pub use query::{Hit, Selection, View, Write};
 
 use crate::entry::Entry;
 use crate::namespace::Keys;
@@ -161,6 +161,17 @@ impl KeyIndex {
         }
         self.key_bytes += KEY_OVERHEAD + from.len() + to.len();
         self.loaded.fill(from, to);
+    }
+
+    /// Forgets what scans have added in a range that is not empty. The changes stay.
+    pub fn unload(&mut self, from: &Bytes, to: &Bytes) {
+        self.loaded.remove(from, to);
+        let is_scanned =
+            |key: &Bytes, it: &KeyHistory| it.changes.is_empty() && (from..to).contains(&key);
+        self.keys.retain(|key, history| !is_scanned(key, history));
+        let (ranges, range_bytes) = self.loaded.size();
+        let key_bytes: usize = self.keys.keys().map(Bytes::len).sum();
+        self.key_bytes = (self.keys.len() + ranges) * KEY_OVERHEAD + key_bytes + range_bytes;
     }
 
     /// Extends the history backwards with an index whose changes end at this one's oldest revision.

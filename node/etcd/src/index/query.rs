@@ -2,8 +2,9 @@
 
 use super::{KeyHistory, KeyIndex, Summary};
 use crate::messages::etcdserverpb::RangeRequest;
+use crate::messages::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::namespace::Keys;
-use crate::select::{Fields, choose};
+use crate::select::{Fields, choose, has_filter};
 use crate::state::{SMALL_BYTES, SMALL_KEYS};
 use bytes::Bytes;
 
@@ -49,6 +50,59 @@ pub struct Hit {
     pub replaced_at: Option<i64>,
 }
 
+/// Selects the keys of a response from consecutive pieces of a range, and keeps only those that can be in the response.
+#[derive(Debug)]
+pub struct Selection {
+    /// The request that selects the candidates. They include one key beyond the limit, which decides `more`.
+    wider: RangeRequest,
+    /// The candidates, in key order.
+    pub hits: Vec<Hit>,
+}
+
+impl Selection {
+    /// The request must not sort by value.
+    pub fn new(request: &RangeRequest) -> Selection {
+        let mut wider = request.clone();
+        wider.limit = wider.limit.saturating_add(i64::from(request.limit > 0));
+        if request.sort_order() == SortOrder::None && !has_filter(request) {
+            wider.set_sort_target(SortTarget::Key);
+        }
+        let hits = Vec::new();
+        Selection { wider, hits }
+    }
+
+    pub fn add(&mut self, index: &KeyIndex, piece: &Keys, view: &View) {
+        let (mut found, _) = index.select(piece, view, &self.wider);
+        found.sort_by(|a, b| a.key.cmp(&b.key));
+        self.hits.append(&mut found);
+        if self.wider.limit > 0 && self.hits.len() as i64 > self.wider.limit {
+            self.hits = choose_hits(std::mem::take(&mut self.hits), &self.wider).0;
+            self.hits.sort_by(|a, b| a.key.cmp(&b.key));
+        }
+    }
+
+    /// Returns the keys of the response, and whether the limit cut off others.
+    pub fn finish(self, request: &RangeRequest) -> (Vec<Hit>, bool) {
+        choose_hits(self.hits, request)
+    }
+}
+
+fn choose_hits(hits: Vec<Hit>, request: &RangeRequest) -> (Vec<Hit>, bool) {
+    choose(hits.into_iter(), request, |hit| {
+        fields(&hit.key, &hit.summary)
+    })
+}
+
+fn fields<'a>(key: &'a Bytes, summary: &Summary) -> Fields<'a> {
+    Fields {
+        key,
+        value: &[],
+        created: summary.created,
+        modified: summary.modified,
+        version: summary.version,
+    }
+}
+
 impl KeyHistory {
     /// Returns the state at a revision, and the revision that replaced it.
     fn at(&self, revision: i64) -> Option<(&Summary, Option<i64>)> {
@@ -72,13 +126,7 @@ impl KeyIndex {
     /// Returns the keys of the response, and whether the limit cut off others. The request must not sort by value.
     pub fn select(&self, keys: &Keys, view: &View, request: &RangeRequest) -> (Vec<Hit>, bool) {
         let found = self.visible(keys, view);
-        let (chosen, more) = choose(found, request, |(key, summary, _)| Fields {
-            key,
-            value: &[],
-            created: summary.created,
-            modified: summary.modified,
-            version: summary.version,
-        });
+        let (chosen, more) = choose(found, request, |(key, summary, _)| fields(key, summary));
         let hits = chosen.into_iter().map(|(key, summary, replaced_at)| Hit {
             key: key.clone(),
             summary: *summary,

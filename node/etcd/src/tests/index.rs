@@ -2,7 +2,7 @@
 
 use super::random::Rng;
 use crate::Keys;
-use crate::index::{KeyIndex, Summary, View};
+use crate::index::{KeyIndex, Selection, Summary, View};
 use crate::messages::etcdserverpb::RangeRequest;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -63,6 +63,8 @@ fn the_index_has_every_revision_however_it_was_loaded() {
                 (revision + 1..=index.oldest() as usize).for_each(|at| states.feed(&mut older, at));
                 index.prepend(older);
             }
+            let first = rng.below(KEYS);
+            index.unload(&key(first), &key(first + 1 + rng.below(8)));
             let keys = Keys::Range(key(rng.below(KEYS)), key(rng.below(KEYS)));
             while let Some((from, to)) = index.first_gap(&keys) {
                 let mut scanned = states.0[states.newest()].clone();
@@ -93,5 +95,34 @@ fn the_index_has_every_revision_however_it_was_loaded() {
         }
         index.forget_before(states.newest() as i64);
         assert_eq!(index.history_bytes(), 0);
+    }
+}
+
+#[test]
+fn a_selection_from_pieces_equals_one_from_the_whole_range() {
+    for seed in 0..2_000 {
+        let (mut rng, mut states) = (Rng(seed), States(vec![BTreeMap::new()]));
+        let mut index = KeyIndex::new(0);
+        for revision in 1..=40 {
+            states.write(&mut rng);
+            states.feed(&mut index, revision);
+        }
+        let request = RangeRequest {
+            limit: rng.below(6) as i64,
+            sort_order: rng.below(3) as i32,
+            sort_target: rng.below(4) as i32,
+            min_mod_revision: (rng.below(2) * rng.below(30)) as i64,
+            ..RangeRequest::default()
+        };
+        let (view, mut selection, mut from) = (View::at(40), Selection::new(&request), 0);
+        while from < KEYS {
+            let to = from + 1 + rng.below(9);
+            selection.add(&index, &Keys::Range(key(from), key(to)), &view);
+            from = to;
+        }
+        let whole = index.select(&Keys::Range(key(0), key(KEYS)), &view, &request);
+        let [actual, expected] = [selection.finish(&request), whole]
+            .map(|(hits, more)| (Vec::from_iter(hits.into_iter().map(|it| it.key)), more));
+        assert_eq!(actual, expected, "seed {seed}");
     }
 }

@@ -37,6 +37,7 @@ use understudy_proto::{ClientId, RequestId, Sequence};
 use understudy_protocol::control::ControlSettings;
 use understudy_protocol::tables::{Command, Envelope, Refusal, SettingsChange};
 use understudy_protocol::time::Duration as CoreDuration;
+use understudy_runtime::access::calls::FORWARDED_TO_MANAGERS;
 use understudy_runtime::admin::{Readiness, SAFETY_TIMEOUT};
 use understudy_runtime::channels::Channels;
 use understudy_runtime::config::ManagerConfig;
@@ -433,5 +434,9 @@ fn internal_routes(group: &Group, control: ClusterControl) -> Routes {
     let heartbeat = HeartbeatService::new(HeartbeatServer::new(group.clone(), control))
         .max_decoding_message_size(limit)
         .max_encoding_message_size(limit);
-    Routes::new(raft).add_service(heartbeat)
+    let mut router = Routes::new(raft).add_service(heartbeat).into_axum_router();
+    for path in FORWARDED_TO_MANAGERS {
+        router = router.route_service(path, ClusterService::new(ClusterServer::new(group.clone())));
+    }
+    router.into()
 }

@@ -113,6 +113,12 @@ pub const fn needs_of(call: Call) -> Needs {
 }
 
 const PACKAGE: &str = "/understudy.v1.";
+/// The calls that a node passes on to a manager's internal port. Their rights depend on their content, so the node may name
+/// the original caller.
+pub const FORWARDED_TO_MANAGERS: [&str; 2] = [
+    "/understudy.v1.Cluster/CreateNamespace",
+    "/understudy.v1.Cluster/DeleteNamespace",
+];
 /// The path prefix of the HTTP API.
 const HTTP: &str = "/v1/";
 /// etcd's services, and the same over HTTP.

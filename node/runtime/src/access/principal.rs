@@ -5,12 +5,14 @@ use super::audit::{Entry, Event, Outcome};
 use super::authentication::caller_header;
 use super::rights::{Privileges, Resource, Rights, Table};
 use super::{Access, NeedsRights};
+use crate::client_limits::Call;
 use crate::clock;
+use crate::memory::pool::Borrower;
 use parking_lot::Mutex;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Request;
@@ -41,6 +43,8 @@ struct Inner {
     stream_request: Mutex<Option<Arc<dyn NeedsRights>>>,
     /// The admin command in progress, kept until its outcome is known.
     command: Mutex<Option<String>>,
+    /// Counts the call against its client's limits, for as long as any work for the call continues.
+    counted: OnceLock<Call>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,6 +99,7 @@ impl Access {
                 is_forwarded: AtomicBool::new(false),
                 stream_request: Mutex::default(),
                 command: Mutex::default(),
+                counted: OnceLock::new(),
             }),
         }
     }
@@ -145,6 +150,22 @@ impl Principal {
     /// The name as in certificates and grants. Empty for an anonymous caller.
     pub fn name(&self) -> &str {
         &self.inner.name
+    }
+
+    /// Returns `None` if the port has no per-client limits, or the process works on its own behalf.
+    #[inline]
+    pub fn call(&self) -> Option<&Call> {
+        self.inner.counted.get()
+    }
+
+    #[inline]
+    pub(crate) fn set_call(&self, call: Call) {
+        let _ = self.inner.counted.set(call);
+    }
+
+    /// Returns the handle with which the call borrows memory.
+    pub fn memory(&self) -> Borrower {
+        (self.call()).map_or_else(Borrower::own, |call| call.memory().clone())
     }
 
     pub(super) fn kind(&self) -> &CallerKind {

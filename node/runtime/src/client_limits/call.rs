@@ -1,25 +1,25 @@
 //! Counts the requests and bytes of one call against the shares of its connection, and releases them when the call ends.
-//! Large requests and responses also pass the memory throttle.
+//! Large requests and responses also borrow from the pool of memory.
 
 use super::{ConnectionSlot, Limit};
-use crate::memory::{THROTTLE, Work};
+use crate::memory::pool::{Borrower, LARGE_BYTES, Loan, Use};
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 use understudy_proto::failure::{Applied, Failure};
 
-/// Smaller responses are not counted. For all pending requests of a client, they total at most 512 MiB.
-pub(super) const LARGE_RESPONSE: usize = 16 * 1024;
-
-/// A request passes the memory throttle when this much of it has arrived, so that it is not refused just before its end.
-/// Its size is still unknown then, so it is charged as `UPLOAD_CHARGE`.
-const LARGE_UPLOAD: u64 = 64 * 1024;
-const UPLOAD_CHARGE: usize = 256 * 1024;
+/// JSON needs up to this many bytes for each byte of a value.
+const JSON_FACTOR: usize = 6;
 
 /// The accounting of one call. It lives as long as its request, its response or any work for it.
 #[derive(Debug)]
 pub struct Call {
     slot: Arc<ConnectionSlot>,
     usage: Mutex<CallUsage>,
+    memory: OnceLock<Borrower>,
+    pub(crate) is_json: bool,
+    /// Whether the call has the header [`SMALL_RESPONSE`](super::SMALL_RESPONSE).
+    pub wants_small_response: bool,
 }
 
 #[derive(Debug, Default)]
@@ -34,6 +34,9 @@ struct CallUsage {
     /// Whether a complete message has arrived, so that its request may have run.
     may_have_run: bool,
     is_stream: bool,
+    /// Covers `bytes`, while they are many.
+    loan: Option<Loan>,
+    response: Option<Box<Unsent>>,
 }
 
 impl Call {
@@ -46,7 +49,37 @@ impl Call {
         Call {
             slot,
             usage: Mutex::new(usage),
+            memory: OnceLock::new(),
+            is_json: false,
+            wants_small_response: false,
         }
+    }
+
+    pub fn memory(&self) -> &Borrower {
+        (self.memory).get_or_init(|| Borrower::new(self.slot.accounts().clone()))
+    }
+
+    pub fn is_from_member(&self) -> bool {
+        self.slot.accounts().is_member
+    }
+
+    /// Returns about the memory that all calls of the client hold, if each pending request needs `response_bytes` more.
+    /// A large request counts twice. The requests of a member are not counted, so they may be any number.
+    pub fn client_bytes(&self, response_bytes: usize) -> usize {
+        let used = |limit: Limit| self.slot.address.used[limit as usize].load(Relaxed) as usize;
+        match self.is_from_member() {
+            true if response_bytes > 0 => usize::MAX,
+            true => self.slot.accounts().total(),
+            false => {
+                let responses = used(Limit::Requests) * response_bytes;
+                used(Limit::Bytes) + responses + self.slot.accounts().total()
+            }
+        }
+    }
+
+    /// Like `memory`, with the progress of all calls on the connection.
+    pub(crate) fn connection_memory(&self) -> &Borrower {
+        (self.slot.memory).get_or_init(|| Borrower::new(self.slot.accounts().clone()))
     }
 
     /// Marks the call as a stream whose messages contain many requests, each with its own response. The service then
@@ -58,10 +91,6 @@ impl Call {
     /// Counts `bytes` received. `complete` is the size of the messages that these bytes complete.
     pub fn receive(&self, bytes: u64, complete: u64) -> Result<(), Failure> {
         let mut usage = self.usage.lock();
-        let becomes_large = usage.bytes < LARGE_UPLOAD && usage.bytes + bytes >= LARGE_UPLOAD;
-        if becomes_large && !usage.is_stream && !usage.may_have_run {
-            THROTTLE.admit(Work::Upload, UPLOAD_CHARGE)?;
-        }
         usage.bytes += bytes;
         self.slot.add(Limit::Bytes, bytes);
         let result = match usage.is_stream {
@@ -81,6 +110,11 @@ impl Call {
                 self.slot.check_within(Limit::Bytes, 1)
             }
         };
+        self.update_loan(&mut usage);
+        let result = match usage.loan.as_ref().filter(|_| !usage.is_stream) {
+            Some(loan) => result.and(loan.check()),
+            None => result,
+        };
         let may_have_run = usage.may_have_run;
         usage.may_have_run |= complete > 0;
         result.map_err(|failure| match may_have_run {
@@ -97,14 +131,20 @@ impl Call {
     pub fn add_requests(&self, requests: usize) -> Result<(), Failure> {
         let mut usage = self.usage.lock();
         usage.requests += requests as u64;
-        usage.pending_bytes += std::mem::take(&mut usage.complete_bytes);
+        let arrived = std::mem::take(&mut usage.complete_bytes);
+        usage.pending_bytes += arrived;
         self.slot.add(Limit::Requests, requests as u64);
         if requests == 0 {
             self.free(&mut usage, 0);
         }
-        drop(usage);
         self.slot.check_within(Limit::Requests, 1)?;
-        self.slot.check_within(Limit::Bytes, 1)
+        self.slot.check_within(Limit::Bytes, 1)?;
+        // A stream may always have one message.
+        let accounts = self.slot.accounts();
+        match usage.loan.is_none() || arrived == usage.bytes || accounts.has_room(Use::Request, 0) {
+            true => Ok(()),
+            false => Err(accounts.refusal()),
+        }
     }
 
     /// Releases this number of a stream's requests, which have their responses.
@@ -112,26 +152,70 @@ impl Call {
         self.free(&mut self.usage.lock(), requests as u64);
     }
 
-    /// Counts the response of a call until it is sent. On an error, the error must be sent instead.
-    pub fn add_response(&self, bytes: usize) -> Result<(), Failure> {
-        if bytes >= LARGE_RESPONSE {
-            THROTTLE.admit(Work::Response, bytes)?;
-            self.slot.acquire(Limit::Bytes, bytes as u64)?;
-            self.usage.lock().bytes += bytes as u64;
-        }
+    /// Returns the memory that a response of this size may need once it is encoded.
+    pub fn encoded_bytes(&self, bytes: usize) -> usize {
+        bytes * if self.is_json { JSON_FACTOR } else { 1 }
+    }
+
+    /// Counts a large response until it is sent. If it `may_fail`, the error must be sent instead. A stream counts its items itself.
+    pub fn add_response(&self, bytes: usize, may_fail: bool) -> Result<(), Failure> {
+        let mut usage = self.usage.lock();
+        // A call that reads several times holds only its last result.
+        usage.response = None;
+        let unsent = if may_fail {
+            self.count(bytes)?
+        } else {
+            self.hold(bytes)
+        };
+        usage.response = (!usage.is_stream).then(|| Box::new(unsent));
         Ok(())
     }
 
-    /// Like `add_response`, for one response in a stream.
-    pub fn add_stream_item(self: &Arc<Call>, bytes: usize) -> Result<Option<Unsent>, Failure> {
-        if bytes < LARGE_RESPONSE {
+    /// Ends the estimate for the response, whose encoding counts from now on.
+    pub(crate) fn on_encoded(&self) {
+        if let Some(response) = &mut self.usage.lock().response {
+            response.loan.resize(0);
+        }
+    }
+
+    /// Counts one response in a stream, or refuses it.
+    pub fn add_stream_item(&self, bytes: usize) -> Result<Option<Unsent>, Failure> {
+        if bytes < LARGE_BYTES {
             return Ok(None);
         }
-        THROTTLE.admit(Work::Response, bytes)?;
-        let bytes = bytes as u64;
-        self.slot.acquire(Limit::Bytes, bytes)?;
-        let call = self.clone();
-        Ok(Some(Unsent { call, bytes }))
+        match self.slot.accounts() {
+            accounts if accounts.has_room(Use::Response, bytes) => self.count(bytes).map(Some),
+            accounts => Err(accounts.refusal()),
+        }
+    }
+
+    /// Counts one response in a stream, which can no longer be refused.
+    pub fn hold_stream_item(&self, bytes: usize) -> Option<Unsent> {
+        (bytes >= LARGE_BYTES).then(|| self.hold(bytes))
+    }
+
+    fn count(&self, bytes: usize) -> Result<Unsent, Failure> {
+        let unsent = self.hold(bytes);
+        self.slot.check_within(Limit::Bytes, 1).map(|()| unsent)
+    }
+
+    fn hold(&self, bytes: usize) -> Unsent {
+        self.slot.add(Limit::Bytes, bytes as u64);
+        Unsent {
+            slot: self.slot.clone(),
+            bytes: bytes as u64,
+            loan: (self.slot.accounts()).take(Use::Response, self.encoded_bytes(bytes)),
+        }
+    }
+
+    #[inline]
+    fn update_loan(&self, usage: &mut CallUsage) {
+        match (usage.bytes as usize, &mut usage.loan) {
+            (..LARGE_BYTES, None) => {}
+            (..LARGE_BYTES, loan) => *loan = None,
+            (bytes, Some(loan)) => loan.resize(bytes),
+            (bytes, loan) => *loan = Some(self.slot.accounts().take(Use::Request, bytes)),
+        }
     }
 
     fn free(&self, usage: &mut CallUsage, requests: u64) {
@@ -145,6 +229,7 @@ impl Call {
         usage.requests -= requests;
         usage.pending_bytes -= bytes;
         usage.bytes -= bytes;
+        self.update_loan(usage);
         self.slot.release(Limit::Requests, requests);
         self.slot.release(Limit::Bytes, bytes);
     }
@@ -159,15 +244,16 @@ impl Drop for Call {
     }
 }
 
-/// A large response in a stream, which counts until it is put into a message.
+/// A large response, which counts until this value is dropped.
 #[derive(Debug)]
 pub struct Unsent {
-    call: Arc<Call>,
+    slot: Arc<ConnectionSlot>,
     bytes: u64,
+    loan: Loan,
 }
 
 impl Drop for Unsent {
     fn drop(&mut self) {
-        self.call.slot.release(Limit::Bytes, self.bytes);
+        self.slot.release(Limit::Bytes, self.bytes);
     }
 }

@@ -1,6 +1,7 @@
 //! An accepted connection: enforces the timeout for its first bytes (the preface), and detects its protocol from them.
 
 use super::coalesced::Holdable;
+use super::half_close::HalfClose;
 use super::write_timeout::WriteTimeout;
 use crate::client_limits::ConnectionSlot;
 use crate::tls::{Caller, ServerStream};
@@ -46,6 +47,7 @@ pub struct Connection {
     injected: InjectedPreface,
     /// Set once the connection is known to use HTTP/1.
     write_timeout: Option<WriteTimeout>,
+    pub(super) half_close: HalfClose,
     /// The connection's entry in the per-client limits, if the port has such limits.
     pub(super) slot: Option<Arc<ConnectionSlot>>,
     _permit: OwnedSemaphorePermit,
@@ -93,6 +95,7 @@ impl Connection {
             accepts_http1: false,
             injected: InjectedPreface::default(),
             write_timeout: None,
+            half_close: HalfClose::default(),
             slot: None,
             _permit: permit,
         }
@@ -179,10 +182,17 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match self.preface_wait {
-            None => Pin::new(&mut self.stream).poll_read(context, buffer),
-            Some(_) => self.poll_first_bytes(context, buffer),
+        if self.preface_wait.is_some() {
+            return self.poll_first_bytes(context, buffer);
         }
+        let start = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        if buffer.filled().len() == start
+            && let Some(is_writing) = self.write_timeout.as_ref().map(WriteTimeout::is_waiting)
+        {
+            ready!(self.half_close.poll_end(context, is_writing));
+        }
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -2,11 +2,12 @@
 //! per-client limit on requests and bytes) until the response is sent.
 
 use super::dispatch::{Admitted, Dispatcher, Responding};
+use super::http_error::HttpError;
 use super::response_buffer::PacedBody;
 use crate::access::audit::Outcome;
 use crate::access::calls::is_etcd;
 use crate::access::{Guard, Principal, StreamGuard, status_of, with_status_headers};
-use crate::client_limits::{Call, MEMBER, PeerKind};
+use crate::client_limits::{MEMBER, PeerKind, SMALL_RESPONSE};
 use crate::tls::{Caller, Role};
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, USER_AGENT};
@@ -35,7 +36,7 @@ pub(super) enum Guarded {
     Running {
         response: Responding,
         /// Taken when the response is ready.
-        accounts: Option<(Principal, Option<Arc<Call>>)>,
+        principal: Option<Principal>,
         is_grpc: bool,
     },
     /// A refusal, or a request that has to wait before it is checked.
@@ -53,16 +54,16 @@ impl Future for Guarded {
     type Output = Response<ResponseBody>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Response<ResponseBody>> {
-        let (response, accounts, is_grpc) = match self.get_mut() {
+        let (response, principal, is_grpc) = match self.get_mut() {
             Guarded::Running {
                 response,
-                accounts,
+                principal,
                 is_grpc,
-            } => (response, accounts, *is_grpc),
+            } => (response, principal, *is_grpc),
             Guarded::Other(other) => return other.as_mut().poll(context),
         };
         let mut answer = ready!(response.as_mut().poll(context));
-        let (principal, call) = accounts
+        let principal = principal
             .take()
             .expect("a future is not polled after its end");
         if !principal.was_checked() && is_success(&answer) {
@@ -71,10 +72,10 @@ impl Future for Guarded {
         }
         principal.end_command(|| outcome(&answer));
         Poll::Ready(with_status_headers(answer).map(|body| ResponseBody {
-            body: PacedBody::new(body),
-            guard: (!principal.is_member()).then(|| StreamGuard::new(principal)),
+            guard: (!principal.is_member()).then(|| StreamGuard::new(principal.clone())),
+            body: PacedBody::new(body, Some(principal)),
             is_grpc,
-            _call: call,
+            _owed: None,
         }))
     }
 }
@@ -84,11 +85,11 @@ impl GuardLayer {
         GuardLayer { services, guard }
     }
 
-    pub fn call<B>(&self, connection: &Caller, request: Request<B>) -> Guarded
+    pub fn call<B>(&self, connection: &Caller, request: Request<B>, is_grpc: bool) -> Guarded
     where
         B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
     {
-        let (is_grpc, path) = (is_grpc(request.headers()), request.uri().path());
+        let path = request.uri().path();
         if !(is_grpc && request.version() == Version::HTTP_2) && is_grpc_path(path) {
             return Guarded::refused(not_grpc_response());
         }
@@ -111,29 +112,35 @@ impl GuardLayer {
             Ok(principal) => principal,
             Err(failure) => return refuse(uri, is_grpc, failure),
         };
-        let call = match begin_call(connection, headers, &principal) {
-            Ok(call) => call,
-            Err(failure) => {
-                principal.end_command(|| Outcome::Failed(failure.message.clone()));
-                return refuse(uri, is_grpc, failure);
+        if let Some(slot) = connection.slot() {
+            match slot.call(|| peer_kind(connection, &principal, headers)) {
+                Ok(mut call) => {
+                    call.is_json = !is_grpc;
+                    call.wants_small_response =
+                        call.is_from_member() && headers.contains_key(SMALL_RESPONSE);
+                    principal.set_call(call);
+                }
+                Err(failure) => {
+                    principal.end_command(|| Outcome::Failed(failure.message.clone()));
+                    return refuse(uri, is_grpc, failure);
+                }
             }
-        };
+        }
         let request = request.map(|body| match body.is_end_stream() {
             true => Body::empty(),
             false => Body::new(RequestBody {
                 body,
-                call: call.clone(),
+                caller: principal.clone(),
                 messages: is_grpc.then(Messages::default),
             }),
         });
         let admitted = Admitted {
             connection: connection.clone(),
             principal: principal.clone(),
-            call: call.clone(),
         };
         Guarded::Running {
             response: self.services.call(request, admitted),
-            accounts: Some((principal, call)),
+            principal: Some(principal),
             is_grpc,
         }
     }
@@ -142,7 +149,6 @@ impl GuardLayer {
 #[cold]
 fn refuse(uri: &Uri, is_grpc: bool, failure: Failure) -> Guarded {
     Guarded::refused(match is_grpc {
-        false if has_request_id(uri.query()) => refusal(is_grpc, failure.for_callers_id()),
         false if is_etcd(uri.path()) => etcd_json_error(&failure),
         _ => refusal(is_grpc, failure),
     })
@@ -170,16 +176,11 @@ fn outcome(response: &Response<Body>) -> Outcome {
     }
 }
 
-pub(super) fn refusal(is_grpc: bool, failure: Failure) -> Response<Body> {
+fn refusal(is_grpc: bool, failure: Failure) -> Response<Body> {
     match is_grpc {
         true => Status::from(failure).into_http(),
-        false => json_error(status_of(&failure), &failure),
+        false => HttpError::new(status_of(&failure), failure).into_response(),
     }
-}
-
-/// Whether the caller of an HTTP write chose its request id, so that an earlier attempt may have run.
-fn has_request_id(query: Option<&str>) -> bool {
-    query.is_some_and(|query| query.split('&').any(|it| it.starts_with("request_id=")))
 }
 
 pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
@@ -199,16 +200,10 @@ fn is_grpc_path(path: &str) -> bool {
 fn not_grpc_response() -> Response<Body> {
     let why = "this is a method of a gRPC service: it needs HTTP/2 with the content type application/grpc";
     let failure = Failure::no(Reason::Unimplemented, why);
-    json_error(StatusCode::UNSUPPORTED_MEDIA_TYPE, &failure)
+    HttpError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, failure).into_response()
 }
 
-/// Returns an error response for a plain HTTP client, in the format of docs/reference/clients/http.md.
-fn json_error(status: StatusCode, failure: &Failure) -> Response<Body> {
-    let refusal = (status, Json(failure_json(failure)));
-    refusal.into_response()
-}
-
-/// Like `json_error`, with the fields that clients of etcd's gateway read.
+/// Returns an error with the fields that clients of etcd's gateway read.
 fn etcd_json_error(failure: &Failure) -> Response<Body> {
     let mut error = failure_json(failure);
     error["code"] = (failure.reason.code() as i32).into();
@@ -218,22 +213,7 @@ fn etcd_json_error(failure: &Failure) -> Response<Body> {
 
 /// Converts a refusal, which needs no further checks.
 fn unguarded(refusal: Response<Body>) -> Response<ResponseBody> {
-    with_status_headers(refusal).map(|body| ResponseBody {
-        body: PacedBody::new(body),
-        ..ResponseBody::default()
-    })
-}
-
-/// Counts the call towards its client's share. Returns `None` if it is exempt.
-fn begin_call(
-    connection: &Caller,
-    headers: &HeaderMap,
-    principal: &Principal,
-) -> Result<Option<Arc<Call>>, Failure> {
-    match connection.slot() {
-        Some(slot) => slot.call(|| peer_kind(connection, principal, headers)),
-        None => Ok(None),
-    }
+    with_status_headers(refusal).map(ResponseBody::from)
 }
 
 /// Classifies the peer of the connection, regardless of the caller on whose behalf it calls.
@@ -261,8 +241,7 @@ fn peer_kind(caller: &Caller, principal: &Principal, headers: &HeaderMap) -> Pee
 /// A request body whose bytes count towards the client's share.
 struct RequestBody<B> {
     body: B,
-    /// `None` if the call is exempt.
-    call: Option<Arc<Call>>,
+    caller: Principal,
     /// Tracks gRPC message boundaries. Without it, the entire body is one message.
     messages: Option<Messages>,
 }
@@ -277,7 +256,7 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for Requ
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         let frame = ready!(Pin::new(&mut this.body).poll_frame(context));
-        if let Some(call) = &this.call
+        if let Some(call) = this.caller.call()
             && let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
         {
@@ -306,13 +285,22 @@ pub(super) struct ResponseBody {
     /// Rechecks the caller's rights. `None` if no further checks are needed.
     guard: Option<StreamGuard>,
     is_grpc: bool,
-    _call: Option<Arc<Call>>,
+    _owed: Option<Arc<()>>,
+}
+
+impl From<Body> for ResponseBody {
+    fn from(body: Body) -> ResponseBody {
+        ResponseBody {
+            body: PacedBody::new(body, None),
+            ..ResponseBody::default()
+        }
+    }
 }
 
 impl ResponseBody {
-    /// Counts the body towards the backlog. `evict` closes the connection.
-    pub fn set_eviction(&mut self, evict: Option<Arc<tokio::sync::Notify>>) {
-        self.body.evict = evict;
+    /// `evict` closes the connection, and `owed` keeps it open if the client has [closed its side](super::half_close).
+    pub fn attach(&mut self, evict: Option<Arc<tokio::sync::Notify>>, owed: Option<Arc<()>>) {
+        (self.body.evict, self._owed) = (evict, owed);
     }
 
     /// Ends the response with `failure`. Dropping the inner body notifies its producer.
@@ -416,7 +404,9 @@ mod tests {
                 .version(version)
                 .header(CONTENT_TYPE, kind);
             let request = request.body(Body::empty()).unwrap();
-            routes.call(&Caller::default(), request).await.status()
+            let is_grpc = is_grpc(request.headers());
+            let response = routes.call(&Caller::default(), request, is_grpc);
+            response.await.status()
         };
         let (one, two) = (Version::HTTP_11, Version::HTTP_2);
         let execute = "/understudy.v1.Objects/Execute";

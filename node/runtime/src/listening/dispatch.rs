@@ -1,7 +1,6 @@
 //! The last stage of a port: passes each admitted request to its service.
 
 use crate::access::Principal;
-use crate::client_limits::Call;
 use crate::tls::Caller;
 use axum::body::Body;
 use axum::http::{Extensions, Request, Response};
@@ -17,8 +16,6 @@ use tonic::service::Routes;
 pub struct Admitted {
     pub connection: Caller,
     pub principal: Principal,
-    /// Counts the request towards its client's share. `None` if the client is exempt.
-    pub call: Option<Arc<Call>>,
 }
 
 impl Admitted {
@@ -26,9 +23,6 @@ impl Admitted {
     pub fn add_to(self, extensions: &mut Extensions) {
         extensions.insert(self.connection);
         extensions.insert(self.principal);
-        if let Some(call) = self.call {
-            extensions.insert(call);
-        }
     }
 
     /// Reverses [`Admitted::add_to`]. Returns `None` if the request bypassed the guard of its port.
@@ -36,7 +30,6 @@ impl Admitted {
         Some(Admitted {
             connection: extensions.get::<Caller>()?.clone(),
             principal: extensions.get::<Principal>()?.clone(),
-            call: extensions.get().cloned(),
         })
     }
 }

@@ -5,7 +5,8 @@
 //! message's buffer, however large, unless that buffer is still referenced and was [filled
 //! completely](understudy_proto::codec::Exact).
 
-use crate::memory::backlog::{BACKLOG, ClientWait, Held};
+use crate::access::Principal;
+use crate::memory::pool::{LARGE_BYTES, Unread, Use};
 use axum::body::Body;
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -16,13 +17,13 @@ use std::task::{Context, Poll, ready};
 use tokio::sync::Notify;
 use tokio::sync::oneshot;
 
-/// Smaller pieces may be buffered together.
-const LARGE: usize = 16 * 1024;
-/// With a limited backlog, a piece is sent in slices of this size, which tells a slow client from a stalled one.
+/// A stream also waits for the connection after this many bytes in smaller pieces.
+const UNPACED_BYTES_MAX: usize = 64 * 1024;
+/// A piece that counts towards the pool is sent in slices of this size, which tells a slow client from a stalled one.
 const SLICE_BYTES: usize = 128 * 1024;
 
 /// A response body that holds back the next frame until the previous large piece was written.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct PacedBody {
     body: Body,
     /// True once the body has been pending. A response that is complete at once is never delayed.
@@ -31,17 +32,21 @@ pub struct PacedBody {
     written: Option<oneshot::Receiver<Infallible>>,
     /// A reference to that piece, held until the next one exists, so that the next one gets its own buffer.
     last: Bytes,
-    /// Closes the connection. Set if large pieces count towards the backlog.
+    /// The size of the small pieces since the last wait.
+    unpaced_bytes: usize,
+    /// The client for whom large pieces count.
+    caller: Option<Principal>,
+    /// Closes the connection.
     pub(super) evict: Option<Arc<Notify>>,
     /// The slices of the current piece that the connection has not taken yet.
-    rest: Option<(Bytes, Arc<Held>)>,
+    rest: Option<(Bytes, Arc<Unread>)>,
 }
 
 /// A large piece whose drop notifies the `written` receiver.
 struct Piece {
     bytes: Bytes,
     _written: oneshot::Sender<Infallible>,
-    _counted: Option<(Arc<Held>, ClientWait)>,
+    _counted: Option<Arc<Unread>>,
 }
 
 impl AsRef<[u8]> for Piece {
@@ -51,9 +56,10 @@ impl AsRef<[u8]> for Piece {
 }
 
 impl PacedBody {
-    pub fn new(body: Body) -> PacedBody {
+    pub fn new(body: Body, caller: Option<Principal>) -> PacedBody {
         PacedBody {
             body,
+            caller,
             ..PacedBody::default()
         }
     }
@@ -63,26 +69,40 @@ impl PacedBody {
         self.rest.is_some()
     }
 
+    #[inline]
     fn track(&mut self, bytes: Bytes) -> Bytes {
         self.last = Bytes::new();
-        if bytes.len() < LARGE || !self.is_streaming && self.evict.is_none() {
+        self.unpaced_bytes += bytes.len();
+        if bytes.len() < LARGE_BYTES {
+            return match self.unpaced_bytes < UNPACED_BYTES_MAX {
+                true => bytes,
+                false => self.next_slice(bytes, None),
+            };
+        }
+        let call = self.caller.as_ref().and_then(Principal::call);
+        let unread = call.zip(self.evict.clone()).map(|(call, evict)| {
+            let purpose = match self.is_streaming {
+                true => Use::Stream,
+                false => Use::Response,
+            };
+            let unread = (call.connection_memory())
+                .until_read(purpose, bytes.len(), move || evict.notify_one());
+            call.on_encoded();
+            Arc::new(unread)
+        });
+        if unread.is_none() && !self.is_streaming {
             return bytes;
         }
         self.last = bytes.clone();
-        let held = self
-            .evict
-            .is_some()
-            .then(|| Arc::new(BACKLOG.hold(bytes.len())));
-        self.next_slice(bytes, held)
+        self.next_slice(bytes, unread)
     }
 
-    fn next_slice(&mut self, mut bytes: Bytes, held: Option<Arc<Held>>) -> Bytes {
-        let _counted = held.zip(self.evict.clone()).map(|(held, evict)| {
-            self.rest =
-                (bytes.len() > SLICE_BYTES).then(|| (bytes.split_off(SLICE_BYTES), held.clone()));
-            (held, BACKLOG.wait_for_client(move || evict.notify_one()))
-        });
+    fn next_slice(&mut self, mut bytes: Bytes, _counted: Option<Arc<Unread>>) -> Bytes {
+        if let Some(unread) = _counted.as_ref().filter(|_| bytes.len() > SLICE_BYTES) {
+            self.rest = Some((bytes.split_off(SLICE_BYTES), unread.clone()));
+        }
         let (_written, written) = oneshot::channel();
+        self.unpaced_bytes = 0;
         self.written = Some(written);
         Bytes::from_owner(Piece {
             bytes,
@@ -106,6 +126,10 @@ impl HttpBody for PacedBody {
             // No value is ever sent. The receiver completes when the sender is dropped.
             let _ = ready!(Pin::new(written).poll(context));
             pieces.written = None;
+            if let Some(call) = pieces.caller.as_ref().and_then(Principal::call) {
+                call.memory().on_progress();
+                call.connection_memory().on_progress();
+            }
             if let Some((rest, held)) = pieces.rest.take() {
                 return Poll::Ready(Some(Ok(Frame::data(pieces.next_slice(rest, Some(held))))));
             }
@@ -153,7 +177,7 @@ mod tests {
             let (sender, receiver) = mpsc::channel(2);
             let receiver = ReceiverStream::new(receiver);
             let encoded = EncodeBody::new_client(Exact::default(), receiver, None, None);
-            let mut pieces = PacedBody::new(Body::new(encoded));
+            let mut pieces = PacedBody::new(Body::new(encoded), None);
             assert!(is_pending(&mut pieces).await, "nothing was sent");
             for length in [1_000_000, 10] {
                 sender.send(Ok(Bytes::from(vec![7; length]))).await.unwrap();
@@ -174,7 +198,7 @@ mod tests {
         let messages = [Ok(Bytes::from(vec![7; 100_000])), Ok(Bytes::new())];
         let messages = tokio_stream::iter(messages);
         let encoded = EncodeBody::new_client(Exact::default(), messages, None, None);
-        let mut pieces = PacedBody::new(Body::new(encoded));
+        let mut pieces = PacedBody::new(Body::new(encoded), None);
         let first = next(&mut pieces).await;
         assert!(!is_pending(&mut pieces).await && first.len() > 100_000);
     }

@@ -6,14 +6,15 @@
 use super::coalesced::Coalesced;
 use super::connection::Connection;
 use super::counted::{ResponseBody, is_grpc};
+use super::half_close::OpenRequests;
 use super::identified::IdentityLayer;
+use super::unread_body::Discarded;
 use crate::access::calls::is_etcd;
 use crate::config::Network;
-use crate::memory::backlog::BACKLOG;
 use crate::on_wake::OnWake;
 use crate::tls::Caller;
 use axum::BoxError;
-use axum::http::{Request, Response};
+use axum::http::{Request, Response, Version};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -29,6 +30,7 @@ use tokio::sync::watch;
 use tokio::time::Sleep;
 use tonic::transport::server::Connected;
 use tonic::{Status, TimeoutExpired};
+use understudy_proto::limits::HTTP_IDLE_MS_MAX;
 use understudy_wire::deadline::grpc_timeout;
 
 /// The flow control windows: the data that a client may send ahead on one stream, and on an entire connection.
@@ -63,8 +65,11 @@ pub fn server() -> Server {
 /// Like `server`, with configured timeouts.
 pub fn server_with(network: &Network) -> Server {
     let mut builder = Builder::new(TokioExecutor::new());
-    // Without a timer, hyper would wait for the headers of an HTTP/1 request indefinitely.
-    builder.http1().timer(TokioTimer::new());
+    // hyper's timeout for the headers begins when the connection becomes idle.
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(Duration::from_millis(HTTP_IDLE_MS_MAX));
     builder
         .http2()
         .timer(PingTimer)
@@ -111,19 +116,17 @@ impl Server {
         closing: &mut watch::Receiver<()>,
     ) {
         let caller = connection.connect_info();
-        let evict = BACKLOG.is_limited().then(|| Arc::new(Notify::new()));
-        let mut evicted = evict
-            .as_ref()
-            .map(|it| OnWake::new(Box::pin(it.notified())));
-        let service = service_fn(|request| respond(services, &caller, request, evict.clone()));
+        let (evict, requests) = (
+            Arc::new(Notify::new()),
+            connection.half_close.requests.clone(),
+        );
+        let mut evicted = OnWake::new(Box::pin(evict.notified()));
+        let service = service_fn(|request| respond(services, &caller, request, &requests, &evict));
         let (connection, sender) = Coalesced::pair(connection);
         let mut serving = pin!(self.0.serve_connection(TokioIo::new(connection), service));
         let mut closing = Some(OnWake::new(Box::pin(closing.changed())));
         let served = poll_fn(|context| -> Poll<Result<(), BoxError>> {
-            if evicted
-                .as_mut()
-                .is_some_and(|it| Pin::new(it).poll(context).is_ready())
-            {
+            if Pin::new(&mut evicted).poll(context).is_ready() {
                 return Poll::Ready(Err("the client does not read".into()));
             }
             let closed = closing.take_if(|closing| Pin::new(closing).poll(context).is_ready());
@@ -148,17 +151,25 @@ fn respond(
     services: &IdentityLayer,
     connection: &Caller,
     request: Request<Incoming>,
-    evict: Option<Arc<Notify>>,
+    requests: &OpenRequests,
+    evict: &Arc<Notify>,
 ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + use<> {
+    let is_grpc = is_grpc(request.headers());
     // A plain HTTP client would take the gRPC status for a success.
-    let headers = Some(request.headers()).filter(|headers| is_grpc(headers));
-    let timeout = headers.and_then(grpc_timeout);
+    let timeout = is_grpc.then(|| grpc_timeout(request.headers())).flatten();
     let is_etcd = timeout.is_some() && is_etcd(request.uri().path());
-    let mut responding = services.call(connection, request);
+    let owed = match request.version() {
+        Version::HTTP_2 => None,
+        _ => requests.owe_response(request.uri().path()),
+    };
+    let mut handles = (Some(evict.clone()), owed);
+    let request = Discarded::wrap(request, is_grpc, requests);
+    let mut responding = services.call(connection, request, is_grpc);
     let mut timer = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
     poll_fn(move |context| {
         if let Poll::Ready(mut response) = Pin::new(&mut responding).poll(context) {
-            response.body_mut().set_eviction(evict.clone());
+            let (evict, owed) = std::mem::take(&mut handles);
+            response.body_mut().attach(evict, owed);
             return Poll::Ready(Ok(response));
         }
         let Some(timer) = &mut timer else {

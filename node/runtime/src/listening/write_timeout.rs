@@ -29,6 +29,10 @@ impl WriteTimeout {
         }
     }
 
+    pub fn is_waiting(&self) -> bool {
+        self.waiting.is_some()
+    }
+
     /// Passes the result of a write through, or returns an error if the write has been blocked for too long.
     pub fn check<T>(
         &mut self,

@@ -4,10 +4,10 @@
 //! |---|---|
 //! | the store's cache, with its write buffers | 1/4 |
 //! | writes that RocksDB does not have yet (`write_buffer_bytes` at most) | 1/8 |
-//! | the backlog of responses | 1/8 |
+//! | the pool for the clients' requests and responses | 1/4 |
 //! | each of: the mailboxes, the writer's queue, the send queues, uncommitted writes, the cached ends of logs, dedup entries | 1/16 |
 //!
-//! The rest is for shards, connections, threads and compactions. Most parts also have a fixed maximum, so that a large
+//! The parts are never all full, which leaves room for shards, connections, threads and compactions. Most parts also have a fixed maximum, so that a large
 //! limit mainly enlarges the cache.
 
 use crate::config::{NodeConfig, PerClient};
@@ -20,6 +20,8 @@ pub const LIMIT_BYTES_MIN: u64 = 128 * MIB;
 /// A node without a limit uses this fraction of the machine's memory as its cache, and at least the minimum.
 const MACHINE_CACHE_DIVISOR: u64 = 8;
 const MACHINE_CACHE_BYTES_MIN: u64 = 128 * MIB;
+/// The smallest pool of a node without a limit.
+const POOL_BYTES_WITHOUT_LIMIT: u64 = 1024 * MIB;
 /// The store gets the open files that the connections do not need, and at least an eighth.
 const CONNECTION_FILES: u64 = 28_000;
 /// The store gets at least this many, unless that is more than half of the process's limit.
@@ -116,14 +118,16 @@ impl Budget {
         usize::try_from(self.target / 16).unwrap_or(usize::MAX)
     }
 
-    /// The limit of the [backlog](super::backlog).
-    pub fn backlog_bytes(&self) -> usize {
-        self.limit.map_or(usize::MAX, |limit| (limit / 8) as usize)
+    /// The limit of the [pool](super::pool).
+    pub fn pool_bytes(&self) -> usize {
+        let unlimited = self.cache_bytes.max(POOL_BYTES_WITHOUT_LIMIT);
+        self.limit.map_or(unlimited, |limit| limit / 4) as usize
     }
 
     /// The number of concurrent transfers, such as backups of shards, each of which buffers a few of the largest values.
     pub fn transfers(&self, max: usize) -> usize {
-        (self.backlog_bytes() / (8 * MIB as usize)).min(max)
+        self.limit
+            .map_or(max, |limit| max.min((limit / (64 * MIB)) as usize))
     }
 
     /// The bytes that a client may send ahead on one stream. With this, 64 busy streams take an eighth of the limit.

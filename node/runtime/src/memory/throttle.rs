@@ -21,10 +21,6 @@ const KINDS: usize = Work::Chunk as usize + 1;
 pub enum Work {
     SmallWrite,
     LargeWrite,
-    /// A large request that is still arriving.
-    Upload,
-    /// A large response to a read.
-    Response,
     LazyRecords,
     InSyncRecords,
     /// A part of a snapshot or a delta.

@@ -5,7 +5,6 @@ use super::leader_revision::LeaderRevision;
 use super::links::Links;
 use super::manager_client::ManagerClient;
 use super::node::Node;
-use super::services::objects::SCAN_PARTS_MAX;
 use super::sessions::Sessions;
 use super::stall::StallDetector;
 use super::start_check::StartCheck;
@@ -25,7 +24,7 @@ use std::sync::atomic::AtomicBool;
 use tokio::sync::{Notify, Semaphore};
 use understudy_proto::limits::{
     BACKUP_STREAMS_MAX, DELTA_BYTES_MAX, DELTA_RECORDS_MIN, DELTA_SCANS_MAX,
-    PENDING_WRITES_BYTES_MAX, SCAN_PAGE_BYTES_MAX,
+    PENDING_WRITES_BYTES_MAX,
 };
 use understudy_protocol::control::NodeControl;
 use understudy_protocol::shard::{Settings, Steps};
@@ -97,7 +96,8 @@ pub(super) fn start(
             delta_scans_max: (delta_scans / threads).max(1),
             buffers_records: true,
             steps: Steps {
-                pending_bytes: PENDING_WRITES_BYTES_MAX.min(budget.queue_bytes() / threads),
+                // Bulk writes get only half of this.
+                pending_bytes: 2 * PENDING_WRITES_BYTES_MAX.min(budget.queue_bytes()),
                 trim_bytes: (Machine::current().trim_step_bytes)
                     .unwrap_or(Steps::default().trim_bytes),
                 ..Steps::default()
@@ -159,9 +159,8 @@ pub(super) fn start(
         stop: process.stop.clone(),
         stopping_peers: StoppingPeers::default(),
         backup_permits: Arc::new(Semaphore::new(budget.transfers(BACKUP_STREAMS_MAX))),
-        scan_parts: Semaphore::new(
-            SCAN_PARTS_MAX.min(2 * budget.queue_bytes() / SCAN_PAGE_BYTES_MAX),
-        ),
+        has_memory_limit: budget.limit.is_some(),
+        check_write: etcd::check_native_write,
         store_reads: StoreReads::new(),
         serving_since: tokio::time::Instant::now(),
         restore: tokio::sync::RwLock::new(0),

@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::{Status, Streaming};
-use understudy_proto::failure::{Failure, Reason};
+use tonic::{Response, Status, Streaming};
+use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
-use understudy_proto::no_answer::why_no_answer;
+use understudy_proto::no_answer::{never_connected, why_no_answer};
 use understudy_proto::v1::heartbeat_client::HeartbeatClient;
 use understudy_proto::v1::{ControlRequest, ControlResponse, ManagerAddress, ManagerList};
 use understudy_proto::{ClusterId, NodeId, Revision};
@@ -142,9 +142,7 @@ impl ManagerClient {
     }
 
     fn client(&self, address: &str, member: Option<MemberId>) -> Result<Client, Failure> {
-        Ok(HeartbeatClient::new(self.channel(address, member)?)
-            .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
+        self.channel(address, member).map(heartbeat_client)
     }
 
     fn request(&self, payload: Vec<u8>) -> ControlRequest {
@@ -265,20 +263,39 @@ impl ManagerClient {
         Ok(answer)
     }
 
-    /// Sends a request to the last known leader, and to each next manager when the previous one cannot decide or is
-    /// slow. The request id ensures that the request runs only once.
     pub async fn call(
         &self,
         request: &NodeRequest,
         limit: Duration,
     ) -> Result<NodeResponse, Failure> {
+        let send = |channel| async move {
+            let request = self.request(message::encode(request));
+            heartbeat_client(channel).request(request).await
+        };
+        let mut response = self.call_any(limit, send).await?;
+        self.update_managers(&mut response);
+        decode(&response)
+    }
+
+    /// Sends a request to the last known leader, and to each next manager when the previous one cannot decide or is
+    /// slow. The request id ensures that the request runs only once. The error covers all these attempts.
+    pub async fn call_any<T, F>(
+        &self,
+        limit: Duration,
+        send: impl Fn(Channel) -> F,
+    ) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let call_one = |address: String| {
+            let call = self.channel(&address, None).map(&send);
+            async move { with_timeout(&address, limit, call?).await }
+        };
         let mut last_failure = Failure::no(Reason::NoManager, "no manager is configured");
         let mut addresses = self.leader_first().into_iter();
         let mut in_flight = FuturesUnordered::new();
         loop {
-            if let Some(address) = addresses.next() {
-                in_flight.push(self.call_one(address, request, limit));
-            }
+            in_flight.extend(addresses.next().map(&call_one));
             let response = match addresses.len() {
                 0 => in_flight.next().await,
                 _ => match timeout(HEDGE_DELAY, in_flight.next()).await {
@@ -287,25 +304,17 @@ impl ManagerClient {
                 },
             };
             match response {
-                Some(Ok(response)) => return Ok(response),
+                Some(Ok(response)) => return Ok(response.into_inner()),
                 Some(Err(failure)) if !should_try_next(failure.reason) => return Err(failure),
-                Some(Err(failure)) => last_failure = failure,
+                Some(Err(failure)) => {
+                    last_failure = match last_failure.applied {
+                        Applied::Unknown => failure.into_unknown(),
+                        Applied::No => failure,
+                    }
+                }
                 None => return Err(last_failure),
             }
         }
-    }
-
-    async fn call_one(
-        &self,
-        address: String,
-        request: &NodeRequest,
-        limit: Duration,
-    ) -> Result<NodeResponse, Failure> {
-        let mut client = self.client(&address, None)?;
-        let call = client.request(self.request(message::encode(request)));
-        let mut response = with_timeout(&address, limit, call).await?.into_inner();
-        self.update_managers(&mut response);
-        decode(&response)
     }
 
     fn leader_first(&self) -> Vec<String> {
@@ -429,6 +438,12 @@ fn should_try_next(reason: Reason) -> bool {
     )
 }
 
+fn heartbeat_client(channel: Channel) -> Client {
+    HeartbeatClient::new(channel)
+        .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
+}
+
 async fn with_timeout<T>(
     address: &str,
     limit: Duration,
@@ -447,11 +462,15 @@ async fn with_timeout<T>(
 /// Converts a status to a failure. A status without our details only means that the manager was not reached.
 fn failure_of(address: &str, status: &Status) -> Failure {
     let Some(failure) = Failure::from_status(status) else {
-        return Failure::unknown(Reason::NoManager, why_no_answer(address, status));
+        let why = why_no_answer(address, status);
+        return match never_connected(status) {
+            true => Failure::no(Reason::NoManager, why),
+            false => Failure::unknown(Reason::NoManager, why),
+        };
     };
     match failure.reason {
-        // The server has another role, and the message says which.
-        Reason::Unimplemented => Failure::unknown(Reason::NoManager, failure.message),
+        // The server has another role or an earlier version, and the message says what it serves.
+        Reason::Unimplemented => Failure::no(Reason::NoManager, failure.message),
         _ => failure,
     }
 }

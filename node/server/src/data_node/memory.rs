@@ -3,7 +3,7 @@
 //! | memory in use | reaction |
 //! |---|---|
 //! | above 3/4 | the heaps release their free pages. If that is not enough, the store's cache shrinks |
-//! | above 7/8 | the throttle admits new work only at a low rate |
+//! | above 7/8 | the throttle admits new work only at a low rate, and stalled clients are evicted |
 //!
 //! The thread also divides the memory for replication among the current primaries and peers, and releases the free
 //! pages of an idle node. It is not a task, because it must run when all runtimes are overloaded.
@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 use understudy_proto::{ProcessId, Revision};
 use understudy_runtime::admin::Admin;
 use understudy_runtime::machine::Machine;
-use understudy_runtime::memory::backlog::BACKLOG;
 use understudy_runtime::memory::heap::{self, Meter};
+use understudy_runtime::memory::pool::POOL;
 use understudy_runtime::memory::{Budget, THROTTLE};
 use understudy_store::storage::Database;
 
@@ -59,7 +59,7 @@ pub(super) fn prepare(budget: &Budget) {
              unset memory_bytes"
         );
     }
-    BACKLOG.set_limit(budget.backlog_bytes());
+    POOL.set_limit(budget.pool_bytes());
     if budget.target < SMALL_TARGET_BYTES {
         heap::unmap_large_blocks();
     }
@@ -165,6 +165,7 @@ impl Watcher {
             self.throttled.inc_by(elapsed.as_secs_f64());
         }
         self.pace.check_send_queues();
+        POOL.relieve();
         let mut used = self.measure();
         // The throttle comes first, because a release may take long.
         THROTTLE.update(used > self.limit() / 8 * 7, elapsed);

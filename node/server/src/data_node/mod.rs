@@ -315,6 +315,7 @@ async fn serve(
     let main_runtime = Handle::current();
     let routes = routes
         .merge(stream_route(node.clone()))
+        .merge(services::namespaces::routes(&node))
         .merge(over_http.clone().router())
         .merge(etcd_over_http)
         .layer(from_fn_with_state(main_runtime, long_calls::run_elsewhere));

@@ -67,7 +67,7 @@ impl Method for v1::ExecuteRequest {
         request: &mut Request,
         admitted: Admitted,
     ) -> impl Future<Output = Result<Self::Response, Status>> + Send {
-        let context = CallContext::new(admitted.principal, admitted.call, request.headers());
+        let context = CallContext::new(admitted.principal, request.headers());
         targets.objects.serve_execute(context, self).err_into()
     }
 }
@@ -82,7 +82,7 @@ impl Method for v1::ReadRequest {
         request: &mut Request,
         admitted: Admitted,
     ) -> Result<Self::Response, Status> {
-        let context = CallContext::new(admitted.principal, admitted.call, request.headers());
+        let context = CallContext::new(admitted.principal, request.headers());
         Ok(targets.objects.serve_read(&context, &mut self).await?)
     }
 }

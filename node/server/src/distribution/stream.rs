@@ -84,7 +84,7 @@ impl SubscriberStream {
                 let _ = timeout(SEND_TIMEOUT, out.send(Err(failure.into()))).await;
             }
         });
-        Box::pin(crate::client_queue::paced(ReceiverStream::new(stream)))
+        Box::pin(ReceiverStream::new(stream))
     }
 
     /// Runs the stream. An error becomes the stream's final status.

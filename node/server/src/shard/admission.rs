@@ -33,6 +33,8 @@ pub struct Admission {
     queue_bytes: usize,
     /// The bytes of the large writes in all mailboxes.
     mailbox_bytes: AtomicUsize,
+    /// The memory of the pending writes of all data threads, as each has last reported it.
+    pending_bytes: AtomicUsize,
     /// Limits the number of delayed streams, because each holds a message.
     delayed: Semaphore,
     /// Held by the stream that continues next.
@@ -44,6 +46,7 @@ impl Admission {
         Admission {
             queue_bytes,
             mailbox_bytes: AtomicUsize::new(0),
+            pending_bytes: AtomicUsize::new(0),
             delayed: Semaphore::new(queue_bytes / MESSAGE_BYTES),
             next: Mutex::new(()),
         }
@@ -52,6 +55,16 @@ impl Admission {
     /// Returns the share of one kind of queue in the node's memory.
     pub fn queue_bytes(&self) -> usize {
         self.queue_bytes
+    }
+
+    /// Replaces the pending bytes that a data thread has reported. Returns the part of the thread's `limit` that the other
+    /// threads have taken, since all threads together get two shares.
+    pub(super) fn report_pending(&self, before: usize, now: usize, limit: usize) -> usize {
+        let all = match before == now {
+            true => self.pending_bytes.load(Relaxed),
+            false => (self.pending_bytes).fetch_add(now.wrapping_sub(before), Relaxed),
+        };
+        (all - before).saturating_sub(self.queue_bytes.saturating_mul(2).saturating_sub(limit))
     }
 
     /// Waits for a limited time until the queues have room for a message of writes.
@@ -129,4 +142,19 @@ pub fn admit_message(message: &Message, is_writer_full: bool) -> bool {
     // Commit points and the first record of an epoch are small, and a failover waits for them. So are the messages that
     // release the locks of a transaction.
     bytes < WRITE_OVERHEAD_BYTES || !is_writer_full && THROTTLE.admit(work, bytes).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_loses_only_the_part_of_its_limit_that_other_threads_use() {
+        let admission = Admission::new(50);
+        assert_eq!(admission.report_pending(0, 30, 60), 0);
+        assert_eq!(admission.report_pending(0, 50, 60), 0, "70 bytes are left");
+        assert_eq!(admission.report_pending(30, 30, 60), 10);
+        assert_eq!(admission.report_pending(50, 0, 60), 0);
+        assert_eq!(admission.report_pending(30, 30, 100), 0);
+    }
 }

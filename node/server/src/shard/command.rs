@@ -84,6 +84,8 @@ pub struct ClientWrite {
     pub consent: Option<Consent>,
     /// The writer's site, if writes are counted by site.
     pub site: Option<Box<str>>,
+    /// Whether the write is large, and its client holds much memory. Such a write is the first to be refused.
+    pub is_bulk: bool,
 }
 
 /// A request to a data thread.

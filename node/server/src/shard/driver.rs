@@ -55,6 +55,8 @@ const IDLE_SLEEP_MAX: CoreDuration = CoreDuration::from_millis(100);
 /// The time after which an iteration flushes its batches and yields to the thread's connections. Shorter slices would
 /// split one sync into many.
 const SLICE: CoreDuration = CoreDuration::from_millis(10);
+/// The unit in which a thread reports the memory of its pending writes.
+const REPORT_BYTES: usize = 64 * 1024;
 
 /// A caller that waits for a replica's response. The replica knows the caller only by a number, `Caller`.
 enum PendingReply {
@@ -75,6 +77,8 @@ pub(super) struct Driver {
     progress: Arc<AtomicU64>,
     /// The state machines of this thread's replicas.
     replicas: Replicas,
+    /// The memory of their pending writes, as the other threads know it.
+    reported_bytes: usize,
     router: Router,
     log_watchers: LogWatchers,
     tails: Tails,
@@ -137,6 +141,7 @@ impl Driver {
         Driver {
             submitter: writer.submitter(ToMailbox(mailbox.clone())),
             replicas: Replicas::new(environment.me, environment.settings.clone()),
+            reported_bytes: 0,
             router: Router::new(&environment, delivery),
             environment,
             mailbox,
@@ -270,6 +275,18 @@ impl Driver {
         self.now = self.slice_start;
         self.wall_ms = self.environment.control.corrected_ms(self.now);
         self.progress.store(self.slice_start.0, Relaxed);
+        self.share_pending_bytes();
+    }
+
+    /// Exchanges the memory of pending writes with the other data threads. Rounding keeps small writes from touching the sum.
+    /// Returns the part of this thread's limit that the others have taken.
+    fn share_pending_bytes(&mut self) -> usize {
+        let bytes = self.replicas.pending_bytes() / REPORT_BYTES * REPORT_BYTES;
+        let before = std::mem::replace(&mut self.reported_bytes, bytes);
+        let limit = self.environment.settings.steps.pending_bytes;
+        let lent = (self.environment.admission).report_pending(before, bytes, limit);
+        self.replicas.set_lent_bytes(lent);
+        lent
     }
 
     /// Returns how long the thread may sleep unless a command arrives.

@@ -10,12 +10,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use tokio::sync::oneshot;
+use tonic::Status;
 use understudy_proto::ShardId;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_protocol::shard::ShardReadResponse;
 use understudy_protocol::shard::effect::WriteResponse;
-use understudy_runtime::client_limits::{Call, Unsent};
+use understudy_runtime::access::Principal;
+use understudy_runtime::client_limits::{Call, SMALL_RESPONSE, Unsent};
 use understudy_runtime::traces::{Kind, Span, SpanHandle, Value};
+use understudy_wire::stream::DIRECT_BYTES_MAX;
 
 /// The recipient of a write's result.
 #[derive(Debug)]
@@ -103,7 +106,9 @@ pub enum StreamReplyKind {
 pub struct StreamSink {
     state: Mutex<SinkState>,
     /// Counts the stream against its client's limits until its last request has run.
-    pub call: Option<Arc<Call>>,
+    caller: Option<Principal>,
+    /// Whether another node reads the stream, on which the requests of many clients must not delay each other.
+    pub is_link: bool,
 }
 
 #[derive(Debug, Default)]
@@ -111,22 +116,31 @@ struct SinkState {
     replies: VecDeque<StreamReply>,
     /// The waker of the sending task, while it waits for a reply.
     waker: Option<Waker>,
-    finished: bool,
+    /// The status with which the stream ends after the last reply.
+    end: Option<Status>,
 }
 
 impl StreamSink {
-    pub fn new(call: Option<Arc<Call>>) -> StreamSink {
+    pub fn new(caller: Principal, is_link: bool) -> StreamSink {
         StreamSink {
-            call,
+            caller: Some(caller),
+            is_link,
             ..StreamSink::default()
         }
     }
 
-    /// Counts a response of `bytes` bytes against the client's limit. Fails if the limit is exceeded.
-    pub fn reserve(&self, bytes: usize) -> Result<Option<Unsent>, Failure> {
-        match &self.call {
-            Some(call) => call.add_stream_item(bytes),
-            None => Ok(None),
+    #[inline]
+    pub fn call(&self) -> Option<&Call> {
+        self.caller.as_ref()?.call()
+    }
+
+    /// Counts the response to a read against the client's limits. On a link, a call of its own can wait for room instead.
+    #[inline]
+    fn reserve(&self, bytes: usize) -> Result<Option<Unsent>, Failure> {
+        let unsent = (self.call()).map_or(Ok(None), |call| call.add_stream_item(bytes));
+        match self.is_link && (unsent.is_err() || bytes > DIRECT_BYTES_MAX) {
+            true => Err(needs_own_call(bytes)),
+            false => unsent,
         }
     }
 
@@ -135,8 +149,13 @@ impl StreamSink {
     }
 
     /// Marks the end of the responses.
-    pub fn finish(&self) {
-        self.update(|state| state.finished = true);
+    pub fn finish(&self, status: Status) {
+        self.update(|state| state.end = Some(status));
+    }
+
+    /// Returns the final status, once `poll_take` has returned false.
+    pub fn status(&self) -> Option<Status> {
+        self.state.lock().end.clone()
     }
 
     /// Moves all collected replies into `into`, which must be empty. Returns false after the last reply.
@@ -147,7 +166,7 @@ impl StreamSink {
             std::mem::swap(&mut state.replies, into);
             return Poll::Ready(true);
         }
-        if state.finished {
+        if state.end.is_some() {
             return Poll::Ready(false);
         }
         match &mut state.waker {
@@ -251,6 +270,12 @@ impl ReadResponder {
             }
         }
     }
+}
+
+/// Refuses a response that another node has not made room for.
+pub fn needs_own_call(bytes: usize) -> Failure {
+    let why = "the response is too large for a shared stream; read in a call of its own";
+    Failure::no(Reason::TooLarge, why).with(SMALL_RESPONSE, bytes.to_string())
 }
 
 fn size_of(response: &ShardReadResponse) -> usize {

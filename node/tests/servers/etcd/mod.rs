@@ -16,6 +16,7 @@ mod limits;
 mod lists;
 mod locks;
 mod maintenance;
+mod oversized_ranges;
 mod random;
 mod real;
 mod reclaim;

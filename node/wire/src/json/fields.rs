@@ -1,8 +1,9 @@
 //! The fields of one JSON object of a request, which its parser takes one by one.
 
 use super::binary::from_json;
+use super::tree::{Tree, repeated};
 use bytes::Bytes;
-use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
+use serde::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
 use serde_json::{Map, Value};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -21,7 +22,10 @@ const COMMON_NAMES: [&str; 9] = [
     "no_result",
 ];
 
-/// The fields that have not been taken yet. Of several fields with one name, the last counts.
+/// No valid object has as many fields. The limit bounds the search for repeated names.
+const FIELDS_MAX: usize = 64;
+
+/// The fields that have not been taken yet. Their names differ.
 #[derive(Debug)]
 pub struct Fields(Vec<(Cow<'static, str>, Value)>);
 
@@ -43,12 +47,8 @@ impl Fields {
 
     /// Takes a field, if it exists.
     pub fn optional(&mut self, name: &str) -> Option<Value> {
-        let last = self.0.iter().rposition(|(other, _)| other == name)?;
-        let (_, value) = self.0.remove(last);
-        if last > 0 {
-            self.0.retain(|(other, _)| other != name);
-        }
-        Some(value)
+        let at = self.0.iter().position(|(other, _)| other == name)?;
+        Some(self.0.swap_remove(at).1)
     }
 
     pub(super) fn required(&mut self, name: &str) -> Result<Value, String> {
@@ -138,7 +138,14 @@ impl<'de> Visitor<'de> for Fields {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Fields, A::Error> {
-        while let Some((Name(name), value)) = map.next_entry()? {
+        while let Some((Name(name), Tree(value))) = map.next_entry()? {
+            if self.contains(&name) {
+                return Err(repeated(&name));
+            }
+            if self.0.len() == FIELDS_MAX {
+                let why = format_args!("an object has more than {FIELDS_MAX} fields");
+                return Err(A::Error::custom(why));
+            }
             self.0.push((name, value));
         }
         Ok(self)
@@ -179,13 +186,27 @@ mod tests {
     fn fields_give_the_same_line_or_error_as_a_tree() {
         for text in [
             r#"{"op": "add", "key": "a", "delta": 1}"#,
-            r#"{"key": "a", "op": "get", "key": "b", "op": "delete", "key": "c"}"#,
             r#"{"op": "put", "z": 1, "key": "a", "value": "1", "b": 2}"#,
-            r#"{"op": "put", "z": 1, "b": 2, "z": 3}"#,
+            r#"{"op": "put", "z": 1, "b": 2}"#,
             r#"{"k\u0065y": {"hex": "ff"}, "value": "1", "ttl_ms": 5}"#,
         ] {
             let fields: Fields = serde_json::from_str(text).unwrap();
             assert_eq!(parse_fields(fields), parse(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_repeated_field_is_refused_at_any_depth() {
+        for text in [
+            r#"{"op": "add", "key": "a", "delta": -1, "op": "add", "key": "b", "delta": 1}"#,
+            r#"{"key": "a", "k\u0065y": "b", "value": "1"}"#,
+            r#"{"key": {"hex": "00", "hex": "01"}, "value": "1"}"#,
+            r#"{"key": "a", "components": [{"name": "m", "value": "1", "name": "n", "value": "2"}]}"#,
+        ] {
+            let of_body = serde_json::from_str::<Fields>(text).unwrap_err();
+            for why in [of_body.to_string(), parse(text).unwrap_err()] {
+                assert!(why.contains("is there twice"), "{text}: {why}");
+            }
         }
     }
 }

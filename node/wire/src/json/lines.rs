@@ -9,11 +9,12 @@
 //! {"key": "a", "value": "1"}                         {"key": "a", "components": [{"name": "n", "value": "1"}]}
 //! ```
 //!
-//! An unknown field is an error that suggests the most similar name. No part of such a line is used.
+//! An unknown field is an error that suggests the most similar name. So is a repeated field. No part of such a line is used.
 
 use super::binary::from_json;
 use super::fields::{Fields, unknown_error};
 use super::responses::position_from_json;
+use super::tree::Tree;
 use bytes::Bytes;
 use serde_json::Value;
 use understudy_client::v1::{self, op, precondition};
@@ -29,7 +30,8 @@ pub enum Line {
 
 /// Parses a line. The error says what is wrong with it.
 pub fn parse(text: &str) -> Result<Line, String> {
-    match serde_json::from_str(text).map_err(|error| invalid_json(&error))? {
+    let Tree(line) = serde_json::from_str(text).map_err(|error| invalid_json(&error))?;
+    match line {
         Value::Object(map) => parse_fields(map.into()),
         _ => Err("has to be an object, {...}".to_string()),
     }

@@ -8,6 +8,7 @@ mod expiry;
 mod fields;
 mod lines;
 mod responses;
+mod tree;
 
 pub use binary::{from_base64, from_hex, from_json, to_json, to_text};
 pub use documents::{encode_written, found_document};
@@ -19,3 +20,4 @@ pub use responses::{
     location_text, object_json, open_update_json, outcome_fields, outcome_text, parts_json,
     position_from_json, position_json, request_id_json, wire_value_json, written_json,
 };
+pub use tree::Tree;

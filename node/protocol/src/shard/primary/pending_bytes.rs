@@ -3,7 +3,8 @@
 //! to a large value keeps two large values in memory.
 //!
 //! All primaries of a driver share one limit. A shard may hold as many bytes as are still free. So a shard that cannot
-//! commit takes about half of the limit, and leaves room for the others.
+//! commit takes about half of the limit, and leaves room for the others. The pending writes of a node's other drivers can
+//! count against the limit too, like those of another shard.
 //!
 //! # Why the invariants hold
 //!

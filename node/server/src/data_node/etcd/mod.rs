@@ -27,7 +27,7 @@ mod lease;
 mod maintenance;
 mod methods;
 mod metrics;
-pub mod native_clients;
+mod native_clients;
 mod object;
 mod probes;
 mod queue;
@@ -36,8 +36,7 @@ mod shard;
 mod status;
 mod watch;
 
-pub use kv::tombstones::check_native_write;
-pub use shard::has_small_response;
+pub use native_clients::check_native_write;
 
 use super::node::Node;
 use auth::AuthService;

@@ -142,8 +142,15 @@ pub async fn json_body<T: DeserializeOwned + Send>(request: &mut Request) -> Res
 }
 
 fn timed_out() -> ApiError {
-    let failure = Failure::field("body", "the body did not arrive in time");
-    ApiError::with_status(StatusCode::REQUEST_TIMEOUT, failure)
+    incomplete(
+        StatusCode::REQUEST_TIMEOUT,
+        "the body did not arrive in time",
+    )
+}
+
+/// The error says nothing about the request's content, so an earlier attempt may have run.
+fn incomplete(status: StatusCode, why: &str) -> ApiError {
+    ApiError::with_status(status, Failure::field("body", why).for_this_attempt(false))
 }
 
 /// Estimates the number of values, by counting opening brackets, opening braces and commas outside of strings.
@@ -176,7 +183,8 @@ fn own_error_in(error: &(dyn Error + 'static)) -> Option<ApiError> {
     let mut next = Some(error);
     while let Some(cause) = next {
         if let Some(status) = cause.downcast_ref::<Status>() {
-            return Some(status.clone().into());
+            let cut_off = || incomplete(StatusCode::BAD_REQUEST, "the body is incomplete");
+            return Some(Failure::from_status(status).map_or_else(cut_off, ApiError::from));
         }
         next = cause.source();
     }

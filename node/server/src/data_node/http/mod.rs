@@ -45,6 +45,7 @@ use understudy_proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
 use understudy_proto::v1;
 use understudy_proto::v1::objects_server::Objects;
 use understudy_proto::v1::request_log_server::RequestLog;
+use understudy_runtime::access::principal_of;
 
 /// The gRPC services behind the HTTP API. Clones share them.
 #[derive(Clone, Debug)]
@@ -217,8 +218,10 @@ async fn watch(
     let progress = params.progress;
     let mut req = params.message(namespace)?;
     let cursor = Cursor::start(&headers, &mut req)?;
-    let stream = services.objects.watch(caller.request(req)).await?;
-    Ok(watch::events(stream.into_inner(), cursor, progress))
+    let request = caller.request(req);
+    let memory = principal_of(&request)?.memory();
+    let stream = services.objects.watch(request).await?;
+    Ok(watch::events(stream.into_inner(), cursor, progress, memory))
 }
 
 #[cfg(test)]

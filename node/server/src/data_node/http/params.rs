@@ -7,7 +7,6 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use serde::Deserialize;
-use serde_json::Value;
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::str::FromStr;
@@ -16,7 +15,7 @@ use understudy_proto::v1::{self, op, precondition};
 use understudy_proto::{LogPosition, RequestId};
 use understudy_wire as wire;
 use understudy_wire::json::{
-    Fields, Line, from_base64, from_hex, from_json, parse_fields, to_json,
+    Fields, Line, Tree, from_base64, from_hex, from_json, parse_fields, to_json,
 };
 
 /// The encoding of keys in the URL.
@@ -182,7 +181,7 @@ pub struct ReadManyParams {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReadManyBody {
-    keys: Vec<Value>,
+    keys: Vec<Tree>,
 }
 
 impl ReadManyParams {
@@ -197,7 +196,7 @@ impl ReadManyParams {
         }
         let keys = body.keys.iter().enumerate();
         let keys =
-            keys.map(|(index, key)| from_json(key).map_err(|why| invalid("keys", index, &why)));
+            keys.map(|(index, key)| from_json(&key.0).map_err(|why| invalid("keys", index, &why)));
         Ok(v1::ReadManyRequest {
             namespace,
             keys: keys.collect::<Result<_, _>>()?,
@@ -412,6 +411,7 @@ fn parse_field<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, F
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::Value;
     use serde_json::json;
 
     fn body(value: Value) -> Fields {

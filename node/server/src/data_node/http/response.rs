@@ -15,8 +15,8 @@ use tonic::Status;
 use understudy_client::{DetailedWritten, Explained, Found, Object, Outcome, RequestId};
 use understudy_proto::failure::{Code, Failure, Reason};
 use understudy_proto::v1;
-use understudy_protocol::shard::forwarding::needs_new_id;
 use understudy_runtime::client_limits::BOUND;
+use understudy_runtime::listening::HttpError;
 use understudy_wire::json::{self, Expiry};
 
 /// The response header with an object's remaining time. A response without a body can have it too.
@@ -25,12 +25,7 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// The error response of a call.
 #[derive(Debug)]
-pub struct ApiError {
-    status: StatusCode,
-    failure: Failure,
-    /// The request id under which a write may be retried.
-    request_id: Option<String>,
-}
+pub struct ApiError(pub HttpError);
 
 /// Maps a failure to an HTTP status. docs/reference/clients/http.md has the same table.
 fn status_of(failure: &Failure) -> StatusCode {
@@ -53,52 +48,13 @@ fn status_of(failure: &Failure) -> StatusCode {
 impl ApiError {
     /// Creates an error with an explicit HTTP status.
     pub fn with_status(status: StatusCode, failure: Failure) -> ApiError {
-        ApiError {
-            status,
-            failure,
-            request_id: None,
-        }
+        ApiError(HttpError::new(status, failure))
     }
 
     pub fn method_not_allowed() -> ApiError {
         let why = "this path does not allow this method; /openapi.json lists its methods";
         let failure = Failure::no(Reason::Unimplemented, why);
         ApiError::with_status(StatusCode::METHOD_NOT_ALLOWED, failure)
-    }
-
-    pub fn with_request_id(self, id: RequestId) -> ApiError {
-        ApiError {
-            request_id: Some(id.to_string()),
-            ..self
-        }
-    }
-
-    /// Adjusts the failure's `applied` field, which says whether the request ran. If the caller chose the request id
-    /// (`is_callers_id`), an earlier attempt that this node never saw may have run.
-    pub fn for_request(self, is_callers_id: bool) -> ApiError {
-        let failure = match is_callers_id {
-            true => self.failure.for_callers_id(),
-            false => self.failure.for_request(false),
-        };
-        ApiError { failure, ..self }
-    }
-
-    /// Returns whether the request may succeed under another client id.
-    pub fn needs_new_client_id(&self) -> bool {
-        needs_new_id(&self.failure)
-    }
-
-    /// Returns the cluster's time, if the error includes it.
-    pub fn table_time_ms(&self) -> Option<u64> {
-        self.failure.metadata.get("table_time_ms")?.parse().ok()
-    }
-
-    pub fn document(&self) -> Value {
-        let mut document = json::failure_json(&self.failure);
-        if let Some(id) = &self.request_id {
-            document["request_id"] = json!(id);
-        }
-        document
     }
 }
 
@@ -121,7 +77,7 @@ impl From<Status> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        (self.status, Json(self.document())).into_response()
+        self.0.into_response()
     }
 }
 

@@ -16,6 +16,7 @@ use tonic::Status;
 use understudy_client::{DetailedEvent, Event};
 use understudy_proto::limits::HTTP_WAIT_MS_MAX;
 use understudy_proto::v1;
+use understudy_runtime::memory::pool::Borrower;
 use understudy_wire::json::event_json;
 
 /// The response headers that keep proxies from storing, compressing or buffering the stream. The second is for nginx.
@@ -31,8 +32,9 @@ pub fn events(
     watch: impl Stream<Item = Result<v1::WatchResponse, Status>> + Send + Unpin + 'static,
     cursor: Cursor,
     progress: bool,
+    memory: Borrower,
 ) -> Response {
-    let (out, events) = ClientQueue::open();
+    let (out, events) = ClientQueue::open(memory);
     let limit = Duration::from_millis(HTTP_WAIT_MS_MAX);
     tokio::spawn(forward(watch, cursor, progress, limit, out));
     let events = Sse::new(events);
@@ -99,7 +101,7 @@ fn with_data(document: &Value) -> (sse::Event, usize) {
 }
 
 fn error(status: Status) -> Value {
-    let mut document = ApiError::from(status).document();
+    let mut document = ApiError::from(status).0.document();
     document["event"] = json!("error");
     document
 }
@@ -117,7 +119,7 @@ mod tests {
 
     #[tokio::test]
     async fn watch_ends_if_the_client_does_not_read() {
-        let (out, mut events) = ClientQueue::open();
+        let (out, mut events) = ClientQueue::open(Borrower::own());
         let endless = futures::stream::repeat_with(gap);
         forward(
             endless,
@@ -136,7 +138,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_error_is_the_last_event() {
-        let (out, mut events) = ClientQueue::open();
+        let (out, mut events) = ClientQueue::open(Borrower::own());
         let failure = Failure::no(Reason::Stopping, "this node is stopping");
         let messages = [gap(), Err(failure.into()), gap()];
         forward(

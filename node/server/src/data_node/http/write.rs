@@ -10,6 +10,7 @@ use understudy_client::{Found, Outcome};
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::{self, precondition};
+use understudy_protocol::shard::forwarding::needs_new_id;
 use understudy_runtime::clock;
 use understudy_wire::deadline::deadline_ms;
 
@@ -105,26 +106,26 @@ impl Services {
         loop {
             req.request_id = Some(understudy_wire::request_id(request_id));
             let response = self.objects.serve_write(caller.clone(), req).await;
-            let refused =
+            let failure =
                 match response.and_then(|response| Executed::from_wire(response, request_id)) {
                     Ok(executed) => return Ok(executed),
-                    Err(failure) => ApiError::from(failure),
+                    Err(failure) => failure,
                 };
-            match retry.take() {
-                // The id is new, so nothing ran under it, and a retry under another id is safe. If a forwarding node had
-                // sent the request twice, the refusal would have another reason.
-                Some(retry) if refused.needs_new_client_id() => {
-                    self.ids
-                        .replace(owner, request_id.client, refused.table_time_ms());
-                    (request_id, req) = (self.ids.take(owner), *retry);
-                }
-                _ => {
-                    let is_callers_id = matches!(id, WriteId::Given(_));
-                    return Err(refused
-                        .with_request_id(request_id)
-                        .for_request(is_callers_id));
-                }
-            }
+            // The id is new, so nothing ran under it, and another id is safe. If the node had sent the request twice, the
+            // refusal would have another reason.
+            let Some(retry) = retry.take().filter(|_| needs_new_id(&failure)) else {
+                // The port's outermost layer accounts for the earlier attempts of a caller that has chosen the id.
+                let mut error = ApiError::from(match id {
+                    WriteId::Given(_) => failure,
+                    WriteId::Generated => failure.for_request(false),
+                });
+                error.0.request_id = Some(request_id.to_string());
+                return Err(error);
+            };
+            let time_ms = failure.metadata.get("table_time_ms");
+            let time_ms = time_ms.and_then(|it| it.parse().ok());
+            self.ids.replace(owner, request_id.client, time_ms);
+            (request_id, req) = (self.ids.take(owner), *retry);
         }
     }
 }

@@ -54,41 +54,16 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(30_000);
 
 /// A request for a link.
 pub struct Item<'a> {
-    request: ItemRequest<'a>,
-    now: Instant,
-    deadline: Instant,
+    pub request: ItemRequest<'a>,
+    pub now: Instant,
+    pub deadline: Instant,
     /// The request is abandoned when this shard has another primary.
-    while_primary_of: Option<ShardId>,
+    pub shard: ShardId,
 }
 
-enum ItemRequest<'a> {
+pub enum ItemRequest<'a> {
     Write(&'a v1::ExecuteRequest),
     Read(&'a v1::ReadRequest),
-}
-
-impl<'a> Item<'a> {
-    pub fn write(
-        request: &'a v1::ExecuteRequest,
-        now: Instant,
-        deadline: Instant,
-        while_primary_of: Option<ShardId>,
-    ) -> Item<'a> {
-        Item {
-            request: ItemRequest::Write(request),
-            now,
-            deadline,
-            while_primary_of,
-        }
-    }
-
-    pub fn read(request: &'a v1::ReadRequest, now: Instant, deadline: Instant) -> Item<'a> {
-        Item {
-            request: ItemRequest::Read(request),
-            now,
-            deadline,
-            while_primary_of: None,
-        }
-    }
 }
 
 type LinkResult = Result<ResponseKind, LinkError>;
@@ -143,7 +118,7 @@ struct Slot {
     reply: Option<oneshot::Sender<LinkResult>>,
     queued_at: Instant,
     deadline: Instant,
-    while_primary_of: Option<ShardId>,
+    shard: ShardId,
     /// The value of `sends` when the request was queued.
     queued_before: u64,
 }
@@ -249,7 +224,7 @@ impl Link {
             reply: Some(reply),
             queued_at: item.now,
             deadline: item.deadline,
-            while_primary_of: item.while_primary_of,
+            shard: item.shard,
             queued_before: state.sends,
         });
         state.used_at = item.now;
@@ -329,8 +304,7 @@ impl Link {
                 if self.address(&directory).as_deref() != Some(address) {
                     return "the primary's address has changed".to_string();
                 }
-                let has_other_primary =
-                    |shard| directory.primary(shard).is_some_and(|it| it != self.to);
+                let has_other_primary = |shard| directory.is_replaced(shard, self.to);
                 if !self.check(clock::now(), has_other_primary) {
                     return "the stream was idle".to_string();
                 }
@@ -389,7 +363,7 @@ impl Link {
         {
             let error = if slot.deadline <= now {
                 ForwardError::TimedOut
-            } else if slot.while_primary_of.is_some_and(&has_other_primary) {
+            } else if has_other_primary(slot.shard) {
                 ForwardError::Refused(primary_replaced())
             } else {
                 earliest = Some(earliest.map_or(slot.deadline, |it| it.min(slot.deadline)));

@@ -1,7 +1,6 @@
 //! Forwards writes and reads to other nodes in batches, on standing `ExecuteStream` calls. Such a call is a *link*.
 //!
-//! A link is only a shortcut. A request that no link takes is forwarded in a call of its own, and so is the retry of a
-//! request whose link broke.
+//! A link is only a shortcut. A request that no link takes is forwarded in a call of its own.
 //!
 //! - **Permissions.** A link has one caller, whom its header names as in a unary call. The primary checks each request.
 //! - **`applied`.** A link takes requests only after the other node has accepted the call. A request counts as not sent
@@ -10,8 +9,9 @@
 //! - **Deadlines.** Each message has the time at which its first request was queued. The primary deducts the delay.
 //!   A link is replaced if the clocks have drifted so far apart that the primary sees a delay where there is none.
 //! - **No request holds up another.** Responses arrive in any order. A link has fewer requests in flight than the
-//!   primary accepts on a stream, and takes no large request. The primary refuses a large response to a read, which is
-//!   then sent again in its own call. A write that may return much data takes no link.
+//!   primary accepts on a stream, and takes no large request. The primary refuses a large response to a read, and
+//!   a medium one while the link is congested. The read is then sent again in its own call.
+//!   A write that may return much data takes no link.
 
 mod link;
 
@@ -20,7 +20,8 @@ use crate::data_threads;
 use crate::directory::Directory;
 use axum::http::{HeaderMap, HeaderValue};
 use link::Link;
-pub use link::{Item, Response};
+use link::Response;
+pub use link::{Item, ItemRequest};
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use std::time::Duration;
@@ -220,12 +221,13 @@ mod tests {
                 caller,
                 is_unsampled: false,
             };
-            assert!(
-                links
-                    .send(&route, &Item::read(&request, now, now))
-                    .is_none(),
-                "no link is open yet"
-            );
+            let item = Item {
+                request: ItemRequest::Read(&request),
+                now,
+                deadline: now,
+                shard: understudy_proto::ShardId::ZERO,
+            };
+            assert!(links.send(&route, &item).is_none(), "no link is open yet");
             headers(&route).remove(CALLER_HEADER)
         });
         assert_eq!(links.0[0].links.lock().len(), 4);

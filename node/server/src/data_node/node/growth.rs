@@ -1,12 +1,10 @@
-//! Hides the switch of a growing namespace from reads. Nodes and clients learn of the new shards at different times, so a
-//! call that names shards by index is refused while the two sides disagree, and the node that the client has called retries.
+//! Recognises the switch of a growing namespace. Nodes and clients learn of the new shards at different times, so a call that
+//! names shards by index is refused while the two sides disagree, and the node that the client has called retries.
 
 use super::Node;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_protocol::tables::Namespace;
-use understudy_wire::deadline::deadline_ms;
 
 /// The time after a switch within which other nodes, and clients that watch their routes, learn of it.
 pub(in crate::data_node) const SWITCH_WINDOW: Duration = Duration::from_secs(10);
@@ -26,46 +24,6 @@ impl Node {
     pub(in crate::data_node) fn is_switching(&self, name: &str) -> bool {
         let namespace = self.directory.read().namespace(name);
         namespace.is_some_and(|it| it.growth.is_some() || self.has_just_grown(&it))
-    }
-
-    /// Runs a read, and repeats it after failures that a switch may have caused. `attempt` gets the time that is left.
-    pub(in crate::data_node) async fn read_across_switch<T, F>(
-        &self,
-        name: &str,
-        mut left_ms: u32,
-        attempt: impl Fn(u32) -> F,
-    ) -> Result<T, Failure>
-    where
-        F: Future<Output = Result<T, Failure>>,
-    {
-        let retries = SwitchRetries::new(left_ms);
-        loop {
-            left_ms = match attempt(left_ms).await {
-                Err(failure) => retries.wait(self, name, failure).await?,
-                response => return response,
-            };
-        }
-    }
-}
-
-/// The deadline of a read that is retried during a switch.
-pub(in crate::data_node) struct SwitchRetries(Instant);
-
-impl SwitchRetries {
-    pub fn new(requested_ms: u32) -> SwitchRetries {
-        SwitchRetries(Instant::now() + Duration::from_millis(deadline_ms(requested_ms)))
-    }
-
-    /// Waits for the next attempt, and returns its time in milliseconds. Returns the failure if there is no next attempt.
-    pub async fn wait(&self, node: &Node, name: &str, failure: Failure) -> Result<u32, Failure> {
-        let left = self.0.saturating_duration_since(Instant::now());
-        let is_final = failure.ends_retries() || failure.reason == Reason::Overloaded;
-        if is_final || left < SWITCH_POLL * 4 || node.stop.is_stopping() || !node.is_switching(name)
-        {
-            return Err(failure);
-        }
-        sleep(SWITCH_POLL).await;
-        Ok((left - SWITCH_POLL).as_millis() as u32)
     }
 }
 

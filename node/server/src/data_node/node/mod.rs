@@ -10,18 +10,18 @@ mod forwarding;
 mod growth;
 mod other_nodes;
 mod relays;
+mod retries;
 mod store;
 
 pub(super) use forwarding::{
-    ForwardError, forwarded, forwarded_with_retry, primary_replaced, stream_not_opened,
-    without_redirect,
+    Forward, ForwardError, ResponseSize, Round, forwarded, not_applied, primary_deadline_ms,
+    primary_replaced, stream_not_opened, without_redirect,
 };
 pub(super) use growth::{
-    SWITCH_POLL, SWITCH_WAIT, SWITCH_WINDOW, SwitchRetries, check_shard_count, has_grown,
-    no_such_shard,
+    SWITCH_POLL, SWITCH_WAIT, SWITCH_WINDOW, check_shard_count, has_grown, no_such_shard,
 };
 pub(super) use other_nodes::{distribution_client, request_log_client};
-pub(super) use relays::relayed_deadline_ms;
+pub(super) use retries::{Deadline, Earlier, Patience, Retries, deadline_passed, to_deadline_ms};
 pub(super) use store::store_failure;
 
 use super::inventory::InventorySource;
@@ -110,8 +110,9 @@ pub struct Node {
     pub scouts: Scouts,
     pub stop: Stop,
     pub stopping_peers: StoppingPeers,
-    /// Limits concurrent reads for scans over several shards. A *part* is the share of a group of shards in a page.
-    pub scan_parts: Semaphore,
+    pub has_memory_limit: bool,
+    /// Refuses the native writes that would break the guarantees of another API on the same namespace.
+    pub check_write: fn(&Namespace, &v1::ExecuteRequest) -> Result<(), Failure>,
     /// Limits concurrent backup streams, because each one occupies a thread and makes the store keep overwritten data.
     pub backup_permits: Arc<Semaphore>,
     /// Runs store reads off the threads that serve requests.

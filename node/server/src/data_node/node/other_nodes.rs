@@ -4,12 +4,10 @@ use super::{Node, without_redirect};
 use understudy_proto::failure::{Advice, Applied, Failure, Reason};
 use understudy_proto::limits::{INTERNAL_MESSAGE_BYTES_MAX, REQUEST_LOG_RESPONSE_BYTES_MAX};
 use understudy_proto::v1::distribution_client::DistributionClient;
-use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::v1::request_log_client::RequestLogClient;
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::tables::NodeState;
 use understudy_runtime::channels::DedicatedChannels;
-use understudy_runtime::connector::LARGE_REQUEST_BYTES;
 use understudy_runtime::identity::{Channel, ServerId};
 
 impl Node {
@@ -125,29 +123,6 @@ impl Node {
                 "the address of the primary is not known",
             )
         })
-    }
-
-    pub(in crate::data_node) fn objects_client(
-        &self,
-        to: NodeId,
-    ) -> Result<ObjectsClient<Channel>, Failure> {
-        Ok(ObjectsClient::new(self.channel_to(to)?)
-            .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
-    }
-
-    /// Returns a client for forwarding a request of this size. Large requests use the connection for transfers.
-    pub(in crate::data_node) fn objects_client_for(
-        &self,
-        to: NodeId,
-        request_bytes: usize,
-    ) -> Result<ObjectsClient<Channel>, Failure> {
-        if request_bytes < LARGE_REQUEST_BYTES {
-            return self.objects_client(to);
-        }
-        Ok(ObjectsClient::new(self.transfer_channel(to)?)
-            .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
     }
 
     pub(in crate::data_node) fn request_log_client(

@@ -1,7 +1,7 @@
 //! Finds the running nodes that this node cannot reach, so that forwarded requests take a third node as a relay.
 //!
 //! A node becomes a suspect when a forwarded request fails, and is probed until it responds. The relay forwards a request like
-//! any other, with half of the time. So two nodes that both cannot reach a primary do not pass a request back and forth for long.
+//! any other, with half of the time.
 
 use super::Node;
 use futures::future::join_all;
@@ -21,11 +21,6 @@ const FAILED_PROBES_MIN: u32 = 3;
 
 /// The number of consecutive failed probes of each suspect.
 pub type Suspects = RwLock<BTreeMap<NodeId, u32>>;
-
-/// Returns the `deadline_ms` of a request to a relay.
-pub fn relayed_deadline_ms(left: Duration) -> u32 {
-    ((left / 2).as_millis() as u32).max(1)
-}
 
 impl Node {
     /// Makes the node a suspect if the failure shows that it was not reached or did not respond. Returns whether it does.

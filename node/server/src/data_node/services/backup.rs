@@ -23,6 +23,7 @@ use understudy_protocol::record::conflict::RESERVED_PREFIX;
 use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::tables::Namespace;
 use understudy_protocol::transaction::TRANSACTION_PREFIX;
+use understudy_runtime::access::{Principal, principal_of};
 use understudy_store::storage::ObjectRange;
 use understudy_wire::saved::{log_end, shard_part};
 
@@ -55,7 +56,7 @@ impl Backup for BackupServer {
         &self,
         request: Request<ReadShardRequest>,
     ) -> Result<Response<Parts>, Status> {
-        let req = request.into_inner();
+        let (caller, req) = (principal_of(&request)?, request.into_inner());
         if let Some(clocks) = req.clocks {
             let part = ShardPart {
                 clocks: Some(raise_clocks(&self.node, clocks).await?),
@@ -75,19 +76,20 @@ impl Backup for BackupServer {
             None => Selection::Replica(since),
         };
         let receiver = read_from_primary(&self.node, shard, selection).await?;
-        Ok(parts(receiver))
+        Ok(parts(&caller, receiver))
     }
 
     async fn read_orphans(
         &self,
-        _: Request<ReadOrphansRequest>,
+        request: Request<ReadOrphansRequest>,
     ) -> Result<Response<Parts>, Status> {
+        let caller = principal_of(&request)?;
         let permit = acquire_permit(&self.node)?;
         let receiver = self.node.stream_store(None, move |database, emit| {
             let _permit = permit;
             database.save_orphans(COPY_CHUNK_BYTES_MAX, emit)
         });
-        Ok(parts(receiver))
+        Ok(parts(&caller, receiver))
     }
 
     async fn prepare_restore(
@@ -231,8 +233,8 @@ fn has_at_least(part: &SavedPart, min_end: LogPosition) -> bool {
     }
 }
 
-fn parts(receiver: SavedParts) -> Response<Parts> {
+fn parts(caller: &Principal, receiver: SavedParts) -> Response<Parts> {
     let parts = ReceiverStream::new(receiver);
     let parts = parts.map(|part| part.map(shard_part).map_err(Status::from));
-    Response::new(Box::pin(crate::client_queue::paced(parts)))
+    Response::new(Box::pin(crate::client_queue::paced(caller.memory(), parts)))
 }

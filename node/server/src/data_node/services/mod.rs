@@ -6,6 +6,7 @@ pub mod distribution;
 pub mod inventory;
 pub mod maintenance;
 pub(super) mod namespace_restore;
+pub mod namespaces;
 pub mod naming;
 pub mod objects;
 pub mod replica;

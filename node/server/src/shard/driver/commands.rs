@@ -241,7 +241,17 @@ impl Driver {
             deadline: write.deadline,
             consent: write.consent,
         });
-        if !self.step(shard, input)
+        if write.is_bulk {
+            // Half of the limit is reserved for other writes.
+            let reserve = self.environment.settings.steps.pending_bytes / 2;
+            let lent = self.share_pending_bytes();
+            self.replicas.set_lent_bytes(lent + reserve);
+        }
+        let has_replica = self.step(shard, input);
+        if write.is_bulk {
+            self.share_pending_bytes();
+        }
+        if !has_replica
             && let Some(PendingReply::Write(responder, ..)) = self.pending.remove(&caller.0)
         {
             responder.send(Err(no_replica(shard)));

@@ -1,7 +1,7 @@
 //! Steps a replica and carries out the resulting effects: store batches, messages, responses, and notices for the
 //! managers.
 
-use super::{Driver, PendingReply};
+use super::{Driver, PendingReply, REPORT_BYTES};
 use crate::shard::environment::context;
 use crate::shard::etcd_leases::StepFunctions;
 use understudy_proto::ShardId;
@@ -52,6 +52,9 @@ impl Driver {
             self.out.effects = effects;
         }
         self.log_watchers.on_step(shard);
+        if self.replicas.pending_bytes() >= self.reported_bytes + REPORT_BYTES {
+            self.share_pending_bytes();
+        }
         has_replica
     }
 

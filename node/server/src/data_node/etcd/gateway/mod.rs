@@ -80,8 +80,8 @@ impl Gateway {
         let deadline = deadline(&parts.headers)?;
         parts.uri = Uri::from_static(method.path);
         parts.headers = metadata(&parts.headers);
-        let share = parts.extensions.get().cloned();
-        let reader = RequestReader::new(body, codec.clone(), share, self.message_bytes_max);
+        let caller = parts.extensions.get().cloned();
+        let reader = RequestReader::new(body, codec.clone(), caller, self.message_bytes_max);
         // The body is read only when the service polls it, which is after the caller's admission.
         let body = match method.shape {
             Shape::BidiStream => Body::from_stream(reader.into_messages()),

@@ -4,14 +4,14 @@ use crate::data_node::etcd::status::{message_too_large, status};
 use axum::body::{Body, BodyDataStream};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
 use understudy_etcd::json::JsonCodec;
 use understudy_etcd::refusal;
 use understudy_proto::limits::HTTP_WAIT_MS_MAX;
-use understudy_runtime::client_limits::Call;
+use understudy_runtime::access::Principal;
+use understudy_wire::json::Tree;
 
 /// Enough for the largest gRPC message in base64.
 const DOCUMENT_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -23,8 +23,7 @@ pub struct RequestReader {
     /// The received bytes that belong to no document yet.
     unread: Bytes,
     codec: JsonCodec,
-    /// The call's part of the per-client limits.
-    share: Option<Arc<Call>>,
+    caller: Option<Principal>,
     message_bytes_max: usize,
 }
 
@@ -32,14 +31,14 @@ impl RequestReader {
     pub fn new(
         body: Body,
         codec: JsonCodec,
-        share: Option<Arc<Call>>,
+        caller: Option<Principal>,
         message_bytes_max: usize,
     ) -> RequestReader {
         RequestReader {
             body: body.into_data_stream(),
             unread: Bytes::new(),
             codec,
-            share,
+            caller,
             message_bytes_max,
         }
     }
@@ -60,9 +59,9 @@ impl RequestReader {
             let Some(document) = reader.next_document(true).await? else {
                 return Ok::<_, Status>(None);
             };
-            if let Some(share) = &reader.share {
+            if let Some(call) = reader.caller.as_ref().and_then(Principal::call) {
                 // Without this, all bytes of a long stream would count as one request.
-                share.receive(0, document.len() as u64)?;
+                call.receive(0, document.len() as u64)?;
             }
             Ok(Some((reader.to_message(&document)?, reader)))
         })
@@ -113,6 +112,9 @@ impl RequestReader {
             .codec
             .encode_request(document)
             .map_err(Status::invalid_argument)?;
+        // The codec keeps only the last of several fields with one name.
+        let checked = serde_json::from_slice::<Tree>(document);
+        checked.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let length = (message.len() as u32).to_be_bytes();
         Ok([&[0][..], &length[..], &message[..]].concat().into())
     }

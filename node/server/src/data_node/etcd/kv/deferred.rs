@@ -21,6 +21,7 @@ use understudy_etcd::messages::etcdserverpb::{
 };
 use understudy_etcd::{Keys, as_transaction, refusal, to_shard_key};
 use understudy_proto::LogPosition;
+use understudy_runtime::memory::pool::Borrower;
 
 /// How long a deletion waits for its sweeps. Most deletions are thus complete for native clients too when they return, and
 /// all return well within etcdctl's timeout of five seconds. The primary's node sweeps the rest.
@@ -30,6 +31,7 @@ impl KvService {
     /// Returns the full response to `request`, whose result is at the log position `at`.
     pub(super) async fn complete_deferred(
         &self,
+        memory: Borrower,
         request: Kind,
         deferred: Deferred,
         at: LogPosition,
@@ -41,7 +43,7 @@ impl KvService {
             .iter()
             .all(|(it, _)| matches!(it, Request::RequestRange(_)));
         let revision = deferred.revision_before;
-        let mut filled = self.fill_steps(all, revision, at, false).await;
+        let mut filled = self.fill_steps(&memory, all, revision, at, false).await;
         if !is_read_only
             && filled
                 .as_ref()
@@ -51,7 +53,13 @@ impl KvService {
                 "etcd: the response to a write is too large, so its ranges have only their counts"
             );
             filled = self
-                .fill_steps(steps(&transaction, &mut response), revision, at, true)
+                .fill_steps(
+                    &memory,
+                    steps(&transaction, &mut response),
+                    revision,
+                    at,
+                    true,
+                )
                 .await;
         }
         match filled {
@@ -82,6 +90,7 @@ impl KvService {
 
     async fn fill_steps(
         &self,
+        memory: &Borrower,
         steps: Vec<(&Request, &mut Response)>,
         revision: i64,
         at: LogPosition,
@@ -102,8 +111,10 @@ impl KvService {
                         count_only: range.count_only || counts_only,
                         ..range.clone()
                     };
-                    let (header, found) =
-                        (response.header, self.read_view(&range, &view, at).await?);
+                    let (header, found) = (
+                        response.header,
+                        self.read_view(memory, &range, &view, at).await?,
+                    );
                     *response = RangeResponse {
                         header,
                         more: found.more || is_shortened && found.count > 0,
@@ -114,7 +125,8 @@ impl KvService {
                 (Request::RequestPut(put), Response::ResponsePut(response)) => {
                     if put.prev_kv {
                         let range = previous(&put.key, &Bytes::new(), true);
-                        response.prev_kv = self.read_view(&range, &view, at).await?.kvs.pop();
+                        response.prev_kv =
+                            self.read_view(memory, &range, &view, at).await?.kvs.pop();
                     }
                     view.writes.push(Write::Put(to_shard_key(&put.key)));
                     bytes += response.encoded_len();
@@ -125,7 +137,7 @@ impl KvService {
                         &delete.range_end,
                         delete.prev_kv && !counts_only,
                     );
-                    let found = self.read_view(&range, &view, at).await?;
+                    let found = self.read_view(memory, &range, &view, at).await?;
                     (response.deleted, response.prev_kvs) = (found.count, found.kvs);
                     view.writes
                         .push(Write::Delete(Keys::new(&delete.key, &delete.range_end)));

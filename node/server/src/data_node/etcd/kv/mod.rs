@@ -44,7 +44,9 @@ impl KvService {
 
     /// Executes a command, and completes its response if that was too large for the primary.
     pub fn execute(&self, caller: &EtcdCaller, kind: Kind) -> impl Future<Output = Executed> {
-        let complete = |kind, deferred, at| self.complete_deferred(kind, deferred, at);
+        let complete = |kind, deferred, at| {
+            self.complete_deferred(caller.identity.memory(), kind, deferred, at)
+        };
         self.shard.execute_with(caller, kind, complete)
     }
 

@@ -1,22 +1,22 @@
 //! Reads ranges that are too large for the primary to read in one step, or that are at an older revision. The index
 //! selects the keys, and only the values of the response are read.
 
-use super::{KvService, index::Indexed};
+use super::{KvService, index::Pieces};
 use crate::data_node::etcd::status::{failed, status};
 use crate::data_node::etcd::{NAMESPACE, head::Head};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use tonic::Status;
-use understudy_etcd::index::{Hit, View};
+use understudy_etcd::index::{Hit, Selection, View};
 use understudy_etcd::messages::etcdserverpb::range_request::{SortOrder, SortTarget};
 use understudy_etcd::messages::etcdserverpb::{RangeRequest, RangeResponse};
 use understudy_etcd::{Entry, Keys, ObjectState, has_filter, refusal, select, to_shard_key};
 use understudy_proto::v1::ReadLevel::Primary;
 use understudy_proto::{LogPosition, v1};
 use understudy_runtime::access::Principal;
-use understudy_runtime::memory::backlog::{BACKLOG, Reader};
+use understudy_runtime::memory::pool::{Borrower, Use};
 
-/// Smaller responses do not wait for room in the backlog.
+/// Smaller responses do not wait for room in the pool.
 const SMALL_BYTES: usize = 256 * 1024;
 
 /// The keys of a response.
@@ -64,7 +64,7 @@ impl KvService {
         let mut response = match self.read_unchanged_key(identity, req, revision).await? {
             Some(response) => response,
             None => {
-                self.read_view(req, &View::at(revision), head.position)
+                self.read_view(&identity.memory(), req, &View::at(revision), head.position)
                     .await?
             }
         };
@@ -91,15 +91,18 @@ impl KvService {
     /// Returns the response without a header. The view must not be newer than `committed`.
     pub(super) async fn read_view(
         &self,
+        memory: &Borrower,
         req: &RangeRequest,
         view: &View,
         committed: LogPosition,
     ) -> Result<RangeResponse, Status> {
         let keys = Keys::new(&req.key, &req.range_end);
         if req.sort_target() == SortTarget::Value && !req.count_only {
-            return self.read_sorted_by_value(&keys, req, view, committed).await;
+            return self
+                .read_sorted_by_value(memory, &keys, req, view, committed)
+                .await;
         }
-        let page = self.read_page(&keys, req, view, committed).await?;
+        let page = self.read_page(memory, &keys, req, view, committed).await?;
         let entries = page.entries.into_iter();
         Ok(RangeResponse {
             header: None,
@@ -112,20 +115,27 @@ impl KvService {
     /// Reads the values page by page, and keeps only those that can be in the response.
     async fn read_sorted_by_value(
         &self,
+        memory: &Borrower,
         keys: &Keys,
         req: &RangeRequest,
         view: &View,
         committed: LogPosition,
     ) -> Result<RangeResponse, Status> {
-        let all = RangeRequest::default();
-        let selected = self.with_index(keys, view.revision, committed, |index| {
-            (index.keys.select(keys, view, &all).0, index.position)
-        });
-        let (hits, committed) = selected.await?;
-        let (count, mut hits, mut kept) = (hits.len() as i64, hits.into_iter(), Vec::new());
+        let (all, mut pieces) = (
+            RangeRequest::default(),
+            Pieces::of(keys, view.revision, committed),
+        );
+        let (mut count, mut hits, mut kept) = (0, Vec::new().into_iter(), Vec::new());
         let page_bytes = self.index.page_bytes();
-        let _reserved = BACKLOG.reserve(Reader::Response, page_bytes).await;
-        while hits.len() > 0 {
+        let _loan = memory.borrow(Use::Response, page_bytes).await;
+        while hits.len() > 0 || !pieces.is_done() {
+            if hits.len() == 0 {
+                let piece = self.read_piece(&mut pieces, |index, piece| {
+                    index.keys.select(piece, view, &all).0
+                });
+                hits = piece.await?.into_iter();
+                count += hits.len() as i64;
+            }
             let (mut page, mut bytes) = (Vec::new(), 0);
             while bytes < page_bytes
                 && let Some(hit) = hits.next()
@@ -133,7 +143,7 @@ impl KvService {
                 bytes += size_in_response(&hit, &all);
                 page.push(hit);
             }
-            kept.extend(self.fetch_values(page, keys, view, committed).await?);
+            kept.extend(self.fetch_values(page, view, pieces.committed).await?);
             kept = understudy_etcd::candidates(kept, req);
             self.index.check_response_size(
                 kept.iter()
@@ -150,34 +160,87 @@ impl KvService {
     /// Reads `keys` with the limit, order and filters of `req`, which must not sort by value.
     pub(super) async fn read_page(
         &self,
+        memory: &Borrower,
         keys: &Keys,
         req: &RangeRequest,
         view: &View,
         committed: LogPosition,
     ) -> Result<Page, Status> {
-        let selected = self.with_index(keys, view.revision, committed, |index| {
-            (
-                select_page(index, keys, req, view, self.index.page_bytes()),
-                index.position,
-            )
-        });
-        let ((hits, more, count), committed) = selected.await?;
+        let mut pieces = Pieces::of(keys, view.revision, committed);
+        let (hits, more, count) = self.select_page(&mut pieces, keys, req, view).await?;
         let bytes = hits.iter().map(|hit| size_in_response(hit, req)).sum();
         self.index.check_response_size(bytes)?;
         let _reserved = match bytes > SMALL_BYTES {
-            true => Some(BACKLOG.reserve(Reader::Response, 2 * bytes).await),
+            true => Some(memory.borrow(Use::Response, 2 * bytes).await),
             false => None,
         };
         let without_value = |hit: Hit| (hit.key, hit.summary.with_value(Bytes::new()));
         let entries = match req.keys_only || hits.is_empty() {
             true => hits.into_iter().map(without_value).collect(),
-            false => self.fetch_values(hits, keys, view, committed).await?,
+            false => self.fetch_values(hits, view, pieces.committed).await?,
         };
         Ok(Page {
             entries,
             more,
             count,
         })
+    }
+
+    /// Returns the keys of the response, its `more`, and its `count`.
+    async fn select_page(
+        &self,
+        pieces: &mut Pieces,
+        keys: &Keys,
+        req: &RangeRequest,
+        view: &View,
+    ) -> Result<(Vec<Hit>, bool, usize), Status> {
+        // Only a client that pages in key order can continue after a short page. It cannot read the state in the middle of
+        // a transaction again.
+        let is_paged =
+            req.limit > 0 && req.sort_target() == SortTarget::Key && view.writes.is_empty();
+        let is_list = is_paged && req.sort_order() != SortOrder::Descend;
+        let (mut selection, page_bytes) = (Selection::new(req), self.index.page_bytes());
+        let (mut counted, mut known, mut is_complete) = (0, None, false);
+        let (mut remainders, mut checked) = (None, 0);
+        while !(pieces.is_done() || is_complete && known.is_some()) {
+            let reading = self.read_piece(pieces, |index, piece| {
+                if remainders.replace(index.remainders.clone()).is_none() && is_paged {
+                    known = index.remainders.take(keys, view.revision);
+                }
+                counted += known.map_or_else(|| index.keys.count(piece, view), |_| 0);
+                if !is_complete {
+                    selection.add(&index.keys, piece, view);
+                }
+            });
+            reading.await?;
+            let hits = &selection.hits;
+            is_complete = is_list
+                && (hits.len() as i64 > req.limit || first_beyond(hits, req, page_bytes).is_some());
+            // An oversized read ends early. Checking at each doubling keeps the time linear.
+            if !is_complete && hits.len() > 2 * checked {
+                checked = hits.len();
+                self.index
+                    .check_response_size(hits.iter().map(|hit| hit.key.len()).sum())?;
+            }
+        }
+        let ((mut hits, mut more), count) = (selection.finish(req), known.unwrap_or(counted));
+        if is_paged && let Some(length) = first_beyond(&hits, req, page_bytes) {
+            hits.truncate(length);
+            more = true;
+        }
+        if more
+            && is_list
+            && !has_filter(req)
+            && let Some((last, remainders)) = hits.last().zip(remainders)
+        {
+            remainders.keep(
+                keys,
+                &last.key,
+                view.revision,
+                count.saturating_sub(hits.len()),
+            );
+        }
+        Ok((hits, more, count))
     }
 
     /// Returns all objects of the range. The scan is not atomic, and ignores tombstones.
@@ -210,43 +273,11 @@ fn size_in_response(hit: &Hit, req: &RangeRequest) -> usize {
         }
 }
 
-/// Returns the keys of the response, its `more`, and its `count`.
-fn select_page(
-    index: &Indexed,
-    keys: &Keys,
-    req: &RangeRequest,
-    view: &View,
-    page_bytes: usize,
-) -> (Vec<Hit>, bool, usize) {
-    let (mut hits, mut more) = index.keys.select(keys, view, req);
-    // Only a client that pages in key order can continue after a short page. It cannot read the state in the middle of
-    // a transaction again.
-    let is_paged = req.limit > 0 && req.sort_target() == SortTarget::Key && view.writes.is_empty();
-    if !is_paged {
-        return (hits, more, index.keys.count(keys, view));
-    }
+/// Returns the index of the first key that does not fit into a page.
+fn first_beyond(hits: &[Hit], req: &RangeRequest, page_bytes: usize) -> Option<usize> {
     let mut bytes = 0;
-    let first_beyond = hits.iter().position(|hit| {
+    hits.iter().position(|hit| {
         bytes += size_in_response(hit, req);
         bytes > page_bytes
-    });
-    if let Some(length) = first_beyond {
-        hits.truncate(length);
-        more = true;
-    }
-    let count = index.take_remainder(keys, view.revision);
-    let count = count.unwrap_or_else(|| index.keys.count(keys, view));
-    if let Some(last) = hits.last()
-        && more
-        && req.sort_order() != SortOrder::Descend
-        && !has_filter(req)
-    {
-        index.keep_remainder(
-            keys,
-            &last.key,
-            view.revision,
-            count.saturating_sub(hits.len()),
-        );
-    }
-    (hits, more, count)
+    })
 }

@@ -2,9 +2,9 @@
 //! [`Tombstone`] and its module explain them.
 
 use super::KvService;
+use crate::data_node::etcd::caller::EtcdCaller;
 use crate::data_node::etcd::object::{data, effective_changes, revision_of};
 use crate::data_node::etcd::status::{failed, unexpected_response};
-use crate::data_node::etcd::{NAMESPACE, caller::EtcdCaller};
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -17,29 +17,16 @@ use understudy_etcd::messages::etcdserverpb::RangeRequest;
 use understudy_etcd::messages::mvccpb::event::EventType;
 use understudy_etcd::messages::mvccpb::{Event, KeyValue};
 use understudy_etcd::{Keys, SWEEP_CURSOR, TOMBSTONES, Tombstone};
-use understudy_proto::failure::Failure;
 use understudy_proto::v1;
 use understudy_protocol::features::Feature;
-use understudy_protocol::request::Op;
 use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::store::Stored;
+use understudy_runtime::memory::pool::Borrower;
 
 /// The interval at which the primary's node looks for tombstones.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause when writes in flight keep a sweep from finding the next object.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-
-/// Refuses native operations that change the tombstones. A tombstone or a sweep that runs again at a later revision would
-/// delete the keys that were written in between. Deleting the object is allowed, so that the namespace can be emptied.
-pub fn check_native_write(namespace: &str, ops: &[Op]) -> Result<(), Failure> {
-    let changes_tombstones =
-        |op: &Op| op.key() == TOMBSTONES && !matches!(op, Op::Get { .. } | Op::Delete { .. });
-    if namespace == NAMESPACE && ops.iter().any(changes_tombstones) {
-        let why = "only the etcd API may write the state of its range deletions; resolve a conflict of such a deletion with --keep";
-        return Err(Failure::field("ops", why).with("take", "refused"));
-    }
-    Ok(())
-}
 
 fn changed_components(record: &v1::LogRecord) -> impl Iterator<Item = &v1::ComponentChange> {
     let change = effective_changes(record).filter(|change| change.key == TOMBSTONES);
@@ -132,7 +119,13 @@ impl KvService {
             ..RangeRequest::default()
         };
         let before = self
-            .read_page(keys, &request, &View::at(revision - 1), committed)
+            .read_page(
+                &Borrower::own(),
+                keys,
+                &request,
+                &View::at(revision - 1),
+                committed,
+            )
             .await?;
         let events = before.entries.into_iter().map(|(key, entry)| {
             let previous = entry.into_key_value(&key);

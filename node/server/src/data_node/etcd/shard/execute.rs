@@ -5,24 +5,22 @@
 use super::EtcdShard;
 use crate::data_node::etcd::status::{failed, refused, status, unexpected_response};
 use crate::data_node::etcd::{NAMESPACE, caller::EtcdCaller, response::answer_of};
+use crate::data_node::node::{Deadline, Earlier, Patience, Retries};
 use bytes::Bytes;
 use prost::Message;
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
 use tonic::Status;
 use understudy_etcd::messages::answer::Kind as ResponseKind;
 use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::{Answer, Command, Deferred, Reads};
 use understudy_etcd::{ETCD, ETCD_LEASE, refusal};
-use understudy_proto::failure::{Advice, Applied, Failure, Reason};
+use understudy_proto::failure::{Advice, Failure, Reason};
 use understudy_proto::{LogPosition, v1};
 use understudy_protocol::features::Feature;
 use understudy_protocol::store::Stored;
+use understudy_runtime::access::Principal;
 use understudy_wire as wire;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(understudy_etcd::REQUEST_TIMEOUT_MS);
-/// The delay between attempts. A failover takes about a second.
-const RETRY_DELAY: Duration = Duration::from_millis(30);
+pub const REQUEST_TIMEOUT_MS: u32 = understudy_etcd::REQUEST_TIMEOUT_MS as u32;
 
 /// A response, and the log position of the state that the response reflects.
 pub type Executed = Result<(ResponseKind, LogPosition), CommandError>;
@@ -62,14 +60,12 @@ fn is_repeatable(kind: &Kind) -> bool {
     )
 }
 
-/// Whether the call is an etcd command whose response has no keys or values.
-pub fn has_small_response(call: &v1::Call) -> bool {
-    let is_etcd = [ETCD, ETCD_LEASE].contains(&call.function.as_str());
-    let command = is_etcd.then(|| Command::decode(call.input.clone()).ok());
-    match command.flatten().and_then(|command| command.kind) {
-        Some(Kind::Put(put)) => !put.prev_kv,
-        Some(Kind::DeleteRange(delete)) => !delete.prev_kv,
-        Some(Kind::Grant(_) | Kind::KeepAlive(_)) => true,
+/// Whether the command's response has no keys or values.
+fn has_small_response(kind: &Kind) -> bool {
+    match kind {
+        Kind::Put(put) => !put.prev_kv,
+        Kind::DeleteRange(delete) => !delete.prev_kv,
+        Kind::Grant(_) | Kind::KeepAlive(_) => true,
         _ => false,
     }
 }
@@ -105,6 +101,7 @@ impl EtcdShard {
     ) -> Executed {
         self.check_namespace().await.map_err(CommandError::Failed)?;
         let (function, repeatable) = (function_name(&kind), is_repeatable(&kind));
+        let is_small = has_small_response(&kind);
         let can_defer = matches!(kind, Kind::Put(_) | Kind::DeleteRange(_) | Kind::Txn(_))
             && self.node.database.may_use(Feature::EtcdAtScale);
         let reads = match can_defer || matches!(kind, Kind::Range(_)) {
@@ -118,34 +115,41 @@ impl EtcdShard {
             txn_ops_max: self.settings.max_txn_ops,
         };
         let mut input: Bytes = command.encode_to_vec().into();
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let mut call = self.sessions.open(&caller.identity);
-        let mut is_first = true;
+        let identity = &caller.identity;
+        let retries = self.retries(identity, !repeatable);
+        let mut call = self.sessions.open(identity);
+        let (mut is_first, mut may_replace_id) = (true, true);
+        // Each round sends another request: under a new id, or with deferred reads.
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                let why = "no primary answered in time";
-                return Err(CommandError::Failed(Failure::unknown(
-                    Reason::DeadlinePassed,
-                    why,
-                )));
-            }
-            let req = v1::ExecuteRequest {
-                request_id: Some(wire::request_id(call.id)),
-                namespace: NAMESPACE.to_string(),
-                shard: Some(0),
-                deadline_ms: (left.as_millis() as u32).max(1),
-                answered_upto: call.answered_upto,
-                call: Some(v1::Call {
-                    function: function.to_string(),
-                    input: input.clone(),
-                    first_attempt: is_first,
-                    shard_count: 0,
-                }),
-                ..v1::ExecuteRequest::default()
+            let attempt = |earlier: Earlier| {
+                let fresh =
+                    (repeatable && earlier.has_failed).then(|| self.sessions.open(identity));
+                let current = fresh.as_ref().unwrap_or(&call);
+                let request = v1::ExecuteRequest {
+                    request_id: Some(wire::request_id(current.id)),
+                    namespace: NAMESPACE.to_string(),
+                    shard: Some(0),
+                    deadline_ms: retries.deadline.left_ms(),
+                    answered_upto: current.answered_upto,
+                    call: Some(v1::Call {
+                        function: function.to_string(),
+                        input: input.clone(),
+                        first_attempt: fresh.is_some() || (is_first && !earlier.may_have_run),
+                        shard_count: 0,
+                    }),
+                    ..v1::ExecuteRequest::default()
+                };
+                async move {
+                    let _fresh = fresh;
+                    self.objects.attempt_for(identity, request, is_small).await
+                }
             };
             let may_defer = can_defer && command.reads() != Reads::Deferred;
-            let failure = match self.objects.execute_for(&caller.identity, req).await {
+            let result = match attempt(Earlier::default()).await {
+                Ok(response) if is_small => Ok(response),
+                first => Box::pin(retries.serve(first, attempt)).await,
+            };
+            let failure = match result {
                 Ok(answer)
                     if answer.conflict
                         || answer.outcome.as_ref().is_some_and(|it| it.discarded) =>
@@ -160,13 +164,12 @@ impl EtcdShard {
                 Ok(answer)
                     if may_defer && answer.outcome.as_ref().and_then(answer_of).is_none() =>
                 {
-                    (call, is_first) = (self.sessions.open(&caller.identity), true);
+                    (call, is_first) = (self.sessions.open(identity), true);
                     input = defer(&mut command);
                     continue;
                 }
                 // The id stays the same, so at most one of the two forms runs, even if an earlier attempt arrives late.
                 Err(failure) if may_defer && failure.reason == Reason::TooLarge => {
-                    // Forwarding may have sent a second attempt.
                     is_first &= failure.covers_all_attempts();
                     input = defer(&mut command);
                     continue;
@@ -183,42 +186,28 @@ impl EtcdShard {
                 }
                 Err(failure) => failure,
             };
-            let may_have_run = !is_first || failure.applied == Applied::Unknown;
-            match failure.reason.advice() {
-                // No earlier attempt under this id can have run, so a new id cannot make the request run twice.
-                Advice::NewClientId | Advice::TellUnknown if is_first => {
-                    call.discard_session();
-                    call = self.sessions.open(&caller.identity);
-                }
-                Advice::TryElsewhere | Advice::Follow if repeatable => {
-                    call = self.sessions.open(&caller.identity);
-                }
-                Advice::TryElsewhere | Advice::Follow => is_first = !may_have_run,
-                _ => return Err(CommandError::Failed(failure.for_request(!is_first))),
+            // After an attempt that may have run, a refusal of the id has another reason. So a new id cannot make the request
+            // run twice.
+            let advice = failure.reason.advice();
+            let is_id_refused = matches!(advice, Advice::NewClientId | Advice::TellUnknown);
+            if !(is_id_refused && is_first && std::mem::take(&mut may_replace_id)) {
+                return Err(CommandError::Failed(failure.for_request(!is_first)));
             }
-            sleep(RETRY_DELAY).await;
+            call.discard_session();
+            call = self.sessions.open(identity);
         }
     }
 
-    /// Retries a read until a primary responds or the timeout ends.
-    pub async fn retry_read<T, F>(&self, mut read: impl FnMut() -> F) -> Result<T, Failure>
-    where
-        F: Future<Output = Result<T, Failure>>,
-    {
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
-        loop {
-            let failure = match read().await {
-                Ok(response) => return Ok(response),
-                Err(failure) => failure,
-            };
-            let is_retryable = matches!(
-                failure.reason.advice(),
-                Advice::TryElsewhere | Advice::Follow
-            );
-            if !is_retryable || Instant::now() >= deadline {
-                return Err(failure);
-            }
-            sleep(RETRY_DELAY).await;
+    /// Returns the retries of a call that begins now.
+    pub fn retries<'a>(&'a self, caller: &'a Principal, is_write: bool) -> Retries<'a> {
+        Retries {
+            caller,
+            is_write,
+            node: &self.node,
+            namespace: NAMESPACE,
+            shard_count: 0,
+            patience: Patience::ForRoom,
+            deadline: Deadline::from_now(REQUEST_TIMEOUT_MS),
         }
     }
 

@@ -42,8 +42,9 @@ impl EtcdShard {
         let records = match self.local_records(first, last, committed, bytes).await {
             Some(records) => records,
             None => {
-                self.retry_read(|| self.primary_records(first, last))
-                    .await?
+                let identity = self.own_principal();
+                let retries = self.retries(&identity, false);
+                retries.run(|_| self.primary_records(first, last)).await?
             }
         };
         match records

@@ -9,8 +9,9 @@ pub mod monitor;
 mod read;
 mod sessions;
 
+use execute::REQUEST_TIMEOUT_MS;
 pub(super) use execute::answered;
-pub use execute::{CommandError, Executed, has_small_response};
+pub use execute::{CommandError, Executed};
 pub use read::KeyRead;
 
 use super::NAMESPACE;

@@ -1,6 +1,6 @@
 //! Reads and scans objects, as a native client would.
 
-use super::EtcdShard;
+use super::{EtcdShard, REQUEST_TIMEOUT_MS};
 use crate::data_node::etcd::object::{data, entry_of, revision_of, side_of};
 use crate::data_node::etcd::{NAMESPACE, head::Head};
 use bytes::Bytes;
@@ -60,11 +60,10 @@ impl EtcdShard {
                 Bytes::from_static(TOMBSTONES),
             ],
             level: level.into(),
+            deadline_ms: REQUEST_TIMEOUT_MS,
             ..v1::ReadRequest::default()
         };
-        let response = self
-            .retry_read(|| self.objects.read_for(identity, req.clone()))
-            .await?;
+        let response = self.objects.read_for(identity, req).await?;
         let mut found = response.objects.into_iter();
         let mut next = || found.next().and_then(|found| found.object);
         let is_on = |auth: v1::Object| side_of(&auth).is_none_or(|auth| has_users(&auth.value));
@@ -110,11 +109,11 @@ impl EtcdShard {
             start: from.clone(),
             end: to.clone(),
             limit: SCAN_PAGE_OBJECTS_MAX as u32,
+            deadline_ms: REQUEST_TIMEOUT_MS,
             ..v1::ScanRequest::default()
         };
         loop {
-            let page = self.retry_read(|| self.objects.scan_for(identity, request.clone()));
-            let page = page.await?;
+            let page = self.objects.scan_for(identity, request.clone()).await?;
             let end = match page.objects.last() {
                 _ if page.page_token.is_empty() => to.clone(),
                 Some(last) => [&last.key[..], &[0]].concat().into(),

@@ -13,6 +13,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 use understudy_etcd::messages::etcdserverpb::WatchResponse;
 use understudy_etcd::messages::mvccpb::Event;
+use understudy_runtime::memory::pool::Borrower;
 
 /// The maximum size of the queued responses. The events of a group commit should fit, because the connection runs on a
 /// data thread, and takes responses only between two syncs. A larger response waits until the queue is empty.
@@ -42,7 +43,7 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    pub fn open() -> (Outbox, WatchOut) {
+    pub fn open(memory: Borrower) -> (Outbox, WatchOut) {
         let (queue, receiver) = mpsc::unbounded_channel();
         let outbox = Outbox {
             queue,
@@ -52,6 +53,7 @@ impl Outbox {
         (
             outbox,
             Box::pin(crate::client_queue::paced(
+                memory,
                 queued.flat_map(|(responses, _)| stream::iter(responses)),
             )),
         )
@@ -165,7 +167,7 @@ mod tests {
             with_previous: false,
             fragment_bytes: usize::MAX,
         };
-        let (outbox, mut responses) = Outbox::open();
+        let (outbox, mut responses) = Outbox::open(Borrower::own());
         let is_queued = || {
             let selection = vec![(page.clone(), (0..1_000).collect())];
             outbox

@@ -60,7 +60,7 @@ impl WatchService {
         };
         caller.identity.check_while_open(log).map_err(failed)?;
         self.shard.check_namespace().await.map_err(failed)?;
-        let (out, responses) = Outbox::open();
+        let (out, responses) = Outbox::open(caller.identity.memory());
         let stream = WatchStream::new(self.clone(), caller, out.clone());
         let stop = self.shard.node.stop.clone();
         tokio::spawn(async move {

@@ -21,12 +21,12 @@ fn write(bytes: usize) -> v1::ExecuteRequest {
 
 fn send(link: &Link, request: &v1::ExecuteRequest, timeout_ms: u64) -> Option<Response> {
     let now = clock::now();
-    link.send(&Item::write(
-        request,
+    link.send(&Item {
+        request: ItemRequest::Write(request),
         now,
-        now + Duration::from_millis(timeout_ms),
-        Some(SHARD),
-    ))
+        deadline: now + Duration::from_millis(timeout_ms),
+        shard: SHARD,
+    })
 }
 
 /// Takes the buffer as the connection does, and decodes it with the generated code.

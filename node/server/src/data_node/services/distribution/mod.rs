@@ -13,6 +13,7 @@ mod list;
 mod reading;
 mod tell;
 
+use crate::client_queue::paced;
 use crate::data_node::node::{Node, distribution_client, stream_not_opened};
 use crate::distribution::{Role, SubscribeOut, SubscriberState, SubscriberStream, begin};
 use follow::Feeds;
@@ -180,7 +181,7 @@ impl Distribution for DistributionServer {
             ..Begun::default()
         };
         let stream = self.start_stream(begin, replica, held, incoming, begun)?;
-        Ok(Response::new(stream))
+        Ok(Response::new(Box::pin(paced(caller.memory(), stream))))
     }
 
     async fn list_subscribers(

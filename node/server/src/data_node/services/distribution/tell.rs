@@ -48,7 +48,7 @@ pub(super) async fn run(
             refuse_forwarding: true,
             ..request
         });
-        return forward_to(node, primary, request, limit).await;
+        return forward_to(node, (primary, shard), request, limit).await;
     }
     let may_forward = !request.refuse_forwarding;
     let refusal = |failure| node.local_refusal(shard, failure, may_forward);
@@ -142,12 +142,13 @@ async fn handle_locally(
 
 async fn forward_to(
     node: &Node,
-    primary: NodeId,
+    (primary, shard): (NodeId, ShardId),
     request: Request<TellRequest>,
     limit: Duration,
 ) -> Result<TellResponse, Failure> {
     let mut client = node.distribution_client(primary)?;
-    let answer = forwarded(limit, client.tell(request)).await;
+    let calling = forwarded(limit, client.tell(request));
+    let answer = node.while_primary(primary, &[shard], calling).await;
     answer.map_err(|failure| node.with_address(primary, failure))
 }
 
@@ -171,6 +172,6 @@ pub(super) async fn send_to_primary(
         words: messages,
         refuse_forwarding: true,
     });
-    let response = forward_to(node, primary, request, OTHER_NODES_TIMEOUT).await?;
+    let response = forward_to(node, (primary, shard), request, OTHER_NODES_TIMEOUT).await?;
     Ok(response.replies)
 }

@@ -1,20 +1,16 @@
-//! The caller of a unary write or read, and the headers that affect the call.
+//! The caller of a write or a read, and the headers that affect the call.
 
 use axum::http::HeaderMap;
-use std::sync::Arc;
 use tonic::Request;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::DEADLINE_MS_DEFAULT;
 use understudy_runtime::access::{CALLER_HEADER, Principal, principal_of};
-use understudy_runtime::client_limits::Call;
 use understudy_runtime::traces::{TRACEPARENT, TraceContext};
 use understudy_wire::deadline::{deadline_ms, grpc_timeout};
 
 #[derive(Clone, Debug)]
 pub struct CallContext {
     pub caller: Principal,
-    /// Counts the call against its client's limits.
-    pub(super) call: Option<Arc<Call>>,
     /// The caller's trace context. It is kept even if this node exports no traces, because the next node may.
     pub(super) parent: Option<TraceContext>,
     /// Whether another node has forwarded the call, and so counts it in the metrics.
@@ -24,10 +20,9 @@ pub struct CallContext {
 }
 
 impl CallContext {
-    pub fn new(caller: Principal, call: Option<Arc<Call>>, headers: &HeaderMap) -> CallContext {
+    pub fn new(caller: Principal, headers: &HeaderMap) -> CallContext {
         let mut context = CallContext {
             caller,
-            call,
             parent: None,
             is_forwarded: false,
             timeout_ms: None,
@@ -51,10 +46,8 @@ impl CallContext {
 
     /// Returns the context of a request that has passed a router.
     pub fn of<T>(request: &Request<T>) -> Result<CallContext, Failure> {
-        let call = request.extensions().get().cloned();
         Ok(CallContext::new(
             principal_of(request)?,
-            call,
             request.metadata().as_ref(),
         ))
     }

@@ -8,19 +8,20 @@
 //! In a namespace that has grown, a token also has the cursors at which the count left the earlier layouts.
 
 use super::range;
-use crate::data_node::node::{Node, check_shard_count, forwarded_with_retry, relayed_deadline_ms};
+use crate::data_node::node::{
+    Deadline, Node, ResponseSize, Retries, check_shard_count, not_applied,
+};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use std::cmp::Ordering;
 use std::time::{Duration, Instant};
-use understudy_proto::failure::{Applied, Failure};
+use understudy_proto::failure::Failure;
 use understudy_proto::limits::{COUNT_BYTES_MAX, COUNT_KEYS_MAX, COUNT_SHARDS_MAX, KEY_BYTES_MAX};
 use understudy_proto::{ShardId, v1};
 use understudy_protocol::features;
 use understudy_protocol::shard::ReadLevel;
 use understudy_runtime::access::Principal;
 use understudy_store::storage::{Database, KeyCount};
-use understudy_wire::deadline::deadline_ms;
 
 /// The maximum number of shards that one call counts at once.
 const CONCURRENCY_MAX: usize = 16;
@@ -130,24 +131,24 @@ pub(super) async fn run(
     caller: &Principal,
     request: v1::CountRequest,
 ) -> Result<v1::CountResponse, Failure> {
-    if request.shard_count != 0 {
-        return count_page(node, caller, request).await;
-    }
-    let attempt = |deadline_ms| {
-        let request = v1::CountRequest {
-            deadline_ms,
-            ..request.clone()
-        };
-        count_page(node, caller, request)
+    let retries = Retries {
+        shard_count: request.shard_count,
+        ..node.read_retries(
+            caller,
+            &request.namespace,
+            request.deadline_ms,
+            !request.refuse_forwarding,
+        )
     };
-    node.read_across_switch(&request.namespace, request.deadline_ms, attempt)
-        .await
+    let attempt = |_| count_page(node, caller, request.clone(), retries.deadline);
+    retries.run(attempt).await
 }
 
 async fn count_page(
     node: &Node,
     caller: &Principal,
     mut request: v1::CountRequest,
+    deadline: Deadline,
 ) -> Result<v1::CountResponse, Failure> {
     let namespace = node.resolve_namespace(&request.namespace).await?;
     let level = check(&request)?;
@@ -170,13 +171,12 @@ async fn count_page(
     }
     node.require_feature(features::RANGE_READS, "counts")
         .await?;
-    let wait = Duration::from_millis(deadline_ms(request.deadline_ms));
-    let until = Instant::now() + CALL_DURATION.min(wait / 4);
+    let until = Instant::now() + CALL_DURATION.min(deadline.left() / 4);
     shards.retain(|(index, _)| earlier.start_of(*index).is_some());
     let count_part = |shard, mut cursor: Cursor| {
         let start = earlier.start_of(cursor.index);
         cursor.after = cursor.after.max(start.and_then(|it| it.after));
-        count_part(node, caller, &request, level, shard, cursor)
+        count_part(node, caller, &request, level, shard, cursor, deadline)
     };
     let mut response = count_shards(&shards, cursor, until, count_part).await?;
     if first.is_some()
@@ -267,8 +267,9 @@ async fn count_part(
     level: ReadLevel,
     shard: ShardId,
     cursor: Cursor,
+    deadline: Deadline,
 ) -> Result<KeyCount, Failure> {
-    let until = Instant::now() + Duration::from_millis(deadline_ms(request.deadline_ms));
+    let until = Instant::now() + deadline.left();
     let keys = range::user_keys(&request.prefix, &request.start, &request.end);
     let (after, awaited) = (cursor.after.clone(), keys.clone());
     let read = move |database: &Database| {
@@ -288,27 +289,19 @@ async fn count_part(
     let Some(primary) = node.other_primary(shard).filter(|_| forward) else {
         return Err(node.local_refusal(shard, failure, !request.refuse_forwarding));
     };
-    let wait = until.saturating_duration_since(Instant::now());
-    let relay = node.relay_to(primary);
-    let onward = v1::CountRequest {
-        page_token: cursor.token(),
-        deadline_ms: relay.map_or((wait.as_millis() as u32).max(1), |_| {
-            relayed_deadline_ms(wait)
-        }),
-        shard: Some(cursor.index),
-        refuse_forwarding: relay.is_none(),
-        ..request.clone()
-    };
-    let client = node.objects_client(relay.unwrap_or(primary))?;
-    let count = || {
-        let (mut client, call) = (client.clone(), caller.forwarded(onward.clone()));
-        async move { client.count(call).await }
-    };
-    let response = forwarded_with_retry(wait, count).await;
-    let response = response.map_err(|failure| Failure {
-        applied: Applied::No,
-        ..node.with_address(primary, failure)
-    })?;
+    let (shards, cursor) = ([shard], &cursor);
+    let forward = node.forward(caller, primary, &shards, deadline);
+    let counting = forward.call(0, ResponseSize::Small, |mut client, hop| async move {
+        let onward = v1::CountRequest {
+            page_token: cursor.token(),
+            deadline_ms: hop.deadline_ms,
+            shard: Some(cursor.index),
+            refuse_forwarding: hop.refuse_forwarding,
+            ..request.clone()
+        };
+        client.count(hop.request(onward)).await
+    });
+    let response = counting.await.map_err(not_applied)?;
     Ok(KeyCount {
         keys: response.count,
         resume_after: Cursor::parse(&response.page_token)?.and_then(|next| next.after),

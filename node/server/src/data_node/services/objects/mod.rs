@@ -17,7 +17,6 @@ mod scan;
 mod shard_list;
 mod stream;
 pub(crate) mod verify;
-mod waiting;
 mod watch;
 mod write;
 
@@ -25,8 +24,6 @@ use crate::data_node::node::Node;
 use crate::request_stats::{Operation, Timer};
 pub use context::CallContext;
 use detach::DetachOnDrop;
-use prost::Message;
-pub use scan::PARTS_MAX as SCAN_PARTS_MAX;
 use std::sync::Arc;
 pub use stream::route as stream_route;
 use tonic::{Request, Response, Status, Streaming};
@@ -34,10 +31,9 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::objects_server::Objects;
 use understudy_proto::{NodeId, v1};
 use understudy_runtime::access::{Principal, is_forwarded, principal_of};
-use understudy_runtime::client_limits::Call;
 use understudy_runtime::clock;
 use watch::WatchOut;
-use write::Trace;
+use write::{Trace, Write};
 
 /// The service on a node's public port.
 #[derive(Clone, Debug)]
@@ -63,16 +59,28 @@ impl ObjectsServer {
 
 /// Entry points for the services of other protocols on the same port.
 impl ObjectsServer {
-    /// Runs a write in the caller's task. If the future is dropped, the write may still take effect.
-    pub async fn execute_for(
+    /// Makes one attempt of a write in the caller's task. If the future is dropped, the write may still take effect.
+    /// `is_small`: the response has no objects.
+    pub async fn attempt_for(
         &self,
         caller: &Principal,
         mut request: v1::ExecuteRequest,
+        is_small: bool,
     ) -> Result<v1::ExecuteResponse, Failure> {
         caller.check(&request)?;
-        let arrived = self.node.stall.arrived(clock::now());
         let trace = Trace::begin(&self.node, &request, None);
-        write::run(&self.node, caller, &mut request, arrived, &trace, || false).await
+        let write = Write {
+            node: &self.node,
+            caller,
+            arrived: self.node.stall.arrived(clock::now()),
+            trace: &trace,
+            is_small,
+        };
+        let result = write.attempt(&mut request).await;
+        if let (Err(failure), Some(span)) = (&result, &trace.span) {
+            span.fail(failure.reason.as_str());
+        }
+        result
     }
 
     /// Serves a client's write. If the future is dropped, the current attempt continues, even if it was forwarded, but
@@ -91,18 +99,20 @@ impl ObjectsServer {
         let running = DetachOnDrop::new(move |detached| {
             Box::pin(async move {
                 // The write counts against the client's limits until it ends, even if the caller is gone.
-                let context = &context;
-                context.caller.check(&request)?;
-                let trace = Trace::begin(&node, &request, context.parent);
-                write::run(
-                    &node,
-                    &context.caller,
-                    &mut request,
-                    arrived,
-                    &trace,
-                    || detached.get(),
-                )
-                .await
+                let result = match context.caller.check(&request) {
+                    Ok(()) => {
+                        let write = Write {
+                            node: &node,
+                            caller: &context.caller,
+                            arrived,
+                            trace: &Trace::begin(&node, &request, context.parent),
+                            is_small: write::has_small_response(&request),
+                        };
+                        write.run(&mut request, || detached.get()).await
+                    }
+                    Err(failure) => Err(failure),
+                };
+                result.map_err(|failure| write::conclude(&request, failure))
             })
         });
         record(timer, running.await)
@@ -131,11 +141,8 @@ impl ObjectsServer {
             .then(|| self.node.time_request(&request.namespace, Operation::Get));
         let serve = async {
             context.caller.check(&*request)?;
-            let response = read::run(&self.node, &context.caller, request).await?;
-            if let Some(call) = &context.call {
-                call.add_response(response.encoded_len())?;
-            }
-            Ok(response)
+            request.deadline_ms = context.cap_deadline(request.deadline_ms);
+            read::run(&self.node, &context.caller, request).await
         };
         record(timer, serve.await)
     }
@@ -168,21 +175,8 @@ fn record<T>(timer: Option<Timer<'_>>, result: Result<T, Failure>) -> Result<T, 
 }
 
 /// Like `record`, for the generated service.
-fn finish<T>(timer: Option<Timer<'_>>, result: Result<T, Failure>) -> Result<T, Status> {
-    Ok(record(timer, result)?)
-}
-
-/// Returns the handle that counts this request against its client's limits.
-fn call_handle<T>(request: &Request<T>) -> Option<Arc<Call>> {
-    request.extensions().get().cloned()
-}
-
-/// Wraps the response to a read-only call. Fails if the client already has too many response bytes waiting.
-fn respond<T: Message>(call: Option<Arc<Call>>, response: T) -> Result<Response<T>, Failure> {
-    if let Some(call) = call {
-        call.add_response(response.encoded_len())?;
-    }
-    Ok(Response::new(response))
+fn finish<T>(timer: Option<Timer<'_>>, result: Result<T, Failure>) -> Result<Response<T>, Status> {
+    Ok(Response::new(record(timer, result)?))
 }
 
 #[tonic::async_trait]
@@ -223,10 +217,10 @@ impl Objects for ObjectsServer {
     ) -> Result<Response<v1::ReadManyResponse>, Status> {
         let timer = self.timer(&request, &request.get_ref().namespace, Operation::GetMany);
         let serve = async {
-            let (caller, call) = (principal_of(&request)?, call_handle(&request));
-            let request = request.into_inner();
-            caller.check(&request)?;
-            respond(call, read_many::run(&self.node, &caller, request).await?)
+            let (context, mut request) = (CallContext::of(&request)?, request.into_inner());
+            context.caller.check(&request)?;
+            request.deadline_ms = context.cap_deadline(request.deadline_ms);
+            read_many::run(&self.node, &context.caller, request).await
         };
         finish(timer, serve.await)
     }
@@ -237,10 +231,10 @@ impl Objects for ObjectsServer {
     ) -> Result<Response<v1::CountResponse>, Status> {
         let timer = self.timer(&request, &request.get_ref().namespace, Operation::Count);
         let serve = async {
-            let (caller, call) = (principal_of(&request)?, call_handle(&request));
-            let request = request.into_inner();
-            caller.check(&request)?;
-            respond(call, count::run(&self.node, &caller, request).await?)
+            let (context, mut request) = (CallContext::of(&request)?, request.into_inner());
+            context.caller.check(&request)?;
+            request.deadline_ms = context.cap_deadline(request.deadline_ms);
+            count::run(&self.node, &context.caller, request).await
         };
         finish(timer, serve.await)
     }
@@ -251,12 +245,12 @@ impl Objects for ObjectsServer {
     ) -> Result<Response<v1::ScanResponse>, Status> {
         let timer = self.timer(&request, &request.get_ref().namespace, Operation::Scan);
         let serve = async {
-            let (caller, call) = (principal_of(&request)?, call_handle(&request));
-            let (headers, _, request) = request.into_parts();
-            caller.check(&request)?;
+            let context = CallContext::of(&request)?;
+            let (headers, _, mut request) = request.into_parts();
+            context.caller.check(&request)?;
+            request.deadline_ms = context.cap_deadline(request.deadline_ms);
             self.node.wait_for_namespace(&request.namespace).await;
-            let page = scan::run(&self.node, &caller, &headers, request).await?;
-            respond(call, page)
+            scan::run(&self.node, &context.caller, &headers, request).await
         };
         finish(timer, serve.await)
     }
@@ -280,7 +274,7 @@ impl Objects for ObjectsServer {
         &self,
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<WatchOut>, Status> {
-        let timer = match shard_list::is_attached(&request) {
+        let timer = match shard_list::is_in(request.metadata()) {
             true => None,
             false => self.timer(&request, &request.get_ref().namespace, Operation::Watch),
         };
@@ -289,9 +283,7 @@ impl Objects for ObjectsServer {
             let (headers, _, request) = request.into_parts();
             caller.check_while_open(request.clone())?;
             self.node.wait_for_namespace(&request.namespace).await;
-            Ok(Response::new(
-                watch::start(self.node.clone(), &headers, request).await?,
-            ))
+            watch::start(self.node.clone(), caller.memory(), &headers, request).await
         };
         finish(timer, serve.await)
     }

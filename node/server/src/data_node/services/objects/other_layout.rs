@@ -32,7 +32,7 @@ fn translate(namespace: &Namespace, key: &[u8], shard: &mut Option<u32>) -> bool
 }
 
 /// Returns the key that decides the write's shard.
-pub(super) fn smallest_key(request: &v1::ExecuteRequest) -> Option<&Bytes> {
+fn smallest_key(request: &v1::ExecuteRequest) -> Option<&Bytes> {
     let tested = request.preconditions.iter().map(|it| &it.key);
     let named = request.ops.iter().filter_map(wire::key_of);
     named.chain(tested).min()

@@ -3,12 +3,12 @@
 //! In a namespace with transactions across shards, only primaries serve the levels other than `Any`. Keys of several shards
 //! go to the primary of the smallest key, which reads them at one moment.
 
-use super::forward;
 use super::other_layout::adapt_read;
 use super::write::stopping;
-use crate::data_node::node::{Node, SwitchRetries, with_setting};
+use crate::data_node::node::{Deadline, Node, Retries, with_setting};
 use crate::shard::{ReadMode, ReadResponder};
 use bytes::Bytes;
+use prost::Message;
 use tokio::sync::oneshot;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{KEYS_PER_READ_MAX, NAME_BYTES_MAX, SESSION_TOKENS_MAX};
@@ -18,6 +18,7 @@ use understudy_protocol::tables::Namespace;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::access::Principal;
 use understudy_runtime::clock;
+use understudy_runtime::memory::pool::LARGE_BYTES;
 use understudy_wire as wire;
 use understudy_wire::deadline::deadline_ms;
 
@@ -25,11 +26,8 @@ use understudy_wire::deadline::deadline_ms;
 pub(super) struct CheckedRead {
     pub shard: ShardId,
     pub mode: ReadMode,
-    pub at_primary: bool,
     /// The shard's primary, if the read needs the primary and that is another node.
     pub primary: Option<NodeId>,
-    /// Whether only another node can serve the read: that node is the primary, or this node has no replica.
-    pub is_remote: bool,
 }
 
 /// Validates a read in `namespace`. Its deadline counts from `now`.
@@ -78,9 +76,7 @@ pub(super) fn check(
     Ok(CheckedRead {
         shard,
         mode,
-        at_primary,
         primary,
-        is_remote,
     })
 }
 
@@ -104,34 +100,49 @@ pub(super) async fn run(
     caller: &Principal,
     request: &mut v1::ReadRequest,
 ) -> Result<v1::ReadResponse, Failure> {
-    let (may_forward, retries) = (
-        !request.refuse_forwarding,
-        SwitchRetries::new(request.deadline_ms),
-    );
-    loop {
-        let failure = match attempt(node, caller, request).await {
-            Err(failure) if may_forward => failure,
-            response => return response,
-        };
-        request.deadline_ms = Box::pin(retries.wait(node, &request.namespace, failure)).await?;
-        request.refuse_forwarding = false;
+    let now = clock::now();
+    match attempt(node, caller, request, now).await {
+        Ok(response) if response.encoded_len() < LARGE_BYTES => Ok(response),
+        first => Box::pin(finish(node, caller, request, now, first)).await,
     }
 }
 
-async fn attempt(
+/// Continues a read whose first attempt has failed, or has a large response.
+async fn finish(
+    node: &Node,
+    caller: &Principal,
+    request: &v1::ReadRequest,
+    arrived: Instant,
+    first: Result<v1::ReadResponse, Failure>,
+) -> Result<v1::ReadResponse, Failure> {
+    let deadline = Deadline::after(arrived, request.deadline_ms);
+    let retries = Retries {
+        deadline,
+        ..node.read_retries(caller, &request.namespace, 0, !request.refuse_forwarding)
+    };
+    let again = |_| async {
+        let mut request = v1::ReadRequest {
+            deadline_ms: deadline.left_ms(),
+            ..request.clone()
+        };
+        attempt(node, caller, &mut request, clock::now()).await
+    };
+    retries.serve(first, again).await
+}
+
+/// Makes one attempt, whose deadline counts from `now`.
+pub(super) async fn attempt(
     node: &Node,
     caller: &Principal,
     request: &mut v1::ReadRequest,
+    now: Instant,
 ) -> Result<v1::ReadResponse, Failure> {
     let namespace = node.resolve_namespace(&request.namespace).await?;
     adapt_read(node, &namespace, request);
-    let now = clock::now();
     let CheckedRead {
         shard,
         mode,
-        at_primary,
         primary,
-        ..
     } = check(node, &namespace, request, now)?;
     let primary = match primary.filter(|_| !request.refuse_forwarding) {
         Some(primary) => primary,
@@ -151,15 +162,15 @@ async fn attempt(
                 Ok(answer) => return Ok(response(node, shard, &request.keys, answer)),
                 Err(failure) => failure,
             };
-            // A read that any replica may serve is only forwarded if this node has no replica. If the replica is merely
-            // stale, the failure goes to the client.
-            let may_forward =
-                !request.refuse_forwarding && (at_primary || failure.reason == Reason::NotPrimary);
+            // If the replica is merely stale, the failure goes to the client.
+            let may_forward = !request.refuse_forwarding && failure.reason != Reason::CopyBehind;
             let primary = node.forward_target(shard, &failure).filter(|_| may_forward);
             primary.ok_or_else(|| node.local_refusal(shard, failure, !request.refuse_forwarding))?
         }
     };
-    let response = forward::read(node, caller, primary, request, now).await;
+    let (shards, deadline) = ([shard], Deadline::after(now, request.deadline_ms));
+    let forward = node.forward(caller, primary, &shards, deadline);
+    let response = forward.read_keys(request).await;
     response.map_err(|failure| match failure.reason {
         Reason::CrossShard => {
             let why = "the primary and this node disagree on the namespace's shards or its setting --transactions; retry";

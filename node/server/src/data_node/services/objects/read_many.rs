@@ -4,21 +4,20 @@
 use super::other_layout::adapt_tokens;
 use super::scan::{LOCAL_WAIT_DIVISOR, check_tokens};
 use super::{range, read};
-use crate::data_node::node::{Node, forwarded_with_retry};
+use crate::data_node::node::{Deadline, Node, to_deadline_ms};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use prost::Message;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
-use understudy_proto::failure::{Applied, Failure, Reason};
+use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{INTERNAL_MESSAGE_BYTES_MAX, KEYS_PER_READ_MAX};
 use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::{ShardId, v1};
 use understudy_protocol::tables::Namespace;
 use understudy_runtime::access::Principal;
+use understudy_runtime::clock;
 use understudy_wire as wire;
-use understudy_wire::deadline::deadline_ms;
 
 /// The maximum number of shards that one call reads at once.
 const CONCURRENCY_MAX: usize = 16;
@@ -30,22 +29,18 @@ pub(super) async fn run(
     caller: &Principal,
     request: v1::ReadManyRequest,
 ) -> Result<v1::ReadManyResponse, Failure> {
-    let request = &request;
-    let attempt = |deadline_ms| async move {
+    let retries = node.read_retries(caller, &request.namespace, request.deadline_ms, true);
+    let attempt = || async {
         let namespace = node.resolve_namespace(&request.namespace).await?;
-        let request = v1::ReadManyRequest {
-            deadline_ms,
-            ..request.clone()
-        };
-        let response = read_groups(node, caller, &namespace, request).await;
+        let response =
+            read_groups(node, caller, &namespace, request.clone(), retries.deadline).await;
         // The keys were grouped by shard, so the shards have changed since.
         response.map_err(|failure| match failure.reason {
             Reason::CrossShard => Failure::no(Reason::Starting, "the namespace has grown; retry"),
             _ => failure,
         })
     };
-    node.read_across_switch(&request.namespace, request.deadline_ms, attempt)
-        .await
+    retries.serve(attempt().await, |_| attempt()).await
 }
 
 async fn read_groups(
@@ -53,8 +48,9 @@ async fn read_groups(
     caller: &Principal,
     namespace: &Namespace,
     mut request: v1::ReadManyRequest,
+    deadline: Deadline,
 ) -> Result<v1::ReadManyResponse, Failure> {
-    let until = Instant::now() + Duration::from_millis(deadline_ms(request.deadline_ms));
+    request.deadline_ms = deadline.left_ms();
     adapt_tokens(node, namespace, &mut request.level, &mut request.tokens);
     check_tokens(&request.tokens, request.level(), namespace.shards)?;
     let groups = group_by_shard(&request.keys, namespace.shards)?;
@@ -79,7 +75,7 @@ async fn read_groups(
                 (
                     index,
                     slots,
-                    read_shard(node, caller, shard, read, until).await,
+                    read_shard(node, caller, shard, read, deadline).await,
                 )
             });
         }
@@ -114,7 +110,7 @@ async fn read_snapshot(
         deadline_ms: request.deadline_ms,
         ..shard_request(request, index, &[])
     };
-    let found = read::run(node, caller, &mut read).await?;
+    let found = read::attempt(node, caller, &mut read, clock::now()).await?;
     Ok(v1::ReadManyResponse {
         objects: found.objects,
         tokens: found
@@ -170,35 +166,25 @@ async fn read_shard(
     caller: &Principal,
     shard: ShardId,
     mut request: v1::ReadRequest,
-    until: Instant,
+    deadline: Deadline,
 ) -> Result<v1::ReadResponse, Failure> {
-    let left = || until.saturating_duration_since(Instant::now());
-    let to_ms = |wait: Duration| (wait.as_millis() as u32).max(1);
     let at_primary = matches!(
         request.level(),
         v1::ReadLevel::Unspecified | v1::ReadLevel::Primary
     );
     let Some(primary) = node.other_primary(shard).filter(|_| !at_primary) else {
-        request.deadline_ms = to_ms(left());
-        return read::run(node, caller, &mut request).await;
+        request.deadline_ms = deadline.left_ms();
+        return read::attempt(node, caller, &mut request, clock::now()).await;
     };
     request.refuse_forwarding = true;
-    request.deadline_ms = to_ms(left() / LOCAL_WAIT_DIVISOR);
-    match read::run(node, caller, &mut request).await {
+    request.deadline_ms = to_deadline_ms(deadline.left() / LOCAL_WAIT_DIVISOR);
+    match read::attempt(node, caller, &mut request, clock::now()).await {
         Err(failure) if range::is_for_primary(&failure) => {}
         result => return result,
     }
-    request.deadline_ms = to_ms(left());
-    let client = node.objects_client_for(primary, request.encoded_len())?;
-    let read = || {
-        let (mut client, call) = (client.clone(), caller.forwarded(request.clone()));
-        async move { client.read(call).await }
-    };
-    let response = forwarded_with_retry(left(), read).await;
-    response.map_err(|failure| Failure {
-        applied: Applied::No,
-        ..node.with_address(primary, failure)
-    })
+    let shards = [shard];
+    let forward = node.forward(caller, primary, &shards, deadline);
+    forward.read_keys(&mut request).await
 }
 
 fn too_many_bytes() -> Failure {

@@ -14,7 +14,9 @@ use super::other_layout::adapt_tokens;
 use super::range;
 use super::read::bounded;
 use super::shard_list::{self, Group, Shard};
-use crate::data_node::node::{Node, check_shard_count, forwarded_with_retry, relayed_deadline_ms};
+use crate::data_node::node::{
+    Deadline, Forward, Node, ResponseSize, Retries, check_shard_count, not_applied,
+};
 use crate::shard::ReadMode;
 use direction::Direction;
 use futures::StreamExt;
@@ -23,24 +25,21 @@ use one_shard::OneShard;
 use page::{Page, Part, Share};
 use std::collections::HashMap;
 use std::time::Duration;
-use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
-use understudy_proto::failure::{Applied, Failure, Reason};
+use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{SCAN_PAGE_BYTES_MAX, SCAN_PAGE_OBJECTS_MAX, SESSION_TOKENS_MAX};
-use understudy_proto::{NodeId, v1};
+use understudy_proto::v1;
 use understudy_protocol::features;
 use understudy_protocol::shard::{Freshness, ReadLevel};
 use understudy_protocol::time::Duration as CoreDuration;
 use understudy_runtime::access::Principal;
 use understudy_runtime::clock;
+use understudy_runtime::memory::pool::Use;
 use understudy_store::storage::ObjectRange;
 use understudy_wire as wire;
-use understudy_wire::deadline::deadline_ms;
 
 /// The default number of objects per page.
 const DEFAULT_LIMIT: usize = 1_000;
-/// The maximum number of parts that the node reads at once, across all scans. Each part may be an object of 1 MiB.
-pub const PARTS_MAX: usize = 256;
 /// The maximum number of local shards that one store thread reads in a row. Larger groups are split, because a read may
 /// wait for the disk.
 const LOCAL_GROUP_MAX: usize = 128;
@@ -121,6 +120,7 @@ struct Scan<'a> {
     may_forward: bool,
     /// Whether only primaries serve the level.
     at_primaries: bool,
+    deadline: Deadline,
 }
 
 pub(super) async fn run(
@@ -129,19 +129,15 @@ pub(super) async fn run(
     headers: &MetadataMap,
     request: v1::ScanRequest,
 ) -> Result<v1::ScanResponse, Failure> {
-    // A caller that assumes a number of shards has to plan its calls again.
-    if request.shard_count != 0 {
-        return read_page(node, caller, headers, request).await;
-    }
-    let attempt = |deadline_ms| {
-        let request = v1::ScanRequest {
-            deadline_ms,
-            ..request.clone()
-        };
-        read_page(node, caller, headers, request)
+    // The scan of a former shard continues at the primaries of the new ones.
+    let may_retry = !shard_list::is_in(headers)
+        && (may_forward(node, &request) || node.is_switching(&request.namespace));
+    let retries = Retries {
+        shard_count: request.shard_count,
+        ..node.read_retries(caller, &request.namespace, request.deadline_ms, may_retry)
     };
-    node.read_across_switch(&request.namespace, request.deadline_ms, attempt)
-        .await
+    let attempt = || read_page(node, caller, headers, request.clone(), retries.deadline);
+    retries.serve(attempt().await, |_| attempt()).await
 }
 
 async fn read_page(
@@ -149,6 +145,7 @@ async fn read_page(
     caller: &Principal,
     headers: &MetadataMap,
     mut request: v1::ScanRequest,
+    deadline: Deadline,
 ) -> Result<v1::ScanResponse, Failure> {
     let namespace = node.namespace(&request.namespace)?;
     check_shard_count(&namespace, request.shard_count)?;
@@ -181,7 +178,7 @@ async fn read_page(
         (None, Some(descendants)) => (descendants, true),
         (None, None) => (
             range::shards(&namespace, routing_prefix(&request), request.shard)?,
-            may_forward(node, &request, &level),
+            may_forward(node, &request),
         ),
     };
     let direction = Direction::of(&request);
@@ -201,6 +198,7 @@ async fn read_page(
         level,
         may_forward,
         at_primaries,
+        deadline,
     };
     let mut primaries = shards.iter().filter_map(|it| node.other_primary(it.1));
     let mut page = if may_forward
@@ -208,9 +206,11 @@ async fn read_page(
         && at_primaries
         && let Some(relay) = primaries.find_map(|it| node.relay_to(it))
     {
-        let mut query = scan.request.clone();
-        query.deadline_ms = relayed_deadline_ms(scan.timeout());
-        scan.call(relay, None, query).await?
+        let forward = Forward {
+            relay: Some(relay),
+            ..node.forward(caller, relay, &[], deadline)
+        };
+        call(&forward, None, &scan.request).await?
     } else {
         scan.assemble(shards, Page::new(full, direction)).await?
     };
@@ -231,8 +231,11 @@ fn routing_prefix(request: &v1::ScanRequest) -> &[u8] {
 
 /// Returns whether a request without a list of shards may be passed on to other nodes. With `shard` and a weaker level, the
 /// caller has chosen this replica. Until the lists are enabled, a request with `shard` may come from a node.
-fn may_forward(node: &Node, request: &v1::ScanRequest, level: &ScanLevel) -> bool {
-    let needs_primary = matches!(level, ScanLevel::Now(ReadLevel::Primary));
+fn may_forward(node: &Node, request: &v1::ScanRequest) -> bool {
+    let needs_primary = matches!(
+        request.level(),
+        v1::ReadLevel::Unspecified | v1::ReadLevel::Primary
+    );
     request.shard.is_none() || (needs_primary && shard_list::is_enabled(node))
 }
 
@@ -240,7 +243,7 @@ impl Scan<'_> {
     /// Reads in rounds. A later round queries the groups whose parts were too short, and the primaries of the shards that
     /// the local replicas could not serve.
     async fn assemble(
-        mut self,
+        &self,
         shards: Vec<Shard>,
         mut page: Page,
     ) -> Result<v1::ScanResponse, Failure> {
@@ -259,17 +262,12 @@ impl Scan<'_> {
             if pending.is_empty() {
                 return Ok(page.finish(self.request.keys_only));
             }
-            let (mut refused, began) = (Vec::new(), Instant::now());
+            let mut refused = Vec::new();
             for (source, shards) in self.gather(&groups, pending, &mut page).await? {
                 groups[source]
                     .shards
                     .retain(|shard| !shards.contains(shard));
                 refused.extend(shards);
-            }
-            if !refused.is_empty() {
-                // The wait for the local replicas counts against the deadline. 0 would mean the default deadline.
-                let waited = began.elapsed().min(self.timeout() / LOCAL_WAIT_DIVISOR);
-                self.request.deadline_ms = (self.timeout() - waited).as_millis().max(1) as _;
             }
             new = shard_list::by_primary(self.node, &refused);
         }
@@ -331,47 +329,43 @@ impl Scan<'_> {
         group: &Group,
         query: v1::ScanRequest,
     ) -> Result<(v1::ScanResponse, Vec<Shard>), Failure> {
-        // A node that assembles a page already holds a permit. If the called node needed one too, two nodes could wait
-        // for each other.
-        let _permit = match self.may_forward {
-            true => self.node.scan_parts.acquire().await.ok(),
-            false => None,
+        let Some(primary) = group.primary else {
+            // Even a small share may be one object of the largest size.
+            let _loan = (self
+                .deadline
+                .borrow(self.caller, Use::Reading, SCAN_PAGE_BYTES_MAX))
+            .await?;
+            return local::read(self, &group.shards, query).await;
         };
-        match group.primary {
-            None => local::read(self, &group.shards, query).await,
-            Some(primary) => Ok((
-                self.call(primary, Some(&group.shards), query).await?,
-                Vec::new(),
-            )),
+        let ids = Vec::from_iter(group.shards.iter().map(|(_, id)| *id));
+        let forward = Forward {
+            relay: None,
+            ..self.node.forward(self.caller, primary, &ids, self.deadline)
+        };
+        Ok((
+            call(&forward, Some(&group.shards), &query).await?,
+            Vec::new(),
+        ))
+    }
+}
+
+/// Lets another node read these shards, or else the whole page.
+async fn call(
+    forward: &Forward<'_>,
+    shards: Option<&[Shard]>,
+    query: &v1::ScanRequest,
+) -> Result<v1::ScanResponse, Failure> {
+    let scanning = forward.call(0, ResponseSize::Unknown, |mut client, hop| async move {
+        let mut request = hop.request(v1::ScanRequest {
+            deadline_ms: hop.deadline_ms,
+            ..query.clone()
+        });
+        if let Some(shards) = shards {
+            shard_list::attach(&mut request, shards);
         }
-    }
-
-    /// Lets another node read these shards, or else the whole page.
-    async fn call(
-        &self,
-        primary: NodeId,
-        shards: Option<&[Shard]>,
-        query: v1::ScanRequest,
-    ) -> Result<v1::ScanResponse, Failure> {
-        let client = self.node.objects_client(primary)?;
-        let scan = || {
-            let (mut client, mut request) = (client.clone(), self.caller.forwarded(query.clone()));
-            if let Some(shards) = shards {
-                shard_list::attach(&mut request, shards);
-            }
-            async move { client.scan(request).await }
-        };
-        let page = forwarded_with_retry(self.timeout(), scan).await;
-        page.map_err(|failure| Failure {
-            applied: Applied::No,
-            ..self.node.with_address(primary, failure)
-        })
-    }
-
-    /// Returns the longest wait for one part.
-    fn timeout(&self) -> Duration {
-        Duration::from_millis(deadline_ms(self.request.deadline_ms))
-    }
+        client.scan(request).await
+    });
+    scanning.await.map_err(not_applied)
 }
 
 fn split_local(group: Group) -> Vec<Group> {

@@ -69,8 +69,8 @@ pub(super) fn attach<T>(request: &mut Request<T>, shards: &[Shard]) {
     request.metadata_mut().insert_bin(HEADER, value);
 }
 
-pub(super) fn is_attached<T>(request: &Request<T>) -> bool {
-    request.metadata().contains_key(HEADER)
+pub(super) fn is_in(headers: &MetadataMap) -> bool {
+    headers.contains_key(HEADER)
 }
 
 /// Returns the shards that a request lists, or `None` if it has no list.

@@ -1,17 +1,17 @@
 //! `ExecuteStream`: many concurrent writes and reads (items) on one stream, without a task per item.
 //!
 //! One task reads the items and passes them to their shards' threads. The responses collect in a sink, and are sent as
-//! a batch whenever the connection can take a message. An item for another node is forwarded by its own task. A write
-//! that the node retries (`waiting.rs`) also has a task.
+//! a batch whenever the connection can take a message. That is enough for the items of libraries and links, which refuse
+//! forwarding. Any other item has a task, and runs like a unary call.
 //!
 //! The call has its own route instead of the generated service, so that `wire::stream` can decode and encode it.
 
 mod outgoing;
 
 use super::arrival::Arrivals;
-use super::other_layout::{adapt_read, adapt_write, smallest_key};
-use super::write::{CheckedWrite, Trace};
-use super::{CallContext, ObjectsServer, prefix_deletion, read, waiting, write};
+use super::other_layout::{adapt_read, adapt_write};
+use super::write::{CheckedWrite, Trace, Write};
+use super::{CallContext, ObjectsServer, prefix_deletion, read, write};
 use crate::data_node::links::LINK_HEADER;
 use crate::data_node::node::Node;
 use crate::framing::MessageReader;
@@ -26,7 +26,6 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use outgoing::Outgoing;
-use prost::Message;
 use std::future::poll_fn;
 use std::mem::take;
 use std::sync::Arc;
@@ -37,7 +36,6 @@ use tonic::codegen::Service;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::{PUBLIC_MESSAGE_BYTES_MAX, STREAM_BATCH_MAX, STREAM_IN_FLIGHT_MAX};
-use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::v1::objects_server::ObjectsServer as ObjectsService;
 use understudy_proto::v1::stream_answer::Kind as ResponseKind;
 use understudy_proto::v1::stream_item::Kind as ItemKind;
@@ -92,12 +90,12 @@ struct Session {
     /// Limits the items in flight. Each item holds a permit until its response is sent.
     permits: Arc<Semaphore>,
     arrivals: Arrivals,
-    /// Whether the stream is another node's [link](crate::data_node::links).
-    is_link: bool,
     /// The trace context of all items of a link.
     parent: Option<TraceContext>,
     /// The time at which the current message was read, or at which its current item got a permit after waiting.
     now: Instant,
+    /// Whether the current message may have a large write.
+    has_large_message: bool,
 }
 
 fn start(
@@ -106,20 +104,15 @@ fn start(
     incoming: MessageReader,
     is_link: bool,
 ) -> Outgoing {
-    let CallContext {
-        caller,
-        call,
-        parent,
-        ..
-    } = context;
+    let CallContext { caller, parent, .. } = context;
     // A client's trace context belongs to no single request, so this node alone decides whether to trace each.
     let parent = parent.filter(|_| is_link);
-    if let Some(call) = &call {
+    if let Some(call) = caller.call() {
         call.begin_stream();
     }
-    let sink = Arc::new(StreamSink::new(call));
+    let sink = Arc::new(StreamSink::new(caller.clone(), is_link));
     let permits = Arc::new(Semaphore::new(STREAM_IN_FLIGHT_MAX));
-    let outgoing = Outgoing::new(node.clone(), sink.clone(), permits.clone(), is_link);
+    let outgoing = Outgoing::new(node.clone(), sink.clone(), permits.clone());
     let now = clock::now();
     let session = Session {
         node,
@@ -127,19 +120,19 @@ fn start(
         sink: sink.clone(),
         permits: permits.clone(),
         arrivals: Arrivals::new(now),
-        is_link,
         parent,
         now,
+        has_large_message: false,
     };
     tokio::spawn(async move {
-        session.receive(incoming).await;
-        // The client has finished sending. All permits are free again once every response was sent.
+        let status = session.receive(incoming).await.err();
+        // No further request is read. All permits are free again once every response was sent.
         if permits
             .acquire_many(STREAM_IN_FLIGHT_MAX as u32)
             .await
             .is_ok()
         {
-            sink.finish();
+            sink.finish(status.unwrap_or_else(|| Status::ok("")));
         }
     });
     outgoing
@@ -165,38 +158,40 @@ fn submit_write(
 }
 
 impl Session {
-    async fn receive(mut self, mut incoming: MessageReader) {
+    /// An error means that requests were dropped.
+    async fn receive(mut self, mut incoming: MessageReader) -> Result<(), Status> {
         let mut batch = RequestBatch::default();
-        while let Ok(Some(message)) = poll_fn(|cx| incoming.poll_message(cx, || ())).await
-            && batch.decode(&message).is_ok()
-        {
+        while let Some(message) = poll_fn(|cx| incoming.poll_message(cx, || ())).await? {
+            let decoded = batch.decode(&message);
+            decoded.map_err(|error| Status::internal(error.to_string()))?;
             self.now = clock::now();
             // The time that an item waits for a permit counts against its deadline.
             let arrived = self.arrival_time(batch.sent_us());
             if let Err(failure) = self.check_batch(batch.items().len()) {
                 for item in batch.items() {
                     if !self.acquire_permit().await {
-                        return;
+                        return Ok(());
                     }
                     let (ticket, _) = self.identify(item);
-                    let kind = StreamReplyKind::Failed(failure.clone());
-                    self.reply(ticket, ShardId::ZERO, kind);
+                    self.refuse(ticket, item, failure.clone());
                 }
             } else {
+                self.has_large_message = message.len() >= LARGE_WRITE_BYTES;
                 // A link has the requests of many clients, which must not wait for each other.
-                if message.len() >= LARGE_WRITE_BYTES && !self.is_link {
+                if self.has_large_message && !self.sink.is_link {
                     self.wait_for_room(batch.items()).await;
                 }
                 let rights = self.caller.rights();
                 for item in batch.items() {
                     if !self.acquire_permit().await {
-                        return;
+                        return Ok(());
                     }
                     self.on_item(item, &rights, arrived);
                 }
             }
             batch.clear();
         }
+        Ok(())
     }
 
     /// Delays a message with writes while the node's queues are full. A refusal would make the client send it again.
@@ -216,8 +211,7 @@ impl Session {
     fn check_batch(&self, items: usize) -> Result<(), Failure> {
         let admitted = self
             .sink
-            .call
-            .as_ref()
+            .call()
             .map_or(Ok(()), |call| call.add_requests(items));
         if items > STREAM_BATCH_MAX {
             let limit = STREAM_BATCH_MAX;
@@ -282,7 +276,7 @@ impl Session {
             None => Ok(()),
         };
         if let Err(failure) = checked {
-            return self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
+            return self.refuse(ticket, item, failure);
         }
         match &mut item.kind {
             Some(ItemKind::Execute(request)) => self.execute(ticket, namespace, request, arrived),
@@ -302,19 +296,13 @@ impl Session {
         arrived: Instant,
     ) {
         let trace = Trace::begin(&self.node, request, self.parent);
-        if let Some(namespace) = &namespace
-            && let Err(failure) = adapt_write(namespace, request)
-        {
-            return self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
-        }
-        // A write that waits for another node or for newer tables must not block other items.
-        let is_divided =
-            |it: &Namespace| prefix_deletion::divide(&self.node, it, request).is_some();
-        let Some(namespace) = namespace.filter(|it| !self.may_wait(it, request) && !is_divided(it))
-        else {
+        // An error of the adaptation is repeated in the task.
+        let is_direct =
+            |it: &Arc<Namespace>| adapt_write(it, request).is_ok() && self.is_direct(it, request);
+        let Some(namespace) = namespace.filter(is_direct) else {
             return self.execute_in_task(ticket, take(request), arrived, trace);
         };
-        let write = match write::check(&self.node, Ok(namespace), request, arrived) {
+        let mut write = match write::check(&self.node, Ok(namespace), request, arrived) {
             Ok(write) => write,
             Err(failure) if write::lacks_transactions(request, &failure) => {
                 return self.execute_in_task(ticket, take(request), arrived, trace);
@@ -323,6 +311,9 @@ impl Session {
                 return self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
         };
+        if self.has_large_message {
+            write.mark_bulk(&self.caller);
+        }
         let client = write.claim.client;
         match self.node.sessions.check_cached(&write.claim, &self.caller) {
             Some(Ok(())) => {
@@ -351,18 +342,13 @@ impl Session {
         }
     }
 
-    /// Whether the write, which is not validated yet, may have to wait for anything but its shard's thread.
-    fn may_wait(&self, namespace: &Namespace, request: &v1::ExecuteRequest) -> bool {
-        waiting::is_requested(request)
-            || (!request.refuse_forwarding && self.has_remote_primary(namespace, request))
-            || write::missing_feature(&self.node, request).is_some()
-    }
-
-    /// Whether the shard's primary is certainly another node.
-    fn has_remote_primary(&self, namespace: &Namespace, request: &v1::ExecuteRequest) -> bool {
-        let index = smallest_key(request).map(|key| shard_index(key, namespace.shards));
-        let shard = index.or(request.shard).and_then(|it| namespace.shard(it));
-        shard.is_some_and(|shard| self.node.other_primary(shard).is_some())
+    /// Whether the write, which is not validated yet, has to wait only for its shard's thread. Any other write must not block
+    /// the following items.
+    fn is_direct(&self, namespace: &Namespace, request: &v1::ExecuteRequest) -> bool {
+        request.refuse_forwarding
+            && (self.sink.is_link || write::has_small_response(request))
+            && write::missing_feature(&self.node, request).is_none()
+            && prefix_deletion::divide(&self.node, namespace, request).is_none()
     }
 
     fn execute_in_task(
@@ -375,23 +361,16 @@ impl Session {
         let (node, sink) = (self.node.clone(), self.sink.clone());
         let (caller, permits) = (self.caller.clone(), self.permits.clone());
         tokio::spawn(async move {
-            let is_caller_gone = move || permits.is_closed();
-            let answer = write::run(
-                &node,
-                &caller,
-                &mut request,
+            let write = Write {
+                node: &node,
+                caller: &caller,
                 arrived,
-                &trace,
-                is_caller_gone,
-            )
-            .await;
-            let kind = match answer {
-                Ok(response) => {
-                    StreamReplyKind::Forwarded(Box::new(ResponseKind::Executed(response)))
-                }
-                Err(failure) => StreamReplyKind::Failed(failure),
+                trace: &trace,
+                is_small: write::has_small_response(&request),
             };
-            sink.push(StreamReply::new(ticket, ShardId::ZERO, kind));
+            let result = write.run(&mut request, || permits.is_closed()).await;
+            let result = result.map_err(|failure| write::conclude(&request, failure));
+            push_result(&sink, ticket, result.map(ResponseKind::Executed));
         });
     }
 
@@ -405,15 +384,15 @@ impl Session {
             return self.read_in_task(ticket, take(request));
         };
         adapt_read(&self.node, &namespace, request);
+        if !request.refuse_forwarding {
+            return self.read_in_task(ticket, take(request));
+        }
         let read = match read::check(&self.node, &namespace, request, self.now) {
             Ok(read) => read,
             Err(failure) => {
                 return self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
         };
-        if read.is_remote && !request.refuse_forwarding {
-            return self.read_in_task(ticket, take(request));
-        }
         let slot = StreamSlot {
             sink: self.sink.clone(),
             ticket,
@@ -433,27 +412,34 @@ impl Session {
         let (node, sink) = (self.node.clone(), self.sink.clone());
         let caller = self.caller.clone();
         tokio::spawn(async move {
-            let answer = read::run(&node, &caller, &mut request)
-                .await
-                .and_then(|response| {
-                    let unsent = sink.reserve(response.encoded_len())?;
-                    Ok((response, unsent))
-                });
-            let (kind, unsent) = match answer {
-                Ok((response, unsent)) => {
-                    let kind = Box::new(ResponseKind::Read(response));
-                    (StreamReplyKind::Forwarded(kind), unsent)
-                }
-                Err(failure) => (StreamReplyKind::Failed(failure), None),
-            };
-            sink.push(StreamReply {
-                unsent,
-                ..StreamReply::new(ticket, ShardId::ZERO, kind)
-            });
+            let result = read::run(&node, &caller, &mut request).await;
+            push_result(&sink, ticket, result.map(ResponseKind::Read));
         });
+    }
+
+    fn refuse(&self, ticket: Ticket, item: &v1::StreamItem, failure: Failure) {
+        let failure = match &item.kind {
+            Some(ItemKind::Execute(request)) => write::conclude(request, failure),
+            _ => failure,
+        };
+        self.reply(ticket, ShardId::ZERO, StreamReplyKind::Failed(failure));
     }
 
     fn reply(&self, ticket: Ticket, shard: ShardId, kind: StreamReplyKind) {
         self.sink.push(StreamReply::new(ticket, shard, kind));
     }
+}
+
+/// Queues the result of an item that ran in a task, and counts it until it is sent.
+fn push_result(sink: &StreamSink, ticket: Ticket, result: Result<ResponseKind, Failure>) {
+    let bytes = result.as_ref().map_or(0, ResponseKind::encoded_len);
+    let unsent = sink.call().and_then(|call| call.hold_stream_item(bytes));
+    let kind = match result {
+        Ok(response) => StreamReplyKind::Forwarded(Box::new(response)),
+        Err(failure) => StreamReplyKind::Failed(failure),
+    };
+    sink.push(StreamReply {
+        unsent,
+        ..StreamReply::new(ticket, ShardId::ZERO, kind)
+    });
 }

@@ -1,7 +1,7 @@
 //! `Verify`: compares the objects of a shard's replicas, a few pages per call. Any node accepts the call, and the
 //! shard's primary runs it.
 
-use crate::data_node::node::{Node, forwarded};
+use crate::data_node::node::{Deadline, Forward, Node, ResponseSize};
 use crate::data_node::scrub;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -13,7 +13,6 @@ use understudy_proto::{ReplicaId, v1};
 use understudy_protocol::shard::{ScrubbedPage, ScrubbedReplica};
 use understudy_protocol::ttl::parse_index_key;
 use understudy_runtime::access::Principal;
-use understudy_wire::deadline::deadline_ms;
 use v1::verify_response::Copy;
 
 /// A call ends after the first page that finishes later than this. The next call resumes there.
@@ -47,14 +46,19 @@ pub(crate) async fn run(
                 let Some(primary) = primary.filter(|_| !request.refuse_forwarding) else {
                     return Err(node.local_refusal(shard, failure, !request.refuse_forwarding));
                 };
-                let timeout = Duration::from_millis(deadline_ms(request.deadline_ms));
-                let mut client = node.objects_client(primary)?;
-                let request = v1::VerifyRequest {
+                let (shards, deadline) = ([shard], Deadline::from_now(request.deadline_ms));
+                let forward = Forward {
+                    relay: None,
+                    ..node.forward(caller, primary, &shards, deadline)
+                };
+                let request = &v1::VerifyRequest {
                     refuse_forwarding: true,
                     ..request
                 };
-                let response = forwarded(timeout, client.verify(caller.forwarded(request))).await;
-                return response.map_err(|failure| node.with_address(primary, failure));
+                let calling = forward.call(0, ResponseSize::Small, |mut client, hop| async move {
+                    client.verify(hop.request(request.clone())).await
+                });
+                return calling.await;
             }
         };
         after.clone_from(&page.next);

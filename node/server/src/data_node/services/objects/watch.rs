@@ -38,7 +38,7 @@ use understudy_proto::shard_of_key::shard_of_prefix;
 use understudy_proto::v1;
 use understudy_protocol::tables::Namespace;
 use understudy_runtime::channels::DedicatedChannels;
-use understudy_runtime::memory::backlog::Reader;
+use understudy_runtime::memory::pool::{Borrower, Use};
 use understudy_wire as wire;
 
 pub type WatchOut = Pin<Box<dyn futures::Stream<Item = Result<v1::WatchResponse, Status>> + Send>>;
@@ -74,6 +74,7 @@ struct Watch {
 
 pub(super) async fn start(
     node: Arc<Node>,
+    memory: Borrower,
     headers: &MetadataMap,
     mut request: v1::WatchRequest,
 ) -> Result<WatchOut, Failure> {
@@ -101,7 +102,7 @@ pub(super) async fn start(
         let after = request.after.remove(index);
         (*index, after.or(unread.then(v1::Pair::default)))
     });
-    let (queue, stream) = ClientQueue::open();
+    let (queue, stream) = ClientQueue::open(memory);
     let watch = Arc::new(Watch {
         out: Output::new(queue, starts, relayed.is_some()),
         change_bytes_max: remote::change_bytes_max(headers),
@@ -191,9 +192,9 @@ impl Watch {
         while self.groups()? == groups {
             let _ = timeout(REGROUP_INTERVAL_MAX, changes.changed()).await;
         }
-        // A reader keeps the turn while its large batch is queued. Without that reader, the backlog would not count the
+        // A reader keeps the turn while its large batch is queued. Without that reader, the pool would not count the
         // batch.
-        self.out.queue.turn(Reader::Stream).await;
+        self.out.queue.turn(Use::Reading).await;
         Ok(())
     }
 

@@ -8,19 +8,15 @@
 //! The futures of rare steps are boxed, and the request is passed by reference, because a write's future is copied when it
 //! starts.
 
-use super::forward::ForwardedWrite;
 use super::other_layout::adapt_write;
 use super::prefix_deletion;
-use super::waiting::{self, Retries};
-use crate::data_node::etcd;
-use crate::data_node::node::Node;
+use crate::data_node::node::{Deadline, Earlier, Node, Patience, Retries, deadline_passed};
 use crate::request_ids::{self, IdClaim};
-use crate::shard::admission::admit_forwarded;
+use crate::shard::admission::{LARGE_WRITE_BYTES, admit_forwarded};
 use crate::shard::{ClientWrite, Responder};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::oneshot;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::OPS_PER_REQUEST_MAX;
@@ -33,15 +29,16 @@ use understudy_protocol::request::{Op, Request as ShardRequest};
 use understudy_protocol::shard::effect::WriteResponse;
 use understudy_protocol::store::Stored;
 use understudy_protocol::tables::Namespace;
-use understudy_protocol::time::{Duration as CoreDuration, Instant};
+use understudy_protocol::time::Instant;
 use understudy_runtime::access::Principal;
 use understudy_runtime::clock;
 use understudy_runtime::traces::{Kind, Span, TraceContext, Value};
 use understudy_wire as wire;
-use understudy_wire::deadline::deadline_ms;
 
-/// The time reserved for the return trip of a response that the primary sends at its deadline.
-pub(super) const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
+/// The large writes of a client that holds more memory than this are bulk.
+const LIGHT_CLIENT_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// The size that is assumed for the outcome of a write that reads. A burst of such writes holds nothing when it arrives.
+const READ_OUTCOME_BYTES: usize = 256 * 1024;
 
 /// A validated write, ready for its shard.
 pub(super) struct CheckedWrite {
@@ -52,6 +49,19 @@ pub(super) struct CheckedWrite {
     pub primary: Option<NodeId>,
     /// The key of each operation, for the objects in the response. Empty if no operation reads.
     pub keys: Vec<Bytes>,
+}
+
+impl CheckedWrite {
+    #[inline]
+    pub fn mark_bulk(&mut self, caller: &Principal) {
+        let response_bytes = match self.keys.is_empty() {
+            true if self.write.request.size() < LARGE_WRITE_BYTES => return,
+            true => 0,
+            false => READ_OUTCOME_BYTES,
+        };
+        let held = caller.call().map(|call| call.client_bytes(response_bytes));
+        self.write.is_bulk = held > Some(LIGHT_CLIENT_BYTES_MAX);
+    }
 }
 
 /// The tracing state of a write.
@@ -110,10 +120,6 @@ pub(super) fn missing_feature(
     }
 }
 
-pub(super) fn deadline_of(request: &v1::ExecuteRequest, arrived: Instant) -> Instant {
-    arrived + CoreDuration::from_millis(deadline_ms(request.deadline_ms))
-}
-
 /// Validates a write and moves its operations into a request for its shard. `namespace` is the result of looking up the
 /// write's namespace. The write's deadline counts from `arrived`.
 pub(super) fn check(
@@ -140,15 +146,10 @@ pub(super) fn check(
     if consent.is_some() {
         node.check_consent(&namespace)?;
     }
-    if namespace.is_distribution()
-        && namespace.name == etcd::NAMESPACE
-        && request.resolves.is_none()
-    {
-        etcd::native_clients::check_whole_objects(&request.ops)?;
-    }
+    (node.check_write)(&namespace, request)?;
     let track_site = namespace.settings.primary_near_writers && !site.is_empty();
     let site = track_site.then(|| site.as_str().into());
-    let deadline = deadline_of(request, arrived);
+    let deadline = Deadline::after(arrived, request.deadline_ms).0;
     // Any process may retry a keyed write. So no caller can release its outcome, or know that an attempt is the first.
     let is_keyed = id.client.is_keyed();
     let floor = Sequence(if is_keyed { 0 } else { request.answered_upto });
@@ -165,6 +166,7 @@ pub(super) fn check(
             deadline,
             consent: None,
             site,
+            is_bulk: false,
         };
         // A function returns its output as an object without a key, so the response needs no keys.
         let keys = Vec::new();
@@ -192,7 +194,6 @@ pub(super) fn check(
         None => wire::to_content(ops, conditions, request.shard, shards, may_span),
     };
     let content = content.map_err(|failure| qualify_after_restore(&namespace, failure))?;
-    etcd::check_native_write(&namespace.name, &content.ops)?;
     let shard = namespace
         .shard(content.shard_index)
         .expect("the index is below the count");
@@ -224,6 +225,7 @@ pub(super) fn check(
             deadline,
             consent,
             site,
+            is_bulk: false,
         },
         claim: IdClaim {
             client: id.client,
@@ -265,7 +267,7 @@ pub(super) async fn admit(
     claim: &IdClaim,
     deadline: Instant,
 ) -> Result<(), Failure> {
-    let left = time_left(deadline, clock::now())?;
+    let left = Deadline(deadline).check(clock::now())?;
     let admitted = tokio::time::timeout(left, node.sessions.admit(claim, caller)).await;
     admitted.unwrap_or_else(|_| Err(deadline_passed()))
 }
@@ -288,118 +290,173 @@ pub(super) fn response(
     response
 }
 
-/// Runs the write on the local replica, or forwards it to the primary. If the write asks the node to wait, or its namespace is
-/// growing, it is retried until `is_caller_gone` returns true.
-pub(super) async fn run(
-    node: &Node,
-    caller: &Principal,
-    request: &mut v1::ExecuteRequest,
-    arrived: Instant,
-    trace: &Trace,
-    is_caller_gone: impl Fn() -> bool,
-) -> Result<v1::ExecuteResponse, Failure> {
-    let (is_requested, may_forward) = (waiting::is_requested(request), !request.refuse_forwarding);
-    let mut retries = None;
-    let failure = loop {
-        let failure = match attempt(node, caller, request, arrived, trace).await {
-            Ok(response) => return Ok(response),
-            Err(failure) => failure,
-        };
-        if retries.is_none()
-            && (is_requested || (may_forward && node.is_switching(&request.namespace)))
-        {
-            retries = Some(Retries::new(request, arrived));
-        }
-        let Some(retries) = &mut retries else {
-            break failure;
-        };
-        let waiting = retries.wait(node, caller, request, failure, &is_caller_gone);
-        if let Err(failure) = Box::pin(waiting).await {
-            break failure;
-        }
-    };
-    if let Some(span) = &trace.span {
-        span.fail(failure.reason.as_str());
-    }
-    Err(failure)
+/// Whether the caller wants this node to retry every failure. A keyed request id alone does not imply that.
+fn asks_to_wait(request: &v1::ExecuteRequest) -> bool {
+    !request.refuse_forwarding && (request.wait || !request.idempotency_key.is_empty())
 }
 
-/// Makes one attempt. Leaves `request` as it was, unless the write must not be forwarded.
-async fn attempt(
-    node: &Node,
-    caller: &Principal,
-    request: &mut v1::ExecuteRequest,
-    arrived: Instant,
-    trace: &Trace,
-) -> Result<v1::ExecuteResponse, Failure> {
-    let mut namespace = node.resolve_namespace(&request.namespace).await;
-    if let Some((feature, name)) = missing_feature(node, request) {
-        Box::pin(node.require_feature(feature, name)).await?;
-        namespace = node.namespace(&request.namespace);
+/// The last step for every error of a gRPC write. A proxy or another process may have sent an idempotency key before, and a
+/// caller that read "no" could write again with a new key.
+pub(super) fn conclude(request: &v1::ExecuteRequest, failure: Failure) -> Failure {
+    match asks_to_wait(request) && request_ids::is_keyed(request) {
+        true => failure.for_request(true),
+        false => failure,
     }
-    if let Ok(namespace) = &namespace {
-        if let Some(division) = prefix_deletion::divide(node, namespace, request) {
-            return attempt_all(node, caller, division, request, arrived, trace).await;
-        }
-        adapt_write(namespace, request)?;
-    }
-    let may_forward = !request.refuse_forwarding;
-    let (shard, deadline, mut step) = loop {
-        let refusal = {
-            let checked = match may_forward {
-                true => check(node, namespace, &mut request.clone(), arrived),
-                false => check(node, namespace, request, arrived),
-            };
-            match checked {
-                Ok(write) => break start(node, caller, write, may_forward, trace),
-                Err(failure) if lacks_transactions(request, &failure) => failure,
-                Err(failure) => return Err(failure),
-            }
+}
+
+/// Whether the write's response certainly has no objects.
+pub(super) fn has_small_response(request: &v1::ExecuteRequest) -> bool {
+    let is_get = |op: &v1::Op| matches!(op.kind, Some(v1::op::Kind::Get(_)));
+    request.call.is_none() && !request.ops.iter().any(is_get)
+}
+
+/// The facts that all attempts of a write share.
+#[derive(Clone, Copy)]
+pub(super) struct Write<'a> {
+    pub node: &'a Node,
+    pub caller: &'a Principal,
+    pub arrived: Instant,
+    pub trace: &'a Trace,
+    /// Whether the response certainly has no objects.
+    pub is_small: bool,
+}
+
+impl<'a> Write<'a> {
+    /// Runs the write on the local replica, or forwards it to the primary. No attempt begins after `is_caller_gone` is true.
+    pub async fn run(
+        self,
+        request: &mut v1::ExecuteRequest,
+        is_caller_gone: impl Fn() -> bool,
+    ) -> Result<v1::ExecuteResponse, Failure> {
+        let first = match self.attempt(request).await {
+            Ok(response) if self.is_small => return Ok(response),
+            first => first,
         };
-        namespace = Ok(Box::pin(node.require_transactions(&request.namespace, refusal)).await?);
-    };
-    let to = loop {
-        step = match step {
-            Step::Register(write) => {
-                match Box::pin(admit(node, caller, &write.claim, deadline)).await {
-                    Ok(()) => submit(node, *write, trace),
-                    Err(failure) => Step::Failed(failure),
+        let result = Box::pin(self.finish(request, first, is_caller_gone)).await;
+        if let (Err(failure), Some(span)) = (&result, &self.trace.span) {
+            span.fail(failure.reason.as_str());
+        }
+        result
+    }
+
+    /// Continues a write whose first attempt has failed, or may have a large response.
+    async fn finish(
+        self,
+        request: &v1::ExecuteRequest,
+        first: Result<v1::ExecuteResponse, Failure>,
+        is_caller_gone: impl Fn() -> bool,
+    ) -> Result<v1::ExecuteResponse, Failure> {
+        let retries = Retries {
+            node: self.node,
+            caller: self.caller,
+            is_write: true,
+            namespace: &request.namespace,
+            shard_count: 0,
+            patience: match (request.refuse_forwarding, asks_to_wait(request)) {
+                (true, _) => Patience::None,
+                (false, false) => Patience::ForOutcome,
+                (false, true) => Patience::ForPrimary,
+            },
+            deadline: Deadline::after(self.arrived, request.deadline_ms),
+        };
+        let attempt = |_: Earlier| {
+            let (mut request, is_gone) = (request.clone(), is_caller_gone());
+            async move {
+                if is_gone {
+                    return Err(Failure::no(Reason::NotAllowed, "the caller is gone"));
                 }
+                // The caller may have lost a permission during the wait.
+                self.caller.check(&request)?;
+                if let Some(call) = &mut request.call {
+                    call.first_attempt = false;
+                }
+                self.attempt(&mut request).await
             }
-            Step::Submitted(answer, keys) => match answer.await {
-                Ok(Ok(answer)) => return Ok(response(node, shard, answer, &keys)),
-                Ok(Err(failure)) => Step::Failed(failure),
-                Err(_) => Step::Failed(stopping()),
-            },
-            Step::Failed(failure) => match node.forward_target(shard, &failure) {
-                Some(primary) if may_forward => break primary,
-                _ => return Err(node.local_refusal(shard, failure, may_forward)),
-            },
-            Step::Forward(primary) => break primary,
         };
-    };
-    let forwarded = ForwardedWrite {
-        node,
-        caller,
-        to,
-        deadline,
-        while_primary_of: waiting::is_requested(request).then_some(shard),
-        trace,
-    };
-    forwarded.run(request).await
-}
+        retries.serve(first, attempt).await
+    }
 
-/// Makes one attempt at each part of a divided prefix deletion.
-fn attempt_all<'a>(
-    node: &'a Node,
-    caller: &'a Principal,
-    division: prefix_deletion::Division,
-    request: &'a v1::ExecuteRequest,
-    arrived: Instant,
-    trace: &'a Trace,
-) -> BoxFuture<'a, Result<v1::ExecuteResponse, Failure>> {
-    let run = move |mut call| async move { attempt(node, caller, &mut call, arrived, trace).await };
-    Box::pin(prefix_deletion::run_all(division, request, run))
+    /// Makes one attempt. Leaves `request` as it was, if another attempt may follow.
+    pub async fn attempt(
+        self,
+        request: &mut v1::ExecuteRequest,
+    ) -> Result<v1::ExecuteResponse, Failure> {
+        let Write {
+            node,
+            caller,
+            arrived,
+            trace,
+            ..
+        } = self;
+        let mut namespace = node.resolve_namespace(&request.namespace).await;
+        if let Some((feature, name)) = missing_feature(node, request) {
+            Box::pin(node.require_feature(feature, name)).await?;
+            namespace = node.namespace(&request.namespace);
+        }
+        if let Ok(namespace) = &namespace {
+            if let Some(division) = prefix_deletion::divide(node, namespace, request) {
+                return self.attempt_all(division, request).await;
+            }
+            adapt_write(namespace, request)?;
+        }
+        let deadline = Deadline::after(arrived, request.deadline_ms);
+        let may_forward = !request.refuse_forwarding;
+        let (shard, mut step) = loop {
+            let refusal = {
+                let checked = match may_forward || !self.is_small {
+                    true => check(node, namespace, &mut request.clone(), arrived),
+                    false => check(node, namespace, request, arrived),
+                };
+                match checked {
+                    Ok(mut write) => {
+                        write.mark_bulk(caller);
+                        break (write.shard, start(node, caller, write, may_forward, trace)?);
+                    }
+                    Err(failure) if lacks_transactions(request, &failure) => failure,
+                    Err(failure) => return Err(failure),
+                }
+            };
+            namespace = Ok(Box::pin(node.require_transactions(&request.namespace, refusal)).await?);
+        };
+        let to = loop {
+            step = match step {
+                Step::Register(write) => {
+                    match Box::pin(admit(node, caller, &write.claim, deadline.0)).await {
+                        Ok(()) => submit(node, *write, trace),
+                        Err(failure) => Step::Failed(failure),
+                    }
+                }
+                Step::Submitted(answer, keys) => match answer.await {
+                    Ok(Ok(answer)) => return Ok(response(node, shard, answer, &keys)),
+                    Ok(Err(failure)) => Step::Failed(failure),
+                    Err(_) => Step::Failed(stopping()),
+                },
+                Step::Failed(failure) => match node.forward_target(shard, &failure) {
+                    Some(primary) if may_forward => break primary,
+                    _ => return Err(node.local_refusal(shard, failure, may_forward)),
+                },
+                Step::Forward(primary) => break primary,
+            };
+        };
+        let shards = [shard];
+        let mut forward = node.forward(caller, to, &shards, deadline);
+        // A function call depends on the node that has built it.
+        forward.relay.take_if(|_| request.call.is_some());
+        forward.write(request, self.is_small, trace).await
+    }
+
+    /// Makes one attempt at each part of a divided prefix deletion.
+    fn attempt_all<'b>(
+        self,
+        division: prefix_deletion::Division,
+        request: &'b v1::ExecuteRequest,
+    ) -> BoxFuture<'b, Result<v1::ExecuteResponse, Failure>>
+    where
+        'a: 'b,
+    {
+        let run = move |mut call| async move { self.attempt(&mut call).await };
+        Box::pin(prefix_deletion::run_all(division, request, run))
+    }
 }
 
 /// The next step of an attempt.
@@ -415,30 +472,26 @@ enum Step {
     Forward(NodeId),
 }
 
-/// Returns the write's shard, its deadline and its first step.
+/// Returns the first step of an attempt.
 fn start(
     node: &Node,
     caller: &Principal,
     write: CheckedWrite,
     may_forward: bool,
     trace: &Trace,
-) -> (ShardId, Instant, Step) {
-    let (shard, deadline) = (write.shard, write.write.deadline);
+) -> Result<Step, Failure> {
     // The deadline is not checked here. The replica checks it, after looking for an earlier outcome of this request.
-    let step = match (
-        node.sessions.check_cached(&write.claim, caller),
-        write.primary,
-    ) {
+    let known = node.sessions.check_cached(&write.claim, caller);
+    Ok(match (known, write.primary) {
         (Some(Err(failure)), _) => Step::Failed(failure),
-        (Some(Ok(())), Some(primary)) if may_forward => match admit_forwarded(&write.write) {
-            Ok(()) => Step::Forward(primary),
-            Err(failure) => Step::Failed(failure),
-        },
+        (Some(Ok(())), Some(primary)) if may_forward => {
+            admit_forwarded(&write.write)?;
+            Step::Forward(primary)
+        }
         (Some(Ok(())), _) => submit(node, write, trace),
         // This is not left to the primary, which in an earlier release reports every failed registration as not applied.
         (None, _) => Step::Register(Box::new(write)),
-    };
-    (shard, deadline, step)
+    })
 }
 
 fn submit(node: &Node, write: CheckedWrite, trace: &Trace) -> Step {
@@ -447,21 +500,6 @@ fn submit(node: &Node, write: CheckedWrite, trace: &Trace) -> Step {
     let responder = Responder::Unary(reply).traced(trace.span.clone());
     node.host.write(write.shard, write.write, responder);
     Step::Submitted(response, write.keys)
-}
-
-/// Returns the time until the deadline. Fails if the deadline has passed, so that the attempt does not start.
-pub(super) fn time_left(deadline: Instant, now: Instant) -> Result<Duration, Failure> {
-    match deadline.since(now) {
-        CoreDuration::ZERO => Err(deadline_passed()),
-        left => Ok(Duration::from_micros(left.0)),
-    }
-}
-
-fn deadline_passed() -> Failure {
-    Failure::no(
-        Reason::DeadlinePassed,
-        "the request's deadline passed before this attempt could begin, so the attempt did not run",
-    )
 }
 
 /// The failure for a shutdown. The outcome is unknown, because the write may have reached the shard's mailbox.

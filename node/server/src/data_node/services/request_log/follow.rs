@@ -13,7 +13,7 @@ use prost::Message;
 use understudy_proto::failure::Failure;
 use understudy_proto::v1::follow_request::View;
 use understudy_proto::{ClientId, v1};
-use understudy_runtime::memory::backlog::Reader;
+use understudy_runtime::memory::pool::Use;
 use understudy_wire as wire;
 use understudy_wire::log_record::log_record;
 
@@ -98,7 +98,7 @@ pub(super) async fn follow(
     let mut reported = reader.last();
     loop {
         let scanned = reader.last();
-        let Some(turn) = out.turn(Reader::Stream).await else {
+        let Some(turn) = out.turn(Use::Stream).await else {
             return Ok(());
         };
         let records = reader.next().await?;

@@ -17,16 +17,20 @@ pub(super) use records::{LogCursor, with_acked_end};
 pub(super) use scout::add_waiter;
 
 use crate::data_node::node::{
-    Node, check_shard_count, no_such_shard, request_log_client, stream_not_opened, without_redirect,
+    Node, check_shard_count, no_such_shard, not_applied, primary_replaced, request_log_client,
+    stream_not_opened, without_redirect,
 };
 use follow::{Filter, follow};
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt, TryFutureExt};
 use records::RecordReader;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
 use tonic::{Request, Response, Status};
 use understudy_proto::failure::Reason;
 use understudy_proto::v1::request_log_server::RequestLog;
+use understudy_proto::{NodeId, ShardId};
 use understudy_proto::{Version, v1};
 use understudy_runtime::access::principal_of;
 use understudy_wire as wire;
@@ -39,6 +43,9 @@ const HOPS_MAX: u32 = 3;
 fn hops_of<T>(request: &Request<T>) -> Option<u32> {
     request.metadata().get(HOPS)?.to_str().ok()?.parse().ok()
 }
+
+/// The time in which a former primary that still runs sends the exact reason for the end of a stream.
+const FORMER_PRIMARY_WAIT: Duration = Duration::from_secs(1);
 
 /// The service on a node's public port.
 #[derive(Clone, Debug)]
@@ -85,7 +92,7 @@ impl RequestLog for RequestLogServer {
         .await
         {
             Ok(reader) => {
-                let (out, stream) = crate::client_queue::ClientQueue::open();
+                let (out, stream) = crate::client_queue::ClientQueue::open(caller.memory());
                 let node = self.node.clone();
                 tokio::spawn(async move {
                     let following = async {
@@ -111,16 +118,18 @@ impl RequestLog for RequestLogServer {
                 request.metadata_mut().insert(HOPS, (hops + 1).into());
                 let dedicated = self.node.channels.dedicated();
                 let channel = self.node.own_channel(&dedicated, primary)?;
-                let stream = request_log_client(channel)
-                    .follow(request)
-                    .await
-                    .map_err(stream_not_opened)?
-                    .into_inner();
+                let (node, mut client) = (self.node.clone(), request_log_client(channel));
+                let opening = client.follow(request).map_err(stream_not_opened);
+                let opened = node.while_primary(primary, &[shard], opening).await;
+                let stream = opened.map_err(not_applied)?.into_inner();
                 // The closure owns `dedicated`, so that the connection counts as in use for as long as the stream
                 // lives.
-                Ok(Response::new(Box::pin(stream.inspect(move |_| {
+                let stream = stream.inspect(move |_| {
                     let _keep_alive = &dedicated;
-                }))))
+                });
+                Ok(Response::new(end_when_replaced(
+                    node, primary, shard, stream,
+                )))
             }
             Err(failure) => Err(growth::explain_start(&namespace, after, failure).into()),
         }
@@ -163,6 +172,27 @@ impl RequestLog for RequestLogServer {
             conflicts::get(&self.node, &caller, request.into_inner()).await?,
         ))
     }
+}
+
+/// Ends a forwarded stream with an error if its primary was replaced, and has not ended the stream itself soon after.
+fn end_when_replaced(
+    node: Arc<Node>,
+    primary: NodeId,
+    shard: ShardId,
+    stream: impl futures::Stream<Item = Result<v1::FollowResponse, Status>> + Send + 'static,
+) -> FollowOut {
+    let replaced = async move {
+        node.until_replaced(primary, &[shard]).await;
+        tokio::time::sleep(FORMER_PRIMARY_WAIT).await;
+    };
+    let (mut stream, mut replaced) = (stream.boxed(), replaced.boxed().fuse());
+    Box::pin(futures::stream::poll_fn(move |context| {
+        match stream.poll_next_unpin(context) {
+            Poll::Pending => (replaced.poll_unpin(context))
+                .map(|()| Some(Err(not_applied(primary_replaced()).into()))),
+            ready => ready,
+        }
+    }))
 }
 
 pub(crate) fn size_of_records(records: &[understudy_protocol::record::EncodedRecord]) -> usize {

@@ -528,6 +528,7 @@ async fn fence_shard(
     // The fence is written even for an unregistered client, whose request could run after its registration.
     let responder = Responder::Unary(reply);
     let write = ClientWrite {
+        is_bulk: false,
         request: fence(id),
         copies: 0,
         deadline,

@@ -61,9 +61,17 @@ impl LogCursor {
 
     /// Returns the next durable records, or none if the cursor is at the end.
     pub async fn next(&mut self) -> Result<Vec<EncodedRecord>, Failure> {
+        self.next_as(|records| records).await
+    }
+
+    /// Like `next`, and converts the records on the thread that reads them, where large ones delay no other task.
+    pub async fn next_as<T: Send + 'static>(
+        &mut self,
+        convert: impl FnOnce(Vec<EncodedRecord>) -> T + Clone + Send + 'static,
+    ) -> Result<T, Failure> {
         let mut view = self.checked_view().await?;
         while self.version < view.durable.version {
-            if let Some(records) = self.read(&view).await? {
+            if let Some(records) = self.read(&view, convert.clone()).await? {
                 return Ok(records);
             }
             // The log was trimmed, or replaced by a snapshot, between the check and the read.
@@ -74,7 +82,7 @@ impl LogCursor {
             }
             view = newer;
         }
-        Ok(Vec::new())
+        Ok(convert(Vec::new()))
     }
 
     /// Returns the current view of the log. Fails if the last returned record was orphaned, or if the next one is no
@@ -92,26 +100,27 @@ impl LogCursor {
     }
 
     /// Reads the next durable records. Returns `None` if the store does not have them.
-    async fn read(&mut self, view: &LogView) -> Result<Option<Vec<EncodedRecord>>, Failure> {
-        let generation = view.generation;
+    async fn read<T: Send + 'static>(
+        &mut self,
+        view: &LogView,
+        convert: impl FnOnce(Vec<EncodedRecord>) -> T + Send + 'static,
+    ) -> Result<Option<T>, Failure> {
+        let (generation, durable) = (view.generation, view.durable);
         let (shard, from) = (self.shard, self.version.next());
-        let records = self
-            .node
-            .read_store(move |database| database.records(shard, generation, from, MESSAGE_BYTES))
-            .await?;
-        let mut records = match records {
-            Ok(records) => records,
-            Err(error) => return Err(self.on_unreadable(&error).await),
-        };
-        records.retain(|record| record.position <= view.durable);
-        if records.first().map(|first| first.position.version) != Some(from) {
-            return Ok(None);
+        let read = self.node.read_store(move |database| {
+            let mut records = database.records(shard, generation, from, MESSAGE_BYTES)?;
+            records.retain(|record| record.position <= durable);
+            let last = records.last().map(|last| last.position);
+            let last = last.filter(|_| records[0].position.version == from);
+            Ok(last.map(|last| (last, convert(records))))
+        });
+        match read.await? {
+            Ok(read) => Ok(read.map(|(last, records)| {
+                (self.version, self.last) = (last.version, Some(last));
+                records
+            })),
+            Err(error) => Err(self.on_unreadable(&error).await),
         }
-        if let Some(last) = records.last() {
-            self.version = last.position.version;
-            self.last = Some(last.position);
-        }
-        Ok(Some(records))
     }
 
     /// Reports corruption to the replica, so that a healthy one takes over. A damaged replica is primary only if there is none.

@@ -2,6 +2,8 @@
 //!
 //! Loading proceeds in short steps, each of which leaves the index valid. Other reads run between the steps, and a read
 //! that its client cancels leaves its progress to the retry.
+//!
+//! The scanned keys are a cache. A read goes through its range in pieces, and a full index forgets the pieces that are done.
 
 use super::Indexed;
 use crate::data_node::etcd::kv::KvService;
@@ -27,85 +29,112 @@ const STEP_REVISIONS: i64 = 2_048;
 /// Steps wait for the primary. Without one, the reads in line would otherwise time out one after the other.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The keys and revisions that a read needs in the index.
-#[derive(Clone, Copy)]
-struct Needs<'a> {
-    keys: &'a Keys,
+/// A read's way through its range.
+pub struct Pieces {
+    start: Bytes,
+    /// The first key of the next piece.
+    next: Bytes,
+    end: Bytes,
+    /// The read needs all revisions from this one to `committed`.
     revision: i64,
-    committed: LogPosition,
+    pub committed: LogPosition,
 }
 
 enum Step {
     Newer,
     Older,
-    Scan(Bytes, Bytes),
+    Scan(Bytes),
+    /// The next piece is loaded up to this key.
+    Read(Bytes),
 }
 
-impl Needs<'_> {
-    fn next_step(&self, index: &Indexed) -> Option<Step> {
-        if index.position < self.committed {
-            return Some(Step::Newer);
+impl Pieces {
+    pub fn of(keys: &Keys, revision: i64, committed: LogPosition) -> Pieces {
+        let (start, end) = keys.bounds();
+        Pieces {
+            next: start.clone(),
+            start,
+            end,
+            revision,
+            committed,
         }
-        if index.keys.oldest() > self.revision {
-            return Some(Step::Older);
+    }
+
+    pub fn is_done(&self) -> bool {
+        self.next >= self.end
+    }
+
+    fn next_step(&self, index: &Indexed) -> Step {
+        let rest = Keys::Range(self.next.clone(), self.end.clone());
+        match index.keys.first_gap(&rest) {
+            _ if index.position < self.committed => Step::Newer,
+            _ if index.keys.oldest() > self.revision => Step::Older,
+            Some((from, to)) if from == self.next => Step::Scan(to),
+            Some((from, _)) => Step::Read(from),
+            None => Step::Read(self.end.clone()),
         }
-        let (from, to) = index.keys.first_gap(self.keys)?;
-        Some(Step::Scan(from, to))
     }
 }
 
 impl KvService {
-    /// Calls `read` with an index that has `keys` at all revisions from `revision` to `committed`.
-    pub(in crate::data_node::etcd::kv) async fn with_index<T>(
+    /// Calls `read` with the next piece, and with an index that has it. An empty range has one piece.
+    pub(in crate::data_node::etcd::kv) async fn read_piece<T>(
         &self,
-        keys: &Keys,
-        revision: i64,
-        committed: LogPosition,
-        read: impl FnOnce(&Indexed) -> T,
+        pieces: &mut Pieces,
+        read: impl FnOnce(&Indexed, &Keys) -> T,
     ) -> Result<T, Status> {
-        let needs = Needs {
-            keys,
-            revision,
-            committed,
-        };
         let mut has_overflowed = false;
         loop {
             if let Some(index) = &*acquire(self.index.state.read()).await? {
                 *index.used_at.lock() = Instant::now();
-                if index.shard == self.shard.shard_id() && needs.next_step(index).is_none() {
-                    return Ok(read(index));
+                if index.shard == self.shard.shard_id()
+                    && let Step::Read(end) = pieces.next_step(index)
+                {
+                    let start = std::mem::replace(&mut pieces.next, end.clone());
+                    pieces.committed = index.position;
+                    return Ok(read(index, &Keys::Range(start, end)));
                 }
             }
             let mut state = acquire(self.index.state.write()).await?;
-            let loaded = self.load_step(&mut state, needs).await;
+            let loaded = self.load_step(&mut state, pieces).await;
             loaded.map_err(failed)?;
-            // An empty index may have room, because it loads only the keys of this read.
+            // An empty index may have room, because it loads only the changes that this read needs.
             let limit = self.index.bytes_max;
             if state.take_if(|index| index.keys.bytes() > limit).is_some()
                 && std::mem::replace(&mut has_overflowed, true)
             {
                 return Err(Status::resource_exhausted(format!(
-                    "the index of this range needs more than {limit} bytes of memory; read a smaller range, or raise the node's memory limit"
+                    "the keys that have changed since this revision need more than {limit} bytes of memory; read a newer revision, or raise the node's memory limit"
                 )));
             }
         }
     }
 
-    async fn load_step(
-        &self,
-        state: &mut Option<Indexed>,
-        needs: Needs<'_>,
-    ) -> Result<(), Failure> {
+    /// Makes room in a nearly full index. The ranges of other reads stay, unless they fill half of it.
+    fn make_room(&self, index: &mut KeyIndex, pieces: &Pieces) {
+        let limit = self.index.bytes_max;
+        if index.bytes() > limit / 8 * 7 {
+            if pieces.start < pieces.next {
+                index.unload(&pieces.start, &pieces.next);
+            }
+            if index.bytes() > limit / 2 {
+                index.unload(&Bytes::new(), &Bytes::from_static(&[u8::MAX; 2]));
+            }
+        }
+    }
+
+    async fn load_step(&self, state: &mut Option<Indexed>, needs: &Pieces) -> Result<(), Failure> {
         let is_current = |it: &&mut Indexed| it.shard == self.shard.shard_id();
         let Some(index) = state.as_mut().filter(is_current) else {
             *state = Some(self.new_index().await?);
             return Ok(());
         };
+        self.make_room(&mut index.keys, needs);
         let is_valid = match needs.next_step(index) {
-            None => true,
-            Some(Step::Newer) => self.load_newer(index, needs.committed).await?,
-            Some(Step::Older) => return self.load_older(index, needs.revision).await,
-            Some(Step::Scan(from, to)) => self.load_keys(index, &from, &to).await?,
+            Step::Read(_) => true,
+            Step::Newer => self.load_newer(index, needs.committed).await?,
+            Step::Older => return self.load_older(index, needs.revision).await,
+            Step::Scan(to) => self.load_keys(index, &needs.next, &to).await?,
         };
         if !is_valid {
             *state = None;
@@ -126,7 +155,7 @@ impl KvService {
             shard,
             position: now.position,
             used_at: Mutex::new(Instant::now()),
-            remainders: Mutex::default(),
+            remainders: Default::default(),
         })
     }
 

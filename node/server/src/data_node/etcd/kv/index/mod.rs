@@ -7,11 +7,13 @@ mod load;
 mod upkeep;
 mod values;
 
+pub use load::Pieces;
 pub use upkeep::run;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use tokio::sync::RwLock;
 use tokio::time::Instant;
 use tonic::Status;
@@ -43,8 +45,11 @@ pub struct Indexed {
     /// The last record that was added.
     pub position: LogPosition,
     used_at: Mutex<Instant>,
-    remainders: Mutex<VecDeque<Remainder>>,
+    pub remainders: Arc<Remainders>,
 }
+
+#[derive(Debug, Default)]
+pub struct Remainders(Mutex<VecDeque<Remainder>>);
 
 /// The number of keys that a paged list has left.
 #[derive(Debug)]
@@ -87,10 +92,10 @@ impl SharedIndex {
     }
 }
 
-impl Indexed {
+impl Remainders {
     /// Returns the number of keys, if the range is the rest of a list.
-    pub fn take_remainder(&self, keys: &Keys, revision: i64) -> Option<usize> {
-        let mut all = self.remainders.lock();
+    pub fn take(&self, keys: &Keys, revision: i64) -> Option<usize> {
+        let mut all = self.0.lock();
         let at = all
             .iter()
             .position(|it| it.revision == revision && it.keys == *keys)?;
@@ -98,10 +103,10 @@ impl Indexed {
     }
 
     /// Remembers that `count` keys of the range follow the key `last`.
-    pub fn keep_remainder(&self, keys: &Keys, last: &Bytes, revision: i64, count: usize) {
+    pub fn keep(&self, keys: &Keys, last: &Bytes, revision: i64, count: usize) {
         let end = Bytes::copy_from_slice(&keys.bounds().1);
         let keys = Keys::Range([&last[..], &[0]].concat().into(), end);
-        let mut all = self.remainders.lock();
+        let mut all = self.0.lock();
         all.push_front(Remainder {
             keys,
             revision,

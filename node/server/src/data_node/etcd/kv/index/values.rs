@@ -3,7 +3,7 @@
 //! A value is in the store until a write replaces it, and from then on in that write's record. An object from the store is
 //! therefore used only if it has the expected revision.
 
-use super::load::LOG_PAGE_BYTES;
+use super::load::{LOG_PAGE_BYTES, Pieces};
 use crate::data_node::etcd::object::{before_and_after, revision_of, side_of};
 use crate::data_node::etcd::status::failed;
 use crate::data_node::etcd::{NAMESPACE, kv::KvService};
@@ -30,11 +30,10 @@ struct Slot {
 }
 
 impl KvService {
-    /// Returns the entries of `hits`, which were selected from `keys` in `view`.
+    /// Returns the entries of `hits`, which were selected in `view`.
     pub(in crate::data_node::etcd::kv) async fn fetch_values(
         &self,
         hits: Vec<Hit>,
-        keys: &Keys,
         view: &View,
         mut committed: LogPosition,
     ) -> Result<Vec<(Bytes, Entry)>, Status> {
@@ -44,13 +43,16 @@ impl KvService {
         let changed = self.fetch_from_primary(&mut slots, &mut committed).await;
         let changed = changed.map_err(failed)?;
         if !changed.is_empty() {
-            let locate = self.with_index(keys, view.revision, committed, |index| {
+            // Only the changes are needed.
+            let no_keys = Keys::Range(Bytes::new(), Bytes::new());
+            let mut pieces = Pieces::of(&no_keys, view.revision, committed);
+            let locate = self.read_piece(&mut pieces, |index, _| {
                 for Slot { hit, .. } in changed {
                     hit.replaced_at = index.keys.replaced_at(&hit.key, view);
                 }
-                index.position
             });
-            committed = locate.await?;
+            locate.await?;
+            committed = pieces.committed;
         }
         let fetched = self.fetch_from_log(&mut slots, committed).await;
         fetched.map_err(failed)?;
@@ -102,8 +104,7 @@ impl KvService {
                 keys: keys_of(&batch),
                 ..v1::ReadRequest::default()
             };
-            let read = || self.shard.objects.read_for(&identity, request.clone());
-            let response = self.shard.retry_read(read).await?;
+            let response = self.shard.objects.read_for(&identity, request).await?;
             *committed = wire::to_log_position(response.token).max(*committed);
             for (slot, found) in batch.into_iter().zip(response.objects) {
                 let state = found.object.as_ref().and_then(side_of);

@@ -31,7 +31,7 @@ pub(super) async fn read(
     shards: &[Shard],
     query: v1::ScanRequest,
 ) -> Result<(v1::ScanResponse, Vec<Shard>), Failure> {
-    let (node, until) = (scan.node, Instant::now() + scan.timeout());
+    let (node, until) = (scan.node, Instant::now() + scan.deadline.left());
     let mut selection = Selection {
         scan,
         readable: Vec::from_iter(shards.iter().map(|shard| (*shard, LogPosition::ZERO))),
@@ -88,8 +88,8 @@ impl Selection<'_> {
         let mut waits = Vec::with_capacity(self.readable.len());
         for &((index, shard), _) in &self.readable {
             let wait = match self.has_other_primary(shard) {
-                true => scan.timeout() / LOCAL_WAIT_DIVISOR,
-                false => scan.timeout(),
+                true => scan.deadline.left() / LOCAL_WAIT_DIVISOR,
+                false => scan.deadline.left(),
             };
             let mode = scan.level.read_mode(&scan.request, index, keys, wait);
             waits.push(range::wait_until_fresh(scan.node, shard, mode));

@@ -3,22 +3,23 @@
 use crate::data_node::node::Node;
 use crate::data_node::services::objects::{read, write};
 use crate::framing::HEADER_LEN;
-use crate::shard::responder::StreamReplyKind;
+use crate::shard::responder::{StreamReplyKind, needs_own_call};
 use crate::shard::{StreamReply, StreamSink};
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::HeaderMap;
 use bytes::{Bytes, BytesMut};
 use http_body::{Body, Frame};
 use prost::Message;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
-use tonic::Status;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
 use understudy_proto::v1;
 use understudy_proto::v1::stream_answer::Kind as ResponseKind;
+use understudy_runtime::memory::pool::LARGE_BYTES;
 use understudy_wire as wire;
 use understudy_wire::stream::{DIRECT_BYTES_MAX, Origin, encode_executed, encode_read};
 
@@ -34,6 +35,12 @@ const BUFFER_BYTES_KEPT: usize = 4 * 1024;
 const SHARED_BYTES: usize = 1024;
 /// The maximum capacity of a queue of replies that is kept while the queue is empty.
 const REPLIES_KEPT: usize = 16;
+/// A link is congested if its queue has not been empty for this long. It then carries only small responses to reads, so that
+/// one client's reads do not delay all others.
+const CONGESTED_AFTER: Duration = Duration::from_millis(50);
+const CONGESTED_BYTES_MAX: usize = 512;
+/// The target size of a link's message, after each of which the link can notice a congestion.
+const LINK_MESSAGE_BYTES: usize = 64 * 1024;
 
 /// The response body, which the connection polls until the client disconnects or has the last response.
 pub(super) struct Outgoing {
@@ -43,25 +50,20 @@ pub(super) struct Outgoing {
     /// Replies that were taken from the sink and are not in a message yet.
     pending: VecDeque<StreamReply>,
     builder: MessageBuilder,
-    /// Whether another node reads the stream. That node counts the requests in its metrics.
-    is_link: bool,
+    /// The time of a link's first large message since its queue was last empty.
+    busy_since: Option<Instant>,
     has_ended: bool,
 }
 
 impl Outgoing {
-    pub fn new(
-        node: Arc<Node>,
-        sink: Arc<StreamSink>,
-        permits: Arc<Semaphore>,
-        is_link: bool,
-    ) -> Outgoing {
+    pub fn new(node: Arc<Node>, sink: Arc<StreamSink>, permits: Arc<Semaphore>) -> Outgoing {
         Outgoing {
             node,
             sink,
             permits,
             pending: VecDeque::new(),
             builder: MessageBuilder::new(),
-            is_link,
+            busy_since: None,
             has_ended: false,
         }
     }
@@ -83,19 +85,23 @@ impl Outgoing {
     /// Encodes as many pending replies as fit into one message, and returns their permits.
     #[inline(never)]
     fn next_message(&mut self) -> Bytes {
+        let is_congested = (self.busy_since).is_some_and(|it| it.elapsed() > CONGESTED_AFTER);
+        let (message_bytes, read_bytes_max) = match (self.sink.is_link, is_congested) {
+            (false, _) => (RESPONSES_BYTES, usize::MAX),
+            (true, false) => (LINK_MESSAGE_BYTES, DIRECT_BYTES_MAX),
+            (true, true) => (LINK_MESSAGE_BYTES, CONGESTED_BYTES_MAX),
+        };
         self.builder.begin();
-        while !self.builder.is_full()
+        while !self.builder.is_full(message_bytes)
             && let Some(reply) = self.pending.front()
         {
-            if self.builder.add_directly(&self.node, reply) {
+            let is_read = matches!(reply.kind, StreamReplyKind::Read(_));
+            if !(is_congested && is_read) && self.builder.add_directly(&self.node, reply) {
                 self.pending.pop_front();
             } else if let Some(reply) = self.pending.pop_front() {
-                let is_read = matches!(reply.kind, StreamReplyKind::Read(_));
                 let mut response = to_stream_answer(&self.node, reply);
-                if self.is_link && is_read && response.encoded_len() > DIRECT_BYTES_MAX {
-                    let why =
-                        "the response is too large for a shared stream; read in a call of its own";
-                    response.kind = Some(failed(Failure::no(Reason::TooLarge, why)));
+                if is_read && response.encoded_len() > read_bytes_max {
+                    response.kind = Some(failed(needs_own_call(response.encoded_len())));
                 }
                 self.builder.add(response);
             }
@@ -105,17 +111,20 @@ impl Outgoing {
         }
         let (message, count) = self.builder.finish();
         self.permits.add_permits(count);
-        if let Some(call) = &self.sink.call {
+        if let Some(call) = self.sink.call() {
             call.on_answered(count);
+        }
+        if self.sink.is_link && message.len() >= LARGE_BYTES {
+            self.busy_since.get_or_insert_with(Instant::now);
         }
         message
     }
 
-    /// Returns the trailers with the status OK, or `None` if they were returned before.
+    /// Returns the trailers with the final status, or `None` if they were returned before.
     #[cold]
     fn end(&mut self) -> Option<Frame<Bytes>> {
         let mut trailers = HeaderMap::new();
-        trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
+        self.sink.status()?.add_header(&mut trailers).ok()?;
         let had_ended = std::mem::replace(&mut self.has_ended, true);
         (!had_ended).then(|| Frame::trailers(trailers))
     }
@@ -132,10 +141,15 @@ impl Body for Outgoing {
         let this = self.get_mut();
         let is_idle = this.pending.is_empty() && this.builder.carried_over.is_none();
         if is_idle {
-            if !ready!(this.sink.poll_take(cx, &mut this.pending)) {
+            let Poll::Ready(has_replies) = this.sink.poll_take(cx, &mut this.pending) else {
+                this.busy_since = None;
+                return Poll::Pending;
+            };
+            if !has_replies {
                 return Poll::Ready(this.end().map(Ok));
             }
-            if !this.is_link {
+            // The node that reads a link counts its requests.
+            if !this.sink.is_link {
                 this.record_pending();
             }
         }
@@ -184,8 +198,8 @@ impl MessageBuilder {
         }
     }
 
-    fn is_full(&self) -> bool {
-        self.carried_over.is_some() || self.buffer.len() >= RESPONSES_BYTES
+    fn is_full(&self, bytes: usize) -> bool {
+        self.carried_over.is_some() || self.buffer.len() >= bytes
     }
 
     /// Adds a common, small reply without converting it to the generated types. Returns false for any other reply.
@@ -292,7 +306,7 @@ mod tests {
         let mut builder = MessageBuilder::new();
         let message = || {
             builder.begin();
-            while !builder.is_full()
+            while !builder.is_full(RESPONSES_BYTES)
                 && let Some(answer) = responses.next()
             {
                 builder.add(answer);

@@ -7,9 +7,7 @@ use super::change::change_of;
 use super::{OUTDATED_KEY, PROGRESS_EVERY, RETRY_DELAY, Watch, client_gone, is_gap, remote};
 use crate::data_node::node::store_failure;
 use crate::data_node::services::objects::shard_list::Shard;
-use crate::data_node::services::request_log::{
-    LogCursor, add_waiter, size_of_records, with_acked_end,
-};
+use crate::data_node::services::request_log::{LogCursor, add_waiter, with_acked_end};
 use crate::data_node::watch_readers::{Scout, Waiter};
 use prost::Message;
 use rand::seq::SliceRandom;
@@ -19,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{LogPosition, ShardId};
 use understudy_protocol::shard::ReadLevel;
-use understudy_runtime::memory::backlog::Reader;
+use understudy_runtime::memory::pool::Use;
 use understudy_wire as wire;
 use understudy_wire::log_record::log_record;
 
@@ -159,30 +157,56 @@ impl LocalShards<'_> {
         self.watch.out.advance(positions).await;
     }
 
-    /// Sends the changes of the shard's next batch of records.
-    async fn read(&mut self, (index, id): Shard, mut at: LogPosition) -> Result<(), Failure> {
+    /// Sends the changes of the shard's next batch of records. A watch whose changes are small never waits for other streams.
+    async fn read(&mut self, shard: Shard, at: LogPosition) -> Result<(), Failure> {
+        if !self.try_read(shard, at, Use::Reading).await? {
+            self.try_read(shard, at, Use::Stream).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns false if the client has no room for the changes. With `Use::Stream`, it first waits for room.
+    async fn try_read(
+        &mut self,
+        (index, id): Shard,
+        mut at: LogPosition,
+        purpose: Use,
+    ) -> Result<bool, Failure> {
         let (watch, out) = (self.watch, &self.watch.out);
-        let turn = out
-            .queue
-            .turn(Reader::Stream)
-            .await
-            .ok_or_else(client_gone)?;
+        let turn = out.queue.turn(purpose).await.ok_or_else(client_gone)?;
         let mut cursor = LogCursor::after(watch.node.clone(), id, at);
-        let records = cursor.next().await?;
-        let (bytes, mut changes, mut result) = (size_of_records(&records), Vec::new(), Ok(()));
-        for encoded in records {
-            let record = log_record(&encoded).map_err(|error| store_failure(&error))?;
-            if let Some(change) = change_of(index, record, &watch.prefix) {
+        let prefix = watch.prefix.clone();
+        let read = cursor.next_as(move |records| {
+            let decoded = records.iter().map(|encoded| {
+                let change = change_of(index, log_record(encoded)?, &prefix);
+                // A change refers to the memory of its whole record.
+                let bytes = change.as_ref().map_or(0, |_| encoded.bytes.len());
+                Ok((encoded.position, bytes, change))
+            });
+            decoded.collect::<Result<Vec<_>, _>>()
+        });
+        let (mut bytes, mut changes, mut result) = (0, Vec::new(), Ok(()));
+        for (position, record_bytes, change) in read.await?.map_err(|it| store_failure(&it))? {
+            if let Some(change) = change {
                 result = remote::check_size(index, change.encoded_len(), watch.change_bytes_max);
                 if result.is_err() {
                     break;
                 }
                 changes.push(change);
             }
-            at = encoded.position;
+            (at, bytes) = (position, bytes + record_bytes);
+        }
+        if purpose != Use::Stream
+            && !out
+                .queue
+                .has_room(changes.iter().map(Message::encoded_len).sum())
+        {
+            return Ok(false);
         }
         out.send_changes(Some(turn), bytes, changes).await;
         out.advance(vec![(index, at)]).await;
-        result.map(|()| self.resume((index, id), at, cursor.is_at_end()))
+        result?;
+        self.resume((index, id), at, cursor.is_at_end());
+        Ok(true)
     }
 }

@@ -3,8 +3,8 @@
 //! That node relays the shards on one `Watch` stream. Until the cluster's feature level allows this, each shard has its
 //! own `RequestLog.Follow` stream.
 //!
-//! A stream buffers a whole message before the backlog can count it. So a node with a memory limit streams only small
-//! changes. A large one ends the stream, and is fetched with a call for which the backlog has room.
+//! A stream buffers a whole message before the pool can count it. So a node with a memory limit streams only small
+//! changes. A large one ends the stream, and is fetched with a call for which the pool has room.
 
 use super::change::change_of;
 use super::{OUTDATED_KEY, RETRY_DELAY, Watch, client_gone, is_gap};
@@ -24,7 +24,7 @@ use understudy_proto::v1::watch_response::Kind;
 use understudy_proto::{NodeId, v1};
 use understudy_protocol::tables::NodeState;
 use understudy_runtime::identity::Channel;
-use understudy_runtime::memory::backlog::{BACKLOG, Reader};
+use understudy_runtime::memory::pool::Use;
 use understudy_wire as wire;
 
 /// The largest change that a node with a memory limit receives on a stream.
@@ -120,7 +120,7 @@ impl Remote<'_> {
         });
         shard_list::attach(&mut request, shards);
         // Even without a memory limit, a change must fit into a message.
-        let bytes_max = match BACKLOG.is_limited() {
+        let bytes_max = match self.watch.node.has_memory_limit {
             true => STREAMED_BYTES_MAX as usize,
             false => INTERNAL_MESSAGE_BYTES_MAX / 2,
         };
@@ -175,7 +175,7 @@ impl Remote<'_> {
         }
         let request = v1::FollowRequest {
             follow: true,
-            record_bytes_max: if BACKLOG.is_limited() {
+            record_bytes_max: if self.watch.node.has_memory_limit {
                 STREAMED_BYTES_MAX
             } else {
                 0
@@ -185,7 +185,7 @@ impl Remote<'_> {
         let mut stream = open_log(self.own_channel()?, request).await?;
         self.has_responded.store(true, Relaxed);
         // The turn is not kept, because the log may stay idle.
-        while out.queue.turn(Reader::Stream).await.is_some() {
+        while out.queue.turn(Use::Stream).await.is_some() {
             let response = stream.message().await.map_err(to_failure)?;
             self.on_records(index, None, response.ok_or_else(stream_ended)?)
                 .await;
@@ -197,11 +197,7 @@ impl Remote<'_> {
     async fn fetch_large(&self, (index, id): Shard) -> Result<(), Failure> {
         let Watch { node, out, .. } = self.watch;
         for _ in 0..FETCHES_MAX {
-            let turn = out
-                .queue
-                .turn(Reader::RemoteStream)
-                .await
-                .ok_or_else(client_gone)?;
+            let turn = out.queue.turn(Use::Stream).await.ok_or_else(client_gone)?;
             let request = v1::FollowRequest {
                 limit: 1,
                 after: Some(out.position(index).ok_or_else(stream_ended)?),
@@ -209,7 +205,7 @@ impl Remote<'_> {
             };
             let mut found = v1::FollowResponse::default();
             let reading = async {
-                // Paused streams can use up the window of the watch's own connection, so the call takes another one.
+                // A large record must not delay the other readers of a shared connection.
                 let mut stream = open_log(node.transfer_channel(self.primary)?, request).await?;
                 while let Some(response) = stream.message().await.map_err(to_failure)? {
                     found.through = response.through.or(found.through);
@@ -218,15 +214,7 @@ impl Remote<'_> {
                 Ok::<(), Failure>(())
             };
             // The other shards wait for the turn, so an unreachable primary must not keep it.
-            let replaced = async {
-                while node.other_primary(id) == Some(self.primary) {
-                    sleep(RETRY_DELAY).await;
-                }
-            };
-            tokio::select! {
-                read = reading => read?,
-                () = replaced => return Err(stream_ended()),
-            }
+            node.while_primary(self.primary, &[id], reading).await?;
             let is_large = found.encoded_len() > STREAMED_BYTES_MAX as usize;
             self.on_records(index, Some(turn), found).await;
             if !is_large {
