@@ -137,8 +137,8 @@ mod tests {
         let headers =
             "Content-Type: application/grpc\r\ngrpc-timeout: 10m\r\nConnection: close\r\n";
         let expired = call(headers).await;
-        assert!(expired.contains("grpc-status: 1\r\n"), "{expired}");
-        assert!(expired.contains("Timeout%20expired"), "{expired}");
+        assert!(expired.contains("grpc-status: 4\r\n"), "{expired}");
+        assert!(expired.contains("deadline%20exceeded"), "{expired}");
         began.notified().await;
         let open = tokio::spawn(call(""));
         began.notified().await;

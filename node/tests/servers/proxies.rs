@@ -126,7 +126,8 @@ async fn a_repeated_field_is_refused(node: &str) {
         ),
     ] {
         let response = send_all(node, &request(line, "", &body)).await;
-        assert_eq!(statuses(&response), ["400"], "{response}");
+        let status = if line.contains("/v3/") { "400" } else { "422" };
+        assert_eq!(statuses(&response), [status], "{response}");
         assert!(response.contains("is there twice"), "{response}");
     }
 }

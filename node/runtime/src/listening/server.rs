@@ -9,7 +9,6 @@ use super::counted::{ResponseBody, is_grpc};
 use super::half_close::OpenRequests;
 use super::identified::IdentityLayer;
 use super::unread_body::Discarded;
-use crate::access::calls::is_etcd;
 use crate::config::Network;
 use crate::on_wake::OnWake;
 use crate::tls::Caller;
@@ -28,8 +27,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::sync::watch;
 use tokio::time::Sleep;
+use tonic::Status;
 use tonic::transport::server::Connected;
-use tonic::{Status, TimeoutExpired};
 use understudy_proto::limits::HTTP_IDLE_MS_MAX;
 use understudy_wire::deadline::grpc_timeout;
 
@@ -157,7 +156,6 @@ fn respond(
     let is_grpc = is_grpc(request.headers());
     // A plain HTTP client would take the gRPC status for a success.
     let timeout = is_grpc.then(|| grpc_timeout(request.headers())).flatten();
-    let is_etcd = timeout.is_some() && is_etcd(request.uri().path());
     let owed = match request.version() {
         Version::HTTP_2 => None,
         _ => requests.owe_response(request.uri().path()),
@@ -175,19 +173,14 @@ fn respond(
         let Some(timer) = &mut timer else {
             return Poll::Pending;
         };
-        timer
-            .as_mut()
-            .poll(context)
-            .map(|()| Ok(timed_out(is_etcd)))
+        timer.as_mut().poll(context).map(|()| Ok(timed_out()))
     })
 }
 
+/// etcd's clients recognize this message.
 #[cold]
-fn timed_out(is_etcd: bool) -> Response<ResponseBody> {
-    match is_etcd {
-        true => Status::deadline_exceeded("context deadline exceeded").into_http(),
-        false => Status::cancelled(TimeoutExpired(()).to_string()).into_http(),
-    }
+fn timed_out() -> Response<ResponseBody> {
+    Status::deadline_exceeded("context deadline exceeded").into_http()
 }
 
 /// The timer for HTTP/2 pings, which hyper polls whenever the connection has work.

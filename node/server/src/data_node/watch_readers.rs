@@ -121,6 +121,12 @@ impl Scouts {
         (scout, true)
     }
 
+    /// Whether a running scout can spare a reader the records without the prefix. Then the reader should wait there even before it
+    /// has reached the end of the log, which other clients' large writes may keep it from ever reaching.
+    pub fn can_skip(&self, shard: ShardId, prefix: &[u8]) -> bool {
+        !prefix.is_empty() && self.0.lock().contains_key(&(shard, true))
+    }
+
     /// Removes a scout that has ended, and wakes all its waiters.
     pub fn on_ended(&self, shard: ShardId, compares_keys: bool, ended: &Arc<Scout>) {
         ended.0.lock().end();
@@ -202,15 +208,12 @@ impl ScoutState {
     }
 
     fn remember(&mut self, position: LogPosition, keys: Vec<Bytes>) {
-        let memory = |keys: &[Bytes]| {
-            size_of::<RecordKeys>() + size_of_val(keys) + keys.iter().map(Bytes::len).sum::<usize>()
-        };
-        self.recent_bytes += memory(&keys);
+        self.recent_bytes += size_of_keys(&keys);
         self.recent.push_back((position, keys));
         while self.recent_bytes > RECENT_BYTES_MAX
             && let Some((_, oldest)) = self.recent.pop_front()
         {
-            self.recent_bytes -= memory(&oldest);
+            self.recent_bytes -= size_of_keys(&oldest);
         }
     }
 
@@ -267,6 +270,11 @@ impl ScoutState {
             wait.wake(self.shard, skip_to(wait.at, self.through));
         }
     }
+}
+
+/// Returns the memory of a `RecordKeys` with these keys.
+pub fn size_of_keys(keys: &[Bytes]) -> usize {
+    size_of::<RecordKeys>() + size_of_val(keys) + keys.iter().map(Bytes::len).sum::<usize>()
 }
 
 fn matches_prefix(keys: &[Bytes], prefix: &Bytes) -> bool {

@@ -143,7 +143,8 @@ pub(super) async fn follow(
         if left == 0 || (empty && !request.follow) {
             return Ok(());
         }
-        if empty {
+        let scouts = &reader.node().scouts;
+        if empty || (request.follow && scouts.can_skip(reader.shard(), &filter.prefix)) {
             tokio::select! {
                 touched = until_touched(&mut reader, &filter.prefix) => touched?,
                 () = out.closed() => return Ok(()),

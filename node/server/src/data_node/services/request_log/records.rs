@@ -17,6 +17,8 @@ use understudy_protocol::store::{StoreError, Stored};
 
 /// The number of bytes of records per message to a follower.
 const MESSAGE_BYTES: usize = 256 * 1024;
+/// The number of batches that one read of summaries may cover.
+const SUMMARIZED_BATCHES: usize = 64;
 /// The interval at which a reader of an idle log checks that the primary is still on this node.
 pub(super) const IDLE_POLL: Duration = Duration::from_secs(1);
 
@@ -61,17 +63,19 @@ impl LogCursor {
 
     /// Returns the next durable records, or none if the cursor is at the end.
     pub async fn next(&mut self) -> Result<Vec<EncodedRecord>, Failure> {
-        self.next_as(|records| records).await
+        self.next_as(1, |record| (record, 0)).await
     }
 
-    /// Like `next`, and converts the records on the thread that reads them, where large ones delay no other task.
-    pub async fn next_as<T: Send + 'static>(
+    /// Like `next`, but reads up to this number of batches at once, and keeps only a summary of each record. `summarize` also returns
+    /// the summary's size. The reading stops when the summaries are as large as a batch.
+    async fn next_as<T: Send + 'static>(
         &mut self,
-        convert: impl FnOnce(Vec<EncodedRecord>) -> T + Clone + Send + 'static,
-    ) -> Result<T, Failure> {
+        batches: usize,
+        summarize: fn(EncodedRecord) -> (T, usize),
+    ) -> Result<Vec<T>, Failure> {
         let mut view = self.checked_view().await?;
         while self.version < view.durable.version {
-            if let Some(records) = self.read(&view, convert.clone()).await? {
+            if let Some(records) = self.read(&view, batches, summarize).await? {
                 return Ok(records);
             }
             // The log was trimmed, or replaced by a snapshot, between the check and the read.
@@ -82,7 +86,7 @@ impl LogCursor {
             }
             view = newer;
         }
-        Ok(convert(Vec::new()))
+        Ok(Vec::new())
     }
 
     /// Returns the current view of the log. Fails if the last returned record was orphaned, or if the next one is no
@@ -103,21 +107,34 @@ impl LogCursor {
     async fn read<T: Send + 'static>(
         &mut self,
         view: &LogView,
-        convert: impl FnOnce(Vec<EncodedRecord>) -> T + Send + 'static,
-    ) -> Result<Option<T>, Failure> {
-        let (generation, durable) = (view.generation, view.durable);
-        let (shard, from) = (self.shard, self.version.next());
+        batches: usize,
+        summarize: fn(EncodedRecord) -> (T, usize),
+    ) -> Result<Option<Vec<T>>, Failure> {
+        let (shard, generation, end) = (self.shard, view.generation, view.durable);
+        let mut from = self.version.next();
         let read = self.node.read_store(move |database| {
-            let mut records = database.records(shard, generation, from, MESSAGE_BYTES)?;
-            records.retain(|record| record.position <= durable);
-            let last = records.last().map(|last| last.position);
-            let last = last.filter(|_| records[0].position.version == from);
-            Ok(last.map(|last| (last, convert(records))))
+            let (mut last, mut summaries, mut bytes) = (None, Vec::new(), 0);
+            for _ in 0..batches {
+                let first = from;
+                for record in database.records(shard, generation, first, MESSAGE_BYTES)? {
+                    if record.position.version != from || record.position > end {
+                        break;
+                    }
+                    (last, from) = (Some(record.position), from.next());
+                    let (summary, size) = summarize(record);
+                    summaries.push(summary);
+                    bytes += size;
+                }
+                if from == first || from > end.version || bytes >= MESSAGE_BYTES {
+                    break;
+                }
+            }
+            Ok(last.map(|last| (last, summaries)))
         });
         match read.await? {
-            Ok(read) => Ok(read.map(|(last, records)| {
+            Ok(read) => Ok(read.map(|(last, summaries)| {
                 (self.version, self.last) = (last.version, Some(last));
-                records
+                summaries
             })),
             Err(error) => Err(self.on_unreadable(&error).await),
         }
@@ -208,6 +225,14 @@ impl RecordReader {
         let records = self.cursor.next().await?;
         self.checked_at = Instant::now();
         Ok(records)
+    }
+
+    /// Returns summaries of the next records. On a busy node, a reader of one batch at a time would fall behind large writes.
+    pub(super) async fn next_summaries<T: Send + 'static>(
+        &mut self,
+        summarize: fn(EncodedRecord) -> (T, usize),
+    ) -> Result<Vec<T>, Failure> {
+        self.cursor.next_as(SUMMARIZED_BATCHES, summarize).await
     }
 
     /// Returns `None` if the tail lacks the next record, or if the check of an idle primary is due.

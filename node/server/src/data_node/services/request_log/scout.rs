@@ -3,7 +3,7 @@
 
 use super::records::{IDLE_POLL, RecordReader};
 use crate::data_node::node::Node;
-use crate::data_node::watch_readers::{RecordKeys, Scout, Waiter};
+use crate::data_node::watch_readers::{RecordKeys, Scout, Waiter, size_of_keys};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -65,9 +65,14 @@ async fn scan_log(
     let mut reader = RecordReader::open(node.clone(), shard, from, Version::ZERO).await?;
     while scout.check_used() {
         if compares_keys {
-            let records = reader.next().await?;
+            let records = reader.next_summaries(|record| {
+                let keys = keys_of(&record);
+                let bytes = keys.as_ref().map_or(0, |(_, keys)| size_of_keys(keys));
+                (keys, bytes)
+            });
+            let records = records.await?;
             if !records.is_empty() {
-                scout.on_records(records.iter().map(keys_of).collect::<Result<_, _>>()?);
+                scout.on_records(records.into_iter().collect::<Result<_, _>>()?);
                 continue;
             }
         } else {

@@ -7,7 +7,9 @@ use super::change::change_of;
 use super::{OUTDATED_KEY, PROGRESS_EVERY, RETRY_DELAY, Watch, client_gone, is_gap, remote};
 use crate::data_node::node::store_failure;
 use crate::data_node::services::objects::shard_list::Shard;
-use crate::data_node::services::request_log::{LogCursor, add_waiter, with_acked_end};
+use crate::data_node::services::request_log::{
+    LogCursor, add_waiter, size_of_records, with_acked_end,
+};
 use crate::data_node::watch_readers::{Scout, Waiter};
 use prost::Message;
 use rand::seq::SliceRandom;
@@ -123,8 +125,8 @@ impl LocalShards<'_> {
         out.advance(starts).await;
     }
 
-    fn resume(&mut self, (index, id): Shard, at: LogPosition, is_at_end: bool) {
-        if is_at_end {
+    fn resume(&mut self, (index, id): Shard, at: LogPosition, may_wait: bool) {
+        if may_wait {
             let scout = add_waiter(&self.watch.node, id, at, &self.waiter);
             self.idle.insert(id, (index, at, scout));
         } else {
@@ -175,26 +177,18 @@ impl LocalShards<'_> {
         let (watch, out) = (self.watch, &self.watch.out);
         let turn = out.queue.turn(purpose).await.ok_or_else(client_gone)?;
         let mut cursor = LogCursor::after(watch.node.clone(), id, at);
-        let prefix = watch.prefix.clone();
-        let read = cursor.next_as(move |records| {
-            let decoded = records.iter().map(|encoded| {
-                let change = change_of(index, log_record(encoded)?, &prefix);
-                // A change refers to the memory of its whole record.
-                let bytes = change.as_ref().map_or(0, |_| encoded.bytes.len());
-                Ok((encoded.position, bytes, change))
-            });
-            decoded.collect::<Result<Vec<_>, _>>()
-        });
-        let (mut bytes, mut changes, mut result) = (0, Vec::new(), Ok(()));
-        for (position, record_bytes, change) in read.await?.map_err(|it| store_failure(&it))? {
-            if let Some(change) = change {
+        let records = cursor.next().await?;
+        let (bytes, mut changes, mut result) = (size_of_records(&records), Vec::new(), Ok(()));
+        for encoded in records {
+            let record = log_record(&encoded).map_err(|error| store_failure(&error))?;
+            if let Some(change) = change_of(index, record, &watch.prefix) {
                 result = remote::check_size(index, change.encoded_len(), watch.change_bytes_max);
                 if result.is_err() {
                     break;
                 }
                 changes.push(change);
             }
-            (at, bytes) = (position, bytes + record_bytes);
+            at = encoded.position;
         }
         if purpose != Use::Stream
             && !out
@@ -206,7 +200,8 @@ impl LocalShards<'_> {
         out.send_changes(Some(turn), bytes, changes).await;
         out.advance(vec![(index, at)]).await;
         result?;
-        self.resume((index, id), at, cursor.is_at_end());
+        let may_wait = cursor.is_at_end() || watch.node.scouts.can_skip(id, &watch.prefix);
+        self.resume((index, id), at, may_wait);
         Ok(true)
     }
 }
