@@ -8,7 +8,7 @@
 
 mod call;
 
-pub use call::{Call, Unsent};
+pub use call::{Call, Relayed, Unsent};
 
 use crate::admin::LimitUsage;
 use crate::config::PerClient;
@@ -34,6 +34,9 @@ pub const BOUND: &str = "bound";
 /// The header with which a member asks for a response only if it is small. The refusal of another one has the size under the same
 /// key in its metadata.
 pub const SMALL_RESPONSE: &str = "understudy-small-response";
+
+/// The header with which a member says that its caller [holds much memory](Call::is_heavy).
+pub const HEAVY_CLIENT: &str = "understudy-heavy-client";
 
 /// A limited resource.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -157,8 +157,13 @@ async def flood(scene: Scene) -> AsyncIterator[None]:
     etcd_key = {"key": encode("large")}
     await scene.neighbour(PRIMARY).call("POST /v3/kv/put", {**etcd_key, "value": encode("x" * 1_000_000)})
     gets = json.dumps({"ops": [{"op": "get", "key": key} for key in LARGE_KEYS[:2]]}).encode()
+    other_shard = f"{TAGS[1]}large"
+    value = {"value": "x" * 1_000_000}
+    await scene.neighbour(PRIMARY).call(f"PUT /v1/shop/objects/{quote(other_shard)}", value)
+    keys = json.dumps({"keys": [*LARGE_KEYS[:2], other_shard]}).encode()
     upload = f"PUT /v1/shop/objects/{quote(TAGS[0])}upload"
     requests = [
+        *[("read", "POST /v1/shop/read", keys)] * 150,
         *[("get", GET, b"")] * 300,
         *[("scan", SCAN, b"")] * 30,
         *[("upload", upload, value_of(1_000_000))] * 30,

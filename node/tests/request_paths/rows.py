@@ -86,8 +86,10 @@ async def transfer(probe: Probe) -> None:
     payer, payee = (f"{probe.name}/{tag}" for tag in TAGS)
     ops = [{"op": "add", "key": payer, "delta": -1}, {"op": "add", "key": payee, "delta": 1}]
     async for number in probe.rounds():
-        written = await probe.client.call("POST /v1/shop/transactions", {"ops": ops})
-        expect(written["results"], [{"counter": -number}, {"counter": number}])
+        # A write that reads takes another path.
+        reads = [{"op": "get", "key": payer}] * (number % 2)
+        written = await probe.client.call("POST /v1/shop/transactions", {"ops": ops + reads})
+        expect(written["results"][:2], [{"counter": -number}, {"counter": number}])
     for shard, balance in enumerate([-number, number]):
         page = await probe.client.call(f"GET /v1/shop/objects?prefix={probe.name}/&shard={shard}")
         expect([it["value"] for it in page["objects"]], [{"counter": balance}])

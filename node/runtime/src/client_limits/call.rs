@@ -10,6 +10,7 @@ use understudy_proto::failure::{Applied, Failure};
 
 /// JSON needs up to this many bytes for each byte of a value.
 const JSON_FACTOR: usize = 6;
+const LIGHT_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// The accounting of one call. It lives as long as its request, its response or any work for it.
 #[derive(Debug)]
@@ -18,8 +19,17 @@ pub struct Call {
     usage: Mutex<CallUsage>,
     memory: OnceLock<Borrower>,
     pub(crate) is_json: bool,
-    /// Whether the call has the header [`SMALL_RESPONSE`](super::SMALL_RESPONSE).
+    /// Set if another server has made the call.
+    pub relayed: Option<Relayed>,
+}
+
+/// The headers with which a server describes a call that it forwards.
+#[derive(Clone, Copy, Debug)]
+pub struct Relayed {
+    /// [`SMALL_RESPONSE`](super::SMALL_RESPONSE)
     pub wants_small_response: bool,
+    /// [`HEAVY_CLIENT`](super::HEAVY_CLIENT)
+    pub is_heavy: bool,
 }
 
 #[derive(Debug, Default)]
@@ -51,7 +61,7 @@ impl Call {
             usage: Mutex::new(usage),
             memory: OnceLock::new(),
             is_json: false,
-            wants_small_response: false,
+            relayed: None,
         }
     }
 
@@ -59,22 +69,19 @@ impl Call {
         (self.memory).get_or_init(|| Borrower::new(self.slot.accounts().clone()))
     }
 
-    pub fn is_from_member(&self) -> bool {
+    pub(crate) fn is_from_member(&self) -> bool {
         self.slot.accounts().is_member
     }
 
-    /// Returns about the memory that all calls of the client hold, if each pending request needs `response_bytes` more.
-    /// A large request counts twice. The requests of a member are not counted, so they may be any number.
-    pub fn client_bytes(&self, response_bytes: usize) -> usize {
-        let used = |limit: Limit| self.slot.address.used[limit as usize].load(Relaxed) as usize;
-        match self.is_from_member() {
-            true if response_bytes > 0 => usize::MAX,
-            true => self.slot.accounts().total(),
-            false => {
-                let responses = used(Limit::Requests) * response_bytes;
-                used(Limit::Bytes) + responses + self.slot.accounts().total()
-            }
+    /// Whether the client holds much memory. A large request counts twice, and an object that is not read yet as a quarter of the largest value.
+    pub fn is_heavy(&self) -> bool {
+        if let Some(relayed) = self.relayed {
+            return relayed.is_heavy;
         }
+        let requests = self.slot.address.used[Limit::Bytes as usize].load(Relaxed) as usize;
+        let held = |purpose| self.slot.accounts().held(purpose);
+        let in_memory = requests + held(Use::Request) + held(Use::Response) + held(Use::Stream);
+        in_memory + held(Use::Gathering) / 4 > LIGHT_BYTES_MAX
     }
 
     /// Like `memory`, with the progress of all calls on the connection.

@@ -186,13 +186,18 @@ impl AsyncRead for Connection {
             return self.poll_first_bytes(context, buffer);
         }
         let start = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        if buffer.filled().len() == start
+        let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
+        // TLS reports an error if the client closes its side without a notification.
+        let is_end = match &read {
+            Ok(()) => buffer.filled().len() == start,
+            Err(error) => error.kind() == io::ErrorKind::UnexpectedEof,
+        };
+        if is_end
             && let Some(is_writing) = self.write_timeout.as_ref().map(WriteTimeout::is_waiting)
         {
             ready!(self.half_close.poll_end(context, is_writing));
         }
-        Poll::Ready(Ok(()))
+        Poll::Ready(read)
     }
 }
 
@@ -328,9 +333,7 @@ mod tests {
         assert_eq!(written.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
-    #[tokio::test]
-    async fn a_stalled_handshake_times_out() {
-        let dir = tempfile::tempdir().unwrap();
+    fn tls_in(dir: &tempfile::TempDir) -> Tls {
         Authority::create(dir.path(), 1).unwrap();
         let request = CertificateRequest {
             name: "here".to_string(),
@@ -341,8 +344,38 @@ mod tests {
         };
         let authority = Authority::open(dir.path()).unwrap();
         authority.issue(request).unwrap();
-        let tls = Tls::load(Files::beside(dir.path().join("here.crt"))).unwrap();
+        Tls::load(Files::beside(dir.path().join("here.crt"))).unwrap()
+    }
 
+    #[tokio::test]
+    async fn a_tls_client_that_closes_its_side_without_notice_still_gets_its_response() {
+        let dir = tempfile::tempdir().unwrap();
+        let tls = tls_in(&dir);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).await;
+        let listener = Listener::new(listener, Some(Acceptor::new(tls.clone())));
+        let (mut connection, _) = Port::grpc(listener.with_http1(), 1).next().await;
+        let sending = async {
+            let mut client = tls.connect("127.0.0.1", socket.unwrap()).await.unwrap();
+            client.write_all(b"GET /").await.unwrap();
+            client.get_mut().0.shutdown().await.unwrap();
+            client
+        };
+        let mut request = [0; 5];
+        let (_client, read) = tokio::join!(sending, connection.read_exact(&mut request));
+        read.unwrap();
+        let owed = connection.half_close.requests.owe_response("/");
+        let end = tokio::time::timeout(Duration::from_millis(200), connection.read(&mut request));
+        assert!(end.await.is_err(), "the end of the input is hidden");
+        drop(owed);
+        let end = connection.read(&mut request).await;
+        assert_eq!(end.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+    }
+
+    #[tokio::test]
+    async fn a_stalled_handshake_times_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let tls = tls_in(&dir);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut port = Port::grpc(Listener::new(listener, Some(Acceptor::new(tls))), 1);

@@ -7,7 +7,7 @@ use super::response_buffer::PacedBody;
 use crate::access::audit::Outcome;
 use crate::access::calls::is_etcd;
 use crate::access::{Guard, Principal, StreamGuard, status_of, with_status_headers};
-use crate::client_limits::{MEMBER, PeerKind, SMALL_RESPONSE};
+use crate::client_limits::{HEAVY_CLIENT, MEMBER, PeerKind, Relayed, SMALL_RESPONSE};
 use crate::tls::{Caller, Role};
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, USER_AGENT};
@@ -116,8 +116,13 @@ impl GuardLayer {
             match slot.call(|| peer_kind(connection, &principal, headers)) {
                 Ok(mut call) => {
                     call.is_json = !is_grpc;
-                    call.wants_small_response =
-                        call.is_from_member() && headers.contains_key(SMALL_RESPONSE);
+                    // An application may use a server's certificate.
+                    if call.is_from_member() && claims_member(headers) {
+                        call.relayed = Some(Relayed {
+                            wants_small_response: headers.contains_key(SMALL_RESPONSE),
+                            is_heavy: headers.contains_key(HEAVY_CLIENT),
+                        });
+                    }
                     principal.set_call(call);
                 }
                 Err(failure) => {
@@ -226,16 +231,14 @@ fn peer_kind(caller: &Caller, principal: &Principal, headers: &HeaderMap) -> Pee
         None if principal.is_etcd_user() => PeerKind::Client(None),
         // The client authenticated by token.
         None if caller.is_encrypted() => PeerKind::Client(Some(principal.name().to_string())),
-        None => {
-            let agent = headers.get(USER_AGENT);
-            let claims_member =
-                agent.is_some_and(|agent| agent.as_bytes().starts_with(MEMBER.as_bytes()));
-            match claims_member {
-                true => PeerKind::Member,
-                false => PeerKind::Client(None),
-            }
-        }
+        None if claims_member(headers) => PeerKind::Member,
+        None => PeerKind::Client(None),
     }
+}
+
+fn claims_member(headers: &HeaderMap) -> bool {
+    let agent = headers.get(USER_AGENT);
+    agent.is_some_and(|agent| agent.as_bytes().starts_with(MEMBER.as_bytes()))
 }
 
 /// A request body whose bytes count towards the client's share.

@@ -28,6 +28,7 @@ static OWN: LazyLock<Arc<Accounts>> = LazyLock::new(|| Accounts::new(true));
 pub const LARGE_BYTES: usize = 16 * 1024;
 const USES: usize = Use::Stream as usize + 1;
 const MIB: usize = 1024 * 1024;
+const SMALL_ACCOUNT_BYTES: usize = 2 * MIB;
 /// The time after which a client that has taken nothing may be evicted. A stream can be resumed, but a response is lost.
 const STREAM_STALL_MAX: Duration = Duration::from_secs(2);
 const RESPONSE_STALL_MAX: Duration = Duration::from_secs(5);
@@ -39,6 +40,8 @@ pub enum Use {
     Request,
     /// An estimate for data that is being read from the store, which does not take long.
     Reading,
+    /// An estimate for objects that wait for other shards, or for the commit of their write.
+    Gathering,
     /// A response that is being fetched from another node.
     Fetch,
     /// A response that is not sent yet.
@@ -62,8 +65,8 @@ pub struct Accounts {
     /// Whether the client is a member of the cluster.
     pub(crate) is_member: bool,
     held: [AtomicUsize; USES],
-    /// The loans of an account that have to wait are served in order.
-    queues: [tokio::sync::Mutex<()>; USES],
+    /// The loans of an account that have to wait are served in order. Those of more than 1 MiB have their own queue.
+    queues: [[tokio::sync::Mutex<()>; 2]; USES],
 }
 
 /// A call or a connection of a client. Clones share the time at which the client last took a part of the response.
@@ -189,8 +192,12 @@ impl Accounts {
         self.held.iter().map(|held| held.load(SeqCst)).sum()
     }
 
+    pub fn held(&self, purpose: Use) -> usize {
+        self.held[purpose as usize].load(SeqCst)
+    }
+
     pub fn has_room(&self, purpose: Use, bytes: usize) -> bool {
-        let held = self.held[purpose as usize].load(SeqCst);
+        let held = self.held(purpose);
         // A read may find little, so a client's only one does not wait for the room that it might need.
         (held == 0 && purpose == Use::Reading) || self.allows(held, bytes)
     }
@@ -198,11 +205,14 @@ impl Accounts {
     /// Whether an account that holds `held` bytes may take `bytes` more.
     fn allows(&self, held: usize, bytes: usize) -> bool {
         let limit = self.pool.limit.load(SeqCst);
+        let used = self.pool.used.load(SeqCst) + bytes.min(limit);
         match held {
             // Two nodes whose pools are full must not wait for each other.
             0 if self.is_member => true,
-            // The first loan may overdraw the pool, so that many large holders together cannot stop a new client.
-            0 => self.pool.used.load(SeqCst) + bytes.min(limit) <= limit + limit / 2,
+            // A first loan may overdraw the pool, so that many large holders together cannot stop a new client. A small account may
+            // overdraw it further, so that first loans cannot stop it either.
+            _ if held + bytes <= SMALL_ACCOUNT_BYTES => used <= limit + limit / 4 * 3,
+            0 => used <= limit + limit / 2,
             _ => held + bytes + 8 * bytes.min(MIB) <= 3 * self.pool.free(),
         }
     }
@@ -257,10 +267,6 @@ impl Borrower {
         Borrower::new(OWN.clone())
     }
 
-    pub fn held(&self, purpose: Use) -> usize {
-        self.accounts.held[purpose as usize].load(SeqCst)
-    }
-
     /// Waits until the account has room, and then counts the bytes.
     pub async fn borrow(&self, purpose: Use, bytes: usize) -> Loan {
         if !self.has_room(purpose, bytes) {
@@ -270,7 +276,9 @@ impl Borrower {
     }
 
     async fn wait_for_room(&self, purpose: Use, bytes: usize) {
-        let _first = self.queues[purpose as usize].lock().await;
+        let _first = self.queues[purpose as usize][usize::from(bytes > MIB)]
+            .lock()
+            .await;
         loop {
             let released = self.pool.released.notified();
             if self.has_room(purpose, bytes) {
@@ -312,7 +320,7 @@ impl Borrower {
 impl Loan {
     /// Fails if the account would not get this loan now.
     pub fn check(&self) -> Result<(), Failure> {
-        let held = self.accounts.held[self.purpose as usize].load(SeqCst);
+        let held = self.accounts.held(self.purpose);
         match self.accounts.allows(held - self.bytes, self.bytes) {
             true => Ok(()),
             false => Err(self.accounts.refusal()),
@@ -373,11 +381,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn one_response_that_fills_the_pool_leaves_room_for_small_accounts() {
+        static LIMITED: Pool = Pool::new(100 * MIB);
+        let _download = client(&LIMITED).take(Use::Response, 150 * MIB);
+        assert_eq!(take_all(&client(&LIMITED), Use::Request).len(), 2);
+    }
+
+    #[tokio::test]
     async fn many_clients_together_are_bounded_and_do_not_stop_a_member() {
         static LIMITED: Pool = Pool::new(100 * MIB);
         let loans = (0..1_000).flat_map(|_| take_all(&client(&LIMITED), Use::Response));
         let loans = Vec::from_iter(loans);
-        assert_eq!(loans.len(), 150);
+        assert_eq!(loans.len(), 175);
         let member = Borrower::new(Accounts::in_pool(&LIMITED, true));
         assert_eq!(take_all(&member, Use::Stream).len(), 1);
     }

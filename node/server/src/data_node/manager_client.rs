@@ -305,11 +305,17 @@ impl ManagerClient {
             };
             match response {
                 Some(Ok(response)) => return Ok(response.into_inner()),
-                Some(Err(failure)) if !should_try_next(failure.reason) => return Err(failure),
                 Some(Err(failure)) => {
-                    last_failure = match last_failure.applied {
-                        Applied::Unknown => failure.into_unknown(),
-                        Applied::No => failure,
+                    let is_final = !should_try_next(failure.reason);
+                    let may_have_run = last_failure.applied == Applied::Unknown
+                        || is_final && !in_flight.is_empty();
+                    last_failure = match may_have_run {
+                        true if is_final => failure.for_request(true),
+                        true => failure.into_unknown(),
+                        false => failure,
+                    };
+                    if is_final {
+                        return Err(last_failure);
                     }
                 }
                 None => return Err(last_failure),

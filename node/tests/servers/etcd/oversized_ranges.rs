@@ -4,6 +4,11 @@ use super::make;
 use super::requests::{op, transaction};
 use crate::nodes::{client, policy, run_configured};
 use bytes::Bytes;
+use futures::future::join_all;
+use std::ops::Range;
+use std::time::Duration;
+use tokio::time::timeout;
+use tonic::transport::Channel;
 use understudy_client::v1::{NamespacePolicy, namespace_policy::Mode};
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
@@ -15,6 +20,42 @@ const KEYS: i64 = 18_000;
 
 fn key(number: i64) -> Bytes {
     format!("k{number:05}{}", "x".repeat(4_000)).into()
+}
+
+async fn store(kv: &mut KvClient<Channel>, numbers: Range<i64>) {
+    let put = |number| {
+        Request::RequestPut(pb::PutRequest {
+            key: key(number),
+            value: format!("{:05}", KEYS - number).into(),
+            ..pb::PutRequest::default()
+        })
+    };
+    for first in numbers.step_by(100) {
+        let puts = (first..first + 100).map(put).map(op).collect();
+        kv.txn(transaction(puts)).await.unwrap();
+    }
+}
+
+/// The index cannot unload changed keys. When they nearly fill it, each step of a read unloads the pieces of all other reads.
+async fn concurrent_reads_finish_while_changes_fill_the_index(kv: &mut KvClient<Channel>) {
+    for first in (KEYS..2 * KEYS).step_by(500) {
+        store(kv, first..first + 500).await;
+        let count = |start| {
+            let mut kv = kv.clone();
+            let request = pb::RangeRequest {
+                key: key(start),
+                range_end: key(start + 600),
+                count_only: true,
+                ..pb::RangeRequest::default()
+            };
+            async move { kv.range(request).await.unwrap().into_inner().count }
+        };
+        let counts = join_all([0, 1_000, 2_000].map(count));
+        assert_eq!(
+            timeout(Duration::from_secs(60), counts).await.unwrap(),
+            [600; 3]
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -32,18 +73,7 @@ async fn a_small_page_of_a_range_that_exceeds_the_index_is_served() {
         let mut kv = KvClient::connect(format!("http://{}", addresses[1]))
             .await
             .unwrap();
-        for first in (0..KEYS).step_by(100) {
-            let put = |number| {
-                Request::RequestPut(pb::PutRequest {
-                    key: key(number),
-                    value: format!("{:05}", KEYS - number).into(),
-                    ..pb::PutRequest::default()
-                })
-            };
-            kv.txn(transaction((first..first + 100).map(put).map(op).collect()))
-                .await
-                .unwrap();
-        }
+        store(&mut kv, 0..KEYS).await;
         let page = pb::RangeRequest {
             key: "k".into(),
             range_end: "l".into(),
@@ -84,6 +114,7 @@ async fn a_small_page_of_a_range_that_exceeds_the_index_is_served() {
             );
             assert_eq!((response.count, response.more), (count, true));
         }
+        concurrent_reads_finish_while_changes_fill_the_index(&mut kv).await;
     };
     Box::pin(run_configured(dir.path(), limit, test)).await;
 }

@@ -12,7 +12,7 @@ use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::shard::forwarding::after_retry;
 use understudy_runtime::access::Principal;
-use understudy_runtime::client_limits::SMALL_RESPONSE;
+use understudy_runtime::client_limits::{Call, HEAVY_CLIENT, SMALL_RESPONSE};
 use understudy_runtime::clock;
 use understudy_runtime::connector::LARGE_REQUEST_BYTES;
 use understudy_runtime::identity::Channel;
@@ -71,6 +71,9 @@ impl Hop<'_> {
         let mut request = self.caller.forwarded(message);
         if self.round == Round::SmallOnly {
             request.metadata_mut().insert(SMALL_RESPONSE, 1.into());
+        }
+        if self.caller.call().is_some_and(Call::is_heavy) {
+            request.metadata_mut().insert(HEAVY_CLIENT, 1.into());
         }
         request
     }

@@ -9,6 +9,7 @@ use prost::Message;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use understudy_proto::failure::{Applied, Failure, Reason};
+use understudy_proto::limits::VALUE_BYTES_MAX;
 use understudy_protocol::shard::forwarding::after_retry;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::access::Principal;
@@ -21,6 +22,13 @@ pub(super) const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 /// The first retry is immediate. The pause before the next ones doubles from the minimum to the maximum.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(160);
+/// The number of objects beyond which the estimate for a call stops growing. Responses are limited, and most objects are small.
+const GATHERED_OBJECTS_MAX: usize = 8;
+
+tokio::task_local! {
+    /// Set while a call repeats its work with a loan for the response. If it waited for further loans, that one would lie idle.
+    static HAS_ROOM: ();
+}
 
 /// The time by which a call has to end.
 #[derive(Clone, Copy, Debug)]
@@ -63,8 +71,17 @@ impl Deadline {
         bytes: usize,
     ) -> Result<Loan, Failure> {
         let (memory, wait) = (caller.memory(), self.left().saturating_sub(RESPONSE_MARGIN));
+        if HAS_ROOM.try_with(|()| ()).is_ok() {
+            return Ok(memory.take(purpose, bytes));
+        }
         let loan = timeout(wait, memory.borrow(purpose, bytes)).await;
         loan.map_err(|_| memory.refusal())
+    }
+
+    /// Borrows memory for this number of objects, before they are read.
+    pub async fn gather(self, caller: &Principal, objects: usize) -> Result<Loan, Failure> {
+        let bytes = objects.min(GATHERED_OBJECTS_MAX) * VALUE_BYTES_MAX;
+        Box::pin(self.borrow(caller, Use::Gathering, bytes)).await
     }
 }
 
@@ -194,7 +211,10 @@ impl Retries<'_> {
             Patience::ForOutcome | Patience::ForPrimary => failure.reason != Overloaded,
             Patience::ForRoom => true,
         };
-        let is_relayed = self.caller.call().is_some_and(|call| call.is_from_member());
+        let is_relayed = self
+            .caller
+            .call()
+            .is_some_and(|call| call.relayed.is_some());
         is_wanted && !is_outdated && !is_relayed && !failure.ends_retries()
     }
 
@@ -225,7 +245,7 @@ impl Retries<'_> {
                 failure
             }
         };
-        if call.wants_small_response {
+        if call.relayed.is_some_and(|it| it.wants_small_response) {
             return Err(after_run(needs_own_call(bytes)));
         }
         let (mut _loan, needed) = (None, call.encoded_bytes(bytes));
@@ -240,7 +260,7 @@ impl Retries<'_> {
                 has_failed: true,
                 may_have_run: true,
             };
-            response = Box::pin(self.run(|_| attempt(earlier)))
+            response = Box::pin(HAS_ROOM.scope((), self.run(|_| attempt(earlier))))
                 .await
                 .map_err(after_run)?;
         }

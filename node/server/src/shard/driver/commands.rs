@@ -3,6 +3,7 @@
 use super::restore::RESTORE_BASE;
 use super::{Driver, PendingReply, no_replica};
 use crate::shard::PrimaryState;
+use crate::shard::admission::LARGE_WRITE_BYTES;
 use crate::shard::command::{ClientWrite, Command};
 use crate::shard::environment::{condition, context};
 use tokio::sync::oneshot;
@@ -10,8 +11,10 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::control::message as control;
+use understudy_protocol::request::{Op, Request};
 use understudy_protocol::shard::effect::{self, Input, SealedReplica, SubscriberCall};
 use understudy_protocol::shard::message::Message;
+use understudy_protocol::store::Stored;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::clock;
 use understudy_store::storage::{Report as StoreReport, State};
@@ -233,6 +236,16 @@ impl Driver {
             }
             return;
         }
+        // Half of the limit is reserved for other writes.
+        let limit = self.environment.settings.steps.pending_bytes;
+        let lent = write.is_bulk.then(|| self.share_pending_bytes());
+        let lent = lent.filter(|lent| {
+            self.replicas.pending_bytes() + lent > limit / 8
+                && !self.is_small(shard, &write.request)
+        });
+        if let Some(lent) = lent {
+            self.replicas.set_lent_bytes(lent + limit / 2);
+        }
         let caller = self.register_caller(pending);
         let input = Input::Write(effect::Write {
             caller,
@@ -241,14 +254,8 @@ impl Driver {
             deadline: write.deadline,
             consent: write.consent,
         });
-        if write.is_bulk {
-            // Half of the limit is reserved for other writes.
-            let reserve = self.environment.settings.steps.pending_bytes / 2;
-            let lent = self.share_pending_bytes();
-            self.replicas.set_lent_bytes(lent + reserve);
-        }
         let has_replica = self.step(shard, input);
-        if write.is_bulk {
+        if lent.is_some() {
             self.share_pending_bytes();
         }
         if !has_replica
@@ -256,6 +263,23 @@ impl Driver {
         {
             responder.send(Err(no_replica(shard)));
         }
+    }
+
+    /// Whether the request and the objects that it reads are known to be small. Behind a proxy, a heavy client stands for light ones too.
+    fn is_small(&self, shard: ShardId, request: &Request) -> bool {
+        let mut gets = request.ops.iter().filter(|op| matches!(op, Op::Get { .. }));
+        let room = LARGE_WRITE_BYTES.checked_sub(request.size());
+        let room = room.and_then(|room| {
+            let generation = self.replicas.get(shard)?.meta().live.generation;
+            gets.try_fold(room, |room, op| {
+                let object = self
+                    .environment
+                    .database
+                    .object(shard, generation, op.key());
+                room.checked_sub(object.ok()??.size())
+            })
+        });
+        room.is_some()
     }
 
     fn on_store_report(&mut self, report: StoreReport) {

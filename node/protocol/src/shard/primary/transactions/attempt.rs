@@ -188,8 +188,11 @@ impl Attempt {
         &self.plan.parts[self.own].request
     }
 
+    /// Returns the memory that counts against the limit of pending writes. Results do not count, because they arrive after the
+    /// admission, so one client's reads would overrun the limit and block all others. The driver reserves their memory beforehand.
+    /// The limit only refuses requests before they have an effect, so no invariant depends on this size.
     pub fn bytes(&self) -> usize {
-        self.callers.len() * self.request_bytes + self.outcome_bytes
+        self.callers.len() * self.request_bytes
     }
 
     /// Stores the outcome of a part. Results beyond the limit of the whole transaction are not kept.

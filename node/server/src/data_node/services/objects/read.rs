@@ -80,6 +80,13 @@ pub(super) fn check(
     })
 }
 
+/// Whether the read is a transaction across shards.
+#[inline]
+pub(super) fn spans_shards(namespace: &Namespace, request: &v1::ReadRequest) -> bool {
+    let find = || wire::shard_of_keys(request.keys.iter(), request.shard, namespace.shards, true);
+    request.keys.len() > 1 && namespace.has_transactions() && matches!(find(), Ok((_, true)))
+}
+
 /// Converts a replica's result to the client's response.
 pub(super) fn response(
     node: &Node,
@@ -147,6 +154,11 @@ pub(super) async fn attempt(
     let primary = match primary.filter(|_| !request.refuse_forwarding) {
         Some(primary) => primary,
         None => {
+            let deadline = || Deadline::after(now, request.deadline_ms);
+            let _loan = match spans_shards(&namespace, request) {
+                true => Some(deadline().gather(caller, request.keys.len()).await?),
+                false => None,
+            };
             let (reply, answer) = oneshot::channel();
             node.host.read(
                 shard,

@@ -57,6 +57,10 @@ async fn read_groups(
     if namespace.has_transactions() && request.level() != v1::ReadLevel::Any {
         return read_snapshot(node, caller, &request, namespace.shards).await;
     }
+    let _loan = match groups.len() {
+        1 => None,
+        _ => Some(deadline.gather(caller, request.keys.len()).await?),
+    };
     let mut pending = groups.into_iter();
     let mut response = v1::ReadManyResponse {
         objects: vec![v1::ObjectOrAbsent::default(); request.keys.len()],

@@ -17,7 +17,7 @@ use crate::data_node::node::Node;
 use crate::framing::MessageReader;
 use crate::request_stats::{Operation, RequestKind, RequestStart};
 use crate::shard::admission::LARGE_WRITE_BYTES;
-use crate::shard::responder::{StreamReplyKind, StreamSlot, Ticket};
+use crate::shard::responder::{StreamReplyKind, StreamSlot, Ticket, needs_own_call};
 use crate::shard::{ReadResponder, Responder, StreamReply, StreamSink};
 use axum::Router;
 use axum::body::Body;
@@ -45,6 +45,7 @@ use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::access::{Principal, Rights};
 use understudy_runtime::clock;
 use understudy_runtime::traces::{Span, TraceContext};
+use understudy_wire::stream::DIRECT_BYTES_MAX;
 use understudy_wire::stream::RequestBatch;
 
 /// Returns the route of the call. It takes precedence over the route for all methods of the service.
@@ -384,7 +385,7 @@ impl Session {
             return self.read_in_task(ticket, take(request));
         };
         adapt_read(&self.node, &namespace, request);
-        if !request.refuse_forwarding {
+        if !request.refuse_forwarding || read::spans_shards(&namespace, request) {
             return self.read_in_task(ticket, take(request));
         }
         let read = match read::check(&self.node, &namespace, request, self.now) {
@@ -435,6 +436,9 @@ fn push_result(sink: &StreamSink, ticket: Ticket, result: Result<ResponseKind, F
     let bytes = result.as_ref().map_or(0, ResponseKind::encoded_len);
     let unsent = sink.call().and_then(|call| call.hold_stream_item(bytes));
     let kind = match result {
+        Ok(ResponseKind::Read(_)) if sink.is_link && bytes > DIRECT_BYTES_MAX => {
+            StreamReplyKind::Failed(needs_own_call(bytes))
+        }
         Ok(response) => StreamReplyKind::Forwarded(Box::new(response)),
         Err(failure) => StreamReplyKind::Failed(failure),
     };

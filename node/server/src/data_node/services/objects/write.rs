@@ -35,11 +35,6 @@ use understudy_runtime::clock;
 use understudy_runtime::traces::{Kind, Span, TraceContext, Value};
 use understudy_wire as wire;
 
-/// The large writes of a client that holds more memory than this are bulk.
-const LIGHT_CLIENT_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// The size that is assumed for the outcome of a write that reads. A burst of such writes holds nothing when it arrives.
-const READ_OUTCOME_BYTES: usize = 256 * 1024;
-
 /// A validated write, ready for its shard.
 pub(super) struct CheckedWrite {
     pub shard: ShardId,
@@ -54,13 +49,8 @@ pub(super) struct CheckedWrite {
 impl CheckedWrite {
     #[inline]
     pub fn mark_bulk(&mut self, caller: &Principal) {
-        let response_bytes = match self.keys.is_empty() {
-            true if self.write.request.size() < LARGE_WRITE_BYTES => return,
-            true => 0,
-            false => READ_OUTCOME_BYTES,
-        };
-        let held = caller.call().map(|call| call.client_bytes(response_bytes));
-        self.write.is_bulk = held > Some(LIGHT_CLIENT_BYTES_MAX);
+        let is_large = !self.keys.is_empty() || self.write.request.size() >= LARGE_WRITE_BYTES;
+        self.write.is_bulk = is_large && caller.call().is_some_and(|call| call.is_heavy());
     }
 }
 
@@ -306,8 +296,11 @@ pub(super) fn conclude(request: &v1::ExecuteRequest, failure: Failure) -> Failur
 
 /// Whether the write's response certainly has no objects.
 pub(super) fn has_small_response(request: &v1::ExecuteRequest) -> bool {
-    let is_get = |op: &v1::Op| matches!(op.kind, Some(v1::op::Kind::Get(_)));
     request.call.is_none() && !request.ops.iter().any(is_get)
+}
+
+fn is_get(op: &v1::Op) -> bool {
+    matches!(op.kind, Some(v1::op::Kind::Get(_)))
 }
 
 /// The facts that all attempts of a write share.
@@ -401,6 +394,10 @@ impl<'a> Write<'a> {
         }
         let deadline = Deadline::after(arrived, request.deadline_ms);
         let may_forward = !request.refuse_forwarding;
+        let _loan = match request.ops.iter().filter(|op| is_get(op)).count() {
+            0 => None,
+            objects => Some(deadline.gather(caller, objects).await?),
+        };
         let (shard, mut step) = loop {
             let refusal = {
                 let checked = match may_forward || !self.is_small {

@@ -84,8 +84,9 @@ impl KvService {
         read: impl FnOnce(&Indexed, &Keys) -> T,
     ) -> Result<T, Status> {
         let mut has_overflowed = false;
+        let mut state = acquire(self.index.state.read()).await?;
         loop {
-            if let Some(index) = &*acquire(self.index.state.read()).await? {
+            if let Some(index) = &*state {
                 *index.used_at.lock() = Instant::now();
                 if index.shard == self.shard.shard_id()
                     && let Step::Read(end) = pieces.next_step(index)
@@ -95,18 +96,23 @@ impl KvService {
                     return Ok(read(index, &Keys::Range(start, end)));
                 }
             }
-            let mut state = acquire(self.index.state.write()).await?;
-            let loaded = self.load_step(&mut state, pieces).await;
+            drop(state);
+            let mut loading = acquire(self.index.state.write()).await?;
+            let loaded = self.load_step(&mut loading, pieces).await;
             loaded.map_err(failed)?;
             // An empty index may have room, because it loads only the changes that this read needs.
             let limit = self.index.bytes_max;
-            if state.take_if(|index| index.keys.bytes() > limit).is_some()
+            if loading
+                .take_if(|index| index.keys.bytes() > limit)
+                .is_some()
                 && std::mem::replace(&mut has_overflowed, true)
             {
                 return Err(Status::resource_exhausted(format!(
                     "the keys that have changed since this revision need more than {limit} bytes of memory; read a newer revision, or raise the node's memory limit"
                 )));
             }
+            // In a full index, the next step of another read would unload this piece.
+            state = loading.downgrade();
         }
     }
 
