@@ -87,7 +87,7 @@ class _Command(Request):
 
 
 def _managers(scope: Scope, deadline: float) -> Plan[Rotation]:
-    """Returns the endpoints, followed by the managers' addresses, which earlier versions of the nodes need."""
+    """Returns the endpoints, followed by the managers' addresses, which older nodes need."""
     core, found = scope.core, []
     if core.settings.direct_routing:
         route = yield from call(core, ROUTE, RouteRequest(), deadline, None)
