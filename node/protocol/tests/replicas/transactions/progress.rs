@@ -1,10 +1,10 @@
 //! Tests that a busy key, an overloaded key or a failed shard does not stop other requests.
 
 use super::cluster::{Cluster, Sent};
-use super::requests::{add, add_no_result, counters};
+use super::requests::{add, add_no_result, counters, put};
 use understudy_proto::NodeId;
 use understudy_proto::failure::Reason;
-use understudy_proto::limits::LOCK_REQUESTS_MAX;
+use understudy_proto::limits::{LOCK_REQUESTS_MAX, PENDING_WRITES_BYTES_MAX, VALUE_BYTES_MAX};
 use understudy_protocol::transaction::Route;
 
 /// Lets time pass. Each message takes 10 ms, unless `arrives` rejects it.
@@ -211,4 +211,20 @@ fn the_backlog_of_a_failed_shard_leaves_room_for_a_hot_account() {
     let healthy = Vec::from_iter((0..64).map(|number| pay(&mut cluster, number, 1)));
     run_for(&mut cluster, 100, without(2));
     assert!(healthy.iter().all(|it| cluster.replies[it].is_ok()));
+}
+
+#[test]
+fn large_pending_writes_leave_room_to_wait_for_a_silent_shard() {
+    let mut cluster = Cluster::new();
+    cluster.write(vec![add("a0", -1), add("c2", 1)]);
+    run_for(&mut cluster, 1_500, without(2));
+    cluster.pause(0);
+    for number in 0..PENDING_WRITES_BYTES_MAX / VALUE_BYTES_MAX / 3 {
+        cluster.write(vec![put(&format!("large{number}-0"), VALUE_BYTES_MAX)]);
+    }
+    let transfer = cluster.write(vec![add("d0", 1), add("e2", 1)]);
+    assert!(cluster.is_waiting(transfer));
+    cluster.resume(0);
+    cluster.settle();
+    assert_eq!(cluster.outcome(transfer), counters(&[1, 1]));
 }

@@ -37,15 +37,22 @@ pub fn too_many_waiting() -> Failure {
 impl Primary {
     /// Whether the limits allow one more transaction, part or waiting request. Records are admitted without regard to this
     /// memory, because only records free it.
+    ///
+    /// Within the share for `wait`, the shard's pending writes count like those of another shard. So large writes cannot take
+    /// all of the room for waiting. The limits only refuse requests before they have an effect, so no invariant depends on them.
     pub(super) fn has_room_to_wait(&self, local: &LocalReplica, wait: Wait) -> bool {
         let share = |limit: usize| limit / 4 * wait as usize;
         let state = &self.transactions;
         let waiting = self.log.locks().len() + state.barriers.len();
-        let own = self.pending_bytes() + self.transaction_bytes();
-        let limit = share(local.settings().steps.pending_bytes);
+        let (writes, transactions) = (self.pending_bytes(), self.transaction_bytes());
+        let (others, limit) = (
+            self.other_pending_bytes,
+            local.settings().steps.pending_bytes,
+        );
         waiting.max(state.attempts.callers()) < share(LOCK_REQUESTS_MAX)
             && state.outbox.len() < OUTBOX_MAX
-            && pending_bytes::has_room(own, self.other_pending_bytes, limit)
+            && pending_bytes::has_room(writes + transactions, others, limit)
+            && pending_bytes::has_room(transactions, writes + others, share(limit))
     }
 
     /// Whether there is room for the request, and its turn will probably come well before its deadline.
