@@ -27,11 +27,10 @@ struct Counts {
 impl OpenRequests {
     /// Returns a value to keep until the response is written. Returns `None` for a call that need not end by itself.
     pub fn owe_response(&self, path: &str) -> Option<Arc<()>> {
-        let is_endless = match path.rsplit_once('/') {
-            Some((rest, "watch")) if rest.matches('/').count() <= 2 => true,
-            Some((_, "lock" | "campaign" | "observe")) => is_etcd(path),
-            _ => false,
-        };
+        let is_wait =
+            path.ends_with("/lock") || path.ends_with("/campaign") || path.ends_with("/observe");
+        let is_endless = (path.ends_with("/watch") && path.matches('/').count() <= 3)
+            || (is_wait && is_etcd(path));
         (!is_endless).then(|| self.0.responses.clone())
     }
 

@@ -49,15 +49,16 @@ impl IntoResponse for HttpError {
     }
 }
 
-/// Whether an earlier attempt of the request may have run. An encoded parameter name may stand for `request_id`.
+/// Whether an earlier attempt of the request may have written. An encoded parameter name may stand for `request_id`.
 pub(super) fn may_be_retry<B>(request: &Request<B>) -> bool {
     let is_id = |parameter: &str| {
         let name = parameter.split('=').next().unwrap_or_default();
         name == "request_id" || name.contains('%')
     };
     let query = request.uri().query();
-    request.headers().contains_key(IDEMPOTENCY_KEY)
-        || query.is_some_and(|query| query.split('&').any(is_id))
+    !request.method().is_safe()
+        && (request.headers().contains_key(IDEMPOTENCY_KEY)
+            || query.is_some_and(|query| query.split('&').any(is_id)))
 }
 
 /// Makes an error describe all attempts of its request.

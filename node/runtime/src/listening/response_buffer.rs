@@ -39,7 +39,7 @@ pub struct PacedBody {
     /// Closes the connection.
     pub(super) evict: Option<Arc<Notify>>,
     /// The slices of the current piece that the connection has not taken yet.
-    rest: Option<(Bytes, Arc<Unread>)>,
+    rest: Option<Box<(Bytes, Arc<Unread>)>>,
 }
 
 /// A large piece whose drop notifies the `written` receiver.
@@ -99,7 +99,7 @@ impl PacedBody {
 
     fn next_slice(&mut self, mut bytes: Bytes, _counted: Option<Arc<Unread>>) -> Bytes {
         if let Some(unread) = _counted.as_ref().filter(|_| bytes.len() > SLICE_BYTES) {
-            self.rest = Some((bytes.split_off(SLICE_BYTES), unread.clone()));
+            self.rest = Some(Box::new((bytes.split_off(SLICE_BYTES), unread.clone())));
         }
         let (_written, written) = oneshot::channel();
         self.unpaced_bytes = 0;
@@ -130,7 +130,7 @@ impl HttpBody for PacedBody {
                 call.memory().on_progress();
                 call.connection_memory().on_progress();
             }
-            if let Some((rest, held)) = pieces.rest.take() {
+            if let Some((rest, held)) = pieces.rest.take().map(|rest| *rest) {
                 return Poll::Ready(Some(Ok(Frame::data(pieces.next_slice(rest, Some(held))))));
             }
         }
