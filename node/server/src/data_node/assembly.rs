@@ -9,7 +9,6 @@ use super::sessions::Sessions;
 use super::stall::StallDetector;
 use super::start_check::StartCheck;
 use super::stopping_peers::StoppingPeers;
-use super::watch_readers::Scouts;
 use super::{etcd, metrics};
 use crate::data_threads::{DataThread, data_threads};
 use crate::directory::{Directory, KnownClients};
@@ -155,7 +154,6 @@ pub(super) fn start(
         peers,
         pace,
         stall: StallDetector::new(1 + threads, clock::now()),
-        scouts: Scouts::default(),
         stop: process.stop.clone(),
         stopping_peers: StoppingPeers::default(),
         backup_permits: Arc::new(Semaphore::new(budget.transfers(BACKUP_STREAMS_MAX))),

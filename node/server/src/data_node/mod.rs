@@ -38,7 +38,6 @@ mod status;
 mod stopping_peers;
 mod tables_file;
 mod unary;
-mod watch_readers;
 
 use assembly::start;
 use axum::middleware::from_fn_with_state;

@@ -1,6 +1,7 @@
 //! The commands that a shard's thread accepts, and the types of their results.
 
 use super::responder::{ReadResponder, Responder};
+use super::scout_feeds::ScoutFeed;
 use super::tail::Tail;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -176,6 +177,11 @@ pub(super) enum Command {
     Follow {
         shard: ShardId,
         reply: oneshot::Sender<Result<watch::Receiver<LogView>, Failure>>,
+    },
+    /// Starts to feed a new scout.
+    Scout {
+        shard: ShardId,
+        feed: ScoutFeed,
     },
     /// Opens a tail of an `in_sync` replica's log.
     Tail {

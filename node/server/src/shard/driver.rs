@@ -20,6 +20,7 @@ use super::environment::{Environment, context};
 use super::log_watchers::LogWatchers;
 use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
+use super::scout_feeds::ScoutFeeds;
 use super::tail::Tails;
 use super::traced::TracedWrites;
 use cold_reads::ColdReads;
@@ -81,6 +82,7 @@ pub(super) struct Driver {
     reported_bytes: usize,
     router: Router,
     log_watchers: LogWatchers,
+    scout_feeds: ScoutFeeds,
     tails: Tails,
     /// The callers that wait for a response, by `Caller` number.
     pending: FxHashMap<u64, PendingReply>,
@@ -147,6 +149,7 @@ impl Driver {
             mailbox,
             progress,
             log_watchers: LogWatchers::default(),
+            scout_feeds: ScoutFeeds::default(),
             tails: Tails::default(),
             pending: FxHashMap::default(),
             last_caller: 0,
@@ -314,6 +317,11 @@ impl Driver {
         }
         self.reopen_failed(now);
         self.traced.forget_old(now);
+        let context = context(&self.environment, self.now, self.wall_ms);
+        self.scout_feeds.check(now, |shard| {
+            let replica = self.replicas.get(shard);
+            replica.is_some_and(|replica| replica.check_primary(&context).is_ok())
+        });
         // Report the replicas whose status has changed.
         self.replicas.take_reports(&mut self.out.notices);
         self.flush_notices();

@@ -11,6 +11,8 @@ use super::driver::Driver;
 use super::environment::Environment;
 use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
+use super::scout_feeds::ScoutFeed;
+use super::scouts::{Scout, Scouts, Waiter};
 use super::tail::Tail;
 use super::threads::{Group, ShardThreads};
 use crate::data_threads::DataThread;
@@ -23,7 +25,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::SHARD_MAILBOX_MAX;
-use understudy_proto::{Epoch, RequestId, Revision, ShardId};
+use understudy_proto::{Epoch, LogPosition, RequestId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::control::message::{Claim, HandOver};
 use understudy_protocol::shard::effect::{Report, SealedReplica};
@@ -45,6 +47,7 @@ pub struct ShardHost {
     threads: Vec<ShardThread>,
     thread_of: Arc<ShardThreads>,
     panics: Panics,
+    scouts: Scouts,
     pub admission: Arc<Admission>,
 }
 
@@ -109,6 +112,7 @@ impl ShardHost {
             threads: started,
             thread_of,
             panics,
+            scouts: Scouts::default(),
             admission: environment.admission,
         })
     }
@@ -264,6 +268,16 @@ impl ShardHost {
     pub async fn follow(&self, shard: ShardId) -> Result<watch::Receiver<LogView>, Failure> {
         self.call(shard, |reply| Command::Follow { shard, reply })
             .await?
+    }
+
+    /// Makes the waiter wait for a matching record after `at`. The waiter is also woken if this node is no longer the primary.
+    pub fn add_waiter(&self, shard: ShardId, at: LogPosition, waiter: &Waiter) -> Arc<Scout> {
+        let scout = self.scouts.get_or_start(shard, at, |scout| {
+            let feed = ScoutFeed::new(scout);
+            self.mailbox(shard).push(Command::Scout { shard, feed });
+        });
+        scout.add_waiter(at, waiter);
+        scout
     }
 
     /// Opens a tail of the replica's log. Returns `None` if the shard is not `in_sync`, or there are too many tails.

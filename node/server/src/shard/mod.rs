@@ -6,8 +6,8 @@
 //! that a driver uses. `responder` returns responses to callers. `counts` and `usage` hold statistics, and `traced`
 //! adds spans to traced writes. `delivery` passes messages to the threads. `admission` bounds the queued bytes.
 //! `etcd_leases` holds the timers of etcd leases.
-//! `tail` passes new records to readers of a log, and `log_watchers` wakes these readers. `threads` chooses the thread of
-//! each replica.
+//! `tail` passes new records to readers of a log, and `log_watchers` wakes these readers. `scouts` wakes the readers
+//! that wait for certain keys, which `scout_feeds` reports. `threads` chooses the thread of each replica.
 
 pub mod admission;
 mod command;
@@ -21,6 +21,8 @@ mod log_watchers;
 mod mailbox;
 mod pace;
 pub mod responder;
+mod scout_feeds;
+mod scouts;
 mod tail;
 mod threads;
 mod traced;
@@ -34,5 +36,7 @@ pub use etcd_leases::EtcdLeases;
 pub use host::ShardHost;
 pub use pace::NodePace;
 pub use responder::{ReadResponder, Responder, StreamReply, StreamSink};
+pub use scout_feeds::touched_keys;
+pub use scouts::{Scout, Waiter};
 pub use tail::Tail;
 pub use threads::Group;

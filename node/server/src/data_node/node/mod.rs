@@ -34,7 +34,6 @@ use super::stall::StallDetector;
 use super::start_check::StartCheck;
 use super::stopping_peers::StoppingPeers;
 use super::tables_file::Saves;
-use super::watch_readers::Scouts;
 use crate::directory::Directory;
 use crate::peers::Peers;
 use crate::shard::{Counts, EtcdLeases, NodePace, ShardHost};
@@ -106,8 +105,6 @@ pub struct Node {
     pub peers: Arc<Peers>,
     pub pace: Arc<NodePace>,
     pub stall: StallDetector,
-    /// One shared log reader (a *scout*) per shard, which wakes the watches whose key prefix a new record matches.
-    pub scouts: Scouts,
     pub stop: Stop,
     pub stopping_peers: StoppingPeers,
     pub has_memory_limit: bool,

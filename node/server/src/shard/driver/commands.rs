@@ -88,6 +88,7 @@ impl Driver {
                     .and_then(|replica| replica.committed());
                 drop(reply.send(committed.and_then(|at| self.tails.open(shard, at))));
             }
+            Command::Scout { shard, feed } => self.scout_feeds.add(shard, feed),
             Command::Follow { shard, reply } => drop(reply.send(self.follow(shard))),
             Command::Reports { reply } => {
                 let reports = self.replicas.iter();

@@ -52,6 +52,7 @@ impl Driver {
             self.out.effects = effects;
         }
         self.log_watchers.on_step(shard);
+        self.scout_feeds.on_step(shard);
         if self.replicas.pending_bytes() >= self.reported_bytes + REPORT_BYTES {
             self.share_pending_bytes();
         }
@@ -86,6 +87,7 @@ impl Driver {
                 self.traced.on_persist(&batch);
                 self.environment.etcd_leases.on_persist(&batch, self.now);
                 self.tails.on_persist(&batch);
+                self.scout_feeds.on_persist(&batch);
                 self.batches.push(batch);
             }
             Effect::Send { to, message } => {
@@ -156,10 +158,15 @@ impl Driver {
         }
     }
 
-    /// Wakes the readers of tails. Called before a sync, which committed records need not wait for.
+    /// Wakes the readers of tails, and the waiters of scouts. Called before a sync, which committed records need not wait for.
     pub(super) fn publish_commits(&mut self) {
         self.tails
             .publish(|shard| self.replicas.get(shard)?.committed());
+        self.scout_feeds.publish(|shard| {
+            let replica = self.replicas.get(shard)?;
+            replica.primary_epoch()?;
+            Some(replica.report().committed)
+        });
     }
 
     /// Writes the batches of this iteration, or passes them to the store's writer thread. Then notifies the watchers of

@@ -4,10 +4,10 @@
 //! records.
 
 use super::records::RecordReader;
-use super::scout::{touched_keys, until_touched};
 use crate::client_queue::ClientQueue;
 use crate::data_node::etcd;
 use crate::data_node::node::store_failure;
+use crate::shard::touched_keys;
 use bytes::Bytes;
 use prost::Message;
 use understudy_proto::failure::Failure;
@@ -143,10 +143,10 @@ pub(super) async fn follow(
         if left == 0 || (empty && !request.follow) {
             return Ok(());
         }
-        let scouts = &reader.node().scouts;
-        if empty || (request.follow && scouts.can_skip(reader.shard(), &filter.prefix)) {
+        // A scout also spares a reader that is behind the recent records without its prefix.
+        if empty || (request.follow && !filter.prefix.is_empty()) {
             tokio::select! {
-                touched = until_touched(&mut reader, &filter.prefix) => touched?,
+                touched = reader.until_touched(&filter.prefix) => touched?,
                 () = out.closed() => return Ok(()),
             }
         }

@@ -11,10 +11,8 @@ mod orphans;
 mod outcome;
 mod part_fates;
 mod records;
-mod scout;
 
 pub(super) use records::{LogCursor, with_acked_end};
-pub(super) use scout::add_waiter;
 
 use crate::data_node::node::{
     Node, check_shard_count, no_such_shard, not_applied, primary_replaced, request_log_client,

@@ -5,7 +5,8 @@
 //! point.
 
 use crate::data_node::node::{Node, stopping, store_failure};
-use crate::shard::{ShardView, Tail};
+use crate::shard::{ShardView, Tail, Waiter};
+use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -17,10 +18,8 @@ use understudy_protocol::store::{StoreError, Stored};
 
 /// The number of bytes of records per message to a follower.
 const MESSAGE_BYTES: usize = 256 * 1024;
-/// The number of batches that one read of summaries may cover.
-const SUMMARIZED_BATCHES: usize = 64;
 /// The interval at which a reader of an idle log checks that the primary is still on this node.
-pub(super) const IDLE_POLL: Duration = Duration::from_secs(1);
+const IDLE_POLL: Duration = Duration::from_secs(1);
 
 /// A position in the log of a local primary, from which the next records can be read.
 pub(crate) struct LogCursor {
@@ -56,26 +55,11 @@ impl LogCursor {
         }
     }
 
-    /// Returns whether the cursor has reached the end that the log had at the last `next`.
-    pub fn is_at_end(&self) -> bool {
-        self.version >= self.end.version
-    }
-
     /// Returns the next durable records, or none if the cursor is at the end.
     pub async fn next(&mut self) -> Result<Vec<EncodedRecord>, Failure> {
-        self.next_as(1, |record| (record, 0)).await
-    }
-
-    /// Like `next`, but reads up to this number of batches at once, and keeps only a summary of each record. `summarize` also returns
-    /// the summary's size. The reading stops when the summaries are as large as a batch.
-    async fn next_as<T: Send + 'static>(
-        &mut self,
-        batches: usize,
-        summarize: fn(EncodedRecord) -> (T, usize),
-    ) -> Result<Vec<T>, Failure> {
         let mut view = self.checked_view().await?;
         while self.version < view.durable.version {
-            if let Some(records) = self.read(&view, batches, summarize).await? {
+            if let Some(records) = self.read(&view).await? {
                 return Ok(records);
             }
             // The log was trimmed, or replaced by a snapshot, between the check and the read.
@@ -104,38 +88,24 @@ impl LogCursor {
     }
 
     /// Reads the next durable records. Returns `None` if the store does not have them.
-    async fn read<T: Send + 'static>(
-        &mut self,
-        view: &LogView,
-        batches: usize,
-        summarize: fn(EncodedRecord) -> (T, usize),
-    ) -> Result<Option<Vec<T>>, Failure> {
-        let (shard, generation, end) = (self.shard, view.generation, view.durable);
-        let mut from = self.version.next();
-        let read = self.node.read_store(move |database| {
-            let (mut last, mut summaries, mut bytes) = (None, Vec::new(), 0);
-            for _ in 0..batches {
-                let first = from;
-                for record in database.records(shard, generation, first, MESSAGE_BYTES)? {
-                    if record.position.version != from || record.position > end {
-                        break;
-                    }
-                    (last, from) = (Some(record.position), from.next());
-                    let (summary, size) = summarize(record);
-                    summaries.push(summary);
-                    bytes += size;
-                }
-                if from == first || from > end.version || bytes >= MESSAGE_BYTES {
-                    break;
-                }
-            }
-            Ok(last.map(|last| (last, summaries)))
-        });
+    async fn read(&mut self, view: &LogView) -> Result<Option<Vec<EncodedRecord>>, Failure> {
+        let (shard, generation, from) = (self.shard, view.generation, self.version.next());
+        let read = self
+            .node
+            .read_store(move |database| database.records(shard, generation, from, MESSAGE_BYTES));
         match read.await? {
-            Ok(read) => Ok(read.map(|(last, summaries)| {
+            Ok(mut records) => {
+                let numbered = records.iter().zip(from.0..);
+                let usable = numbered.take_while(|(record, version)| {
+                    record.position.version.0 == *version && record.position <= view.durable
+                });
+                records.truncate(usable.count());
+                let Some(last) = records.last().map(|record| record.position) else {
+                    return Ok(None);
+                };
                 (self.version, self.last) = (last.version, Some(last));
-                summaries
-            })),
+                Ok(Some(records))
+            }
             Err(error) => Err(self.on_unreadable(&error).await),
         }
     }
@@ -196,14 +166,6 @@ impl RecordReader {
         Ok(())
     }
 
-    pub(super) fn node(&self) -> &Arc<Node> {
-        &self.cursor.node
-    }
-
-    pub(super) fn shard(&self) -> ShardId {
-        self.cursor.shard
-    }
-
     pub fn end(&self) -> LogPosition {
         self.cursor.end
     }
@@ -227,14 +189,6 @@ impl RecordReader {
         Ok(records)
     }
 
-    /// Returns summaries of the next records. On a busy node, a reader of one batch at a time would fall behind large writes.
-    pub(super) async fn next_summaries<T: Send + 'static>(
-        &mut self,
-        summarize: fn(EncodedRecord) -> (T, usize),
-    ) -> Result<Vec<T>, Failure> {
-        self.cursor.next_as(SUMMARIZED_BATCHES, summarize).await
-    }
-
     /// Returns `None` if the tail lacks the next record, or if the check of an idle primary is due.
     fn next_from_tail(&mut self) -> Option<Vec<EncodedRecord>> {
         let last = self.cursor.last?;
@@ -251,20 +205,31 @@ impl RecordReader {
         Some(records)
     }
 
-    /// Skips all records up to the current end of the log, and returns that end.
-    pub(super) async fn skip_to_end(&mut self) -> Result<LogPosition, Failure> {
-        let end = self.cursor.checked_view().await?.durable;
-        self.skip_to(end);
-        Ok(end)
+    /// Waits until a record touches a key with the prefix, and skips the records before it. Times out after `IDLE_POLL`, or
+    /// later if there are many waiters.
+    pub(super) async fn until_touched(&mut self, prefix: &Bytes) -> Result<(), Failure> {
+        let Some(at) = self.last().filter(|_| !prefix.is_empty()) else {
+            return self.wait_for_change().await;
+        };
+        let waiter = Waiter::new(prefix.clone());
+        let scout = self
+            .cursor
+            .node
+            .host
+            .add_waiter(self.cursor.shard, at, &waiter);
+        let _ = timeout(scout.scaled_timeout(IDLE_POLL), waiter.until_woken()).await;
+        let skippable = scout.skippable(at);
+        self.skip_to(waiter.take_woken().pop().map_or(skippable, |(_, to)| to));
+        Ok(())
     }
 
     /// Skips all records up to `upto`, which the caller knows to be irrelevant.
-    pub(super) fn skip_to(&mut self, upto: LogPosition) {
+    fn skip_to(&mut self, upto: LogPosition) {
         (self.cursor.version, self.cursor.last) = (upto.version, Some(upto));
     }
 
     /// Waits until the log changes, for at most `IDLE_POLL`.
-    pub async fn wait_for_change(&mut self) -> Result<(), Failure> {
+    async fn wait_for_change(&mut self) -> Result<(), Failure> {
         if let Some(tail) = &self.tail {
             let _ = timeout(IDLE_POLL, tail.wait_for_commit()).await;
             return Ok(());

@@ -1,16 +1,14 @@
 //! Follows the logs of a watch's shards whose primaries are on this node.
 //!
 //! The shards with unread records take turns, one batch each. An idle shard costs the watch only a position and an entry
-//! at the shard's [scout](crate::data_node::watch_readers). A shard that cannot be read is retried, and delays no other shard.
+//! at the shard's [scout](crate::shard::Scout). A shard that cannot be read is retried, and delays no other shard.
 
 use super::change::change_of;
 use super::{OUTDATED_KEY, PROGRESS_EVERY, RETRY_DELAY, Watch, client_gone, is_gap, remote};
 use crate::data_node::node::store_failure;
 use crate::data_node::services::objects::shard_list::Shard;
-use crate::data_node::services::request_log::{
-    LogCursor, add_waiter, size_of_records, with_acked_end,
-};
-use crate::data_node::watch_readers::{Scout, Waiter};
+use crate::data_node::services::request_log::{LogCursor, size_of_records, with_acked_end};
+use crate::shard::{Scout, Waiter};
 use prost::Message;
 use rand::seq::SliceRandom;
 use std::collections::{HashMap, VecDeque};
@@ -127,7 +125,7 @@ impl LocalShards<'_> {
 
     fn resume(&mut self, (index, id): Shard, at: LogPosition, may_wait: bool) {
         if may_wait {
-            let scout = add_waiter(&self.watch.node, id, at, &self.waiter);
+            let scout = self.watch.node.host.add_waiter(id, at, &self.waiter);
             self.idle.insert(id, (index, at, scout));
         } else {
             self.behind.push_back(((index, id), at));
@@ -200,8 +198,8 @@ impl LocalShards<'_> {
         out.send_changes(Some(turn), bytes, changes).await;
         out.advance(vec![(index, at)]).await;
         result?;
-        let may_wait = cursor.is_at_end() || watch.node.scouts.can_skip(id, &watch.prefix);
-        self.resume((index, id), at, may_wait);
+        // If the shard has more records, the scout skips the recent ones without the prefix, and wakes the watch at once.
+        self.resume((index, id), at, true);
         Ok(true)
     }
 }
