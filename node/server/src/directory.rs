@@ -59,6 +59,8 @@ pub struct Directory {
     site: String,
     /// Signals that a shard has another primary, or that a namespace was deleted.
     route_changes: watch::Sender<()>,
+    /// Signals any change except those of sessions and of users' bindings.
+    table_changes: watch::Sender<()>,
     /// `None` if everything has to be saved.
     unsaved: Option<Unsaved>,
 }
@@ -365,6 +367,11 @@ impl Directory {
         self.route_changes.subscribe()
     }
 
+    /// Subscribes to all changes that can affect a route.
+    pub fn table_changes(&self) -> watch::Receiver<()> {
+        self.table_changes.subscribe()
+    }
+
     pub fn internal_address(&self, node: NodeId) -> Option<String> {
         let entry = self.nodes.get(&node)?;
         Some(
@@ -516,18 +523,26 @@ impl Directory {
             .map(|(id, session)| (*id, session.clone().into()))
             .collect();
         self.route_changes.send_replace(());
+        self.table_changes.send_replace(());
         self.shards.keys().copied().chain(removed).collect()
     }
 
     /// Applies one change. Returns the shard whose row changed, if any.
     pub fn apply(&mut self, change: TableChange) -> Option<ShardId> {
         self.revision = self.revision.max(change.revision);
-        if let Some(unsaved) = &mut self.unsaved {
-            match &change.what {
-                Changed::Session(client, _) => unsaved.sessions.push(*client),
-                Changed::Bound(name, _) | Changed::Unbound(name)
-                    if !name.starts_with(MANAGER_BINDINGS) => {}
-                _ => unsaved.has_others = true,
+        match &change.what {
+            Changed::Session(client, _) => {
+                if let Some(unsaved) = &mut self.unsaved {
+                    unsaved.sessions.push(*client);
+                }
+            }
+            Changed::Bound(name, _) | Changed::Unbound(name)
+                if !name.starts_with(MANAGER_BINDINGS) => {}
+            _ => {
+                if let Some(unsaved) = &mut self.unsaved {
+                    unsaved.has_others = true;
+                }
+                self.table_changes.send_replace(());
             }
         }
         match change.what {

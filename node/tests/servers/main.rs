@@ -23,6 +23,7 @@ mod proxies;
 mod proxy;
 mod relays;
 mod repeated;
+mod route_watches;
 mod shares;
 mod streams;
 mod tls;

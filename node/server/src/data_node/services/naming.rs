@@ -1,12 +1,12 @@
 //! The `Naming` service of a data node, which serves routes from the node's cached tables. Only managers serve the
 //! other methods.
 
+mod route_watches;
+
 use crate::data_node::node::Node;
+use route_watches::RouteWatches;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::KNOWN_NODES_MAX;
@@ -15,20 +15,19 @@ use understudy_proto::v1::naming_server::Naming;
 use understudy_runtime::access::principal_of;
 use understudy_wire::tables::{addresses, earlier_layouts};
 
-/// The interval at which a route watch polls the tables.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
 /// The service on a node's public port.
 #[derive(Clone, Debug)]
 pub struct RoutesServer {
     node: Arc<Node>,
+    watches: Arc<RouteWatches>,
 }
 
 type Out<T> = Pin<Box<dyn futures::Stream<Item = Result<T, Status>> + Send>>;
 
 impl RoutesServer {
     pub fn new(node: Arc<Node>) -> RoutesServer {
-        RoutesServer { node }
+        let watches = Arc::new(RouteWatches::new(node.clone()));
+        RoutesServer { node, watches }
     }
 }
 
@@ -102,36 +101,7 @@ impl Naming for RoutesServer {
         let request = request.into_inner();
         caller.check_while_open(request.clone())?;
         self.node.resolve_namespace(&request.namespace).await?;
-        let (out, stream) = mpsc::channel(2);
-        let node = self.node.clone();
-        tokio::spawn(async move {
-            let mut revision_seen = request.revision;
-            let mut last_sent: Option<v1::RouteResponse> = None;
-            while !out.is_closed() {
-                let revision = node.directory.read().revision.0;
-                if revision > revision_seen {
-                    revision_seen = revision;
-                    let response = route(&node, &request);
-                    let same = match (&response, &last_sent) {
-                        (Ok(new), Some(old)) => {
-                            (&new.shards, &new.nodes, &new.managers)
-                                == (&old.shards, &old.nodes, &old.managers)
-                                && new.transactions == old.transactions
-                        }
-                        _ => false,
-                    };
-                    if !same {
-                        last_sent = response.as_ref().ok().cloned();
-                        let failed = response.is_err();
-                        if out.send(response.map_err(Status::from)).await.is_err() || failed {
-                            return;
-                        }
-                    }
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+        Ok(Response::new(Box::pin(self.watches.clone().watch(request))))
     }
 
     async fn lookup(
