@@ -43,6 +43,8 @@ pub struct Traced {
 #[derive(Debug)]
 pub enum ReadResponder {
     Unary(oneshot::Sender<Result<ShardReadResponse, Failure>>),
+    /// Gets only the size of the objects, whose memory is free again before the next read.
+    Size(oneshot::Sender<Result<usize, Failure>>),
     Stream(StreamSlot),
 }
 
@@ -256,6 +258,7 @@ impl ReadResponder {
     pub fn send(self, response: Result<ShardReadResponse, Failure>) {
         match self {
             ReadResponder::Unary(call) => drop(call.send(response)),
+            ReadResponder::Size(call) => drop(call.send(response.map(|it| size_of(&it)))),
             ReadResponder::Stream(slot) => {
                 let reserved = response.and_then(|response| {
                     let unsent = slot.sink.reserve(size_of(&response))?;
@@ -281,5 +284,7 @@ pub fn needs_own_call(bytes: usize) -> Failure {
 fn size_of(response: &ShardReadResponse) -> usize {
     let objects = response.objects.iter().flatten();
     let components = objects.flat_map(|object| &object.components);
-    components.map(|component| component.value.size()).sum()
+    components
+        .map(|component| component.name.len() + component.value.size())
+        .sum()
 }

@@ -27,6 +27,8 @@ const FETCH_BYTES_MIN: usize = 256 * 1024;
 #[derive(Clone, Copy)]
 pub(in crate::data_node) enum ResponseSize {
     Small,
+    /// The next node refuses a large response, and names its size.
+    SmallOnly,
     Known(usize),
     Unknown,
 }
@@ -87,8 +89,8 @@ pub(in crate::data_node) fn primary_deadline_ms(left: Duration) -> u32 {
 impl<'a> Forward<'a> {
     /// Makes a call of its own. `send` builds and sends the request, which has about `request_bytes`.
     ///
-    /// A response needs a loan before it arrives. A client that is fetching much already first asks for a small response. So a
-    /// small one never waits behind large ones, even if a proxy mixes them.
+    /// A response needs a loan before it arrives. A client that is fetching much already, or has no room, first asks for a small
+    /// response. So a small one never waits behind large ones, in the pool or on the connection for transfers.
     pub async fn call<T, F>(
         &self,
         request_bytes: usize,
@@ -98,12 +100,19 @@ impl<'a> Forward<'a> {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let is_heavy = || self.caller.memory().held(Use::Fetch) > LIGHT_CLIENT_BYTES_MAX;
+        let memory = self.caller.memory();
+        let is_light = |bytes| memory.held(Use::Fetch) + bytes <= LIGHT_CLIENT_BYTES_MAX;
         let is_large = request_bytes >= LARGE_REQUEST_BYTES;
         let (bytes, round) = match size {
             ResponseSize::Small => return self.send(is_large, Round::Only, &send).await,
+            ResponseSize::SmallOnly => return self.send(is_large, Round::SmallOnly, &send).await,
             ResponseSize::Known(bytes) => (bytes, Round::Only),
-            ResponseSize::Unknown if !is_heavy() => (VALUE_BYTES_MAX, Round::Only),
+            ResponseSize::Unknown
+                if is_light(VALUE_BYTES_MAX) && memory.has_room(Use::Fetch, VALUE_BYTES_MAX) =>
+            {
+                let _loan = memory.take(Use::Fetch, VALUE_BYTES_MAX);
+                return self.send(is_large, Round::Only, &send).await;
+            }
             ResponseSize::Unknown => match self.send(is_large, Round::SmallOnly, &send).await {
                 Err(failure) => (
                     ResponseSize::refused(&failure).ok_or(failure)?,
@@ -117,7 +126,7 @@ impl<'a> Forward<'a> {
                 .deadline
                 .borrow(self.caller, Use::Fetch, bytes.max(FETCH_BYTES_MIN));
             let _loan = loan.await?;
-            self.send(is_large || is_heavy(), round, &send).await
+            self.send(is_large || !is_light(0), round, &send).await
         };
         fetch.await.map_err(|failure| match round {
             Round::Repeated => after_retry(failure),

@@ -9,7 +9,6 @@ use prost::Message;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use understudy_proto::failure::{Applied, Failure, Reason};
-use understudy_proto::limits::VALUE_BYTES_MAX;
 use understudy_protocol::shard::forwarding::after_retry;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::access::Principal;
@@ -22,8 +21,6 @@ pub(super) const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 /// The first retry is immediate. The pause before the next ones doubles from the minimum to the maximum.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(160);
-/// The number of objects beyond which the estimate for a call stops growing. Responses are limited, and most objects are small.
-const GATHERED_OBJECTS_MAX: usize = 8;
 
 tokio::task_local! {
     /// Set while a call repeats its work with a loan for the response. If it waited for further loans, that one would lie idle.
@@ -76,12 +73,6 @@ impl Deadline {
         }
         let loan = timeout(wait, memory.borrow(purpose, bytes)).await;
         loan.map_err(|_| memory.refusal())
-    }
-
-    /// Borrows memory for this number of objects, before they are read.
-    pub async fn gather(self, caller: &Principal, objects: usize) -> Result<Loan, Failure> {
-        let bytes = objects.min(GATHERED_OBJECTS_MAX) * VALUE_BYTES_MAX;
-        Box::pin(self.borrow(caller, Use::Gathering, bytes)).await
     }
 }
 

@@ -142,7 +142,14 @@ impl Forward<'_> {
                 }
             }
         }
-        let request = &*request;
+        Box::pin(self.read_in_call(request, size)).await
+    }
+
+    pub(super) async fn read_in_call(
+        &self,
+        request: &v1::ReadRequest,
+        size: ResponseSize,
+    ) -> Result<v1::ReadResponse, Failure> {
         let calling = self.call(request.encoded_len(), size, |mut client, hop| async move {
             let request = v1::ReadRequest {
                 refuse_forwarding: hop.refuse_forwarding,
@@ -151,6 +158,6 @@ impl Forward<'_> {
             };
             client.read(hop.request(request)).await
         });
-        Box::pin(calling).await.map_err(not_applied)
+        calling.await.map_err(not_applied)
     }
 }

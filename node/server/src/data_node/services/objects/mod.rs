@@ -8,6 +8,7 @@ mod context;
 mod count;
 mod detach;
 mod forward;
+mod gathering;
 mod other_layout;
 mod prefix_deletion;
 mod range;

@@ -3,6 +3,7 @@
 //! In a namespace with transactions across shards, only primaries serve the levels other than `Any`. Keys of several shards
 //! go to the primary of the smallest key, which reads them at one moment.
 
+use super::gathering::Gathering;
 use super::other_layout::adapt_read;
 use super::write::stopping;
 use crate::data_node::node::{Deadline, Node, Retries, with_setting};
@@ -154,9 +155,14 @@ pub(super) async fn attempt(
     let primary = match primary.filter(|_| !request.refuse_forwarding) {
         Some(primary) => primary,
         None => {
-            let deadline = || Deadline::after(now, request.deadline_ms);
+            let gathering = || Gathering {
+                node,
+                caller,
+                namespace: &namespace,
+                deadline: Deadline::after(now, request.deadline_ms),
+            };
             let _loan = match spans_shards(&namespace, request) {
-                true => Some(deadline().gather(caller, request.keys.len()).await?),
+                true => Some(gathering().borrow(&request.keys).await?),
                 false => None,
             };
             let (reply, answer) = oneshot::channel();

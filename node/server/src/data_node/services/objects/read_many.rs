@@ -1,6 +1,7 @@
 //! `ReadMany`: reads keys of several shards, with one ordinary read for each shard. In a namespace with transactions across
 //! shards, one read takes all keys instead, unless the level is `Any`. Only then is the result a snapshot.
 
+use super::gathering::Gathering;
 use super::other_layout::adapt_tokens;
 use super::scan::{LOCAL_WAIT_DIVISOR, check_tokens};
 use super::{range, read};
@@ -57,9 +58,15 @@ async fn read_groups(
     if namespace.has_transactions() && request.level() != v1::ReadLevel::Any {
         return read_snapshot(node, caller, &request, namespace.shards).await;
     }
+    let gathering = Gathering {
+        node,
+        caller,
+        namespace,
+        deadline,
+    };
     let _loan = match groups.len() {
         1 => None,
-        _ => Some(deadline.gather(caller, request.keys.len()).await?),
+        _ => Some(gathering.borrow(&request.keys).await?),
     };
     let mut pending = groups.into_iter();
     let mut response = v1::ReadManyResponse {

@@ -8,6 +8,7 @@
 //! The futures of rare steps are boxed, and the request is passed by reference, because a write's future is copied when it
 //! starts.
 
+use super::gathering::Gathering;
 use super::other_layout::adapt_write;
 use super::prefix_deletion;
 use crate::data_node::node::{Deadline, Earlier, Node, Patience, Retries, deadline_passed};
@@ -394,9 +395,19 @@ impl<'a> Write<'a> {
         }
         let deadline = Deadline::after(arrived, request.deadline_ms);
         let may_forward = !request.refuse_forwarding;
-        let _loan = match request.ops.iter().filter(|op| is_get(op)).count() {
-            0 => None,
-            objects => Some(deadline.gather(caller, objects).await?),
+        let _loan = match &namespace {
+            Ok(namespace) if !self.is_small && request.ops.iter().any(is_get) => {
+                let gets = request.ops.iter().filter(|op| is_get(op));
+                let keys = Vec::from_iter(gets.filter_map(wire::key_of).cloned());
+                let gathering = Gathering {
+                    node,
+                    caller,
+                    namespace,
+                    deadline,
+                };
+                Some(gathering.borrow(&keys).await?)
+            }
+            _ => None,
         };
         let (shard, mut step) = loop {
             let refusal = {
