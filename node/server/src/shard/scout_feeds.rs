@@ -141,7 +141,7 @@ mod tests {
         let mut history = History::new(SHARD);
         history.start_epoch();
         for key in keys {
-            history.put(key, vec![0; 10_000]);
+            history.put(*key, vec![0; 10_000]);
         }
         history.records
     }
