@@ -9,8 +9,9 @@ use tokio::time::timeout;
 use tonic::Streaming;
 use understudy_client::{LogPosition, Namespace, v1};
 use understudy_proto::v1::objects_client::ObjectsClient;
+use understudy_proto::v1::request_log_client::RequestLogClient;
 use understudy_proto::v1::watch_response::Kind;
-use understudy_wire::to_log_position;
+use understudy_wire::{log_position, to_log_position};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const NAMESPACE: &str = "shop";
@@ -128,6 +129,34 @@ async fn watch_gets_progress_for_all_shards_and_never_moves_backwards() {
         tokio::select! {
             () = writing => unreachable!(),
             watched = timeout(TIMEOUT, watching) => watched.expect("it hears of all shards"),
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_that_is_behind_skips_large_unrelated_records_in_one_step() {
+    run(async |servers, _| {
+        let objects = namespace(servers, 1).await;
+        let start = objects.put("mine/0", "before").await.unwrap().pair;
+        for round in 1..=2 {
+            for _ in 0..10 {
+                objects.put("other", vec![round; 300_000]).await.unwrap();
+            }
+            objects.put(format!("mine/{round}"), "now").await.unwrap();
+        }
+        let request = v1::FollowRequest {
+            namespace: NAMESPACE.to_string(),
+            key_prefix: "mine/".into(),
+            after: Some(log_position(start)),
+            ..v1::FollowRequest::default()
+        };
+        let node = RequestLogClient::connect(format!("http://{}", servers[1])).await;
+        let mut stream = node.unwrap().follow(request).await.unwrap().into_inner();
+        for key in ["mine/1", "mine/2"] {
+            let response = stream.message().await.unwrap().unwrap();
+            let keys = response.records.iter().map(|it| &it.changes[0].key);
+            assert_eq!(Vec::from_iter(keys), [key]);
         }
     })
     .await;

@@ -36,7 +36,7 @@ pub use etcd_leases::EtcdLeases;
 pub use host::ShardHost;
 pub use pace::NodePace;
 pub use responder::{ReadResponder, Responder, StreamReply, StreamSink};
-pub use scout_feeds::touched_keys;
+pub use scout_feeds::{may_touch, touched_keys};
 pub use scouts::{Scout, Waiter};
 pub use tail::Tail;
 pub use threads::Group;

@@ -119,6 +119,12 @@ fn keys_of(record: &EncodedRecord) -> Option<RecordKeys> {
     })
 }
 
+/// Returns false only if the record certainly touches no key with the prefix.
+pub fn may_touch(record: &EncodedRecord, prefix: &[u8]) -> bool {
+    let has_prefix = |found: RecordKeys| found.keys.iter().any(|key| key.starts_with(prefix));
+    prefix.is_empty() || keys_of(record).is_none_or(has_prefix)
+}
+
 /// Returns the keys that the request named, tested or changed. A key may occur more than once.
 pub fn touched_keys(record: &v1::LogRecord) -> impl Iterator<Item = &Bytes> {
     let named = record.ops.iter().filter_map(wire::key_of);

@@ -89,6 +89,7 @@ pub(super) async fn follow(
     if request.follow && filter.prefix.is_empty() && request.namespace == etcd::NAMESPACE {
         reader.open_tail().await?;
     }
+    reader.set_prefix(filter.prefix.clone());
     let mut left = match request.limit {
         0 => u64::MAX,
         limit => limit,
@@ -146,7 +147,7 @@ pub(super) async fn follow(
         // A scout also spares a reader that is behind the recent records without its prefix.
         if empty || (request.follow && !filter.prefix.is_empty()) {
             tokio::select! {
-                touched = reader.until_touched(&filter.prefix) => touched?,
+                touched = reader.until_touched() => touched?,
                 () = out.closed() => return Ok(()),
             }
         }

@@ -5,7 +5,7 @@
 //! point.
 
 use crate::data_node::node::{Node, stopping, store_failure};
-use crate::shard::{ShardView, Tail, Waiter};
+use crate::shard::{ShardView, Tail, Waiter, may_touch};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,9 @@ use understudy_protocol::store::{StoreError, Stored};
 
 /// The number of bytes of records per message to a follower.
 const MESSAGE_BYTES: usize = 256 * 1024;
+/// The number of unrelated batches that one read may skip. On a busy node, a reader of one batch at a time would fall behind
+/// other clients' large writes.
+const SKIPPED_BATCHES_MAX: usize = 64;
 /// The interval at which a reader of an idle log checks that the primary is still on this node.
 const IDLE_POLL: Duration = Duration::from_secs(1);
 
@@ -25,6 +28,8 @@ const IDLE_POLL: Duration = Duration::from_secs(1);
 pub(crate) struct LogCursor {
     node: Arc<Node>,
     shard: ShardId,
+    /// The cursor may skip records that touch no key with this prefix. With an empty prefix it skips none.
+    prefix: Bytes,
     /// The last version that was returned.
     version: Version,
     /// The log position of `version`, once known. It must stay part of this log, even if another node was primary in
@@ -45,10 +50,16 @@ pub(super) struct RecordReader {
 
 impl LogCursor {
     /// Returns a cursor after this position, which `next` validates.
-    pub fn after(node: Arc<Node>, shard: ShardId, position: LogPosition) -> LogCursor {
+    pub fn after(
+        node: Arc<Node>,
+        shard: ShardId,
+        position: LogPosition,
+        prefix: Bytes,
+    ) -> LogCursor {
         LogCursor {
             node,
             shard,
+            prefix,
             version: position.version,
             last: Some(position),
             end: position,
@@ -89,17 +100,28 @@ impl LogCursor {
 
     /// Reads the next durable records. Returns `None` if the store does not have them.
     async fn read(&mut self, view: &LogView) -> Result<Option<Vec<EncodedRecord>>, Failure> {
-        let (shard, generation, from) = (self.shard, view.generation, self.version.next());
-        let read = self
-            .node
-            .read_store(move |database| database.records(shard, generation, from, MESSAGE_BYTES));
-        match read.await? {
-            Ok(mut records) => {
+        let (shard, generation, end) = (self.shard, view.generation, view.durable);
+        let (mut from, prefix) = (self.version.next(), self.prefix.clone());
+        let read = self.node.read_store(move |database| {
+            let mut skips_left = SKIPPED_BATCHES_MAX;
+            loop {
+                let mut records = database.records(shard, generation, from, MESSAGE_BYTES)?;
                 let numbered = records.iter().zip(from.0..);
                 let usable = numbered.take_while(|(record, version)| {
-                    record.position.version.0 == *version && record.position <= view.durable
+                    record.position.version.0 == *version && record.position <= end
                 });
                 records.truncate(usable.count());
+                let is_unrelated = || !records.iter().any(|record| may_touch(record, &prefix));
+                match records.last().map(|last| last.position) {
+                    Some(last) if last < end && skips_left > 0 && is_unrelated() => {
+                        (from, skips_left) = (last.version.next(), skips_left - 1);
+                    }
+                    _ => return Ok(records),
+                }
+            }
+        });
+        match read.await? {
+            Ok(records) => {
                 let Some(last) = records.last().map(|record| record.position) else {
                     return Ok(None);
                 };
@@ -150,6 +172,7 @@ impl RecordReader {
             cursor: LogCursor {
                 node,
                 shard,
+                prefix: Bytes::new(),
                 version: at,
                 last: after,
                 end: view.durable,
@@ -164,6 +187,11 @@ impl RecordReader {
     pub(super) async fn open_tail(&mut self) -> Result<(), Failure> {
         self.tail = self.cursor.node.host.tail(self.cursor.shard).await?;
         Ok(())
+    }
+
+    /// Lets the reader skip records that touch no key with this prefix.
+    pub(super) fn set_prefix(&mut self, prefix: Bytes) {
+        self.cursor.prefix = prefix;
     }
 
     pub fn end(&self) -> LogPosition {
@@ -207,7 +235,8 @@ impl RecordReader {
 
     /// Waits until a record touches a key with the prefix, and skips the records before it. Times out after `IDLE_POLL`, or
     /// later if there are many waiters.
-    pub(super) async fn until_touched(&mut self, prefix: &Bytes) -> Result<(), Failure> {
+    pub(super) async fn until_touched(&mut self) -> Result<(), Failure> {
+        let prefix = &self.cursor.prefix;
         let Some(at) = self.last().filter(|_| !prefix.is_empty()) else {
             return self.wait_for_change().await;
         };

@@ -174,7 +174,7 @@ impl LocalShards<'_> {
     ) -> Result<bool, Failure> {
         let (watch, out) = (self.watch, &self.watch.out);
         let turn = out.queue.turn(purpose).await.ok_or_else(client_gone)?;
-        let mut cursor = LogCursor::after(watch.node.clone(), id, at);
+        let mut cursor = LogCursor::after(watch.node.clone(), id, at, watch.prefix.clone());
         let records = cursor.next().await?;
         let (bytes, mut changes, mut result) = (size_of_records(&records), Vec::new(), Ok(()));
         for encoded in records {
