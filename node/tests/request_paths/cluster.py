@@ -54,7 +54,8 @@ class Cluster:
         for name in [PRIMARY, *SECONDARIES]:
             start_node(name)
         await self._wait_for_nodes(3)
-        await self.run("namespace create shop --shards=2 --mode=in_sync --transactions")
+        # The greedy neighbour overwrites a log of the default size in a second, and a watch then gets a gap.
+        await self.run(f"namespace create shop --shards=2 --mode=in_sync --transactions --log-bytes={2**32}")
         await self.run("etcd enable")
         await self.run("cluster wait")
         start_node(FORWARDER)

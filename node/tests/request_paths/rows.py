@@ -147,6 +147,7 @@ async def watch(probe: Probe) -> None:
                     while f"change {number}.".encode() not in events:
                         events += (piece := await response.read())
                         require(piece, f"a watch ended with {events[-300:]!r}")
+                        require(b'"event":"gap"' not in events, f"a watch has a gap: {events[:300]!r}")
 
 
 async def etcd_put(probe: Probe) -> None:

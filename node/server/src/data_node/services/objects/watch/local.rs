@@ -118,7 +118,8 @@ impl LocalShards<'_> {
                 }
                 position => wire::to_log_position(position),
             };
-            self.resume(shard, at, at == end);
+            // Only a read refuses a position beyond the end.
+            self.resume(shard, at, at <= end);
         }
         out.advance(starts).await;
     }
