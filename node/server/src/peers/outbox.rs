@@ -2,6 +2,7 @@
 //! is sent next. The outbox decides when, so that non-urgent messages share a batch.
 
 use super::outgoing::Outgoing;
+use crate::shard::rounds::take_unless_deferred;
 use futures::Stream;
 use parking_lot::Mutex;
 use std::future::poll_fn;
@@ -132,7 +133,7 @@ impl Outbox {
         let before = (state.is_sendable(), state.is_due());
         change(&mut state);
         if before != (state.is_sendable(), state.is_due())
-            && let Some(waiter) = state.waiter.take()
+            && let Some(waiter) = take_unless_deferred(&mut state.waiter)
         {
             drop(state);
             waiter.wake();

@@ -55,6 +55,7 @@ impl Delivery {
                 let (count, messages) = (messages.len(), std::mem::replace(messages, next));
                 // A full mailbox drops messages, as a network may. A replica that waits for one retries.
                 let command = Command::Messages { from, messages };
+                mailbox.mark_busy();
                 let _ = mailbox.push_counted(command, count, SHARD_MAILBOX_MAX);
             }
         }

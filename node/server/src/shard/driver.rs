@@ -2,15 +2,16 @@
 //! queued commands, *steps* the replicas (feeds them one input), and carries out the effects that they return: store
 //! batches, messages and responses. All decisions are made in `protocol::replicas`, which the simulator drives too.
 //!
-//! All store batches of one iteration are written together, by this thread while the disk is fast. All messages to one
-//! peer are sent together. The thread also serves network connections, which are read between iterations. A long
-//! iteration is therefore divided into time *slices*, and yields after each.
+//! All store batches of one iteration are written together, and all messages to one peer are sent together. Under load,
+//! the iterations of all threads share a *round* ([`super::rounds`]). The thread also serves network connections, which are
+//! read between iterations. A long iteration is therefore divided into time *slices*, and yields after each.
 
 mod cold_reads;
 mod commands;
 mod effects;
 mod reads;
 mod restore;
+mod round;
 mod router;
 
 use super::command::Command;
@@ -20,6 +21,7 @@ use super::environment::{Environment, context};
 use super::log_watchers::LogWatchers;
 use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
+use super::rounds::{self, Rounds};
 use super::scout_feeds::ScoutFeeds;
 use super::tail::Tails;
 use super::traced::TracedWrites;
@@ -74,6 +76,11 @@ pub(super) struct Driver {
     /// The handle through which this thread submits batches to the store.
     submitter: Submitter,
     mailbox: Arc<Mailbox<Command>>,
+    rounds: Arc<Rounds>,
+    /// Whether this iteration's batches and messages wait for the end of the node's round.
+    shares_round: bool,
+    /// Whether a round that this thread has added to may still be open.
+    is_round_open: bool,
     /// The start time of the latest slice, which shows the heartbeat task that this thread is making progress.
     progress: Arc<AtomicU64>,
     /// The state machines of this thread's replicas.
@@ -128,6 +135,7 @@ struct ToMailbox(Arc<Mailbox<Command>>);
 
 impl Sink for ToMailbox {
     fn report(&self, report: StoreReport) {
+        self.0.mark_busy();
         self.0.push(Command::StoreReport(report));
     }
 }
@@ -138,6 +146,7 @@ impl Driver {
         writer: &Writer,
         mailbox: Arc<Mailbox<Command>>,
         delivery: Delivery,
+        rounds: Arc<Rounds>,
         progress: Arc<AtomicU64>,
     ) -> Driver {
         Driver {
@@ -147,6 +156,9 @@ impl Driver {
             router: Router::new(&environment, delivery),
             environment,
             mailbox,
+            rounds,
+            shares_round: false,
+            is_round_open: false,
             progress,
             log_watchers: LogWatchers::default(),
             scout_feeds: ScoutFeeds::default(),
@@ -189,22 +201,28 @@ impl Driver {
         while !stop {
             self.next_commands(&mut commands, timer.as_mut()).await;
             self.begin_slice();
+            self.join_round();
             stop = self.handle_all(&mut commands).await;
             if self.now >= self.next_tick {
                 self.tick().await;
             }
-            if self.sync_awaited && !stop {
+            if (self.sync_awaited || rounds::has_deferred_senders()) && !stop {
                 self.publish_commits();
                 self.router.flush();
                 // This thread may block on the sync. Yielding first lets responses and records go out, and lets newly
                 // arrived writes share the sync.
-                yield_now().await;
+                match self.shares_round {
+                    true => round::read_connections().await,
+                    false => yield_now().await,
+                }
                 self.mailbox.take(&mut commands);
                 self.now = clock::now();
                 stop = self.handle_all(&mut commands).await;
             }
             self.flush();
+            self.leave_round().await;
         }
+        self.end_round();
     }
 
     /// Handles the commands. Returns true if one of them was `Stop`.
@@ -297,7 +315,11 @@ impl Driver {
         let now = clock::now();
         let due = self.replicas.next_tick().unwrap_or(now + IDLE_SLEEP_MAX);
         let duration = due.max(self.next_tick).since(now);
-        Duration::from_micros(duration.min(IDLE_SLEEP_MAX).0)
+        let sleep_max = match self.is_round_open {
+            true => rounds::WAIT_MAX,
+            false => IDLE_SLEEP_MAX,
+        };
+        Duration::from_micros(duration.min(sleep_max).0)
     }
 
     /// Fires the replicas' due timers and does the periodic work.

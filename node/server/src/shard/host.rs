@@ -11,6 +11,7 @@ use super::driver::Driver;
 use super::environment::Environment;
 use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
+use super::rounds::Rounds;
 use super::scout_feeds::ScoutFeed;
 use super::scouts::{Scout, Scouts, Waiter};
 use super::tail::Tail;
@@ -73,6 +74,7 @@ impl ShardHost {
         let mut started = Vec::with_capacity(count);
         let panics = Panics::default();
         let mailboxes = Vec::from_iter((0..count).map(|_| Arc::new(Mailbox::new())));
+        let rounds = Arc::new(Rounds::new(mailboxes.clone()));
         for (index, data_thread) in data_threads.into_iter().enumerate() {
             let mailbox = mailboxes[index].clone();
             let progress = Arc::new(AtomicU64::new(0));
@@ -81,6 +83,7 @@ impl ShardHost {
                 writer,
                 mailbox.clone(),
                 Delivery::new(thread_of.clone(), mailboxes.clone()),
+                rounds.clone(),
                 progress.clone(),
             );
             for shard in stored
@@ -170,8 +173,10 @@ impl ShardHost {
             admitted_bytes,
             responder,
         };
+        let mailbox = self.mailbox(shard);
+        mailbox.mark_busy();
         if let Err(Command::Write { responder, .. }) =
-            self.mailbox(shard).push_bounded(command, SHARD_MAILBOX_MAX)
+            mailbox.push_bounded(command, SHARD_MAILBOX_MAX)
         {
             self.admission.release(admitted_bytes);
             responder.send(Err(overloaded()));

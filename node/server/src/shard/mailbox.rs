@@ -5,10 +5,16 @@
 //! channels.
 
 use parking_lot::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::task::{Context, Poll, Waker};
 
 /// A queue with many writers and one reader.
-pub(super) struct Mailbox<T>(Mutex<Queue<T>>);
+pub(super) struct Mailbox<T> {
+    queue: Mutex<Queue<T>>,
+    /// Whether the reader has writes to handle. It is only a hint for the other threads.
+    is_busy: AtomicBool,
+}
 
 struct Queue<T> {
     items: Vec<T>,
@@ -29,12 +35,32 @@ impl<T> Queue<T> {
 
 impl<T> Mailbox<T> {
     pub fn new() -> Mailbox<T> {
-        Mailbox(Mutex::new(Queue {
-            items: Vec::new(),
-            count: 0,
-            reader: None,
-            closed: false,
-        }))
+        Mailbox {
+            queue: Mutex::new(Queue {
+                items: Vec::new(),
+                count: 0,
+                reader: None,
+                closed: false,
+            }),
+            is_busy: AtomicBool::new(false),
+        }
+    }
+
+    /// Call this before pushing an item that may lead to batches or messages. The push then makes the reader clear the mark.
+    #[inline]
+    pub fn mark_busy(&self) {
+        self.is_busy.store(true, Relaxed);
+    }
+
+    pub fn mark_idle_if_empty(&self) {
+        if self.queue.lock().items.is_empty() {
+            // Of two threads that become idle together, at least one must see that both are.
+            self.is_busy.store(false, SeqCst);
+        }
+    }
+
+    pub fn is_busy(&self) -> bool {
+        self.is_busy.load(SeqCst)
     }
 
     pub fn push(&self, item: T) {
@@ -50,7 +76,7 @@ impl<T> Mailbox<T> {
     /// Like `push_bounded`, for an item that stands for `count` items. The last item that is accepted may exceed the limit.
     #[inline]
     pub fn push_counted(&self, item: T, count: usize, limit: usize) -> Result<(), T> {
-        let mut queue = self.0.lock();
+        let mut queue = self.queue.lock();
         if queue.closed {
             drop(queue);
             drop(item);
@@ -69,7 +95,7 @@ impl<T> Mailbox<T> {
 
     /// Moves all queued items into `into`, which must be empty. Returns `Pending` if there are none.
     pub fn poll_take(&self, context: &Context<'_>, into: &mut Vec<T>) -> Poll<()> {
-        let mut queue = self.0.lock();
+        let mut queue = self.queue.lock();
         if queue.items.is_empty() {
             queue.reader = Some(context.waker().clone());
             return Poll::Pending;
@@ -80,12 +106,12 @@ impl<T> Mailbox<T> {
 
     /// Like `poll_take`, but does not wait for an item.
     pub fn take(&self, into: &mut Vec<T>) {
-        self.0.lock().take(into);
+        self.queue.lock().take(into);
     }
 
     /// Marks the reader as gone, and drops the queued items.
     pub fn close(&self) {
-        let mut queue = self.0.lock();
+        let mut queue = self.queue.lock();
         queue.closed = true;
         let dropped = std::mem::take(&mut queue.items);
         drop(queue);

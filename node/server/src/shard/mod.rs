@@ -7,7 +7,8 @@
 //! adds spans to traced writes. `delivery` passes messages to the threads. `admission` bounds the queued bytes.
 //! `etcd_leases` holds the timers of etcd leases.
 //! `tail` passes new records to readers of a log, and `log_watchers` wakes these readers. `scouts` wakes the readers
-//! that wait for certain keys, which `scout_feeds` reports. `threads` chooses the thread of each replica.
+//! that wait for certain keys, which `scout_feeds` reports. `threads` chooses the thread of each replica, and
+//! `rounds` lets the threads share syncs and frames.
 
 pub mod admission;
 mod command;
@@ -21,6 +22,7 @@ mod log_watchers;
 mod mailbox;
 mod pace;
 pub mod responder;
+pub mod rounds;
 mod scout_feeds;
 mod scouts;
 mod tail;

@@ -3,6 +3,7 @@
 //! A stream's responses collect in its sink until the connection takes them all. There is no channel or task per
 //! response.
 
+use super::rounds::take_unless_deferred;
 use crate::request_stats::RequestStart;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -147,12 +148,13 @@ impl StreamSink {
     }
 
     pub fn push(&self, reply: StreamReply) {
-        self.update(|state| state.replies.push_back(reply));
+        let may_defer = self.is_link && matches!(reply.kind, StreamReplyKind::Executed(_));
+        self.update(may_defer, |state| state.replies.push_back(reply));
     }
 
     /// Marks the end of the responses.
     pub fn finish(&self, status: Status) {
-        self.update(|state| state.end = Some(status));
+        self.update(false, |state| state.end = Some(status));
     }
 
     /// Returns the final status, once `poll_take` has returned false.
@@ -179,10 +181,13 @@ impl StreamSink {
     }
 
     #[inline]
-    fn update(&self, change: impl FnOnce(&mut SinkState)) {
+    fn update(&self, may_defer: bool, change: impl FnOnce(&mut SinkState)) {
         let mut state = self.state.lock();
         change(&mut state);
-        let waker = state.waker.take();
+        let waker = match may_defer {
+            true => take_unless_deferred(&mut state.waker),
+            false => state.waker.take(),
+        };
         drop(state);
         if let Some(waker) = waker {
             waker.wake();

@@ -12,7 +12,7 @@ use super::pace::Pace;
 use super::report::{Report, Sink, State, WriteFailure};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use understudy_proto::ShardId;
@@ -47,6 +47,9 @@ const SMALL_BYTES: usize = 16 * 1024;
 const ROUND_WAIT_MAX: Duration = Duration::from_millis(5);
 /// The longest time that a background batch waits for an awaited one.
 const BACKGROUND_MAX: Duration = Duration::from_millis(5);
+/// The store is under load while this many awaited batches are concurrent on average. A single client causes fewer.
+const LOADED_BATCHES: usize = 4;
+const LOAD_ROUNDS: usize = 8;
 
 impl Round {
     pub fn is_small(&self) -> bool {
@@ -59,7 +62,9 @@ pub(super) struct WriteGuard<'a>(&'a Queue);
 
 impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        self.0.lock().writing = false;
+        let mut inner = self.0.lock();
+        (inner.writing, inner.syncing) = (false, false);
+        drop(inner);
         self.0.round_ended.notify_all();
     }
 }
@@ -87,6 +92,8 @@ pub(super) struct Queue {
     /// Only the writer thread waits on this.
     changed: Condvar,
     round_ended: Condvar,
+    /// A moving sum of `expected` over about `LOAD_ROUNDS` rounds. Only the writer thread changes it.
+    load: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -100,6 +107,8 @@ struct Inner {
     expected: usize,
     /// True while a [`WriteGuard`] exists.
     writing: bool,
+    /// True until that round is durable. A submitter may react to the report before the guard is dropped.
+    syncing: bool,
     /// The number of rounds taken so far.
     rounds: u64,
     /// Whether a submitter waits for the next round.
@@ -170,7 +179,7 @@ impl Queue {
         inner.waiting.extend(batches);
         let bytes = inner.bytes;
         publish(bytes);
-        let is_free = may_wait && !inner.writing && !inner.hurried && inner.state == State::Writing;
+        let is_free = may_wait && !inner.syncing && !inner.hurried && inner.state == State::Writing;
         let is_quick = urgency == Urgency::Awaited
             && is_free
             && !inner.waiting.is_empty()
@@ -178,6 +187,18 @@ impl Queue {
         inner.hurried |= is_quick;
         self.wake(&inner);
         Ok(is_quick.then_some(inner.rounds + 1))
+    }
+
+    /// Makes the queued batches awaited. On a quick disk their round then does not linger.
+    pub fn await_all(&self) {
+        let mut inner = self.lock();
+        inner.arrived = inner.waiting.len();
+        inner.hurried |= inner.arrived > 0 && inner.pace.is_quick(inner.bytes);
+        self.wake(&inner);
+    }
+
+    pub fn is_under_load(&self) -> bool {
+        self.load.load(Relaxed) >= LOADED_BATCHES * LOAD_ROUNDS
     }
 
     /// Waits until the round has ended, but at most for `ROUND_WAIT_MAX`.
@@ -220,9 +241,12 @@ impl Queue {
     /// Waits up to the timeout for work. Batches that were submitted before a stop are still written.
     pub fn next(&self, timeout: Duration) -> Next<'_> {
         let mut inner = self.lock();
-        self.sleep(&mut inner, WakeOn::Batch, timeout);
-
-        if !inner.waiting.is_empty() && self.sleep(&mut inner, WakeOn::Awaited(1), BACKGROUND_MAX) {
+        // Under load an awaited batch comes soon, so a background batch need not wake this thread.
+        if !self.is_under_load() {
+            self.sleep(&mut inner, WakeOn::Batch, timeout);
+        }
+        let has_work = self.is_under_load() || !inner.waiting.is_empty();
+        if has_work && self.sleep(&mut inner, WakeOn::Awaited(1), BACKGROUND_MAX) {
             let (expected, linger) = (inner.expected, inner.pace.linger);
             self.sleep(&mut inner, WakeOn::Awaited(expected), linger);
         }
@@ -231,6 +255,7 @@ impl Queue {
             return Next::Stop;
         }
         if inner.waiting.is_empty() && !inner.probe {
+            self.record_load(0);
             return if inner.stop { Next::Stop } else { Next::Idle };
         }
         Next::Write(inner.take_round(), WriteGuard(self))
@@ -325,8 +350,16 @@ impl Queue {
     /// Called when a round is durable, just before it is reported. `publish` gets the queued bytes, as in `push`.
     pub fn on_written(&self, publish: impl FnOnce(usize)) {
         let mut inner = self.lock();
+        inner.syncing = false;
         inner.expected += inner.arrived;
+        self.record_load(inner.expected);
         publish(inner.bytes);
+    }
+
+    fn record_load(&self, batches: usize) {
+        let load = self.load.load(Relaxed);
+        let load = load - load.div_ceil(LOAD_ROUNDS) + batches.min(2 * LOADED_BATCHES);
+        self.load.store(load, Relaxed);
     }
 
     pub fn pace(&self) -> Pace {
@@ -385,7 +418,7 @@ impl Inner {
     /// Takes the oldest batches that fit into a round, and at least one. On a full disk it takes only one, so that a
     /// batch that must wait does not block the others.
     fn take_round(&mut self) -> Round {
-        (self.writing, self.probe, self.hurried) = (true, false, false);
+        (self.writing, self.syncing, self.probe, self.hurried) = (true, true, false, false);
         self.rounds += 1;
         let only_one = self.state == State::Full;
         let (bytes_max, mut bytes, mut count) = (self.pace.round_bytes(), 0, 0);
@@ -476,6 +509,24 @@ mod tests {
         push(&queue, &origin, true);
         queue.request_probe();
         assert_eq!(round(&queue), 1, "a probe does not linger");
+    }
+
+    #[test]
+    fn only_concurrent_batches_count_as_load_and_only_while_they_come() {
+        let (queue, origin) = queue();
+        for (batches, is_load) in [(1, false), (2, false), (8, true)] {
+            for _ in 0..4 * LOAD_ROUNDS {
+                (0..batches).for_each(|_| push(&queue, &origin, false));
+                queue.await_all();
+                assert_eq!(round(&queue), batches);
+                queue.on_written(drop);
+            }
+            assert_eq!(queue.is_under_load(), is_load);
+        }
+        for _ in 0..LOAD_ROUNDS {
+            assert!(matches!(queue.next(Duration::ZERO), Next::Idle));
+        }
+        assert!(!queue.is_under_load());
     }
 
     #[test]

@@ -2,7 +2,8 @@
 //!
 //! The writer thread writes all rounds, so a stalled disk blocks no other thread. While recent rounds were fast (the disk
 //! is *quick*), the *submitter*, the thread that queues a batch, waits a few milliseconds at most for the round. It then
-//! finds more requests at once, which costs less than waking up for each.
+//! finds more requests at once, which costs less than waking up for each. Under load, the submitters decide together when a
+//! round starts, and none of them waits.
 //!
 //! Batches become durable in submission order. On a full disk the queue waits, and is retried in the same order. Any
 //! other write failure is final: this process writes and reports nothing more, because the disk's contents are unknown.
@@ -145,6 +146,17 @@ impl Submitter {
         batches: impl IntoIterator<Item = Batch>,
     ) -> Result<(), WriteFailure> {
         self.enqueue(batches, Urgency::Background)
+    }
+
+    /// Makes all queued batches awaited, including those of other submitters. Returns at once.
+    pub fn start_round(&self) {
+        self.shared.queue.await_all();
+    }
+
+    /// Whether several clients have been writing at once. A submitter should then gather the batches of all threads with
+    /// `submit_in_background`, and call `start_round`.
+    pub fn is_under_load(&self) -> bool {
+        self.shared.queue.is_under_load()
     }
 
     fn enqueue(

@@ -7,6 +7,7 @@ use super::{LINK_HEADER, LinkError};
 use crate::data_node::node::{ForwardError, primary_replaced};
 use crate::directory::Directory;
 use crate::framing::{HEADER_LEN, MessageReader};
+use crate::shard::rounds::take_unless_deferred;
 use axum::http::header::{CONTENT_TYPE, TE};
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Uri, Version};
 use bytes::Bytes;
@@ -234,7 +235,10 @@ impl Link {
             state.next_check = check_by;
             self.check_sooner.notify_one();
         }
-        let sender = state.sender.take();
+        let sender = match item.request {
+            ItemRequest::Write(_) => take_unless_deferred(&mut state.sender),
+            ItemRequest::Read(_) => state.sender.take(),
+        };
         drop(state);
         sender.into_iter().for_each(Waker::wake);
         Some(Response(response))

@@ -38,7 +38,9 @@ use understudy_runtime::traces::{TRACEPARENT, TraceContext};
 /// unless the other node has an earlier release, which does not keep the rules of a link.
 pub const LINK_HEADER: &str = "understudy-forwarding";
 
-/// Further data threads share links. Each of these threads has a connection to each other node.
+/// This many data threads share their links, and so their frames. One thread can serve the forwarding of that many.
+const THREADS_PER_LINK: usize = 4;
+/// The most threads that drive links. Each of them has a connection to each other node.
 const THREADS_MAX: usize = 8;
 /// The maximum number of links of one thread.
 const LINKS_MAX: usize = 256;
@@ -96,7 +98,8 @@ impl Links {
         connector: &Connector,
         threads: impl Iterator<Item = Handle>,
     ) -> Links {
-        let links = threads.take(THREADS_MAX).map(|runtime| ThreadLinks {
+        let threads = threads.step_by(THREADS_PER_LINK).take(THREADS_MAX);
+        let links = threads.map(|runtime| ThreadLinks {
             channels: Channels::new(connector.clone()).in_runtime(runtime.clone()),
             runtime,
             cluster,
@@ -109,7 +112,7 @@ impl Links {
     /// Queues the request on the route's link. Returns `None` if no link takes it. A missing link is opened for later
     /// requests.
     pub fn send(&self, route: &Route<'_>, item: &Item<'_>) -> Option<Response> {
-        let thread = &self.0[data_threads::current_index() % self.0.len()];
+        let thread = &self.0[data_threads::current_index() / THREADS_PER_LINK % self.0.len()];
         let mut links = thread.links.lock();
         if let Some((_, link)) = links.iter().find(|(key, _)| key.matches(route)) {
             return link.send(item);

@@ -169,14 +169,18 @@ impl Driver {
         });
     }
 
-    /// Writes the batches of this iteration, or passes them to the store's writer thread. Then notifies the watchers of
-    /// logs that have advanced.
+    /// Passes the batches of this iteration to the store's writer thread. Then notifies the watchers of logs that have
+    /// advanced.
     pub(super) fn flush(&mut self) {
         self.publish_commits();
         self.router.flush();
+        let awaited = match std::mem::take(&mut self.sync_awaited) {
+            true => self.batches.len(),
+            false => 0,
+        };
         if !self.batches.is_empty() {
             let batches = self.batches.drain(..);
-            let submitted = match std::mem::take(&mut self.sync_awaited) {
+            let submitted = match awaited > 0 && !self.shares_round {
                 true => self.submitter.submit(batches),
                 false => self.submitter.submit_in_background(batches),
             };
@@ -185,6 +189,7 @@ impl Driver {
                 self.store_state = State::Failed(failure);
             }
         }
+        self.add_to_round(awaited);
         self.log_watchers.publish(|shard, published| {
             let replica = self.replicas.get(shard)?;
             (replica.report().applied != published.durable).then(|| replica.log_view())

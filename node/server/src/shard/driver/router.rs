@@ -10,6 +10,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::shard::message::Message;
+use understudy_protocol::transaction::Kind;
 
 pub(super) struct Router {
     me: NodeId,
@@ -41,7 +42,10 @@ impl Router {
         let Some(mut to) = self.primary(shard) else {
             return;
         };
+        let mut is_awaited = true;
         if let Message::Transaction(message) = &mut message {
+            // `Done` only lets the coordinator delete its decision.
+            is_awaited = message.kind != Kind::Done;
             to = message
                 .route
                 .next_hop(self.me, to, || self.directory.read().running_nodes());
@@ -50,7 +54,7 @@ impl Router {
             self.local.push(shard, message);
             self.has_local = true;
         } else {
-            self.peers.send(to, shard, message, true);
+            self.peers.send(to, shard, message, is_awaited);
         }
     }
 

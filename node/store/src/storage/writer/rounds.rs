@@ -1,4 +1,4 @@
-//! Writes and reports a round (group commit), on the writer thread or a submitter's thread. Checks the free space,
+//! Writes and reports a round (group commit) on the writer thread. Checks the free space,
 //! waits on a full disk, and throttles the next round while RocksDB lags.
 
 use crate::storage::database::Database;
@@ -91,13 +91,15 @@ impl Shared {
     /// Reports a durable round, and returns the updated write limits. `old_sync_us` is the total sync time before the
     /// round.
     fn finish(&self, round: &Round, old_sync_us: u64) -> Pace {
-        self.report(round);
         let took = self.progress.sync_us.load(Relaxed) - old_sync_us;
         let mut pace = self.queue.pace();
-        if pace.on_round(round.bytes, Duration::from_micros(took)) {
-            pace.on_backlog(self.database.backlog());
-        }
+        let checks_backlog = pace.on_round(round.bytes, Duration::from_micros(took));
         self.queue.set_pace(pace);
+        self.report(round);
+        if checks_backlog {
+            pace.on_backlog(self.database.backlog());
+            self.queue.set_pace(pace);
+        }
         pace
     }
 
