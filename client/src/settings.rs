@@ -29,13 +29,14 @@ pub struct Settings {
     /// makes progress is bounded only by the deadline. Writes that request `copies` wait until their deadline.
     ///
     /// Default: 1 s. That is longer than any healthy write and as short as a lease, so a frozen primary costs one
-    /// timeout and not the whole deadline.
+    /// timeout and not the whole deadline. The timeout is four times as long at a server that has used up its budget of retries.
     pub attempt_timeout: Duration,
     /// The timeout for establishing a connection. Default: 500 ms.
     pub connect_timeout: Duration,
-    /// How often an open connection is tested with an HTTP/2 ping. Default: 1 s.
+    /// The silence after which a connection is tested with an HTTP/2 ping. A connection for requests that expects no
+    /// response waits at least 10 s. Default: 1 s.
     pub keepalive_interval: Duration,
-    /// A connection counts as broken if nothing has arrived for `keepalive_interval` plus this time. Default: 1 s.
+    /// A connection counts as broken if nothing arrives for this time after such a ping. Default: 1 s.
     pub keepalive_timeout: Duration,
     /// The backoff between two rounds over all replicas. Default: 10 ms, doubling up to 500 ms, half of it random.
     pub backoff: Backoff,

@@ -11,8 +11,10 @@ use crate::error::{AttemptError, Error};
 use crate::retry::{RetryPolicy, Step};
 use crate::route::{Redirect, Route, ShardRoute};
 use crate::transport::progress::AttemptLimit;
+use crate::transport::retry_budget::TIMEOUT_FACTOR;
 use crate::transport::server::TraceContext;
 use crate::transport::stream_item::{SMALL_BYTES_MAX, StreamItem};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -63,10 +65,13 @@ impl Destination<'_> {
         request: &mut R,
         policy: &mut RetryPolicy,
     ) -> Result<R::Response, Error> {
-        let mut step = self.start(policy)?;
+        let (mut step, mut timed_out_at) = (self.start(policy)?, None);
         loop {
             step = match step {
-                Step::Ask { node, forward } => match self.attempt(request, node, forward).await {
+                Step::Ask { node, forward } => match self
+                    .attempt(request, node, forward, &mut timed_out_at)
+                    .await
+                {
                     Ok(response) => return Ok(response),
                     Err(error) => self.on_error(policy, node, error)?,
                 },
@@ -99,11 +104,13 @@ impl Destination<'_> {
         Ok(policy.start(shard))
     }
 
+    /// `timed_out_at` is the first node at which an attempt of the request has timed out.
     async fn attempt<R: ShardRequest>(
         &self,
         request: &R,
         node: NodeId,
         forward: bool,
+        timed_out_at: &mut Option<NodeId>,
     ) -> Result<R::Response, AttemptError> {
         let route = self.cache.current();
         let address = route.as_deref().and_then(|route| route.address(node));
@@ -125,22 +132,45 @@ impl Destination<'_> {
         // Waiting for a permit is backpressure on the caller, so it does not count towards the attempt timeout.
         let _permit = server.acquire(request.bytes(), self.deadline).await?;
         let now = Instant::now();
-        let limit = AttemptLimit::new(now, request.attempt_timeout(), self.deadline);
+        if *timed_out_at == Some(node) {
+            server.retry_budget.on_wasted_retry();
+        }
+        let is_extended = server.retry_budget.is_spent();
+        let timeout = match is_extended {
+            true => request.attempt_timeout().saturating_mul(TIMEOUT_FACTOR),
+            false => request.attempt_timeout(),
+        };
+        let limit = AttemptLimit::new(now, timeout, self.deadline);
         // The server gets slightly less than the remaining time, so that its own error arrives before the deadline.
         let left = self.deadline.saturating_duration_since(now);
         let left = left - (left / 20).min(Duration::from_millis(100));
-        let response = if server.uses_stream(request.trace()) {
-            let item = match request.bytes() <= SMALL_BYTES_MAX {
-                true => request.encode(self.index, forward, left),
-                false => StreamItem::from_message(request.message(self.index, forward, left)),
-            };
-            server.send_in_stream(expected_node, item, &limit).await
-        } else {
-            let trace = request.trace().cloned();
-            let message = || request.message(self.index, forward, left);
-            // Boxed, so that the future of a request on a stream stays small.
-            Box::pin(server.send_unary(expected_node(), message(), trace, limit)).await
+        let response = {
+            let sending = pin!(async {
+                if server.uses_stream(request.trace()) {
+                    let item = match request.bytes() <= SMALL_BYTES_MAX {
+                        true => request.encode(self.index, forward, left),
+                        false => {
+                            StreamItem::from_message(request.message(self.index, forward, left))
+                        }
+                    };
+                    server.send_in_stream(expected_node, item, &limit).await
+                } else {
+                    let trace = request.trace().cloned();
+                    let message = || request.message(self.index, forward, left);
+                    // Boxed, so that the future of a request on a stream stays small.
+                    Box::pin(server.send_unary(expected_node(), message(), trace, limit)).await
+                }
+            });
+            match is_extended {
+                true => Box::pin(self.within_epoch(sending)).await,
+                false => sending.await,
+            }
         };
+        match &response {
+            Ok(_) => server.retry_budget.on_response(),
+            Err(_) if now.elapsed() >= timeout => *timed_out_at = timed_out_at.or(Some(node)),
+            Err(_) => {}
+        }
         if let Err(error) = &response
             && expected_node().is_none()
         {
@@ -199,19 +229,32 @@ impl Destination<'_> {
         Ok(policy.on_error(from, error, shard, self.time_left(), rand::random()))
     }
 
+    /// Abandons an attempt if the shard's epoch changes, so that a long timeout does not delay a failover.
+    async fn within_epoch<T>(
+        &self,
+        attempt: impl Future<Output = Result<T, AttemptError>>,
+    ) -> Result<T, AttemptError> {
+        tokio::select! {
+            biased;
+            response = attempt => response,
+            () = self.new_epoch() => Err(AttemptError::Lost("the shard's primary was replaced".to_string())),
+        }
+    }
+
     /// Waits for `pause`, or until the shard's epoch changes.
     async fn wait(&self, pause: Duration) {
+        let _ = timeout_at(self.deadline.min(Instant::now() + pause), self.new_epoch()).await;
+    }
+
+    async fn new_epoch(&self) {
         let mut changes = self.cache.changes();
         let old_epoch = self.epoch(changes.borrow_and_update().as_deref());
-        let changed = async {
-            while changes.changed().await.is_ok() {
-                if self.epoch(changes.borrow_and_update().as_deref()) != old_epoch {
-                    return;
-                }
+        while changes.changed().await.is_ok() {
+            if self.epoch(changes.borrow_and_update().as_deref()) != old_epoch {
+                return;
             }
-            std::future::pending::<()>().await;
-        };
-        let _ = timeout_at(self.deadline.min(Instant::now() + pause), changed).await;
+        }
+        std::future::pending().await
     }
 
     fn epoch(&self, route: Option<&Route>) -> Option<u64> {

@@ -6,6 +6,7 @@ pub(crate) mod expected_cluster;
 mod pending_requests;
 pub(crate) mod pipe;
 pub mod progress;
+pub(crate) mod retry_budget;
 pub(crate) mod server;
 pub(crate) mod status;
 mod stream_codec;

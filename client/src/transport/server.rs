@@ -8,6 +8,7 @@ use super::connection_task::ConnectionTask;
 use super::expected_cluster::ExpectedCluster;
 use super::pipe::Pipe;
 use super::progress::{AttemptLimit, Congestion, Connector, KeepAlive};
+use super::retry_budget::RetryBudget;
 use super::status::{attempt_error, too_large};
 use super::stream_item::StreamItem;
 use super::stubs::objects;
@@ -120,9 +121,9 @@ struct Connection {
 }
 
 impl Connection {
-    fn new(endpoint: &Endpoint, server: &Server) -> Connection {
+    fn new(server: &Server, purpose: ConnectionUse) -> Connection {
         let task = ConnectionTask::start();
-        let channel = server.open(&endpoint.clone().executor(task.clone()), true);
+        let channel = server.open(server.endpoint(purpose).executor(task.clone()), purpose);
         Connection { channel, task }
     }
 }
@@ -130,13 +131,13 @@ impl Connection {
 /// Returns the cached connection, or creates one in the caller's runtime.
 fn get_or_connect(
     connection: &Mutex<Option<Connection>>,
-    endpoint: &Endpoint,
     server: &Server,
+    purpose: ConnectionUse,
 ) -> Connection {
     let mut connection = lock(connection);
     match connection.as_ref() {
         Some(running) if !running.task.has_ended() => running.clone(),
-        _ => connection.insert(Connection::new(endpoint, server)).clone(),
+        _ => connection.insert(Connection::new(server, purpose)).clone(),
     }
 }
 
@@ -146,8 +147,6 @@ pub(crate) struct Server {
     cluster: Arc<ExpectedCluster>,
     endpoint: Endpoint,
     connection: Mutex<Option<Connection>>,
-    /// The endpoint for long-lived streams.
-    long_endpoint: Endpoint,
     /// The shared connection for long-lived streams that get no dedicated one.
     streams: Mutex<Option<Connection>>,
     settings: Settings,
@@ -159,6 +158,7 @@ pub(crate) struct Server {
     permit_bytes: usize,
     resolver: Mutex<Resolver>,
     retired_at: Mutex<Option<Instant>>,
+    pub retry_budget: RetryBudget,
 }
 
 impl Server {
@@ -177,9 +177,6 @@ impl Server {
         Ok(Server {
             address: address.to_string(),
             cluster: cluster.clone(),
-            long_endpoint: endpoint
-                .clone()
-                .initial_stream_window_size(LONG_STREAM_WINDOW),
             streams: Mutex::default(),
             endpoint,
             connection: Mutex::default(),
@@ -190,6 +187,7 @@ impl Server {
             permit_bytes: (settings.in_flight_bytes_max / settings.in_flight_max).max(1),
             resolver: Mutex::default(),
             retired_at: Mutex::default(),
+            retry_budget: RetryBudget::default(),
         })
     }
 
@@ -213,24 +211,32 @@ impl Server {
     }
 
     fn connection(&self) -> Connection {
-        get_or_connect(&self.connection, &self.endpoint, self)
+        get_or_connect(&self.connection, self, ConnectionUse::Requests)
     }
 
     pub fn channel_for(&self, purpose: ConnectionUse) -> Channel {
         match purpose {
             ConnectionUse::Requests => self.channel(),
-            ConnectionUse::OneStream => self.open(&self.long_endpoint, true),
-            #[cfg(feature = "subscriber")]
-            ConnectionUse::Subscription => self.open(&self.long_endpoint, false),
-            ConnectionUse::Streams => {
-                get_or_connect(&self.streams, &self.long_endpoint, self).channel
-            }
+            ConnectionUse::Streams => get_or_connect(&self.streams, self, purpose).channel,
+            _ => self.open(self.endpoint(purpose), purpose),
+        }
+    }
+
+    fn endpoint(&self, purpose: ConnectionUse) -> Endpoint {
+        match purpose {
+            ConnectionUse::Requests => self.endpoint.clone(),
+            _ => (self.endpoint.clone()).initial_stream_window_size(LONG_STREAM_WINDOW),
         }
     }
 
     /// Returns a channel that connects when it is first used.
-    fn open(&self, endpoint: &Endpoint, with_keep_alive: bool) -> Channel {
+    fn open(&self, endpoint: Endpoint, purpose: ConnectionUse) -> Channel {
         let settings = &self.settings;
+        let with_keep_alive = match purpose {
+            #[cfg(feature = "subscriber")]
+            ConnectionUse::Subscription => false,
+            _ => true,
+        };
         let keep_alive = with_keep_alive.then_some(KeepAlive {
             interval: settings.keepalive_interval,
             timeout: settings.keepalive_timeout,
@@ -238,7 +244,8 @@ impl Server {
         let (tls, congestion) = (settings.tls.clone(), self.congestion.clone());
         let connector = Connector::new(tls, settings.connect_timeout, keep_alive, congestion);
         let connector = connector.with_resolver(*lock(&self.resolver));
-        let (endpoint, monitor) = (endpoint.clone(), connector.monitor());
+        let connector = connector.with_idle_pings_reduced(purpose == ConnectionUse::Requests);
+        let monitor = connector.monitor();
         let channel = identity::Channel::new(&self.address, move || connector.channel(&endpoint));
         Channel::new(
             channel,

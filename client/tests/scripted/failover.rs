@@ -574,3 +574,19 @@ async fn session_token_of_a_deleted_namespace_is_evicted() {
     open_many_namespaces(&client);
     assert_eq!(client.namespace("shop").token(0), LogPosition::ZERO);
 }
+
+#[tokio::test]
+async fn retries_at_a_slow_server_have_a_budget() {
+    let server = Fake::start_alone().await;
+    server.on_execute(|_| Reply::Silence);
+    let (first, max) = (Duration::from_millis(1), Duration::from_millis(1));
+    let settings = Settings {
+        backoff: Backoff { first, max },
+        deadline: Duration::from_secs(2),
+        ..short_attempts()
+    };
+    let shop = connect(&server, settings).await.namespace("shop");
+    shop.put("k", "v").await.expect_err("nothing responds");
+    // Three attempts of 50 ms, and then of 200 ms. Without a budget, 40 attempts fit.
+    assert!(sequences(&server).len() <= 13, "{:?}", sequences(&server));
+}

@@ -108,7 +108,9 @@ impl Machine {
         if let Some(processors) = self.processors {
             builder.worker_threads(processors);
         }
-        builder.enable_all().build()
+        // A worker's own queue holds 256 tasks, and the rest wait in a global one. By default a worker takes few tasks from there
+        // while it has others, so with thousands of busy connections some would wait for seconds.
+        builder.global_queue_interval(1).enable_all().build()
     }
 }
 

@@ -24,6 +24,7 @@ pub struct Connector {
     tls: Option<Tls>,
     connect_timeout: Duration,
     keep_alive: Option<KeepAlive>,
+    reduces_idle_pings: bool,
     link: Link,
     resolver: Resolver,
 }
@@ -39,6 +40,7 @@ impl Connector {
             tls,
             connect_timeout,
             keep_alive,
+            reduces_idle_pings: false,
             link: Link::new(congestion),
             resolver: Resolver::default(),
         }
@@ -46,6 +48,12 @@ impl Connector {
 
     pub(crate) fn with_resolver(self, resolver: Resolver) -> Connector {
         Connector { resolver, ..self }
+    }
+
+    /// For a connection on which nothing urgent arrives unless it was requested.
+    pub(crate) fn with_idle_pings_reduced(mut self, reduces: bool) -> Connector {
+        self.reduces_idle_pings = reduces;
+        self
     }
 
     /// Returns a channel that connects when it is first used. `endpoint` must have no connect timeout or keep-alive of
@@ -73,7 +81,12 @@ impl Connector {
                 Box::new(connected.map_err(io::Error::other)?.into_inner())
             }
         };
-        Ok(Socket::new(stream, self.link, self.keep_alive))
+        Ok(Socket::new(
+            stream,
+            self.link,
+            self.keep_alive,
+            self.reduces_idle_pings,
+        ))
     }
 }
 

@@ -25,10 +25,13 @@ const CONTROL_BYTES_MAX: usize = 64 * 1024;
 /// At most this much of a pause between two reads counts as queueing, so that a stalled server does not look like a
 /// congested link.
 const BUSY_PAUSE_MAX: Duration = Duration::from_millis(200);
+/// The interval of pings while no response is expected, if a connection reduces its pings. It stays well below the idle
+/// timeouts of proxies.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Keeps sums of instants and settings from overflowing.
 const SETTING_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// A connection is pinged at each `interval`, and closed if nothing at all has arrived for `interval` plus `timeout`.
+/// A connection is pinged after `interval` of silence, and closed if nothing at all has arrived for `interval` plus `timeout`.
 #[derive(Clone, Copy, Debug)]
 pub struct KeepAlive {
     pub interval: Duration,
@@ -50,6 +53,7 @@ pub(super) struct Socket<S> {
     stream: S,
     link: Link,
     keep_alive: Option<KeepAlive>,
+    reduces_idle_pings: bool,
     timer: Pin<Box<Sleep>>,
     inbound: Inbound,
     outbound: Outbound,
@@ -62,13 +66,21 @@ pub(super) struct Socket<S> {
     pinged_at: Instant,
     ping_requested: bool,
     written_since_ping: usize,
+    read_since_ping: usize,
     received_at: Instant,
+    /// The time of the first write since a part of a response arrived.
+    waiting_since: Option<Instant>,
     /// The total time in which bytes kept arriving.
     busy_time: Duration,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
-    pub fn new(stream: S, link: Link, keep_alive: Option<KeepAlive>) -> Socket<S> {
+    pub fn new(
+        stream: S,
+        link: Link,
+        keep_alive: Option<KeepAlive>,
+        reduces_idle_pings: bool,
+    ) -> Socket<S> {
         let now = Instant::now();
         link.on_activity(now);
         Socket {
@@ -78,6 +90,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
                 interval: keep_alive.interval.clamp(PING_PAUSE, SETTING_MAX),
                 timeout: keep_alive.timeout.min(SETTING_MAX),
             }),
+            reduces_idle_pings,
             timer: Box::pin(sleep_until(now)),
             inbound: Inbound::default(),
             outbound: Outbound::default(),
@@ -88,7 +101,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
             pinged_at: now,
             ping_requested: false,
             written_since_ping: 0,
+            read_since_ping: 0,
             received_at: now,
+            waiting_since: None,
             busy_time: Duration::ZERO,
         }
     }
@@ -97,6 +112,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         let now = Instant::now();
         self.busy_time += (now - self.received_at).min(BUSY_PAUSE_MAX);
         self.received_at = now;
+        self.read_since_ping += bytes.len();
         let mut acknowledged = None;
         let control = &mut self.control;
         let has_response = self.inbound.on_read(bytes, |ping| match ping.is_ack {
@@ -104,6 +120,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
             false => enqueue(control, ping.payload, true),
         });
         let upload_advanced = acknowledged.is_some_and(|number| self.on_ack(number, now));
+        if has_response {
+            self.waiting_since = None;
+        }
         if has_response || upload_advanced {
             self.link.on_activity(now);
         }
@@ -147,14 +166,38 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
             busy_time: self.busy_time,
             follows_data,
         });
-        (self.pinged_at, self.ping_requested) = (now, false);
+        (self.pinged_at, self.ping_requested, self.read_since_ping) = (now, false, 0);
         enqueue(&mut self.control, self.pings_sent, false);
     }
 
     fn next_ping(&self) -> Option<Instant> {
-        match self.ping_requested {
-            true => Some(self.pinged_at + PING_PAUSE),
-            false => Some(self.pinged_at + self.keep_alive?.interval),
+        if self.ping_requested {
+            return Some(self.pinged_at + PING_PAUSE);
+        }
+        let interval = self.keep_alive?.interval;
+        if self.read_since_ping >= PING_EVERY_BYTES {
+            // The ping measures the queue of a download.
+            return Some(self.pinged_at + interval);
+        }
+        let quiet_since = self.pinged_at.max(self.received_at);
+        let idle_interval = interval.max(IDLE_INTERVAL);
+        Some(match self.waiting_since {
+            _ if !self.reduces_idle_pings => quiet_since + interval,
+            // Not every write gets a response, so these pings become rarer too.
+            Some(since) => {
+                quiet_since.max(since) + (quiet_since - since).clamp(interval, idle_interval)
+            }
+            None => quiet_since + idle_interval,
+        })
+    }
+
+    fn on_written(&mut self, bytes: usize) {
+        self.written_since_ping += bytes;
+        if self.waiting_since.is_none() {
+            self.waiting_since = Some(Instant::now());
+            if let Some(at) = self.next_ping().filter(|at| *at < self.timer.deadline()) {
+                self.timer.as_mut().reset(at);
+            }
         }
     }
 
@@ -184,7 +227,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
             let Some(wake_at) = self.next_ping().into_iter().chain(expiry).min() else {
                 return Poll::Pending;
             };
-            if self.timer.deadline() != wake_at {
+            // Every read moves `wake_at` later. One early wake-up costs less than following each move.
+            if wake_at < self.timer.deadline() || self.timer.is_elapsed() {
                 self.timer.as_mut().reset(wake_at);
             }
             ready!(self.timer.as_mut().poll(cx));
@@ -281,7 +325,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Socket<S> {
             self.ping(Instant::now());
         }
         let written = ready!(self.poll_write_after_control(cx, slices))?;
-        self.written_since_ping += written;
+        self.on_written(written);
         let mut left = written;
         for slice in slices {
             let count = left.min(slice.len());
@@ -302,5 +346,62 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Socket<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::link::Congestion;
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Returns a socket whose last ping was 60 s ago.
+    fn socket(reduces_idle_pings: bool) -> Socket<tokio::io::DuplexStream> {
+        let (interval, timeout) = (SECOND, SECOND);
+        let (link, keep_alive) = (
+            Link::new(Congestion::default()),
+            KeepAlive { interval, timeout },
+        );
+        let mut socket = Socket::new(
+            tokio::io::duplex(1).0,
+            link,
+            Some(keep_alive),
+            reduces_idle_pings,
+        );
+        socket.pinged_at -= 60 * SECOND;
+        socket
+    }
+
+    fn receive_data(socket: &mut Socket<tokio::io::DuplexStream>, bytes: u16) {
+        let [high, low] = bytes.to_be_bytes();
+        let head = [0, high, low, 0, 0, 0, 0, 0, 1];
+        socket.on_read(&mut [&head[..], &vec![0; bytes.into()]].concat());
+    }
+
+    #[tokio::test]
+    async fn a_stream_is_pinged_after_silence_or_during_a_download() {
+        let mut socket = socket(false);
+        receive_data(&mut socket, 100);
+        assert_eq!(socket.next_ping(), Some(socket.received_at + SECOND));
+        receive_data(&mut socket, 16 * 1024);
+        assert_eq!(socket.next_ping(), Some(socket.pinged_at + SECOND));
+    }
+
+    #[tokio::test]
+    async fn a_connection_for_requests_is_rarely_pinged_unless_a_response_is_late() {
+        let mut socket = socket(true);
+        socket.received_at -= 5 * SECOND;
+        assert_eq!(socket.next_ping(), Some(socket.received_at + IDLE_INTERVAL));
+        socket.on_written(100);
+        let sent = socket.waiting_since.unwrap();
+        socket.on_written(100);
+        for seconds in [1, 2, 4, 8, 16, 26] {
+            assert_eq!(socket.next_ping(), Some(sent + seconds * SECOND));
+            socket.ping(sent + seconds * SECOND);
+        }
+        socket.pinged_at = sent;
+        receive_data(&mut socket, 100);
+        assert_eq!(socket.next_ping(), Some(socket.received_at + IDLE_INTERVAL));
     }
 }

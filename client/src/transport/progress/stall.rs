@@ -110,7 +110,8 @@ impl Stall {
             self.delivered_at = self.acked_at(link);
         }
         let needs_ping = match self.delivered_at {
-            None => call.written,
+            // Without other traffic, the rule for a silent connection ends the attempt first.
+            None => call.written && active_at > self.limit.began,
             Some(delivered) => {
                 let due = latest(delivered, call.received_at) + self.limit.timeout;
                 self.pinged_at = self.pinged_at.filter(|pinged| *pinged >= due);
@@ -175,10 +176,15 @@ mod tests {
     };
 
     fn stalls_at(scenario: Scenario) -> u64 {
+        run(scenario).0
+    }
+
+    /// Returns the time of the stall, and that of the last ping.
+    fn run(scenario: Scenario) -> (u64, Option<u64>) {
         let began = Instant::now();
         let at = |ms: u64| began + Duration::from_millis(ms);
         let mut stall = Stall::new(AttemptLimit::new(began, at(1_000) - began, at(DEADLINE)));
-        let (mut now, mut pinged) = (0, None);
+        let (mut now, mut pinged) = (1_000 / u64::from(CHECKS_PER_TIMEOUT), None);
         loop {
             let acknowledged = pinged.filter(|_| now >= scenario.queued_until);
             let link = LinkState {
@@ -194,7 +200,7 @@ mod tests {
                 newest_answered: scenario.others_answered.then(|| at(now)),
             };
             match stall.check(at(now), at(scenario.extended_timeout) - began, link, call) {
-                Verdict::Stalled => return now,
+                Verdict::Stalled => return (now, pinged),
                 Verdict::Wait { until, ping } => {
                     pinged = ping.then_some(now).or(pinged);
                     now = (until - began).as_millis() as u64;
@@ -215,6 +221,11 @@ mod tests {
     }
 
     #[test]
+    fn a_late_request_causes_no_ping_on_a_quiet_connection() {
+        assert_eq!(run(QUIET), (1_000, None));
+    }
+
+    #[test]
     fn only_the_deadline_ends_a_transfer_that_advances() {
         let [mut unwritten, mut in_buffers, mut download] = [BUSY; 3];
         unwritten.written_at = NEVER;
@@ -227,12 +238,12 @@ mod tests {
 
     #[test]
     fn other_traffic_extends_an_attempt_only_while_it_is_ahead() {
-        assert_eq!(stalls_at(BUSY), 1_125);
+        assert_eq!(stalls_at(BUSY), 1_250);
         let mut behind = BUSY;
         behind.queued_until = 9_000;
         assert_eq!(stalls_at(behind), 10_125);
         let mut overtaken = BUSY;
         (overtaken.receives_until, overtaken.others_answered) = (NEVER, true);
-        assert_eq!(stalls_at(overtaken), 1_000);
+        assert_eq!(stalls_at(overtaken), 1_125);
     }
 }

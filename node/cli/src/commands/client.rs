@@ -60,7 +60,7 @@ pub struct TimeoutFlags {
     /// How long it may take to connect [UNDERSTUDY_CONNECT_TIMEOUT_MS; default: 500]
     #[arg(long, value_name = "NUMBER")]
     connect_timeout_ms: Option<u64>,
-    /// Time between two pings on a connection [UNDERSTUDY_KEEPALIVE_INTERVAL_MS; default: 1000]
+    /// The silence after which a connection is pinged [UNDERSTUDY_KEEPALIVE_INTERVAL_MS; default: 1000]
     #[arg(long, value_name = "NUMBER")]
     keepalive_interval_ms: Option<u64>,
     /// How long a connection may stay silent after a ping [UNDERSTUDY_KEEPALIVE_TIMEOUT_MS; default: the attempt timeout]

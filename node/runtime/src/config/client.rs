@@ -37,9 +37,9 @@ section! {
         attempt_timeout_ms: u64 = 1_000 => 1..=understudy_proto::limits::DEADLINE_MS_MAX,
         /// Timeout for opening a connection. With TLS the timeout is four times this value.
         connect_timeout_ms: u64 = 500 => 1..=understudy_proto::limits::DEADLINE_MS_MAX,
-        /// Time between two pings on a connection.
+        /// The silence after which a connection is pinged. At least 10 s while a connection for requests expects no response.
         keepalive_interval_ms: u64 = 1_000 => 25..=understudy_proto::limits::DEADLINE_MS_MAX,
-        /// A connection is closed if nothing has arrived for keepalive_interval_ms plus this time. 0: the same as attempt_timeout_ms.
+        /// A connection is closed if nothing arrives for this time after such a ping. 0: the same as attempt_timeout_ms.
         keepalive_timeout_ms: u64 = 0 => 0..=understudy_proto::limits::DEADLINE_MS_MAX,
         /// The output format: table or json.
         output: String = "table".to_string(),
