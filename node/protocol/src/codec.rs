@@ -145,6 +145,11 @@ impl<'a> SliceReader<'a> {
         self.0.is_empty()
     }
 
+    #[inline]
+    pub fn remaining(&self) -> usize {
+        self.0.len()
+    }
+
     #[inline(always)]
     pub fn take(&mut self, length: usize) -> Option<&'a [u8]> {
         self.0.split_off(..length)

@@ -58,6 +58,8 @@ features! {
     /// Additions may have no result, a failed bound names a value that is no counter, and intents count the parts of their
     /// transaction. The messages of transactions have deadlines, exact refusals and relays.
     Ledgers,
+    /// The records of transactions across shards have format 3, and a store's journal has patches in place of large objects.
+    SmallChanges,
 }
 
 /// A namespace may grow to more shards.

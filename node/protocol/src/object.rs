@@ -3,9 +3,10 @@
 //!
 //! An object without components is absent. There are no tombstones, because the log records deletions.
 
-use crate::codec::{Malformed, Put, Reader};
+use crate::codec::{Malformed, Put, Reader, SliceReader};
 use crate::ttl;
 use bytes::Bytes;
+use std::ops::Range;
 use understudy_proto::{LogPosition, RequestId};
 
 /// The value of one component.
@@ -70,6 +71,15 @@ pub struct LastWrite {
 pub struct Object {
     pub last: LastWrite,
     pub components: Vec<Component>,
+}
+
+/// The place of a component in an object's stored form.
+#[derive(Clone, Debug)]
+pub struct StoredComponent<'a> {
+    pub name: &'a [u8],
+    pub whole: Range<usize>,
+    /// The bytes of the value. The range is empty for a counter.
+    pub data: Range<usize>,
 }
 
 const FORMAT: u8 = 1;
@@ -158,6 +168,25 @@ impl Object {
         out.put_log_position(last.pair);
         out.push(0);
         out.put_bytes_field(value);
+    }
+
+    /// Lists the components of a stored form without decoding them, up to the first malformed byte.
+    pub fn stored_components(stored: &[u8]) -> impl Iterator<Item = StoredComponent<'_>> {
+        let mut reader = SliceReader::new(stored);
+        let header = reader.expect([FORMAT]).and_then(|()| reader.log_position());
+        let count = header.and_then(|_| reader.request_id().and_then(|_| reader.varint()));
+        (0..count.unwrap_or(0)).map_while(move |_| {
+            let start = stored.len() - reader.remaining();
+            let name = ttl::component_name_in(&mut reader)?;
+            reader.log_position()?;
+            let data_bytes = match reader.array()? {
+                [0] => reader.bytes_field()?.len(),
+                _ => reader.varint().map(|_| 0)?,
+            };
+            let end = stored.len() - reader.remaining();
+            let (whole, data) = (start..end, end - data_bytes..end);
+            Some(StoredComponent { name, whole, data })
+        })
     }
 
     pub fn decode(bytes: Bytes) -> Result<Object, Malformed> {

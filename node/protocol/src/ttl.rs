@@ -13,7 +13,7 @@
 //! Each expiring object has one *index entry*: an object with an empty plain value under the key `ff ff 74`, expiry time
 //! (u64), the object's key. The record that changes the time lists the changes to the entries, after all other changes.
 
-use crate::codec::{Malformed, Put, Reader};
+use crate::codec::{Malformed, Put, Reader, SliceReader};
 use crate::object::{Component, LastWrite, Object, Value};
 use crate::record::change::{Change, ComponentChange, ObjectChange};
 use bytes::Bytes;
@@ -74,6 +74,14 @@ pub(crate) fn read_component_name(reader: &mut Reader) -> Result<Bytes, Malforme
     match reader.varint()? {
         length if length == EXPIRY_NAME_BYTES as u64 => Ok(EXPIRY_NAME.clone()),
         length => reader.take(usize::try_from(length).unwrap_or(usize::MAX)),
+    }
+}
+
+/// Like `read_component_name`, without a shared buffer.
+pub(crate) fn component_name_in<'a>(reader: &mut SliceReader<'a>) -> Option<&'a [u8]> {
+    match usize::try_from(reader.varint()?).ok()? {
+        EXPIRY_NAME_BYTES => Some(&EXPIRY_NAME),
+        length => reader.take(length),
     }
 }
 

@@ -128,6 +128,14 @@ async fn data_of_format_17_opens_intact_after_a_clean_stop_and_after_a_kill() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; the gate's part `released` runs it"]
+async fn data_of_format_18_opens_intact_after_a_clean_stop_and_after_a_kill() {
+    for name in ["clean", "killed"] {
+        opens_whole(&format!("format-18/{name}.tar.gz")).await;
+    }
+}
+
 /// Checks the namespace `etcd`, given the response to its range deletion.
 async fn check_etcd(deleted: &str) {
     let deleted: serde_json::Value = serde_json::from_str(deleted).unwrap();
@@ -236,6 +244,7 @@ async fn opens_whole(archive: &str) {
         "format-15/",
         "format-16/",
         "format-17/",
+        "format-18/",
     ]
     .iter()
     .any(|it| archive.starts_with(it))

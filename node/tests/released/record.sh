@@ -205,5 +205,10 @@ start
 for number in $(seq 1 50); do
     understudy put "late/$number" "$number" --copies 2
 done
+# The journal has the later writes of this large object as patches.
+understudy put long "$(printf 'line %.0s' {1..1000})" --copies 2
+for number in 1 2 3; do
+    understudy txn --copies 2 <<<'{"op": "append", "key": "long", "value": "'$number';"}'
+done
 offer
 pack killed -KILL interrupt_transfer

@@ -6,7 +6,7 @@
 //! | offset | bytes | field |
 //! |---|---|---|
 //! | 0 | 4 | length of everything after this field |
-//! | 4 | 1 | format: 1, or 2, which writes values shorter; used from feature level 4 on |
+//! | 4 | 1 | format: 1; from feature level 4 on 2, which writes values shorter; from level 18 on 3 for transactions across shards |
 //! | 5 | 1 | kind: 1 request, 2 epoch start, 3 expiry, 4 conflict, 5 request recorded again, 6 discarded, 7 request merged |
 //! | 6 | 8 | shard |
 //! | 14 | 8 | epoch |
@@ -77,6 +77,8 @@ pub enum Format {
     Whole = 1,
     /// A change refers to the operation that contains its new value, instead of repeating the value.
     Short = 2,
+    /// Like `Short`, but a request of kind 1 has the form of `slot_form.rs`.
+    Slots = 3,
 }
 
 pub(super) const KIND_REQUEST: u8 = 1;
@@ -226,7 +228,7 @@ impl EncodedRecord {
     /// operations and preconditions. Returns `None` for other records, and if running the request again would not
     /// reproduce the record.
     pub(super) fn content(&self) -> Option<(u64, Bytes)> {
-        if !self.is_new_request() {
+        if !self.is_new_request() || self.format() == Some(Format::Slots) {
             return None;
         }
         let end = self.bytes.len().checked_sub(CRC_LEN)?;
@@ -262,6 +264,7 @@ impl Format {
         match byte {
             1 => Ok(Format::Whole),
             2 => Ok(Format::Short),
+            3 => Ok(Format::Slots),
             _ => Err(Malformed("record of an unknown format")),
         }
     }

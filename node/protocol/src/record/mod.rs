@@ -10,6 +10,7 @@
 //! | numbers, lists, log positions | [`crate::codec`] |
 //! | frame, header, an epoch start | `entry.rs` |
 //! | a request, also a reapplied one | `request_record.rs` |
+//! | a request that writes an intent or a decision | `slot_form.rs` |
 //! | a plain put, read without decoding | `plain_put.rs` |
 //! | its operations, outcome, changes | [`crate::request`], [`crate::outcome`], [`change`] |
 //! | the expiry of dedup entries | [`expiry`] |
@@ -32,6 +33,7 @@ pub(crate) mod operation_values;
 mod plain_put;
 pub mod replication_format;
 mod request_record;
+mod slot_form;
 
 pub use entry::{EncodedRecord, Format, LogEntry};
 pub use old_objects::OldObjects;

@@ -117,6 +117,7 @@ impl EncodedOperation {
         out.put_u8(match record.format()? {
             Format::Whole => FORM_OF_WHOLE,
             Format::Short => FORM_OF_SHORT,
+            Format::Slots => return None,
         });
         out.put_log_position(record.position);
         out.put_u64(record.checksum);

@@ -40,6 +40,7 @@ use super::change::{Change, ObjectChange};
 use super::conflict::is_reserved;
 use super::entry::{Format, KIND_MERGED, KIND_REAPPLIED, KIND_REQUEST, LogEntry, StoredBody};
 use super::operation_values::OperationValues;
+use super::slot_form;
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::Outcome;
 use crate::request::{INTERNAL, Op, Precondition, decode_content, encode_content};
@@ -163,6 +164,9 @@ impl StoredBody for RequestBody {
     }
 
     fn encode(&self, format: Format, out: &mut Vec<u8>) {
+        if (format, self.kind()) == (Format::Slots, KIND_REQUEST) {
+            return slot_form::encode(self, out);
+        }
         if !self.earlier.is_empty() {
             out.put_varint(self.earlier.len() as u64);
             for position in &self.earlier {
@@ -189,6 +193,7 @@ impl StoredBody for RequestBody {
 
     fn decode(kind: u8, format: Format, reader: &mut Reader) -> Result<RequestBody, Malformed> {
         let earlier = match kind {
+            KIND_REQUEST if format == Format::Slots => return slot_form::decode(reader),
             KIND_REQUEST => Vec::new(),
             KIND_REAPPLIED | KIND_MERGED => decode_earlier(reader)?,
             _ => return Err(Malformed("record of an unknown kind")),
@@ -213,12 +218,12 @@ impl StoredBody for RequestBody {
     }
 }
 
-/// Returns the operations' values that an encoded change may refer to instead of repeating them. Only `Short` uses such
-/// references. In `Whole`, each change contains its own new value, so the result is empty.
+/// Returns the operations' values that an encoded change may refer to instead of repeating them. In
+/// `Whole`, each change contains its own new value, so the result is empty.
 fn values_of(ops: &[Op], format: Format) -> OperationValues<'_> {
     OperationValues::new(match format {
         Format::Whole => &[],
-        Format::Short => ops,
+        Format::Short | Format::Slots => ops,
     })
 }
 

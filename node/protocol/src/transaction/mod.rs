@@ -7,7 +7,7 @@
 //!
 //! # Records
 //!
-//! All are request records (kind 1), from feature level 16 on.
+//! All are request records (kind 1), from feature level 16 on. From level 18 on they have a shorter encoding (`record/slot_form.rs`).
 //!
 //! | record | request id | operations |
 //! |---|---|---|

@@ -3,6 +3,7 @@
 //! If a golden test fails, the format has changed. That needs a new format number and a reader for the old format, not
 //! new golden bytes.
 
+mod slot_records;
 mod transactions;
 
 use bytes::Bytes;
@@ -316,7 +317,11 @@ fn record_of<B: std::fmt::Debug>(
     body: impl Strategy<Value = B>,
 ) -> impl Strategy<Value = LogEntry<B>> {
     (
-        prop_oneof![Just(Format::Whole), Just(Format::Short)],
+        prop_oneof![
+            Just(Format::Whole),
+            Just(Format::Short),
+            Just(Format::Slots)
+        ],
         any::<u64>(),
         pair(),
         pair(),
@@ -363,7 +368,7 @@ proptest! {
 
     #[test]
     fn hostile_bytes_behind_a_valid_frame_never_panic(
-        format in 1..3u8,
+        format in 1..4u8,
         kind in 0..7u8,
         rest in proptest::collection::vec(any::<u8>(), 24..200),
     ) {
@@ -831,7 +836,7 @@ fn unknown_format_or_kind_is_refused_with_its_reason() {
         bytes[end..].copy_from_slice(&crc);
         Record::decode(&bytes.into()).unwrap_err().0
     };
-    assert_eq!(reseal(4, 3), "record of an unknown format");
+    assert_eq!(reseal(4, 4), "record of an unknown format");
     for reserved in [8, 0, 255] {
         assert_eq!(reseal(5, reserved), "record of an unknown kind");
     }

@@ -16,18 +16,18 @@ use understudy_protocol::transaction::{
     Slot, Stored, TransactionMessage, Whole,
 };
 
-const ATTEMPT: AttemptId = AttemptId {
+pub const ATTEMPT: AttemptId = AttemptId {
     coordinator: 2,
     epoch: Epoch(3),
     number: 300,
 };
-const ATTEMPT_HEX: &str = "0203ac02";
+pub const ATTEMPT_HEX: &str = "0203ac02";
 const REQUEST: RequestId = RequestId {
     client: ClientId(0x0102),
     sequence: Sequence(7),
 };
-const REQUEST_HEX: &str = "0000000000000000000000000000010207";
-const PART_HEX: &str = concat!(
+pub const REQUEST_HEX: &str = "0000000000000000000000000000010207";
+pub const PART_HEX: &str = concat!(
     "0000000000000000000000000000010207", // request id
     "1122334455667788",                   // fingerprint
     "01",                                 // one operation
@@ -47,7 +47,7 @@ fn part_of(id: RequestId, fingerprint: u64, ops: Vec<Op>, tests: Vec<Preconditio
     }
 }
 
-fn sample_part() -> Request {
+pub fn sample_part() -> Request {
     let op = Op::Add {
         key: "k".into(),
         name: "n".into(),
@@ -271,7 +271,7 @@ fn attempt() -> impl Strategy<Value = AttemptId> {
     })
 }
 
-fn part() -> impl Strategy<Value = Request> {
+pub fn part() -> impl Strategy<Value = Request> {
     (
         id(),
         any::<u64>(),

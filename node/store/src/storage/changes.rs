@@ -15,10 +15,11 @@
 //! 7 trim           generation | version       removes the records up to this version
 //! 8 drop log       generation
 //! 9 drop logs                                 of all generations
+//! 10 patch         length of the key (4) | key | patch      of an object, from format 18 on (`patch`)
 //! ```
 //!
 //! Fixed-size numbers are big-endian, and the others are varints, like the length before `bytes`. Kinds 4 to 9 belong to
-//! the `log` family, and kinds 1 to 3 to the others. A plain put also sets the object that follows from its record, so
+//! the `log` family, kind 10 to `objects`, and kinds 1 to 3 to any but the log. A plain put also sets the object that follows from its record, so
 //! every later version must still parse that record as a plain put.
 //!
 //! Before format 13 a payload is a RocksDB `WriteBatch`, which begins with eight zeros.
@@ -46,6 +47,15 @@ const REMOVE: u8 = 6;
 const TRIM: u8 = 7;
 const DROP_LOG: u8 = 8;
 const DROP_LOGS: u8 = 9;
+const PATCH: u8 = 10;
+
+fn belongs_to(kind: u8, family: Family) -> bool {
+    match kind {
+        PLAIN_PUT..=DROP_LOGS => family == Family::Log,
+        PATCH => family == Family::Objects,
+        _ => family != Family::Log,
+    }
+}
 
 /// A round that is being encoded.
 #[derive(Debug)]
@@ -74,6 +84,21 @@ impl Changes {
             out.extend_from_slice(&(key.len() as u32).to_be_bytes());
             out.extend_from_slice(key);
             value(out);
+        });
+    }
+
+    pub fn patch(&mut self, key: &[u8], patch: &[u8]) {
+        self.add(PATCH, Family::Objects, keys::owner(key), |out| {
+            out.extend_from_slice(&(key.len() as u32).to_be_bytes());
+            out.extend_from_slice(key);
+            out.extend_from_slice(patch);
+        });
+    }
+
+    /// Adds a change of another round.
+    pub fn copy(&mut self, entry: &Entry<'_>) {
+        self.add(entry.kind, entry.family, entry.shard, |out| {
+            out.extend_from_slice(entry.body);
         });
     }
 
@@ -135,7 +160,7 @@ impl Changes {
 
     #[inline]
     fn add(&mut self, kind: u8, family: Family, shard: ShardId, body: impl FnOnce(&mut Vec<u8>)) {
-        assert_eq!(family == Family::Log, kind >= PLAIN_PUT);
+        assert!(belongs_to(kind, family));
         let mut head = [0; HEAD_BYTES];
         head[0] = kind << 4 | family as u8;
         head[1..9].copy_from_slice(&shard.0.to_be_bytes());
@@ -182,13 +207,13 @@ impl Encoded {
             let entry = Entry::read(&payload, at)?;
             let is_own = |key| keys::shard_of(key).is_ok() && keys::owner(key) == entry.shard;
             let is_valid = match entry.try_change()? {
-                Change::Key(key, _) => is_own(key),
+                Change::Key(key, _) | Change::Patch(key, _) => is_own(key),
                 Change::Range(from, to) => is_own(from) && from <= to,
                 Change::Put(put) => PutView::parse(put.record).is_some_and(|it| it.key == put.key),
                 Change::Log(..) | Change::DropLogs => true,
             };
             let is_log = entry.family == Family::Log;
-            let fits = is_log == (entry.kind >= PLAIN_PUT);
+            let fits = belongs_to(entry.kind, entry.family);
             if !is_valid || !fits || is_log && entry.shard == keys::NO_SHARD {
                 return None;
             }
@@ -248,6 +273,8 @@ pub(super) struct Entry<'a> {
 pub(super) enum Change<'a> {
     /// Sets a key, or deletes it if the value is `None`.
     Key(&'a [u8], Option<&'a [u8]>),
+    /// Patches the object with this key.
+    Patch(&'a [u8], &'a [u8]),
     /// Deletes a half-open range of keys.
     Range(&'a [u8], &'a [u8]),
     Put(PutChange<'a>),
@@ -302,6 +329,18 @@ impl<'a> Entry<'a> {
         self.kind == PLAIN_PUT
     }
 
+    /// Returns the key and the patch, if the change is one.
+    #[inline]
+    pub fn patch(&self) -> Option<(&'a [u8], &'a [u8])> {
+        (self.kind == PATCH).then(|| self.key_and_rest())?
+    }
+
+    #[inline]
+    fn key_and_rest(&self) -> Option<(&'a [u8], &'a [u8])> {
+        let (length, rest) = self.body.split_first_chunk()?;
+        rest.split_at_checked(u32::from_be_bytes(*length) as usize)
+    }
+
     /// Estimates by how much the change alters the number of keys in its family.
     #[inline]
     pub fn key_delta(&self) -> i64 {
@@ -328,7 +367,7 @@ impl<'a> Entry<'a> {
                 Some(keys::of_generation(shard, generation))
             }
             Change::DropLogs => Some(keys::of_shard(shard)),
-            Change::Key(..) | Change::Put(_) | Change::Log(..) => None,
+            Change::Key(..) | Change::Patch(..) | Change::Put(_) | Change::Log(..) => None,
         }
     }
 
@@ -342,10 +381,11 @@ impl<'a> Entry<'a> {
         let mut reader = SliceReader::new(self.body);
         match self.kind {
             SET => {
-                let (length, rest) = self.body.split_first_chunk()?;
-                let (key, value) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
-                return Some(Change::Key(key, Some(value)));
+                return self
+                    .key_and_rest()
+                    .map(|(key, it)| Change::Key(key, Some(it)));
             }
+            PATCH => return self.key_and_rest().map(|(key, it)| Change::Patch(key, it)),
             DELETE => return Some(Change::Key(self.body, None)),
             DELETE_RANGE => {
                 return Some(Change::Range(reader.bytes_field()?, reader.bytes_field()?));

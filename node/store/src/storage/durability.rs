@@ -30,7 +30,7 @@
 //! Before that a frame holds a RocksDB `WriteBatch`. An older version checks the format that RocksDB has, replays the
 //! journal, and checks again. It would take a new frame for corruption. So the store keeps writing the old forms until
 //! RocksDB's own files have format 13, and requests a flush to get there. That format never decreases, so no old frame
-//! follows a new one.
+//! follows a new one. Patches wait for format 18 in the same way.
 
 use super::changes::{Change, Changes, Encoded};
 use super::dead_ranges::DeadRanges;
@@ -68,8 +68,8 @@ pub(super) struct Journaling {
     journal: Journal,
     /// The time of the last flush request.
     flush_at: Option<Instant>,
-    /// True if a start would find format 13 or later without a replay.
-    is_packed: bool,
+    /// A start would find at least this format without a replay.
+    flushed_level: FeatureLevel,
 }
 
 /// The parts of a store that make a round durable.
@@ -90,7 +90,7 @@ impl Syncing<'_> {
         Durability::Journal(Box::new(Journaling {
             journal,
             flush_at: None,
-            is_packed: level.has(Feature::PackedLog),
+            flushed_level: level,
         }))
     }
 
@@ -135,14 +135,14 @@ impl Syncing<'_> {
 
     fn write_to_journal(
         &self,
-        out: Encoded,
+        mut out: Encoded,
         level: FeatureLevel,
         state: &mut Journaling,
     ) -> Result<(), WriteFailure> {
         let Journaling {
             journal,
             flush_at,
-            is_packed,
+            flushed_level,
         } = state;
         let is_full = journal.is_full();
         let rotated = match is_full.then(|| self.flushed_checkpoint()).flatten() {
@@ -154,9 +154,16 @@ impl Syncing<'_> {
             return self.draining.probe_rocksdb();
         }
         self.draining.admit_round()?;
-        let may_pack = level.has(Feature::PackedLog);
-        *is_packed = *is_packed || may_pack && self.flushed_level().has(Feature::PackedLog);
-        let (checkpoint, origin) = match *is_packed {
+        let is_behind = |flushed: FeatureLevel| {
+            let forms = [Feature::PackedLog, Feature::SmallChanges];
+            forms.iter().any(|it| level.has(*it) && !flushed.has(*it))
+        };
+        if is_behind(*flushed_level) {
+            *flushed_level = self.flushed_level().max(*flushed_level);
+        }
+        let may_patch = flushed_level.has(Feature::SmallChanges);
+        let no_rotation = may_patch.then(|| self.deferred.shorten(&mut out));
+        let (checkpoint, origin) = match flushed_level.has(Feature::PackedLog) {
             true => (journal.write(out.bytes()), Origin::Journaled),
             false => (
                 journal.write(self.db.batch_of(&out).data()),
@@ -164,17 +171,27 @@ impl Syncing<'_> {
             ),
         };
         let checkpoint = checkpoint.map_err(|e| journal_failure(&e))?;
-        if self.deferred.append(out, origin, checkpoint) {
+        let is_large = self.deferred.append(out, origin, checkpoint);
+        drop(no_rotation);
+        if is_large {
             // Drain now, so that this round and the next are not in memory together. The round is already durable, and
             // the next round sees a failure.
             let _ = self.draining.drain();
         }
-        let awaits_flush = is_full || may_pack && !*is_packed;
+        let awaits_flush = is_full || is_behind(*flushed_level);
         if rotated || awaits_flush && flush_at.is_none_or(|at| at.elapsed() >= FLUSH_RETRY) {
             *flush_at = Some(Instant::now());
             self.draining.begin_flush();
         }
         Ok(())
+    }
+
+    /// Leaves a frame behind as a failed sync does.
+    #[cfg(test)]
+    pub(super) fn write_frame_only(&self, payload: &[u8]) {
+        if let Durability::Journal(state) = &mut *self.durability.lock() {
+            state.journal.write(payload).unwrap();
+        }
     }
 
     /// Returns the format in RocksDB's own files, or the lowest one if it is unreadable.

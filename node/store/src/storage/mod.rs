@@ -23,8 +23,8 @@
 //!    - `disk_space` decides which writes a nearly full disk accepts, and `pace` throttles writes. `dead_ranges` lists
 //!      the deleted keys that still take space, and `damage` marks a store with unreadable blocks. `feature_level` is
 //!      the store's format number. `compaction_requests` passes the operator's requests to `reclaim`.
-//! 5. The formats and plain types: `keys` lists everything that is stored, `changes` encodes a round, and `runs` the
-//!    log. `options`, `open_error` and `report` have the settings, the errors and the writer's reports.
+//! 5. The formats and plain types: `keys` lists everything that is stored, `changes` encodes a round, `patch` the
+//!    change of a large object, and `runs` the log. `options`, `open_error` and `report` have the settings, the errors and the writer's reports.
 //!
 //! This module makes no decisions about replication. See also `docs/internals/storage.md`.
 
@@ -56,6 +56,7 @@ mod legacy_dedup_repair;
 mod open_error;
 mod options;
 mod pace;
+mod patch;
 mod progress;
 mod queue;
 mod reclaim;

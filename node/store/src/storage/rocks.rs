@@ -88,6 +88,7 @@ impl Rocks {
             match entry.change() {
                 Change::Key(key, Some(value)) => out.put_cf(family, key, value),
                 Change::Key(key, None) => out.delete_cf(family, key),
+                Change::Patch(..) => unreachable!("these formats have no patches"),
                 Change::Put(put) => {
                     let key = keys::record(shard, put.generation, put.version);
                     out.put_cf(family, key, put.record);

@@ -5,9 +5,10 @@ use super::overlay::States;
 use super::replica::LocalReplica;
 use crate::evaluate::Written;
 use crate::features::Feature;
-use crate::record::{EncodedRecord, Format, LogEntry, PlainPut, Record};
+use crate::record::{Body, EncodedRecord, Format, LogEntry, PlainPut, Record};
 use crate::shard::effect::{Context, Effect};
 use crate::store::{Generation, StoreChange, StoreError};
+use crate::transaction::is_transaction_key;
 use std::borrow::Cow;
 use understudy_proto::{Epoch, LogPosition};
 
@@ -99,6 +100,21 @@ impl LocalReplica {
             time_ms: self.record_time(context),
             body,
         }
+    }
+
+    /// Like `build_record`, and chooses the shorter format for a request that writes an intent or a decision.
+    pub fn build_own_record(&self, context: &Context<'_>, epoch: Epoch, body: Body) -> Record {
+        let mut record = self.build_record(context, epoch, body);
+        if let Body::Request(body) = &record.body
+            && body
+                .ops
+                .last()
+                .is_some_and(|op| is_transaction_key(op.key()))
+            && context.stored.may_use(Feature::SmallChanges)
+        {
+            record.format = Format::Slots;
+        }
+        record
     }
 
     /// Appends the first record of an epoch, and returns the number of the batch that writes it.

@@ -224,7 +224,7 @@ impl Log {
         written: Written,
         out: &mut Vec<Effect>,
     ) -> LogPosition {
-        let record = local.build_record(context, self.epoch, body);
+        let record = local.build_own_record(context, self.epoch, body);
         let position = record.position;
         self.append(local, context, record, written, out);
         position

@@ -46,6 +46,6 @@ pub fn append(
     written: Written,
     out: &mut Vec<Effect>,
 ) -> u64 {
-    let record = local.build_record(context, log.epoch(), Body::Request(Box::new(body)));
+    let record = local.build_own_record(context, log.epoch(), Body::Request(Box::new(body)));
     log.append(local, context, record, written, out)
 }

@@ -28,6 +28,7 @@ fn every_kind() -> Encoded {
     changes.change_log(SHARD, 3, LogChange::Trim(Version(8)));
     changes.change_log(SHARD, 3, LogChange::Drop);
     changes.drop_logs(SHARD);
+    changes.patch(&key, b"p");
     changes.finish()
 }
 
@@ -36,7 +37,7 @@ fn the_bytes_of_a_round_are_pinned() {
     let (shard, put) = (&keys::meta(SHARD)[..], plain_put());
     let record = &put.record().bytes[..];
     let put_head = [3, 2, put.key_range().start as u8, 3, record.len() as u8];
-    let changes: [(u8, &[&[u8]]); 9] = [
+    let changes: [(u8, &[&[u8]]); 10] = [
         (0x14, &[&[0, 0, 0, 8], shard, b"v"]),
         (0x23, &[shard]),
         (0x32, &[&[8], shard, &[9], shard, &[0]]),
@@ -46,6 +47,7 @@ fn the_bytes_of_a_round_are_pinned() {
         (0x71, &[&[3, 8]]),
         (0x81, &[&[3]]),
         (0x91, &[]),
+        (0xa0, &[&[0, 0, 0, 8], shard, b"p"]),
     ];
     let mut expected = vec![1];
     for (tag, body) in changes {
@@ -53,7 +55,7 @@ fn the_bytes_of_a_round_are_pinned() {
         expected.extend([&[tag], shard, &[0, 0, 0, body.len() as u8], &body].concat());
     }
     assert_eq!(every_kind().bytes()[..], expected);
-    assert_eq!(Encoded::parse(expected).unwrap().entries().count(), 9);
+    assert_eq!(Encoded::parse(expected).unwrap().entries().count(), 10);
 }
 
 #[test]

@@ -42,22 +42,29 @@ pub(in crate::storage) struct Layer {
 }
 
 impl Layer {
-    pub fn append(&mut self, round: Encoded, origin: Origin, checkpoint: Checkpoint) {
-        for entry in round.entries() {
+    /// Returns `None` if a patch has no base. The layer is then unusable.
+    #[must_use]
+    pub fn append(&mut self, round: Encoded, origin: Origin, checkpoint: Checkpoint) -> Option<()> {
+        self.bytes += ROUND_BYTES + round.memory();
+        let index = self.rounds.len();
+        self.rounds.push(round);
+        for entry in self.rounds[index].entries() {
             let table = self.tables.entry(entry.shard).or_insert_with(|| {
                 self.bytes += TABLE_BYTES;
                 Mutex::new(Table::new())
             });
-            table.get_mut().append(self.rounds.len(), &entry);
+            if let Some((key, patch)) = entry.patch() {
+                self.bytes += table.get_mut().patch(&self.rounds, key, patch)?;
+            }
+            table.get_mut().append(index, &entry);
             self.bytes += CHANGE_BYTES;
             self.key_deltas[entry.family as usize] += entry.key_delta();
             self.key_deltas[Family::Objects as usize] += i64::from(entry.is_plain_put());
         }
-        self.bytes += ROUND_BYTES + round.memory();
-        self.rounds.push(round);
         self.checkpoint = Some(checkpoint);
         self.has_converted |= origin == Origin::Converted;
         self.has_replayed |= origin == Origin::Replayed;
+        Some(())
     }
 
     /// Looks up a key. `Some(None)` is a deleted key, and `None` an unchanged one.

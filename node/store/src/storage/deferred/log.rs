@@ -39,7 +39,9 @@ impl Logs {
                 self.dropped = true;
                 return self.changed.clear();
             }
-            Change::Key(..) | Change::Range(..) => unreachable!("the log has its own changes"),
+            Change::Key(..) | Change::Patch(..) | Change::Range(..) => {
+                unreachable!("the log has its own changes")
+            }
         };
         let log = self.of_mut(generation);
         match change {

@@ -23,8 +23,12 @@
 //!    checkpoint, and after it only some chunks of one layer, whose rounds are in the journal.
 //! 2. A start collects all rounds after the checkpoint in one layer, and writes it with one atomic write.
 //! 3. That layer changes every key that the interrupted one changed, and gives it its latest value. No value depends
-//!    on what RocksDB has: the object of a plain put follows from the record alone.
+//!    on what RocksDB has: the object of a plain put follows from the record alone, and that of a patch from rule 5.
 //! 4. The same holds for logs, although the two layers may cut them into different runs (`bulk`).
+//! 5. The base of a patch (`storage/patch.rs`) is in the same layer as the patch, because the layers do not rotate between
+//!    choosing the base and appending the round. A checkpoint ends a layer, so a start reads the base before the patch.
+//! 6. A frame whose write failed is in no layer, so a checkpoint may pass its bases. But the next round overwrites that
+//!    frame. A start that still finds it therefore finds RocksDB exactly at the checkpoint, and takes the bases from there.
 
 mod absent;
 mod bulk;
@@ -44,11 +48,13 @@ pub(super) use sorted::{Entries, Sorted, Value};
 
 use super::changes::{Change, Encoded, Entry};
 use super::keys::{self, Family};
+use super::patch;
 use crate::journal::Checkpoint;
 use absent::AbsentKeys;
 use drain_state::DrainState;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustc_hash::FxHashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use understudy_proto::ShardId;
 
@@ -58,6 +64,8 @@ const GAP_AGE_MAX: usize = 4_096;
 #[derive(Debug)]
 pub(super) struct Deferred {
     layers: RwLock<Layers>,
+    /// Held during a rotation, and to prevent one. Taken before `layers`.
+    rotation: Mutex<()>,
     absent: AbsentKeys,
     /// The size at which the young layer is drained. At twice this size, writes wait for the drain.
     pub bytes_max: usize,
@@ -138,6 +146,7 @@ impl Deferred {
     pub fn new(bytes_max: usize) -> Deferred {
         Deferred {
             layers: RwLock::default(),
+            rotation: Mutex::default(),
             absent: AbsentKeys::new(),
             bytes_max,
             drain: DrainState::default(),
@@ -147,6 +156,19 @@ impl Deferred {
     /// Records that the store has a journal, so that no write goes to RocksDB directly any more.
     pub fn on_journal_opened(&self) {
         self.layers.write().sees_all_writes = true;
+    }
+
+    /// Replaces large objects by patches, if the young layer or the round has their bases. Keep the result until the round is
+    /// appended.
+    pub fn shorten(&self, round: &mut Encoded) -> Option<MutexGuard<'_, ()>> {
+        let mut keys = patch::large_objects(round).peekable();
+        keys.peek()?;
+        let (no_rotation, layers) = (self.rotation.lock(), self.layers.read());
+        let base = |key| layers.young.get(keys::owner(key), Family::Objects, key)?;
+        let bases = BTreeMap::from_iter(keys.map(|key| (key, base(key).map(Value::into_stored))));
+        drop(layers);
+        *round = patch::rewrite(round, bases)?;
+        Some(no_rotation)
     }
 
     /// Adds a durable round, with the journal checkpoint after it. Returns true if the round alone is as large as a
@@ -160,7 +182,8 @@ impl Deferred {
         }
         let young = &mut layers.young;
         let old_bytes = young.bytes;
-        young.append(round, origin, checkpoint);
+        let appended = young.append(round, origin, checkpoint);
+        appended.expect("the young layer has the base of each patch");
         if young.bytes - old_bytes >= self.bytes_max {
             return true;
         }
@@ -250,6 +273,7 @@ impl Deferred {
 
     /// Returns the next layer to drain, if any, and whether this call made it the old layer.
     pub fn next_to_drain(&self) -> Option<(Arc<Layer>, bool)> {
+        let rotation = self.rotation.lock();
         let mut layers = self.layers.write();
         if let Some(old) = layers.old.as_ref().filter(|_| !layers.is_drained) {
             return Some((old.clone(), false));
@@ -260,7 +284,7 @@ impl Deferred {
         layers.is_drained = false;
         layers.rotations += 1;
         // Unlock, so that nothing waits while the memory is freed.
-        drop(layers);
+        drop((layers, rotation));
         drop(drained);
         Some((old, true))
     }
@@ -303,4 +327,4 @@ mod lookup_tests;
 #[cfg(test)]
 mod range_tests;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

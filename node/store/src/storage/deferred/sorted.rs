@@ -57,6 +57,9 @@ impl Value {
     }
 }
 
+/// The value of each patched object after its newest patch.
+pub(super) type Patched = BTreeMap<Key, Bytes>;
+
 /// Sorted changes that override older data.
 #[derive(Clone, Debug, Default)]
 pub(in crate::storage) struct Sorted {
@@ -69,10 +72,15 @@ pub(in crate::storage) struct Sorted {
 pub(in crate::storage) type Entries<'a> = btree_map::Range<'a, Key, Option<Value>>;
 
 impl Sorted {
-    pub(super) fn apply(&mut self, round: &Encoded, entry: &Entry<'_>) {
+    /// A patch gives its object the value after the newest patch. That is right once all changes have been applied.
+    pub(super) fn apply(&mut self, round: &Encoded, entry: &Entry<'_>, patched: &Patched) {
         let shared = |part| round.bytes().slice_ref(part);
         let (key, value) = match entry.change() {
             Change::Key(key, value) => (Key::from_slice(key), value.map(shared).map(Value::Stored)),
+            Change::Patch(key, _) => (
+                Key::from_slice(key),
+                Some(Value::Stored(patched[key].clone())),
+            ),
             Change::Put(put) => (
                 put.object_key(entry.shard),
                 Some(Value::Put(shared(put.record))),

@@ -5,9 +5,10 @@
 //! builds nothing before the drain.
 
 use super::log::Logs;
-use super::sorted::{Sorted, Value};
+use super::sorted::{Patched, Sorted, Value};
 use crate::storage::changes::{Change, Encoded, Entry};
-use crate::storage::keys::Family;
+use crate::storage::keys::{Family, Key};
+use crate::storage::patch;
 use rustc_hash::FxHashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -15,6 +16,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The number of changes that are sorted in one step. They take less than a millisecond.
 const STEP: usize = 2_048;
+/// This many patches of an object fill a layer like one copy of it. That bounds the bytes that a replay has to copy.
+const PATCHES_PER_COPY: usize = 64;
 const FAMILIES: usize = Family::ALL.len();
 
 #[derive(Debug)]
@@ -26,6 +29,7 @@ pub(super) struct Table {
     seed: u64,
     hashed: [Hashed; FAMILIES],
     sorted: SortedIndexes,
+    patched: Patched,
 }
 
 /// The place of a change in the layer's rounds.
@@ -74,6 +78,7 @@ impl Table {
             seed: RandomState::new().hash_one(()),
             hashed: Default::default(),
             sorted: SortedIndexes::default(),
+            patched: Patched::new(),
         }
     }
 
@@ -91,6 +96,17 @@ impl Table {
             offset: entry.offset as u32,
             families,
         });
+    }
+
+    /// Computes the object of a patch that is about to be appended. Returns the bytes that this adds to the layer, or `None`
+    /// if the table lacks the patch's base.
+    pub fn patch(&mut self, rounds: &[Encoded], key: &[u8], patch: &[u8]) -> Option<usize> {
+        let base = self.get(rounds, Family::Objects, key)??.into_stored();
+        let object = patch::apply(&base, patch)?;
+        let bytes = object.len();
+        let old = self.patched.insert(Key::from_slice(key), object);
+        // The sorted index may keep an earlier value.
+        Some(2 * bytes.saturating_sub(old.map_or(0, |old| old.len())) + bytes / PATCHES_PER_COPY)
     }
 
     pub fn changes(&self) -> usize {
@@ -126,6 +142,9 @@ impl Table {
                 Change::Key(found, value) if found == key => {
                     return Some(value.map(|value| Value::Stored(round.extract(value))));
                 }
+                Change::Patch(found, _) if found == key => {
+                    return Some(Some(Value::Stored(self.patched[key].clone())));
+                }
                 Change::Put(put) if *put.object_key(entry.shard) == *key => {
                     return Some(Some(Value::Put(round.extract(put.record))));
                 }
@@ -144,7 +163,7 @@ impl Table {
             }
             let (_, entry) = place.entry(rounds);
             let hash = match entry.change() {
-                Change::Key(key, _) => xxh3_64_with_seed(key, self.seed),
+                Change::Key(key, _) | Change::Patch(key, _) => xxh3_64_with_seed(key, self.seed),
                 Change::Put(put) => xxh3_64_with_seed(&put.object_key(entry.shard), self.seed),
                 _ => {
                     hashed.has_range = true;
@@ -192,7 +211,7 @@ impl Table {
             changes.for_each(|(round, entry)| logs.apply(round, &entry));
         } else {
             let sorted = Arc::make_mut(self.sorted.keys[family as usize].get_or_insert_default());
-            changes.for_each(|(round, entry)| sorted.apply(round, &entry));
+            changes.for_each(|(round, entry)| sorted.apply(round, &entry, &self.patched));
         }
     }
 

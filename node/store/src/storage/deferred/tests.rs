@@ -28,11 +28,11 @@ const FAMILIES: [Family; 2] = [Family::Objects, Family::Dedup];
 const RESERVE_BYTES: u64 = 1 << 20;
 
 /// Opens a store with a journal. Without a [`Drainer`], dropping the store is like a kill.
-pub(super) fn open(dir: &Path) -> Database {
+pub(in crate::storage) fn open(dir: &Path) -> Database {
     open_at(dir, FeatureLevel::KNOWN)
 }
 
-pub(super) fn open_at(dir: &Path, level: FeatureLevel) -> Database {
+pub(in crate::storage) fn open_at(dir: &Path, level: FeatureLevel) -> Database {
     let options = Options {
         cache_bytes: 8 << 20,
         write_buffer_bytes: 1 << 20,
@@ -51,7 +51,7 @@ pub(super) fn open_new() -> (TempDir, Database) {
     (dir, database)
 }
 
-pub(super) fn write(database: &Database, fill: impl FnOnce(&mut Changes)) {
+pub(in crate::storage) fn write(database: &Database, fill: impl FnOnce(&mut Changes)) {
     let mut changes = Changes::default();
     fill(&mut changes);
     database.sync(changes, database.feature_level()).unwrap();

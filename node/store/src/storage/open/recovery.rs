@@ -2,13 +2,15 @@
 //! loses nothing.
 
 use crate::journal::{self, Checkpoint, Journal, Replay};
-use crate::storage::changes::{Change, Encoded, LogChange};
+use crate::storage::changes::{Change, Changes, Encoded, LogChange};
 use crate::storage::database::Database;
 use crate::storage::deferred::{Bulk, Layer, Origin};
 use crate::storage::durability::Durability;
+use crate::storage::keys::Family;
 use crate::storage::open_error::{OpenError, from_recovery, from_rocksdb, io_error};
 use crate::wal::{RecoveredWal, RecoveryError};
 use rocksdb::{ErrorKind, ReadTier, WriteBatch};
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// A replay of at least this size is logged.
@@ -50,7 +52,7 @@ fn replay(database: &Database, from: Checkpoint) -> Result<Journal, OpenError> {
     if bytes >= LARGE_REPLAY_BYTES {
         tracing::info!(rounds, bytes, "store: replaying the journal");
     }
-    let frames = Frames::read(&mut replay).map_err(from_recovery)?;
+    let frames = Frames::read(&mut replay, database).map_err(from_recovery)?;
     if let Some(checkpoint) = frames.end {
         // Between two writes RocksDB may start a flush. If that failed on a full disk, RocksDB would reject the
         // next write, and the store would not open.
@@ -71,7 +73,7 @@ pub(super) fn replay_readable(database: &Database) -> Result<(), OpenError> {
         return Ok(());
     };
     let (mut replay, _) = Replay::readable(&database.disk.dir, from).map_err(from_recovery)?;
-    let frames = Frames::read(&mut replay).map_err(from_recovery)?;
+    let frames = Frames::read(&mut replay, database).map_err(from_recovery)?;
     let written = Bulk::write_at_once(
         &database.db,
         frames.batches,
@@ -105,13 +107,13 @@ struct Frames {
 }
 
 impl Frames {
-    fn read(replay: &mut Replay) -> Result<Frames, RecoveryError> {
+    fn read(replay: &mut Replay, database: &Database) -> Result<Frames, RecoveryError> {
         let invalid = || RecoveryError::Damaged("a journal frame has invalid contents".into());
         let (mut batches, mut count) = (vec![0; BATCH_HEAD_BYTES], 0u32);
         let (mut layer, mut is_packed, mut has_drop) = (Layer::default(), false, false);
         let mut end = None;
         while let Some((payload, checkpoint)) = replay.next_frame()? {
-            end = Some(checkpoint);
+            let is_first = end.replace(checkpoint).is_none();
             is_packed |= Encoded::is_format_of(&payload);
             if is_packed {
                 let round = Encoded::parse(payload).ok_or_else(invalid)?;
@@ -121,7 +123,11 @@ impl Frames {
                         Change::DropLogs | Change::Log(_, LogChange::Drop)
                     )
                 });
-                layer.append(round, Origin::Replayed, checkpoint);
+                let bases = is_first.then(|| stored_bases(database, &round));
+                for round in bases.into_iter().chain([round]) {
+                    let appended = layer.append(round, Origin::Replayed, checkpoint);
+                    appended.ok_or_else(invalid)?;
+                }
             } else {
                 let split = payload.split_first_chunk::<BATCH_HEAD_BYTES>();
                 let (&[.., a, b, c, d], changes) = split.ok_or_else(invalid)?;
@@ -138,6 +144,18 @@ impl Frames {
             end,
         })
     }
+}
+
+/// Returns a round that sets each object which `first` patches to its value in RocksDB. Only a failed frame needs these
+/// values (`deferred`). Any other first frame sets such an object before it patches the object.
+fn stored_bases(database: &Database, first: &Encoded) -> Encoded {
+    let mut bases = Changes::default();
+    for key in BTreeSet::from_iter(first.entries().filter_map(|it| Some(it.patch()?.0))) {
+        if let Ok(Some(base)) = database.find(Family::Objects, key) {
+            bases.put(Family::Objects, key, base);
+        }
+    }
+    bases.finish()
 }
 
 fn damaged(detail: &str) -> OpenError {

@@ -126,7 +126,7 @@ impl Primary {
             return Ok(Err(failure));
         }
         let response = new_response(body.outcome.clone(), position);
-        let record = local.build_record(context, position.epoch, Body::Request(Box::new(body)));
+        let record = local.build_own_record(context, position.epoch, Body::Request(Box::new(body)));
         let batch = self.log.append(local, context, record, written, out);
         for (at, to, progress) in attempt.participants() {
             let applies = decision.is_some() && writes(&attempt.plan.parts[at].request.ops);
