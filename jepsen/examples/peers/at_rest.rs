@@ -302,7 +302,7 @@ async fn connect(understudy: &Understudy, count: u32) -> anyhow::Result<Vec<Clie
 }
 
 /// Raises the limit of open files to its maximum, because each connection needs a file descriptor.
-fn raise_file_limit() {
+pub fn raise_file_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     let limit = Rlimit {
         current: maximum,

@@ -20,21 +20,21 @@ pub struct HttpPayer {
     stream: BufReader<TcpStream>,
 }
 
-/// Creates the accounts, and connects `count` clients, which are spread evenly over the nodes.
+/// Creates the accounts, and connects the clients, which are spread evenly over the nodes.
 pub async fn payers(
     understudy: &Understudy,
     mode: Mode,
     shards: u32,
-    count: usize,
+    accounts: usize,
 ) -> anyhow::Result<Vec<HttpPayer>> {
     understudy.create_namespace(NAMESPACE, mode, shards).await?;
     let client = understudy.client(Settings::default()).await?;
     let namespace = client.namespace(NAMESPACE);
-    let created = iter(account_keys()).map(|key| namespace.add(key, "", BALANCE).send());
-    let created = created.buffer_unordered(CLIENTS);
+    let created = iter(account_keys(accounts)).map(|key| namespace.add(key, "", BALANCE).send());
+    let created = created.buffer_unordered(16 * CLIENTS);
     created.try_for_each(async |_| Ok(())).await?;
     let mut payers = Vec::new();
-    for port in understudy.public_ports().into_iter().cycle().take(count) {
+    for port in understudy.public_ports().into_iter().cycle().take(CLIENTS) {
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
         stream.set_nodelay(true)?;
         let stream = BufReader::new(stream);
@@ -44,13 +44,13 @@ pub async fn payers(
 }
 
 /// Returns all balances, with the fee account last. No transfer may be in flight.
-pub async fn balances(understudy: &Understudy) -> anyhow::Result<Vec<i64>> {
+pub async fn balances(understudy: &Understudy, accounts: usize) -> anyhow::Result<Vec<i64>> {
     let client = understudy.client(Settings::default()).await?;
-    let accounts = client.namespace(NAMESPACE).scan().objects();
-    let accounts = accounts.map_ok(|it| (it.key.clone(), it.counter("").unwrap_or(0)));
-    let found: BTreeMap<_, _> = accounts.try_collect().await?;
+    let objects = client.namespace(NAMESPACE).scan().objects();
+    let balances = objects.map_ok(|it| (it.key.clone(), it.counter("").unwrap_or(0)));
+    let found: BTreeMap<_, _> = balances.try_collect().await?;
     let balance = |key: String| found.get(key.as_bytes()).copied().unwrap_or(0);
-    Ok(account_keys()
+    Ok(account_keys(accounts)
         .chain([FEE_KEY.into()])
         .map(balance)
         .collect())

@@ -167,6 +167,13 @@ pub struct Measured {
     /// Bytes that each replica wrote to its store, by the store's own count.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stored_bytes: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub syncs: Option<f64>,
+    /// The requests that the servers received for each one that was completed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub requests: Option<f64>,
+    /// TCP segments with data, including those from and to the clients.
+    pub segments: f64,
     /// The total memory of all servers at the end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resident_bytes: Option<f64>,
@@ -211,6 +218,9 @@ where
         disk_bytes: usage.disk_bytes as f64 / requests,
         sent_bytes: usage.sent_bytes.map(|bytes| bytes / requests),
         stored_bytes: usage.stored_bytes.map(|bytes| bytes / requests),
+        syncs: usage.syncs.map(|syncs| syncs / requests),
+        requests: usage.requests.map(|received| received / requests),
+        segments: usage.segments as f64 / requests,
         resident_bytes: Some(usage.resident_bytes as f64),
         node_resident_bytes: usage.node_resident_bytes,
         client_requests_min: results.iter().map(Latencies::count).min(),

@@ -89,8 +89,8 @@ enum Kind {
 
 #[derive(Args)]
 struct Compare {
-    /// Only these rows, 1 to 25
-    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=25))]
+    /// Only these rows, 1 to 28
+    #[arg(long, value_delimiter = ',', value_name = "LIST", value_parser = clap::value_parser!(u8).range(1..=28))]
     rows: Vec<u8>,
     /// Leases in row 14 and watches in row 15, in whole hundreds; rows 16 and 18 have ten times as many keys
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(100..=50_000))]
@@ -225,6 +225,7 @@ struct Figures {
 
 impl Compare {
     async fn run(&self) -> anyhow::Result<()> {
+        at_rest::raise_file_limit();
         let many = self.many as usize;
         ensure!(
             many.is_multiple_of(etcd_loads::PER_STREAM),

@@ -27,8 +27,8 @@ pub trait Payer: Send + 'static {
 }
 
 /// Returns the keys of all accounts in Understudy and Redis.
-pub fn account_keys() -> impl Iterator<Item = String> {
-    (0..ACCOUNTS).map(|number| format!("{ACCOUNT_PREFIX}{number}"))
+pub fn account_keys(accounts: usize) -> impl Iterator<Item = String> {
+    (0..accounts).map(|number| format!("{ACCOUNT_PREFIX}{number}"))
 }
 
 /// Checks the deduplication of a system with new accounts, and then measures payments from random accounts.

@@ -1,7 +1,7 @@
 //! Starts a PostgreSQL primary with two synchronous standbys, and sends payments and transfers to it. A commit returns when all three
 //! servers have synced their logs. The settings that affect speed have their defaults.
 
-use crate::payments::{ACCOUNTS, BALANCE, PRICE, Payer};
+use crate::payments::{BALANCE, PRICE, Payer};
 use crate::postgres_wire::{Connection, SqlError, USER};
 use crate::servers::{START_TIMEOUT, Servers};
 use crate::transfers::Teller;
@@ -89,12 +89,16 @@ impl Postgres {
     }
 
     /// Creates the accounts, and connects `count` clients.
-    pub async fn payers(&self, count: usize) -> anyhow::Result<Vec<PostgresPayer>> {
+    pub async fn payers(
+        &self,
+        count: usize,
+        accounts: usize,
+    ) -> anyhow::Result<Vec<PostgresPayer>> {
         let schema = format!(
             "CREATE TABLE accounts (id integer PRIMARY KEY, balance bigint NOT NULL);
              CREATE TABLE payments (idempotency_key uuid PRIMARY KEY, balance bigint, created timestamptz DEFAULT now());
-             INSERT INTO accounts SELECT generate_series(0, {ACCOUNTS} - 1), {BALANCE};
-             INSERT INTO accounts VALUES ({ACCOUNTS}, 0);
+             INSERT INTO accounts SELECT generate_series(0, {accounts} - 1), {BALANCE};
+             INSERT INTO accounts VALUES ({accounts}, 0);
              ANALYZE accounts"
         );
         Connection::open(self.port).await?.query(&schema).await?;
@@ -113,7 +117,7 @@ impl Postgres {
                  END IF;
                  INSERT INTO payments (idempotency_key, balance) VALUES (request, remaining);
                  IF fee > 0 AND remaining IS NOT NULL THEN
-                     UPDATE accounts SET balance = balance + fee WHERE id = {ACCOUNTS};
+                     UPDATE accounts SET balance = balance + fee WHERE id = {accounts};
                  END IF;
                  RETURN remaining;
              END $$"

@@ -78,10 +78,10 @@ impl Redis {
     }
 
     /// Creates the accounts, and connects `count` clients.
-    pub async fn payers(&self, count: usize) -> anyhow::Result<Vec<RedisPayer>> {
+    pub async fn payers(&self, count: usize, accounts: usize) -> anyhow::Result<Vec<RedisPayer>> {
         let mut admin = self.admin.lock().await;
         let balance = BALANCE.to_string();
-        let keys: Vec<String> = account_keys().collect();
+        let keys: Vec<String> = account_keys(accounts).collect();
         let pairs = keys.iter().flat_map(|key| [key.as_str(), &balance]);
         let command = ["MSET", FEE_KEY, "0"].into_iter().chain(pairs);
         admin.push(&command.map(str::as_bytes).collect::<Vec<_>>());
@@ -98,9 +98,9 @@ impl Redis {
     }
 
     /// Returns all balances, with the fee account last.
-    pub async fn balances(&self) -> anyhow::Result<Vec<i64>> {
+    pub async fn balances(&self, accounts: usize) -> anyhow::Result<Vec<i64>> {
         let (mut admin, mut balances) = (self.admin.lock().await, Vec::new());
-        for key in account_keys().chain([FEE_KEY.into()]) {
+        for key in account_keys(accounts).chain([FEE_KEY.into()]) {
             balances.push(admin.text(&[b"GET", key.as_bytes()]).await?.parse()?);
         }
         Ok(balances)

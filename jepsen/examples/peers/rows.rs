@@ -23,6 +23,18 @@ const SPEED: &[Figure] = &[
     Figure::ClientCpu,
 ];
 
+/// The speed of moving money, and the counts that explain it.
+const LEDGER: &[Figure] = &[
+    Figure::PerSecond,
+    Figure::P50,
+    Figure::P99,
+    Figure::ServerCpu,
+    Figure::Syncs,
+    Figure::Segments,
+    Figure::Sent,
+    Figure::OnDisk,
+];
+
 /// The figures of a load that does not saturate the servers.
 const COST: &[Figure] = &[
     Figure::PerSecond,
@@ -306,7 +318,7 @@ pub const ROWS: &[Row] = &[
                 Subject::Payments(Ledger::Redis),
             ),
         ],
-        figures: SPEED,
+        figures: LEDGER,
     },
     Row {
         number: 20,
@@ -324,7 +336,7 @@ pub const ROWS: &[Row] = &[
         number: 22,
         title: "transfers among 10,000 accounts on three disks, 16 shards, 64 clients",
         lines: &transfers(SHARDED, NO_FEE),
-        figures: SPEED,
+        figures: LEDGER,
     },
     Row {
         number: 23,
@@ -342,13 +354,37 @@ pub const ROWS: &[Row] = &[
         number: 24,
         title: "transfers among 10,000 accounts with a fee account, 16 shards, 64 clients",
         lines: &transfers(SHARDED, WITH_FEE),
-        figures: SPEED,
+        figures: LEDGER,
     },
     Row {
         number: 25,
         title: "transfers among 10,000 accounts with a fee account, one shard, 64 clients",
         lines: &transfers(ONE_SHARD, WITH_FEE),
-        figures: SPEED,
+        figures: LEDGER,
+    },
+    Row {
+        number: 26,
+        title: "transfers among 10,000 accounts, one shard, 64 clients",
+        lines: &transfers(ONE_SHARD, NO_FEE),
+        figures: LEDGER,
+    },
+    Row {
+        number: 27,
+        title: "transfers among 1,000,000 accounts, one shard, 64 clients",
+        lines: &transfers(ONE_SHARD, MANY_ACCOUNTS),
+        figures: LEDGER,
+    },
+    Row {
+        number: 28,
+        title: "lazy puts of 256 B, 2,000 clients",
+        lines: &[("2,000 clients", LAZY_OF_MANY), ("64 clients", LAZY)],
+        figures: &[
+            Figure::PerSecond,
+            Figure::P50,
+            Figure::P99,
+            Figure::Requests,
+            Figure::Segments,
+        ],
     },
 ];
 

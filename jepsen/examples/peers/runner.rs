@@ -5,6 +5,7 @@ use crate::etcd_clients::Op;
 use crate::etcd_loads::{Load, Target};
 use crate::load::{Caller, Dataset, Measured, Timing, Window, fill, measure, workers};
 use crate::minimal::Minimal;
+use crate::payments::ACCOUNTS;
 use crate::postgres::Postgres;
 use crate::redis::{self, Redis};
 use crate::subjects::{Bank, CLIENTS, Ledger, Server, Subject};
@@ -219,17 +220,17 @@ impl Runner {
         match ledger {
             Ledger::Understudy => {
                 let understudy = Understudy::start(&paths.understudy, &paths.data).await?;
-                let payers = http_payer::payers(&understudy, Mode::InSync, 0, CLIENTS).await?;
+                let payers = http_payer::payers(&understudy, Mode::InSync, 0, ACCOUNTS).await?;
                 payments::measure(payers, timing, || understudy.usage()).await
             }
             Ledger::Postgres => {
                 let postgres = Postgres::start(&paths.postgres, &paths.data).await?;
-                let payers = postgres.payers(CLIENTS).await?;
+                let payers = postgres.payers(CLIENTS, ACCOUNTS).await?;
                 payments::measure(payers, timing, || postgres.usage()).await
             }
             Ledger::Redis => {
                 let redis = Redis::start(&paths.redis, &paths.data).await?;
-                let payers = redis.payers(CLIENTS).await?;
+                let payers = redis.payers(CLIENTS, ACCOUNTS).await?;
                 payments::measure(payers, timing, || redis.usage()).await
             }
         }
@@ -239,22 +240,29 @@ impl Runner {
     async fn transfers(&mut self, bank: Bank, load: Transfers) -> anyhow::Result<Measured> {
         self.stop();
         let (paths, timing) = (&self.paths, self.timing);
+        let accounts = load.stored_accounts();
         match bank {
             Bank::Understudy { shards } => {
                 let understudy = Understudy::start(&paths.understudy, &paths.data).await?;
                 let tellers =
-                    http_payer::payers(&understudy, Mode::Transactions, shards, CLIENTS).await?;
-                let balances = http_payer::balances(&understudy);
+                    http_payer::payers(&understudy, Mode::Transactions, shards, accounts).await?;
+                let balances = http_payer::balances(&understudy, accounts);
                 transfers::measure(tellers, load, timing, || understudy.usage(), balances).await
             }
             Bank::Postgres => {
                 let postgres = Postgres::start(&paths.postgres, &paths.data).await?;
-                let (tellers, balances) = (postgres.payers(CLIENTS).await?, postgres.balances());
+                let (tellers, balances) = (
+                    postgres.payers(CLIENTS, accounts).await?,
+                    postgres.balances(),
+                );
                 transfers::measure(tellers, load, timing, || postgres.usage(), balances).await
             }
             Bank::Redis => {
                 let redis = Redis::start(&paths.redis, &paths.data).await?;
-                let (tellers, balances) = (redis.payers(CLIENTS).await?, redis.balances());
+                let (tellers, balances) = (
+                    redis.payers(CLIENTS, accounts).await?,
+                    redis.balances(accounts),
+                );
                 transfers::measure(tellers, load, timing, || redis.usage(), balances).await
             }
         }

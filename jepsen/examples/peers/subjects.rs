@@ -103,6 +103,10 @@ pub const NO_FEE: Transfers = Transfers {
     fee: 0,
 };
 pub const WITH_FEE: Transfers = Transfers { fee: 1, ..NO_FEE };
+pub const MANY_ACCOUNTS: Transfers = Transfers {
+    accounts: 1_000_000,
+    fee: 0,
+};
 /// So few accounts that most transfers wait for a lock.
 pub const HOT_ACCOUNTS: Transfers = Transfers {
     accounts: 10,
@@ -143,6 +147,7 @@ pub const GETS: Load = Load::Calls(etcd::Op::Get);
 
 pub const LAZY: Subject = understudy(CLIENTS, 1, understudy::Op::Put);
 pub const LAZY_OF_FEW: Subject = understudy(4, CLIENTS / 4, understudy::Op::Put);
+pub const LAZY_OF_MANY: Subject = understudy(2_000, 1, understudy::Op::Put);
 pub const LAZY_ALONE: Subject = understudy(1, 1, understudy::Op::Put);
 pub const IN_SYNC: Subject = understudy(CLIENTS, 1, understudy::Op::PutEverywhere);
 pub const IN_SYNC_ALONE: Subject = understudy(1, 1, understudy::Op::PutEverywhere);
@@ -166,7 +171,7 @@ pub const WRITER_256: Subject = Subject::Writer { value_kib: 256 };
 
 /// The order of measurement. Compared subjects are close together, with as few system starts as that allows. `LAZY` comes directly after a
 /// start, so that its byte counts exclude compaction.
-pub const ORDER: [Subject; 71] = [
+pub const ORDER: [Subject; 76] = [
     ETCD_PUT,
     REDIS_SET,
     LAZY,
@@ -183,11 +188,13 @@ pub const ORDER: [Subject; 71] = [
     LAZY_ALONE,
     IN_SYNC_ALONE,
     READ,
+    LAZY_OF_MANY,
     ETCD_GET,
     ETCD_ALONE,
     Subject::Payments(Ledger::Postgres),
     Subject::Payments(Ledger::Understudy),
     Subject::Payments(Ledger::Redis),
+    Subject::Transfers(ONE_SHARD, NO_FEE),
     Subject::Transfers(Bank::Redis, NO_FEE),
     Subject::Transfers(Bank::Postgres, NO_FEE),
     Subject::Transfers(SHARDED, NO_FEE),
@@ -198,6 +205,9 @@ pub const ORDER: [Subject; 71] = [
     Subject::Transfers(Bank::Postgres, HOT_ACCOUNTS),
     Subject::Transfers(SHARDED, HOT_ACCOUNTS),
     Subject::Transfers(Bank::Redis, HOT_ACCOUNTS),
+    Subject::Transfers(Bank::Redis, MANY_ACCOUNTS),
+    Subject::Transfers(ONE_SHARD, MANY_ACCOUNTS),
+    Subject::Transfers(Bank::Postgres, MANY_ACCOUNTS),
     LAZY_MILLION,
     WRITER_16,
     LAZY_16,

@@ -1,6 +1,6 @@
 //! The transfer, which Understudy, PostgreSQL and Redis run with the same guarantees.
 //!
-//! A transfer is a payment (see `payments`) that also credits another account, atomically. The systems always have all accounts, also
+//! A transfer is a payment (see `payments`) that also credits another account, atomically. The systems always have at least 10,000 accounts, also
 //! if the transfers use only a few. A fee is taken out of the credit, and goes to one further account.
 
 use crate::load::{Caller, Dataset, Measured, Timing, worker_rng};
@@ -25,6 +25,13 @@ pub struct Transfers {
     pub accounts: usize,
     /// With 0, a transfer does not touch the fee account.
     pub fee: i64,
+}
+
+impl Transfers {
+    /// Returns the number of accounts that the systems store, without the fee account.
+    pub fn stored_accounts(self) -> usize {
+        self.accounts.max(ACCOUNTS)
+    }
 }
 
 /// A client that has one transfer in flight.
@@ -95,14 +102,14 @@ struct Books {
 
 impl Books {
     fn new(load: Transfers) -> Books {
-        let balances = std::iter::repeat_n(BALANCE, ACCOUNTS).chain([0]);
+        let balances = std::iter::repeat_n(BALANCE, load.stored_accounts()).chain([0]);
         let balances = balances.map(AtomicI64::new).collect();
         Books { load, balances }
     }
 
     fn record(&self, payer: usize, payee: usize) {
-        let fee = self.load.fee;
-        for (account, delta) in [(payer, -PRICE), (payee, PRICE - fee), (ACCOUNTS, fee)] {
+        let (fee, fees) = (self.load.fee, self.load.stored_accounts());
+        for (account, delta) in [(payer, -PRICE), (payee, PRICE - fee), (fees, fee)] {
             self.balances[account].fetch_add(delta, Relaxed);
         }
     }

@@ -71,6 +71,7 @@ impl Understudy {
         let dir = temp_dir(DIR_PREFIX, Some(parent))?;
         let mut shape = Shape::new(MANAGERS, NODES as u16, dir.path());
         (shape.port_base, shape.executable) = (0, Some(program.to_path_buf()));
+        shape.node_machine = std::env::var("UNDERSTUDY_MACHINE").ok();
         let processes = LocalCluster::start(&shape)?;
         let mut endpoints = processes.endpoints();
         endpoints.rotate_left(MANAGERS.into());
@@ -255,8 +256,11 @@ impl Understudy {
         let names = [
             "understudy_sent_record_bytes_total",
             "understudy_store_bytes_total",
+            "understudy_store_syncs_total",
         ];
-        let [sent, stored] = scrape(&self.admin_ports(), names).await?;
+        let [sent, stored, syncs] = scrape(&self.admin_ports(), names).await?;
+        // This metric appears with a node's first request.
+        let requests = scrape(&self.admin_ports(), ["understudy_requests_total"]).await;
         let nodes = self.pids_of("node");
         let resident = nodes.iter().copied().map(procfs::rss);
         let resident: u64 = resident.sum::<anyhow::Result<_>>()?;
@@ -265,6 +269,8 @@ impl Understudy {
             node_resident_bytes: Some(resident as f64 / NODES as f64),
             sent_bytes: Some(sent / (NODES - 1) as f64),
             stored_bytes: Some(stored / NODES as f64),
+            syncs: Some(syncs),
+            requests: requests.ok().map(|[requests]| requests),
             ..Usage::read(&self.pids())?
         })
     }

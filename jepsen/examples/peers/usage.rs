@@ -1,5 +1,6 @@
 //! The resources that servers and clients have used: CPU time, disk writes and memory.
 
+use anyhow::Context;
 use std::path::Path;
 use std::time::Duration;
 use understudy_devcluster::measure::procfs;
@@ -21,6 +22,12 @@ pub struct Usage {
     pub sent_bytes: Option<f64>,
     /// Bytes written to each replica's store, if the system reports them.
     pub stored_bytes: Option<f64>,
+    /// The syncs of all replicas, if the system reports them.
+    pub syncs: Option<f64>,
+    /// The requests that the servers have received, including retries, if the system reports them.
+    pub requests: Option<f64>,
+    /// The TCP segments with new data that all processes of this network namespace have sent.
+    pub segments: u64,
 }
 
 impl Usage {
@@ -35,6 +42,9 @@ impl Usage {
             node_resident_bytes: None,
             sent_bytes: None,
             stored_bytes: None,
+            syncs: None,
+            requests: None,
+            segments: data_segments()?,
         })
     }
 
@@ -50,8 +60,21 @@ impl Usage {
             node_resident_bytes: self.node_resident_bytes,
             sent_bytes: diff(self.sent_bytes, before.sent_bytes),
             stored_bytes: diff(self.stored_bytes, before.stored_bytes),
+            syncs: diff(self.syncs, before.syncs),
+            requests: diff(self.requests, before.requests),
+            segments: self.segments.saturating_sub(before.segments),
         }
     }
+}
+
+fn data_segments() -> anyhow::Result<u64> {
+    let text = std::fs::read_to_string("/proc/net/netstat")?;
+    let mut lines = text.lines().map(str::split_whitespace);
+    let (names, values) = lines.next().zip(lines.next()).context("no TCP counters")?;
+    let counter = names
+        .zip(values)
+        .find(|(name, _)| *name == "TCPOrigDataSent");
+    Ok(counter.context("no count of TCP segments")?.1.parse()?)
 }
 
 /// Returns the disk space of a directory, as `du` counts it.

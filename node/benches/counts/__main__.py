@@ -56,6 +56,8 @@ def _parse_arguments() -> argparse.Namespace:
     add("--check", action="store_true",
         help=f"fail if a total is more than {expected.RISE_PERCENT_MAX} %% higher than expected")  # fmt: skip
     add("--update", action="store_true", help="record the measured totals as the expected ones")
+    add("--misses", action="store_true",
+        help="count the misses of a simulated instruction cache of 32 KiB instead")  # fmt: skip
     return parser.parse_args()
 
 
@@ -83,27 +85,27 @@ def _run(args: argparse.Namespace) -> int:
     results = {}
     for name in args.workloads:
         _note(f"measuring {name}")
-        counts = measure(WORKLOADS[name], binary, load_binary, args.steps)
+        counts = measure(WORKLOADS[name], binary, load_binary, args.steps, misses=args.misses)
         if args.check and (rises := expected.rises(expected.totals(counts), limits[name])):
             _note(f"{name}: {'; '.join(rises)}; measuring again")
-            counts = measure(WORKLOADS[name], binary, load_binary, args.steps)
+            counts = measure(WORKLOADS[name], binary, load_binary, args.steps, misses=args.misses)
         results[name] = counts
-    _print(results, args.functions, as_json=args.json)
+    _print(results, args.functions, "cache misses" if args.misses else "instructions", as_json=args.json)
     _require_stages(results)
     if args.update:
         expected.update(args.expected, results)
     return _check(results, limits) if args.check else 0
 
 
-def _print(results: dict[str, Counts], functions: int, *, as_json: bool) -> None:
+def _print(results: dict[str, Counts], functions: int, unit: str, *, as_json: bool) -> None:
     top = {name: dict(list(counts.functions.items())[:functions]) for name, counts in results.items()}
     if as_json:
         document = {name: dataclasses.asdict(c) | {"functions": top[name]} for name, c in results.items()}
         print(json.dumps(document, indent=2))
         return
-    print(table(results))
+    print(table(results, unit))
     for name in results if functions else ():
-        print(f"\n{name}: own instructions per operation")
+        print(f"\n{name}: own {unit} per operation")
         for function, instructions in top[name].items():
             print(f"{instructions:9,}  {function}")
 

@@ -1,7 +1,8 @@
 """Parses the profile that callgrind writes for one thread.
 
-The format is described at https://valgrind.org/docs/manual/cl-format.html. Only its default form is
-supported: one position and one event, the number of instructions.
+The format is described at https://valgrind.org/docs/manual/cl-format.html. Only its default form with
+one position is supported. A cost is a number of instructions, or of misses of the instruction cache if
+callgrind has simulated the caches.
 """
 
 import re
@@ -36,6 +37,7 @@ def parse(lines: Iterable[str]) -> Profile:
     names: dict[str, str] = {}
     function = callee = ""
     in_call = complete = False
+    column = 1
     for number, line in enumerate(lines, 1):
         try:
             key, _, value = line.rstrip("\n").partition("=")
@@ -48,12 +50,14 @@ def parse(lines: Iterable[str]) -> Profile:
                 in_call = True
             elif line.startswith(tuple("0123456789+-*")):
                 # A line with only a position has no cost.
-                cost = sum(map(int, line.split()[1:2]))
+                cost = sum(map(int, line.split()[column : column + 1]))
                 if in_call:
                     profile.inclusive[function, callee] += cost
                 else:
                     profile.own[function] += cost
                 in_call = False
+            elif line.startswith("events:") and "I1mr" in line:
+                column = line.split().index("I1mr")
             elif line.startswith("totals:"):
                 complete = True
         except (ValueError, LookupError) as error:

@@ -59,21 +59,21 @@ def _instructions(profile: Profile) -> float:
     return sum(stages.attribute(profile)[0].values())
 
 
-def table(results: Mapping[str, Counts]) -> str:
+def table(results: Mapping[str, Counts], unit: str = "instructions") -> str:
     """Formats Markdown tables with one column per workload."""
     items = list(results.items())
     starts = range(0, len(items), _COLUMNS_PER_TABLE)
-    return "\n\n".join(_one_table(dict(items[start : start + _COLUMNS_PER_TABLE])) for start in starts)
+    return "\n\n".join(_one_table(dict(items[start : start + _COLUMNS_PER_TABLE]), unit) for start in starts)
 
 
-def _one_table(results: Mapping[str, Counts]) -> str:
+def _one_table(results: Mapping[str, Counts], unit: str) -> str:
     columns = results.values()
 
     def server_only(counts: Counts, instructions: int) -> str:
         return f"{instructions:,}" if counts.stages else ""
 
     rows = [
-        ["instructions per operation", *results],
+        [f"{unit} per operation", *results],
         *([stage, *(server_only(c, c.stages.get(stage, 0)) for c in columns)] for stage in stages.STAGES),
         ["total", *(f"{c.total:,}" for c in columns)],
         ["of the total: not on data or store threads", *(server_only(c, c.other_threads) for c in columns)],

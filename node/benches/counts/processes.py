@@ -21,6 +21,7 @@ TIMEOUT_SECONDS = 120
 """The limit of any single wait. It is generous, because a busy machine must not fail a measurement."""
 
 _PR_SET_PDEATHSIG = 1
+_CACHES = ("--cache-sim=yes", "--I1=32768,8,64", "--D1=32768,8,64", "--LL=524288,8,64")
 _POLL_SECONDS_MIN = 0.002
 _POLL_SECONDS_MAX = 0.05
 _THREAD_STATE = re.compile(r"^(?:State|\w*voluntary_ctxt_switches):\s+(\w+)", re.MULTILINE)
@@ -108,12 +109,14 @@ class Sandbox:
         self.directory = directory
         self.environment = _clean_environment()
         self.cleanup = cleanup
+        self.simulates_caches = False
 
     def start(self, name: str, command: Sequence[str], *, profiled: bool = False) -> Process:
         if profiled:
             command = [
                 *("valgrind", "--quiet", "--tool=callgrind", "--instr-atstart=no"),
                 *("--separate-threads=yes", "--fair-sched=yes", _vgdb_prefix(self.directory)),
+                *(_CACHES if self.simulates_caches else ()),
                 f"--callgrind-out-file={self.directory / name}.callgrind",
                 *command,
             ]

@@ -79,6 +79,10 @@ class Parsing(unittest.TestCase):
         self.assertEqual((profile.own[DRIVER], profile.own["memcpy"], profile.own.total()), (10, 160, 220))
         self.assertEqual((profile.inclusive[PRIMARY, "memcpy"], profile.calls[PRIMARY, "memcpy"]), (60, 3))
 
+    def test_with_simulated_caches_the_cost_is_the_instruction_misses(self) -> None:
+        profile = parse(["events: Ir Dr Dw I1mr D1mr", "fn=main", "0 90 8 7 6 5", "+1 40 3", "totals: 130"])
+        self.assertEqual(profile.own["main"], 6)
+
     def test_a_truncated_profile_is_rejected(self) -> None:
         with self.assertRaisesRegex(CountError, "truncated"):
             parse(SAMPLE.splitlines()[:-1])

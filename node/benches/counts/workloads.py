@@ -85,8 +85,9 @@ WORKLOADS = {
 }
 
 
-def measure(workload: Workload, binary: Path, load_binary: Path, steps: int) -> Counts:
+def measure(workload: Workload, binary: Path, load_binary: Path, steps: int, *, misses: bool) -> Counts:
     with sandbox() as box:
+        box.simulates_caches = misses
         clock = lockstep.Clock(box)
         cluster = Cluster(box, binary, profiled=not workload.profiles_client)
         cluster.command(*workload.setup)

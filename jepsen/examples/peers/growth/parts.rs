@@ -1,4 +1,4 @@
-//! Measures the server CPU time of changing a small part of an object, for a small object and for one of about a megabyte.
+//! Measures the server CPU time and the disk writes of changing a small part of an object, for a small object and for one of about a megabyte.
 //!
 //! One client sends one write at a time. The number of writes is fixed instead of their duration, because a value cannot grow beyond 1 MiB.
 //! The objects are read back at the end.
@@ -9,6 +9,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use understudy_client::{Namespace, Object, Write};
 use understudy_devcluster::measure::load::random_value;
+use understudy_devcluster::measure::procfs::written_bytes;
 
 /// Enough writes to outweigh the 10 ms resolution of CPU times.
 const WRITES: usize = 1_000;
@@ -21,14 +22,21 @@ const SMALL_VALUES: usize = 100;
 
 pub async fn round(understudy: &Understudy) -> anyhow::Result<Vec<Sample>> {
     let namespace = namespace(understudy).await?;
-    let few = set_ms(understudy, &namespace, 10).await?;
-    let many = set_ms(understudy, &namespace, 1_000).await?;
+    let set = async |components| {
+        let before = written_bytes(&understudy.pids())?;
+        let ms = set_ms(understudy, &namespace, components).await?;
+        let bytes = written_bytes(&understudy.pids())? - before;
+        anyhow::Ok((ms, bytes as f64 / (WRITES * NODES) as f64 / 1e3))
+    };
+    let ((few, few_kb), (many, many_kb)) = (set(10).await?, set(1_000).await?);
     let small = append_ms(understudy, &namespace, SMALL_VALUES, APPENDED_BYTES).await?;
     let large = append_ms(understudy, &namespace, 1, LARGE_VALUE_BYTES).await?;
     Ok(vec![
         Sample::new("CPU of setting 1 of 10 components of 1 kB", few, "ms"),
         Sample::new("CPU of setting 1 of 1,000 components of 1 kB", many, "ms"),
         Sample::new("ratio of setting", many / few, "times"),
+        Sample::new("a replica writes for 1 of 10 components", few_kb, "kB"),
+        Sample::new("a replica writes for 1 of 1,000 components", many_kb, "kB"),
         Sample::new("CPU of appending 100 B to at most 1 kB", small, "ms"),
         Sample::new("CPU of appending 100 B to about 900 kB", large, "ms"),
         Sample::new("ratio of appending", large / small, "times"),
