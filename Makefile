@@ -22,6 +22,12 @@ build:
 	@bash .ci/setup build
 	cargo build --release --locked --package understudy-node
 
+# The build of the packages, with profile-guided optimisation. It compiles twice, and writes target/pgo/understudy.
+.PHONY: build-pgo
+build-pgo:
+	@bash .ci/setup build
+	@bash node/packaging/pgo/build.sh
+
 # Uses the development build, which `make test` then reuses.
 demo:
 	@bash .ci/setup build
@@ -52,8 +58,8 @@ repeat: build_tests
 
 # Builds and tests only the packages for pip and npm, in target/packages. Example: make pip-npm BINARY=target/release/understudy
 .PHONY: pip-npm
-pip-npm: $(if $(BINARY),,build)
-	@UNDERSTUDY_BINARY="$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/understudy)" bash node/packaging/pip-npm.sh
+pip-npm: $(if $(BINARY),,build-pgo)
+	@UNDERSTUDY_BINARY="$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/pgo/understudy)" bash node/packaging/pip-npm.sh
 
 # Tests the image, the Compose file and the manifests, outside the gate. Example: make kubernetes BINARY=target/release/understudy
 .PHONY: kubernetes

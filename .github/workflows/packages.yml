@@ -29,6 +29,7 @@ jobs:
           bash .ci/setup build
           apt-get update -q
           apt-get install -y --no-install-recommends python3-venv
+          rustup component add llvm-tools
           cargo install cargo-deb --locked
           mkdir -p target/dist
       - name: Build the crates

@@ -2,8 +2,7 @@
 # Builds the Debian package and prints its path. node/Cargo.toml lists what is in it; manual pages and completions are made here, by the
 # program. Arguments go to `cargo deb`, such as --output DIR. See docs/operate/install.md.
 #   UNDERSTUDY_BINARY=FILE bash node/packaging/deb.sh    packs this program, and builds none
-# The same program without a package:
-#   CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_OPT_LEVEL=3 cargo build --release --locked --package understudy-node
+# Otherwise pgo/build.sh builds the program.
 set -euo pipefail
 program_given=${UNDERSTUDY_BINARY:+$(realpath -e -- "$UNDERSTUDY_BINARY")}
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -14,15 +13,10 @@ if ! cargo deb --version >/dev/null 2>&1; then
 fi
 target=$(cargo metadata --locked --no-deps --format-version 1 | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')
 program=$target/release/understudy
-if [[ -n $program_given ]]; then
-    mkdir -p "$target/release"
-    # What cargo built there has a second name, and must stay what it is.
-    [[ $program_given -ef $program ]] || cp --remove-destination "$program_given" "$program"
-else
-    # Optimised as a whole, which takes longer, and leaves a write less to do.
-    CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_OPT_LEVEL=3 \
-        cargo build --release --locked --package understudy-node --bin understudy
-fi
+[[ -n $program_given ]] || program_given=$(bash node/packaging/pgo/build.sh)
+mkdir -p "$target/release"
+# What cargo built there has a second name, and must stay what it is.
+[[ $program_given -ef $program ]] || cp --remove-destination "$program_given" "$program"
 made=$target/release/understudy-made
 rm -rf "$made"
 "$program" gen man --dir "$made/man"

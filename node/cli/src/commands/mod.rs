@@ -286,6 +286,13 @@ fn namespace_argument(matches: &clap::ArgMatches) -> Option<&String> {
 fn exit_now(status: u8) -> ! {
     // A flush error can no longer be reported.
     let _ = std::io::stdout().flush();
+    #[cfg(profile_generate)]
+    {
+        unsafe extern "C" {
+            safe fn __llvm_profile_write_file() -> libc::c_int;
+        }
+        __llvm_profile_write_file();
+    }
     // SAFETY: `_exit` takes no pointer and never returns.
     unsafe { libc::_exit(i32::from(status)) }
 }
