@@ -7,7 +7,7 @@
 use super::channel::Channel;
 use super::connection_task::{ConnectionTask, yield_to_tasks};
 use super::pending_requests::PendingRequests;
-use super::progress::{AttemptLimit, CallState, Transfer};
+use super::progress::{AttemptLimit, Awaiting, CallState, Transfer};
 use super::status::{attempt_error, is_wrong_server};
 use super::stream_codec::{Batch, decode_into, execute_stream};
 use super::stream_item::StreamItem;
@@ -91,6 +91,7 @@ impl Pipe {
         item: StreamItem,
         since: Instant,
     ) -> Result<PendingResponse<'_>, AttemptError> {
+        let _awaiting = self.transfer.await_response();
         let added = lock(&self.pending).add(Request {
             item,
             queued_at: since,
@@ -99,7 +100,11 @@ impl Pipe {
             return Err(AttemptError::NotSent("the stream is broken".to_string()));
         };
         wake(sender);
-        Ok(PendingResponse { pipe: self, tag })
+        Ok(PendingResponse {
+            pipe: self,
+            tag,
+            _awaiting,
+        })
     }
 }
 
@@ -125,6 +130,7 @@ fn close(pending: &Pending, why: &str) {
 pub(crate) struct PendingResponse<'a> {
     pipe: &'a Pipe,
     tag: u64,
+    _awaiting: Option<Awaiting<'a>>,
 }
 
 impl PendingResponse<'_> {

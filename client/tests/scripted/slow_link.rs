@@ -175,6 +175,32 @@ async fn client_fails_over_if_the_server_freezes_during_a_transfer() {
 }
 
 #[tokio::test]
+async fn keep_alive_ends_a_long_wait_although_other_responses_have_arrived() {
+    join_all(TRANSPORTS.map(async |transport| {
+        let (slow, other) = (SlowServer::start().await, Fake::start().await);
+        slow.fake.script(|request| match request {
+            stream_item::Kind::Execute(_) => Reply::Silence,
+            stream_item::Kind::Read(_) => Reply::Response(found(1)),
+        });
+        serve(&other, 1, 2);
+        let mut settings = settings(transport);
+        // The deadline is shorter than the ping interval of an idle connection.
+        (settings.attempt_timeout, settings.deadline) = (Duration::MAX, Duration::from_secs(9));
+        let shop = shop(&[&slow.fake, &other], settings).await;
+        let freeze = async {
+            while slow.fake.seen(|seen| seen.executes.is_empty()) {
+                sleep(PACKET_TIME).await;
+            }
+            shop.get("k").await.unwrap();
+            slow.freeze_after.send_replace(0);
+        };
+        let (written, ()) = tokio::join!(shop.put("waits", "v").send(), freeze);
+        assert_eq!(written.unwrap().pair.version.0, 2);
+    }))
+    .await;
+}
+
+#[tokio::test]
 async fn a_stuck_request_is_not_kept_alive_by_other_requests() {
     join_all(TRANSPORTS.map(async |transport| {
         let (slow, other) = (SlowServer::start().await, Fake::start().await);

@@ -1,5 +1,6 @@
 //! The observations of a channel's socket, shared with the attempts that wait on the channel. They survive reconnects.
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
@@ -78,13 +79,37 @@ struct Shared {
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     shared: Arc<Mutex<Shared>>,
+    /// The number of [`Awaiting`] values.
+    awaited: Arc<AtomicUsize>,
     pub congestion: Congestion,
+}
+
+/// Exists while an attempt waits for its response.
+pub(crate) struct Awaiting<'a>(&'a AtomicUsize);
+
+impl Drop for Awaiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
 }
 
 impl Link {
     pub fn new(congestion: Congestion) -> Link {
-        let shared = Arc::default();
-        Link { shared, congestion }
+        Link {
+            shared: Arc::default(),
+            awaited: Arc::default(),
+            congestion,
+        }
+    }
+
+    /// Call this before the request is sent, because the socket's write sets the timer of the next ping.
+    pub fn await_response(&self) -> Awaiting<'_> {
+        self.awaited.fetch_add(1, Relaxed);
+        Awaiting(&self.awaited)
+    }
+
+    pub fn is_awaited(&self) -> bool {
+        self.awaited.load(Relaxed) > 0
     }
 
     pub fn state(&self) -> LinkState {

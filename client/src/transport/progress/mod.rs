@@ -25,4 +25,5 @@ pub use monitor::{Monitor, Transfer};
 pub use socket::KeepAlive;
 pub use stall::AttemptLimit;
 
+pub(crate) use link::Awaiting;
 pub(crate) use stall::CallState;

@@ -1,6 +1,6 @@
 //! Tracks the request body and the response body of a call, and ends the call when it stalls.
 
-use super::link::{Link, lock};
+use super::link::{Awaiting, Link, lock};
 use super::stall::{AttemptLimit, CallState, Stall, Verdict};
 use hyper::body::{Body as HttpBody, Frame};
 use std::pin::{Pin, pin};
@@ -85,7 +85,13 @@ impl Transfer {
             received_at: self.received_at(),
             newest_answered: None,
         };
+        let _awaiting = self.await_response();
         self.run_with(limit, pin!(call), state).await
+    }
+
+    /// Keeps the connection's pings frequent while the result exists.
+    pub(crate) fn await_response(&self) -> Option<Awaiting<'_>> {
+        self.link.as_ref().map(Link::await_response)
     }
 
     /// Like `run`, for a request that shares its call with others, so that the caller has to supply its state.

@@ -68,8 +68,8 @@ pub(super) struct Socket<S> {
     written_since_ping: usize,
     read_since_ping: usize,
     received_at: Instant,
-    /// The time of the first write since a part of a response arrived.
-    waiting_since: Option<Instant>,
+    /// The time of the first write since `received_at`.
+    written_at: Option<Instant>,
     /// The total time in which bytes kept arriving.
     busy_time: Duration,
 }
@@ -103,7 +103,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
             written_since_ping: 0,
             read_since_ping: 0,
             received_at: now,
-            waiting_since: None,
+            written_at: None,
             busy_time: Duration::ZERO,
         }
     }
@@ -111,7 +111,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
     fn on_read(&mut self, bytes: &mut [u8]) {
         let now = Instant::now();
         self.busy_time += (now - self.received_at).min(BUSY_PAUSE_MAX);
-        self.received_at = now;
+        (self.received_at, self.written_at) = (now, None);
         self.read_since_ping += bytes.len();
         let mut acknowledged = None;
         let control = &mut self.control;
@@ -120,9 +120,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
             false => enqueue(control, ping.payload, true),
         });
         let upload_advanced = acknowledged.is_some_and(|number| self.on_ack(number, now));
-        if has_response {
-            self.waiting_since = None;
-        }
         if has_response || upload_advanced {
             self.link.on_activity(now);
         }
@@ -180,24 +177,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
             return Some(self.pinged_at + interval);
         }
         let quiet_since = self.pinged_at.max(self.received_at);
-        let idle_interval = interval.max(IDLE_INTERVAL);
-        Some(match self.waiting_since {
-            _ if !self.reduces_idle_pings => quiet_since + interval,
-            // Not every write gets a response, so these pings become rarer too.
-            Some(since) => {
-                quiet_since.max(since) + (quiet_since - since).clamp(interval, idle_interval)
-            }
-            None => quiet_since + idle_interval,
+        Some(match self.reduces_idle_pings && !self.link.is_awaited() {
+            true => quiet_since + interval.max(IDLE_INTERVAL),
+            // A request after a long silence gets a whole interval for its response.
+            false => quiet_since.max(self.written_at.unwrap_or(quiet_since)) + interval,
         })
     }
 
     fn on_written(&mut self, bytes: usize) {
         self.written_since_ping += bytes;
-        if self.waiting_since.is_none() {
-            self.waiting_since = Some(Instant::now());
-            if let Some(at) = self.next_ping().filter(|at| *at < self.timer.deadline()) {
-                self.timer.as_mut().reset(at);
-            }
+        self.written_at.get_or_insert_with(Instant::now);
+        if let Some(at) = self.next_ping().filter(|at| *at < self.timer.deadline()) {
+            self.timer.as_mut().reset(at);
         }
     }
 
@@ -393,15 +384,15 @@ mod tests {
         let mut socket = socket(true);
         socket.received_at -= 5 * SECOND;
         assert_eq!(socket.next_ping(), Some(socket.received_at + IDLE_INTERVAL));
+        let link = socket.link.clone();
+        let awaiting = link.await_response();
         socket.on_written(100);
-        let sent = socket.waiting_since.unwrap();
+        let sent = socket.written_at.unwrap();
         socket.on_written(100);
-        for seconds in [1, 2, 4, 8, 16, 26] {
-            assert_eq!(socket.next_ping(), Some(sent + seconds * SECOND));
-            socket.ping(sent + seconds * SECOND);
-        }
-        socket.pinged_at = sent;
+        assert_eq!(socket.next_ping(), Some(sent + SECOND));
         receive_data(&mut socket, 100);
+        assert_eq!(socket.next_ping(), Some(socket.received_at + SECOND));
+        drop(awaiting);
         assert_eq!(socket.next_ping(), Some(socket.received_at + IDLE_INTERVAL));
     }
 }
