@@ -126,13 +126,15 @@ impl Outbox {
         .await;
     }
 
-    /// Applies a change, and wakes the waiting task if its conditions changed.
+    /// Applies a change, and wakes the waiting task if its conditions changed. They may also hold already, if another thread
+    /// has deferred the wake-up and is stalled.
     #[inline]
     fn update(&self, change: impl FnOnce(&mut OutboxState)) {
         let mut state = self.0.lock();
         let before = (state.is_sendable(), state.is_due());
         change(&mut state);
-        if before != (state.is_sendable(), state.is_due())
+        let after = (state.is_sendable(), state.is_due());
+        if (before != after || state.is_open && after == (true, true))
             && let Some(waiter) = take_unless_deferred(&mut state.waiter)
         {
             drop(state);
@@ -281,6 +283,20 @@ mod tests {
         });
         outbox.push(ShardId(2), records, false, true);
         assert_eq!(next_shards(&mut batches).await, [1, 2]);
+    }
+
+    #[tokio::test]
+    async fn a_thread_that_stalls_in_its_round_holds_up_no_other() {
+        let (outbox, mut batches) = opened(LONG);
+        assert!(poll!(batches.next()).is_pending());
+        let stall = || {
+            crate::shard::rounds::set_collecting(true);
+            outbox.push(ShardId(1), awaited(), true, true);
+        };
+        std::thread::scope(|scope| drop(scope.spawn(stall)));
+        assert!(outbox.0.lock().waiter.is_some());
+        outbox.push(ShardId(2), awaited(), true, true);
+        assert!(outbox.0.lock().waiter.is_none());
     }
 
     #[tokio::test]

@@ -49,7 +49,7 @@ pub fn take_unless_deferred(sender: &mut Option<Waker>) -> Option<Waker> {
 }
 
 /// Sets whether this thread defers senders. A thread that has done so must call [`Rounds::add`].
-pub(super) fn set_collecting(is_collecting: bool) {
+pub(crate) fn set_collecting(is_collecting: bool) {
     DEFERRED.with_borrow_mut(|deferred| deferred.is_collecting = is_collecting);
 }
 
