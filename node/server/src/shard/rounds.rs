@@ -2,7 +2,7 @@
 //! costs as much processor time as several writes.
 //!
 //! Under load, a thread queues its batches and messages, but does not wake the writer and the connections. The last thread
-//! that runs out of writes does that. A round does not wait longer than [`WAIT_MAX`], nor once it has `BATCHES_ENOUGH` batches.
+//! that runs out of writes does that. A round does not wait longer than `WAIT_MAX`, nor once it has `BATCHES_ENOUGH` batches.
 //!
 //! # Why the invariants hold
 //!
