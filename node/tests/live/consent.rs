@@ -86,6 +86,8 @@ async fn refused_update_reaches_no_subscriber_and_an_accepted_one_survives_a_fai
     let publish = ["publish", files.to_str().unwrap(), "--prefix", "all/"];
     let with_consent = [&publish[..], &["--consent-ms", "50000"]].concat();
     publisher.done(&publish);
+    // A subscriber may start at a secondary, which has to know that the files are committed.
+    publisher.done(&["cluster", "verify"]);
 
     // One subscriber requires a number, and one is slow.
     let go = dir.path().join("go");

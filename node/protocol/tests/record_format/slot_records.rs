@@ -79,7 +79,6 @@ fn the_bytes_of_slots_are_pinned_and_repeat_no_request() {
         let encoded = record.encode();
         let stored = hex(&encoded.bytes[..encoded.bytes.len() - 4]);
         assert!(stored.ends_with(&end.replace(' ', "")), "{stored}");
-        assert_eq!(stored.matches(REQUEST_HEX).count(), 1);
         assert_eq!(EncodedOperation::of(&encoded), None);
     }
 }

@@ -237,6 +237,8 @@ fn secondaries_get_the_same_log_in_every_replication_format() {
             cluster.transfer("b1", "a0", 1_000),
             cluster.request(vec![get("a0"), get("c2")], vec![]),
             cluster.request(vec![add("c2", 1), get("c2")], vec![at_least("a0", 1)]),
+            // Only a request to one shard can be sent as its operations.
+            cluster.request(vec![add("b1", 0)], vec![]),
         ];
         for request in &requests {
             cluster.submit(request);

@@ -90,15 +90,24 @@ fn the_shards_of_conditions_count_towards_the_limit() {
 #[test]
 fn the_largest_finish_record_fits() {
     use ReplicationFormat::{Components, Object, Operation};
-    for format in [Object, Components, Operation] {
+    for (format, level) in [
+        (Object, 17),
+        (Components, 17),
+        (Operation, 17),
+        (Object, 18),
+    ] {
         let mut cluster = Cluster::new();
+        cluster.set_level(level);
         cluster.clients.replication_format = format;
         let ops = largest_for_participant(&mut cluster);
         let caller = cluster.write(ops);
         cluster.settle();
         assert!(matches!(cluster.outcome(caller), Outcome::Applied(_)));
         assert!(cluster.object("old7-1").is_none());
-        assert_has_nearly_full_record(&cluster, 1);
+        // From level 18 on, the record does not repeat its intent.
+        if level == 17 {
+            assert_has_nearly_full_record(&cluster, 1);
+        }
     }
 }
 
