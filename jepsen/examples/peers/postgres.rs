@@ -5,7 +5,7 @@ use crate::payments::{BALANCE, PRICE, Payer};
 use crate::postgres_wire::{Connection, SqlError, USER};
 use crate::servers::{START_TIMEOUT, Servers};
 use crate::transfers::Teller;
-use crate::usage::Usage;
+use crate::usage::{Usage, data_segments};
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, geteuid, kill_process, test_kill_process};
 use std::fs::Permissions;
@@ -165,6 +165,7 @@ impl Postgres {
         }
         Ok(Usage {
             server_cpu,
+            segments: data_segments()?,
             client_cpu: procfs::cpu_time(&[std::process::id()])?,
             ..Usage::default()
         })

@@ -67,7 +67,7 @@ impl Usage {
     }
 }
 
-fn data_segments() -> anyhow::Result<u64> {
+pub fn data_segments() -> anyhow::Result<u64> {
     let text = std::fs::read_to_string("/proc/net/netstat")?;
     let mut lines = text.lines().map(str::split_whitespace);
     let (names, values) = lines.next().zip(lines.next()).context("no TCP counters")?;
