@@ -26,7 +26,7 @@ build:
 .PHONY: build-pgo
 build-pgo:
 	@bash .ci/setup build
-	@bash node/packaging/pgo/build.sh
+	@bash node/packaging/pgo/build.sh $(PGO_FLAGS)
 
 # Uses the development build, which `make test` then reuses.
 demo:
@@ -58,6 +58,7 @@ repeat: build_tests
 
 # Builds and tests only the packages for pip and npm, in target/packages. Example: make pip-npm BINARY=target/release/understudy
 .PHONY: pip-npm
+pip-npm: PGO_FLAGS = --or-tuned
 pip-npm: $(if $(BINARY),,build-pgo)
 	@UNDERSTUDY_BINARY="$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/pgo/understudy)" bash node/packaging/pip-npm.sh
 

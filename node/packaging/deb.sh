@@ -13,7 +13,7 @@ if ! cargo deb --version >/dev/null 2>&1; then
 fi
 target=$(cargo metadata --locked --no-deps --format-version 1 | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')
 program=$target/release/understudy
-[[ -n $program_given ]] || program_given=$(bash node/packaging/pgo/build.sh)
+[[ -n $program_given ]] || program_given=$(bash node/packaging/pgo/build.sh --or-tuned)
 mkdir -p "$target/release"
 # What cargo built there has a second name, and must stay what it is.
 [[ $program_given -ef $program ]] || cp --remove-destination "$program_given" "$program"

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Builds the program with profile-guided optimisation, as the packages have it, and prints its path. See docs/operate/install.md.
 # It compiles an instrumented program, runs train.sh with it, and compiles again with the resulting profile.
+# With --or-tuned, a missing tool gives a warning and the program of `make build`, instead of an error.
 set -euo pipefail
 here=$(dirname "$(realpath "${BASH_SOURCE[0]}")")
 cd "$here/../../.."
@@ -31,12 +32,15 @@ if ! find_profdata >/dev/null && command -v micromamba >/dev/null; then
     rm -rf "$prefix"
     micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "llvm-tools=$llvm" >&2
 fi
-if ! profdata=$(find_profdata); then
-    echo "pgo: there is no llvm-profdata of LLVM $llvm. Run 'rustup component add llvm-tools', or install micromamba." >&2
-    echo "pgo: 'make build' needs neither" >&2
-    exit 2
+if ! profdata=$(find_profdata) || ! command -v curl >/dev/null; then
+    echo "pgo: this needs curl, and llvm-profdata of LLVM $llvm. For that, run 'rustup component add llvm-tools', or install micromamba" >&2
+    [[ ${1:-} == --or-tuned ]] || exit 2
+    echo "pgo: warning: building without profile-guided optimisation" >&2
+    cargo build --release --locked --package understudy-node >&2
+    install -D "$target/release/understudy" "$target/pgo/understudy"
+    echo "$target/pgo/understudy"
+    exit
 fi
-command -v curl >/dev/null || { echo "pgo: the training needs curl" >&2 && exit 2; }
 
 # With --target, the flags do not apply to build scripts and macros.
 build() { # FLAG...
