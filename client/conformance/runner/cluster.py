@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from .expect import eventually
+from .freezing import freeze
 from .network import Network
 from .store import Store
 
@@ -54,7 +55,8 @@ class Server:
             self._process = None
 
     def freeze(self) -> None:
-        self._signal(signal.SIGSTOP)
+        if self._process is not None and self._process.returncode is None:
+            freeze(self._process.pid)
 
     def thaw(self) -> None:
         self._signal(signal.SIGCONT)

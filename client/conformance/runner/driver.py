@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from .expect import Violation, expect_equal
+from .freezing import freeze
 from .store import Components, Value
 
 # The longest line has the events of a log with some values of 1 MiB, in hexadecimal digits.
@@ -76,7 +77,7 @@ class Driver:
         await self._process.wait()
 
     def freeze(self) -> None:
-        self._process.send_signal(signal.SIGSTOP)
+        freeze(self._process.pid)
 
     def thaw(self) -> None:
         self._process.send_signal(signal.SIGCONT)

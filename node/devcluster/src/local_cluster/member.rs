@@ -1,7 +1,7 @@
 //! One process of a local cluster: its flags, its directory, its log, and the child process while it runs.
 
 use super::{Ports, Shape};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use std::fs::OpenOptions;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -85,9 +85,13 @@ impl Member {
 
     pub(super) fn signal(&self, signal: Signal) {
         let pid = self.pid().and_then(|pid| Pid::from_raw(pid.cast_signed()));
-        if let Some(pid) = pid {
-            // The process may have exited already.
-            let _ = kill_process(pid, signal);
+        let Some(pid) = pid else { return };
+        // The process may have exited already.
+        let _ = kill_process(pid, signal);
+        if signal == Signal::STOP {
+            // The other threads keep serving until the kernel has scheduled the thread that got the signal.
+            let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            let _ = rustix::io::retry_on_intr(|| waitid(WaitId::Pid(pid), stopped));
         }
     }
 
@@ -171,4 +175,28 @@ pub fn in_background(executable: &Path, log: &Path) -> io::Result<Command> {
 /// Returns the certificate's path, for a flag.
 pub(super) fn certificate(tls: &Tls) -> String {
     tls.files().certificate.display().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_frozen_process_has_stopped_when_the_call_returns() {
+        let ports = Ports {
+            public: 0,
+            internal: 0,
+            admin: 0,
+        };
+        let mut member = Member::new(Path::new(""), String::new(), MemberRole::Node, "", ports);
+        let child = Command::new("sleep").arg("60").kill_on_drop(true).spawn();
+        member.child = Some(child.unwrap());
+        let status = format!("/proc/{}/status", member.pid().unwrap());
+        for _ in 0..1_000 {
+            member.signal(Signal::STOP);
+            let status = std::fs::read_to_string(&status).unwrap();
+            assert!(status.contains("T (stopped)"), "{status}");
+            member.signal(Signal::CONT);
+        }
+    }
 }

@@ -328,7 +328,7 @@ impl LocalCluster {
         self.spawn(index)
     }
 
-    /// Sends any signal, for tests that freeze a process.
+    /// Sends any signal, for tests that freeze a process. After SIGSTOP it waits until all threads have stopped.
     pub fn signal(&self, name: &str, signal: Signal) -> Result<(), ClusterError> {
         let index = self.index(name)?;
         self.members[index].signal(signal);

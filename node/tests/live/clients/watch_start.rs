@@ -63,6 +63,10 @@ async fn a_watch_misses_no_write_that_begins_after_its_headers() {
         }
     }
 
+    let shards = serving::shards(&client, "shop").await;
+    let primaries = BTreeSet::from_iter(shards.iter().map(|shard| shard.primary));
+    assert_eq!(primaries.len(), 2, "one node has all primaries");
+
     // The shards of a paused node cannot get their start positions before the headers.
     cluster.signal("node-2", Signal::STOP).unwrap();
     let mut watch = open(&cluster).await;
