@@ -126,6 +126,19 @@ async fn repeat<C: Caller>(
     Ok(latencies)
 }
 
+/// Lets each caller send enough requests to reach all servers.
+pub async fn connect<C: Caller>(callers: &mut [C], data: &Dataset) -> anyhow::Result<()> {
+    let calls = (0..).zip(callers).map(async |(number, caller)| {
+        let mut rng = worker_rng(number);
+        for _ in 0..16 {
+            let (key, value) = data.draw(&mut rng);
+            caller.call(key, value).await?;
+        }
+        anyhow::Ok(())
+    });
+    try_join_all(calls).await.map(drop)
+}
+
 /// Writes every key once, dividing the keys among the callers.
 pub async fn fill<C: Caller>(callers: Vec<C>, data: &Arc<Dataset>) -> anyhow::Result<()> {
     let count = callers.len();

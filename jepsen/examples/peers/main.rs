@@ -160,7 +160,9 @@ fn main() -> ExitCode {
 
 impl Arguments {
     fn run(&self) -> anyhow::Result<()> {
-        let runtime = tokio::runtime::Runtime::new()?;
+        // With the default interval, some of thousands of busy connections would wait for seconds.
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        let runtime = runtime.global_queue_interval(1).enable_all().build()?;
         let result = runtime.block_on(async {
             let work = async {
                 match &self.kind {

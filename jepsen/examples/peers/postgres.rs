@@ -150,21 +150,25 @@ impl Postgres {
         )?)
     }
 
-    /// Returns the CPU times so far. PostgreSQL does its work in child processes, one for each connection and background task.
+    /// Returns the usage so far. PostgreSQL does its work in child processes, one for each connection and background task.
     pub async fn usage(&self) -> anyhow::Result<Usage> {
         let servers = self.servers.pids();
         let mut server_cpu = procfs::cpu_time_with_children(&servers)?;
+        let mut disk_bytes = procfs::written_bytes(&servers)?;
         for pid in servers {
             let path = format!("/proc/{pid}/task/{pid}/children");
             let children = std::fs::read_to_string(&path);
             let children = children.with_context(|| format!("cannot read {path}"))?;
             for child in children.split_whitespace() {
-                // A child may exit at any moment. Its time then counts for its parent.
-                server_cpu += procfs::cpu_time(&[child.parse()?]).unwrap_or_default();
+                // A child may exit at any moment. Its usage then counts for its parent.
+                let child = [child.parse()?];
+                server_cpu += procfs::cpu_time(&child).unwrap_or_default();
+                disk_bytes += procfs::written_bytes(&child).unwrap_or_default();
             }
         }
         Ok(Usage {
             server_cpu,
+            disk_bytes,
             segments: data_segments()?,
             client_cpu: procfs::cpu_time(&[std::process::id()])?,
             ..Usage::default()

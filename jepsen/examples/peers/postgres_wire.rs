@@ -13,7 +13,8 @@ use tokio::net::TcpStream;
 /// The name of the superuser, and of the database.
 pub const USER: &str = "postgres";
 const PROTOCOL_3_0: u32 = 3 << 16;
-const MESSAGE_BYTES_MAX: usize = 256 * 1024;
+/// The largest message has the balances of a million accounts.
+const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The timeout of a statement. A commit would wait forever for a standby that has failed.
 const TIMEOUT: Duration = Duration::from_secs(20);
 

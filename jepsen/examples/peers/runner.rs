@@ -3,7 +3,7 @@
 use crate::etcd::Etcd;
 use crate::etcd_clients::Op;
 use crate::etcd_loads::{Load, Target};
-use crate::load::{Caller, Dataset, Measured, Timing, Window, fill, measure, workers};
+use crate::load::{Caller, Dataset, Measured, Timing, Window, connect, fill, measure, workers};
 use crate::minimal::Minimal;
 use crate::payments::ACCOUNTS;
 use crate::postgres::Postgres;
@@ -122,7 +122,9 @@ impl Runner {
             let put = understudy::Op::Put;
             fill(understudy.callers(CLIENTS, 1, name, put).await?, &data).await?;
         }
-        let callers = understudy.callers(clients, in_flight, name, op).await?;
+        let mut callers = understudy.callers(clients, in_flight, name, op).await?;
+        // Thousands of clients need longer than the warm-up to connect and register.
+        connect(&mut callers, &data).await?;
         run(callers, &data, timing, || understudy.usage()).await
     }
 
