@@ -9,7 +9,7 @@ const DEADLINE_MS = 200_000;
 
 const [endpoints, attemptTimeoutMs] = process.argv.slice(2);
 const directRouting = process.env.DIRECT_ROUTING !== "off";
-const client = new Client(endpoints.split(","), { timeoutMs: DEADLINE_MS, attemptTimeoutMs: Number(attemptTimeoutMs), directRouting });
+const client = new Client(endpoints.split(","), { timeoutMs: DEADLINE_MS, attemptTimeoutMs: Number(attemptTimeoutMs), directRouting, site: process.env.SITE });
 const unknown = new Map();
 const cancellations = new Map();
 const locks = new Map();
@@ -102,9 +102,26 @@ const commands = {
 
   modify(namespace, command) {
     const name = bytes(command.name ?? "");
-    const append = (found) => Buffer.concat([found?.component(name) ?? bytes(""), bytes(command.value)]);
-    const modifier = { keep: () => KEEP, delete: () => DELETE, append }[command.action];
+    const append = (found) => extended(found?.component(name), command.value);
+    const double = (found) => (typeof found?.component(name) === "bigint" ? 2n * found.component(name) : 1n);
+    const modifier = { keep: () => KEEP, delete: () => DELETE, append, double }[command.action];
     return report(command, namespace.modify(bytes(command.key), modifier, { name, ttlMs: command.ttl_ms }));
+  },
+
+  async transact(namespace, command) {
+    let [runs, reads] = [0, []];
+    const body = async (handle) => {
+      runs++;
+      reads = [];
+      for (const step of command.steps) await runStep(handle, step, reads);
+    };
+    const toJson = ({ duplicate }) => (duplicate ? { result: "duplicate" } : { result: "applied", reads: reads.map(valueJson) });
+    try {
+      return { ...(await report(command, namespace.transact(body, { idempotencyKey: command.idempotency_key ?? undefined }), toJson)), runs };
+    } catch (error) {
+      if (!(error instanceof TooLow)) throw error;
+      return { result: "raised", reads: reads.map(valueJson), runs };
+    }
   },
 
   create_namespace({ name }, command) {
@@ -138,6 +155,23 @@ const commands = {
   },
 };
 
+class TooLow extends Error {}
+
+async function runStep(handle, step, reads) {
+  const key = bytes(step.key ?? "");
+  if (step.op === "get") reads.push((await handle.get(key))?.value);
+  else if (step.op === "put") handle.put(key, bytes(step.value));
+  else if (step.op === "add") handle.add(key, BigInt(step.delta));
+  else if (step.op === "delete") handle.delete(key);
+  else if (step.op === "extend") handle.put(key, extended((await handle.get(key))?.value, step.value));
+  else if (reads.reduce((sum, value) => (typeof value === "bigint" ? sum + value : sum), 0n) < BigInt(step.at_least)) throw new TooLow();
+}
+
+/** A counter counts as empty. */
+function extended(value, hex) {
+  return Buffer.concat([Buffer.isBuffer(value) ? value : bytes(""), bytes(hex)]);
+}
+
 function build(transaction, command) {
   for (const op of command.ops) {
     const key = bytes(op.key);
@@ -161,7 +195,7 @@ async function report(command, write, toJson = writtenJson) {
   try {
     return toJson(await write);
   } catch (error) {
-    if (error instanceof NotApplied) return { result: "not_applied", reason: error.reason, message: error.message };
+    if (error instanceof NotApplied) return { result: "not_applied", reason: error.reason, message: error.message, first_applied: error.firstApplied ?? null };
     if (!(error instanceof OutcomeUnknown)) throw error;
     unknown.set(command.id, error);
     return { result: "unknown", reason: error.reason };

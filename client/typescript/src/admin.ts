@@ -53,7 +53,7 @@ export class Admin {
 
   create(namespace: Namespace, options: CreateNamespaceOptions): Promise<Namespace> {
     const { sender } = this;
-    const call = new Call(sender.timeoutMs, options, [...NAMESPACE_OPTIONS, "ifNotExists"]);
+    const call = new Call(sender, options, [...NAMESPACE_OPTIONS, "ifNotExists"]);
     const request = { name: namespace.name, policy: toPolicy(options), ifNotExists: toFlag("ifNotExists", options.ifNotExists) };
     return this.#run(call, async (call, requestId) => {
       const created = await atManagers(sender, call, (transport, attempt) => transport.unary(Cluster.method.createNamespace, { ...request, requestId }, attempt));
@@ -64,7 +64,7 @@ export class Admin {
   }
 
   delete(name: string, options: DeleteNamespaceOptions): Promise<boolean> {
-    const call = new Call(this.sender.timeoutMs, options, ["ifExists"]);
+    const call = new Call(this.sender, options, ["ifExists"]);
     const ifExists = toFlag("ifExists", options.ifExists);
     return this.#run<boolean>(call, async (call, requestId) => {
       const ending = await atManagers(this.sender, call, (transport, attempt) => transport.unary(Cluster.method.deleteNamespace, { name, requestId }, attempt));
@@ -80,7 +80,7 @@ export class Admin {
     // The managers keep the outcome regardless of what the client has received.
     session.finish(requestId.sequence);
     const unknown = (details: ErrorDetails): OutcomeUnknown<T> =>
-      new OutcomeUnknown(details, async (options = {}) => run(retryCall(this.sender.timeoutMs, options, unknown), true), () => undefined);
+      new OutcomeUnknown(details, async (options = {}) => run(retryCall(this.sender, options, unknown), true), () => undefined);
     const run = async (call: Call, wasSent: boolean): Promise<T> => {
       const ending = await send(call, requestId);
       if (!ending.failure) return ending.response;
@@ -110,7 +110,7 @@ function toPolicy(options: NamespaceOptions) {
 async function atManagers<T>(sender: Sender, call: Call, send: (transport: Transport, attempt: Attempt) => Promise<T>): Promise<Ending<T>> {
   // Without direct routing, the client connects only to its endpoints.
   if (!sender.routes) return retry(sender, call, (attempt) => send(sender.transport, attempt));
-  const route = await retry(sender, call, (attempt) => sender.transport.unary(Naming.method.route, {}, attempt));
+  const route = await retry(sender, call, (attempt) => sender.transport.unary(Naming.method.route, { site: sender.site }, attempt));
   if (route.failure) return { failure: route.failure, mayHaveRun: false };
   const addresses = [...new Set([...sender.transport.addresses(), ...route.response.managers.filter(isAddress)])];
   const transport = sender.transport.dedicated();

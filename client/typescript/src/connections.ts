@@ -5,6 +5,7 @@
 
 import { isIP } from "node:net";
 import * as grpc from "@grpc/grpc-js";
+import { now } from "./clock.js";
 import { type Dialer, isConnected, splitAddress } from "./dialer.js";
 
 /** A younger connection is not retired, so that a failover does not cause a connection for each attempt. */
@@ -36,7 +37,7 @@ export class Connections {
     if (!channel) {
       channel = this.dialer.open(address);
       this.#current.set(address, channel);
-      this.#open.set(channel, { address, streams: new Set(), calls: 0, since: performance.now() });
+      this.#open.set(channel, { address, streams: new Set(), calls: 0, since: now() });
     }
     return channel;
   }
@@ -59,8 +60,8 @@ export class Connections {
     const connection = this.#open.get(channel);
     if (!connection || !this.#isCurrent(channel, connection)) return;
     const isConnecting = channel.getChannel().getConnectivityState(false) === grpc.connectivityState.CONNECTING;
-    if (!atOnce && performance.now() - connection.since < (isConnecting ? CONNECTING_AGE_MS_MIN : AGE_MS_MIN)) return;
-    connection.since = performance.now();
+    if (!atOnce && now() - connection.since < (isConnecting ? CONNECTING_AGE_MS_MIN : AGE_MS_MIN)) return;
+    connection.since = now();
     const { address } = connection;
     if (isIP(splitAddress(address).host) || !(isConnected(channel) || isConnecting)) {
       this.dialer.reset(address);

@@ -16,11 +16,15 @@ export class UnderstudyError extends Error {
   readonly reason: string;
   /** The server's metadata for the last attempt. Only the error's class describes the whole request. */
   readonly metadata: Readonly<Record<string, string>>;
+  /** With `REQUEST_ID_REUSED`, whether the first write under the idempotency key took effect. `undefined` if that is unknown. */
+  readonly firstApplied: boolean | undefined;
 
   constructor(details: ErrorDetails) {
     super(`${details.reason}: ${details.message}`, details.cause === undefined ? {} : { cause: details.cause });
     this.reason = details.reason;
     this.metadata = details.metadata ?? {};
+    const first = this.metadata.first_applied;
+    this.firstApplied = first === "yes" || first === "no" ? first === "yes" : undefined;
   }
 }
 
@@ -29,7 +33,7 @@ export class NotApplied extends UnderstudyError {
   override readonly name = "NotApplied";
 }
 
-/** The function of `modify` or `update` threw `OutcomeUnknown`, which is the `cause`. The update was not applied, but the updater's own write may have run. */
+/** The function of `transact`, `modify` or `update` threw `OutcomeUnknown`, which is the `cause`. The update was not applied, but the function's own write may have run. */
 export class UpdaterFailed extends UnderstudyError {
   override readonly name = "UpdaterFailed";
 }

@@ -28,6 +28,11 @@ export function isTemporary(reason: string): boolean {
   return RETRYABLE.has(reason) || reason === "NO_RESPONSE";
 }
 
+/** True if the reason says that the servers refuse every attempt with this content. */
+export function refusesContent(reason: string): boolean {
+  return CONTENT_REFUSED.has(reason);
+}
+
 /** True if the reason says that a new request needs a new client id. */
 export function endsSession(reason: string): boolean {
   return reason === "REQUEST_EXPIRED" || reason === "CLIENT_ID_REFUSED";

@@ -9,6 +9,7 @@ export type Integer = bigint | number;
 
 const KEY_BYTES_MAX = 4096;
 const NAME_BYTES_MAX = 256;
+const IDEMPOTENCY_KEY_BYTES_MAX = 255;
 const VALUE_BYTES_MAX = 1024 * 1024;
 /** The longest time to live is 100 years. */
 export const TTL_MS_MAX = 36_525 * 86_400_000;
@@ -36,6 +37,7 @@ export function toBytes(field: string, input: unknown, min: 0 | 1, max: number):
 export const toKey = (key: Bytes): Buffer => toBytes("key", key, 1, KEY_BYTES_MAX);
 export const toKeyBound = (field: string, bound: Bytes = ""): Buffer => toBytes(field, bound, 0, KEY_BYTES_MAX);
 export const toName = (name: Bytes = ""): Buffer => toBytes("name", name, 0, NAME_BYTES_MAX);
+export const toIdempotencyKey = (key: Bytes): Buffer => toBytes("idempotencyKey", key, 1, IDEMPOTENCY_KEY_BYTES_MAX);
 export const toValue = (value: Bytes): Buffer => toBytes("value", value, 0, VALUE_BYTES_MAX);
 
 export function toInt64(field: string, input: unknown): bigint {

@@ -5,6 +5,7 @@
 
 import { randomBytes } from "node:crypto";
 import { Call, type CallOptions } from "./call.js";
+import { now, startTimer, wallClock } from "./clock.js";
 import { OutcomeUnknown, UnderstudyError } from "./errors.js";
 import { endsSession, isTemporary } from "./failure.js";
 import type { Position } from "./position.js";
@@ -19,13 +20,15 @@ const LATE_SHARE = 2 / 3;
 const RENEWALS_PER_TTL = 3;
 const RENEWAL_TIMEOUT_MS_MIN = 500;
 const RENEWAL_PAUSE_MS = 50;
+/** The time that the first waiter has to take a released lock. If that waiter is dead, the queue expires, and the others join again. */
+const HANDOVER_MS = 1000;
 
 /** Returns the time since its start. The monotonic clock stops while the machine is suspended, so the wall clock counts too. */
 type Stopwatch = () => number;
 
 function startStopwatch(): Stopwatch {
-  const [monotonic, wall] = [performance.now(), Date.now()];
-  return () => Math.max(performance.now() - monotonic, Date.now() - wall);
+  const [monotonic, wall] = [now(), wallClock.now()];
+  return () => Math.max(now() - monotonic, wallClock.now() - wall);
 }
 
 export interface Taken extends Written {
@@ -64,35 +67,43 @@ export class Claim {
     return this.writer.sender.transport.onClose(callback);
   }
 
-  take(call: Call): Promise<Taken> {
-    return this.#extend(this.#transaction().ifAbsent(this.key).put(this.key, this.owner, { ttlMs: this.ttlMs }), call);
+  /** Creates the lock's object. With the name of a `waiter`, takes over an object that has only waiters: the bound fails on an owner's bytes. */
+  take(call: Call, waiter: string | undefined): Promise<Taken> {
+    const { key, owner, ttlMs } = this;
+    if (waiter === undefined) return this.#extend(this.#transaction().ifAbsent(key).put(key, owner, { ttlMs }), call);
+    return this.#extend(this.#transaction().ifPresent(key).ifAtMost(key, 0).set(key, "", owner).remove(key, waiter).expire(key, ttlMs), call);
   }
 
   /** Returns whether the lock was still this owner's. A renewal is short, so that a silent node leaves time for another one. */
   async renew(signal: AbortSignal | undefined): Promise<boolean> {
     const timeoutMs = Math.min(Math.max(Math.ceil(this.ttlMs / RENEWALS_PER_TTL), RENEWAL_TIMEOUT_MS_MIN), this.writer.sender.timeoutMs);
     try {
-      return (await this.#extend(this.#ifOwner().expire(this.key, this.ttlMs), new Call(timeoutMs, { signal }))).applied;
+      return (await this.#extend(this.#ifOwner().expire(this.key, this.ttlMs), new Call(this.writer.sender, { signal, timeoutMs }))).applied;
     } catch (error) {
       forget(error);
       throw error;
     }
   }
 
-  /** Deletes the lock if it is still this owner's, and returns whether it was. */
-  async delete(options: CallOptions): Promise<boolean> {
-    const call = new Call(this.writer.sender.timeoutMs, options);
+  /** Releases the lock if it is still this owner's, and returns whether it was. */
+  async release(options: CallOptions): Promise<boolean> {
+    const call = new Call(this.writer.sender, options);
     try {
-      return await this.#ifOwner().delete(this.key).send(call, undefined, ({ applied }) => applied);
+      return await this.#release().send(call, undefined, ({ applied }) => applied);
     } catch (error) {
       forget(error);
       throw error;
     }
   }
 
-  /** Tries to delete the lock, and never throws. If the deletion fails, the lock expires. */
-  async abandon(): Promise<void> {
-    await this.delete({ timeoutMs: this.writer.sender.attemptTimeoutMs }).catch(() => undefined);
+  /** Tries to release the lock, and never throws. If that fails, the lock expires. */
+  abandon(): Promise<void> {
+    return this.writer.cleanUp(this.#release().content);
+  }
+
+  /** Without waiters, the object is absent afterwards. */
+  #release(): Transaction {
+    return this.#ifOwner().remove(this.key, "").expire(this.key, HANDOVER_MS);
   }
 
   #extend(transaction: Transaction, call: Call): Promise<Taken> {
@@ -128,7 +139,7 @@ export class Lock {
   #trustedMs = () => 0;
   #renewal: NodeJS.Timeout | undefined;
   #expiry: NodeJS.Timeout | undefined;
-  #isDeleted = false;
+  #isReleased = false;
 
   /** @internal */
   constructor(claim: Claim, token: Position) {
@@ -138,7 +149,10 @@ export class Lock {
     this.signal = this.#lost.signal;
     this.#claim = claim;
     this.#onConfirmed();
-    const stopListening = claim.onClientClosed(() => this.#lose("the client is closed"));
+    const stopListening = claim.onClientClosed(() => {
+      this.#lose("the client is closed");
+      void claim.abandon();
+    });
     this.#ended.signal.addEventListener("abort", stopListening);
   }
 
@@ -149,20 +163,21 @@ export class Lock {
   }
 
   /**
-   * Stops the renewal, deletes the lock unless another owner has it, and returns whether it was still held. A further call returns false.
-   * If the cluster is unavailable or the call is cancelled, the result is the value that `held` had, and the lock expires.
+   * Stops the renewal, releases the lock unless another owner has it, and returns whether it was still held. A further call returns false.
+   * If the cluster is unavailable, the result is the value that `held` had, and the lock expires. A cancelled release continues in the background.
    */
   async release(options: CallOptions = {}): Promise<boolean> {
-    if (this.#isDeleted) return false;
+    if (this.#isReleased) return false;
     const wasHeld = this.held;
     this.#end();
     try {
-      const wasOwner = await this.#claim.delete(options);
-      this.#isDeleted = true;
+      const wasOwner = await this.#claim.release(options);
+      this.#isReleased = true;
       return wasHeld && wasOwner;
     } catch (error) {
-      if (error instanceof UnderstudyError && (mayPass(error.reason) || error.reason === "CANCELLED")) return wasHeld;
-      throw error;
+      if (!(error instanceof UnderstudyError) || !(mayPass(error.reason) || error.reason === "CANCELLED")) throw error;
+      if (error.reason === "CANCELLED" && wasHeld) void this.#claim.abandon();
+      return wasHeld;
     }
   }
 
@@ -173,7 +188,7 @@ export class Lock {
 
   #onConfirmed(): void {
     this.#trustedMs = this.#claim.trust();
-    clearTimeout(this.#expiry);
+    this.#expiry?.close();
     this.#renewal = inBackground(this.#claim.msUntilRenewal, () => this.#renew());
     this.#checkExpiry();
   }
@@ -203,15 +218,15 @@ export class Lock {
   }
 
   #end(): void {
-    clearTimeout(this.#renewal);
-    clearTimeout(this.#expiry);
+    this.#renewal?.close();
+    this.#expiry?.close();
     this.#ended.abort();
   }
 }
 
 /** Starts a timer that does not keep the process alive. */
 function inBackground(delayMs: number, callback: () => void): NodeJS.Timeout {
-  return setTimeout(callback, Math.max(delayMs, 0)).unref();
+  return startTimer(callback, Math.max(delayMs, 1)).unref();
 }
 
 /** True if a later write with a new id may succeed. */

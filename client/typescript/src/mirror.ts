@@ -5,6 +5,7 @@
 // Every later read starts at that position, so the servers report it if a failover has cut off anything that the copy has.
 
 import { Call } from "./call.js";
+import { now } from "./clock.js";
 import { NotApplied } from "./errors.js";
 import { type ChangeEvent, decodeWatched, type ProgressEvent } from "./events.js";
 import { Objects } from "./generated/understudy/v1/objects_pb.js";
@@ -82,7 +83,7 @@ async function* mirrorLayout(source: Source, layout: Layout, prefix: Buffer, cur
 async function explain(source: Source, layout: Layout, error: NotApplied): Promise<NotApplied | Grown> {
   if (error.reason === "NAMESPACE_UNKNOWN") return error;
   try {
-    await checkNamespace(source, layout, new Call(source.sender.attemptTimeoutMs, { signal: source.options.signal }));
+    await checkNamespace(source, layout, new Call(source.sender, { signal: source.options.signal, timeoutMs: source.sender.attemptTimeoutMs }));
   } catch (other) {
     if (other instanceof Grown || (other instanceof NotApplied && other.reason === "NAMESPACE_UNKNOWN")) return other;
   }
@@ -91,7 +92,7 @@ async function explain(source: Source, layout: Layout, error: NotApplied): Promi
 
 class Mirror {
   readonly #log: ShardLog;
-  #reportedAt = performance.now();
+  #reportedAt = now();
 
   constructor(
     private readonly source: Source,
@@ -112,13 +113,13 @@ class Mirror {
   }
 
   #report(): string {
-    this.#reportedAt = performance.now();
+    this.#reportedAt = now();
     return this.cursor.toString();
   }
 
   async #reset(shard: number): Promise<ResetEvent> {
     await checkNamespace(this.source, this.layout);
-    this.#reportedAt = performance.now();
+    this.#reportedAt = now();
     return reset(this.layout, this.cursor, shard);
   }
 
@@ -140,7 +141,7 @@ class Mirror {
         const lastKey = Buffer.from(objects.at(-1)?.key ?? state?.loading?.lastKey ?? []);
         this.cursor.set(shard, { position, loading: pageToken.length > 0 ? { lastKey, pageToken } : undefined });
         if (objects.length > 0) yield { kind: "page", shard, objects, cursor: this.#report() };
-        else if (performance.now() - this.#reportedAt >= PROGRESS_INTERVAL_MS) yield { kind: "progress", cursor: this.#report() };
+        else if (now() - this.#reportedAt >= PROGRESS_INTERVAL_MS) yield { kind: "progress", cursor: this.#report() };
         return;
       }
       // The timeout limits only the further rounds without progress.

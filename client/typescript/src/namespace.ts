@@ -1,17 +1,17 @@
 // The methods with which applications use one namespace.
 
-import { types } from "node:util";
 import { Call, type CallOptions, type WriteOptions } from "./call.js";
 import type { StreamOptions } from "./events.js";
 import { follow, type FollowEvent, type FollowOptions } from "./follow.js";
-import { type Bytes, type Integer, invalid, toKey, toName, tooLarge, toTtlMs } from "./input.js";
+import { type Bytes, type Integer, invalid, toIdempotencyKey, toKey, toName, tooLarge, toTtlMs, toValue } from "./input.js";
 import { acquire, type LockOptions } from "./lock-acquire.js";
 import type { Lock } from "./lock.js";
 import { mirror, type MirrorEvent } from "./mirror.js";
-import { DELETE, KEEP, type Modifier, readModifyWrite } from "./modify.js";
+import { type CounterModifier, DELETE, type Modifier, modify } from "./modify.js";
 import type { StoredObject } from "./object.js";
 import { type RangeOptions, Reader, type ScanOptions } from "./reads.js";
-import type { Source } from "./reconnect.js";
+import { dedicatedStream, type Source } from "./reconnect.js";
+import { type Committed, type Transacted, type TransactFunction, Transacting } from "./transact.js";
 import { type AddOptions, type ComponentOptions, type ExpireOptions, Transaction, type TtlOptions } from "./transaction.js";
 import { watch, type WatchEvent } from "./watch.js";
 import type { Writer } from "./writer.js";
@@ -87,34 +87,43 @@ export class Namespace {
   }
 
   /**
+   * Runs `body`, and commits its writes if nothing that it read has changed. Otherwise `body` runs again. Its result or exception
+   * never comes from inconsistent reads. With an idempotency key, at most one call takes effect, even if the calls write other values.
+   */
+  transact<T>(body: TransactFunction<T>, options?: CallOptions & { idempotencyKey?: undefined }): Promise<Committed<T>>;
+  transact<T>(body: TransactFunction<T>, options: WriteOptions): Promise<Transacted<T>>;
+  async transact<T>(body: TransactFunction<T>, options: WriteOptions = {}): Promise<Transacted<T>> {
+    if (typeof body !== "function") throw invalid("body", "must be a function");
+    const call = this.#call(options, "idempotencyKey");
+    const key = options.idempotencyKey === undefined ? undefined : toIdempotencyKey(options.idempotencyKey);
+    return new Transacting(this.#writer, this.#reader, this.name, body, key).run(call);
+  }
+
+  /**
    * Reads the object, calls `modifier`, and writes the result if the object is still unchanged. Otherwise the method starts
    * again, so `modifier` may run several times. An idempotency key is refused, because each round has other content.
-   * The object keeps its other components, and its expiry time unless `ttlMs` sets a new one. Returns `undefined` after `KEEP`.
+   * The object keeps its other components, and its expiry time unless `ttlMs` sets a new one. An integer sets a counter, and a
+   * component never changes its kind. Returns `undefined` after `KEEP`.
    */
-  async modify(key: Bytes, modifier: Modifier, options: CallOptions & ComponentOptions & TtlOptions = {}): Promise<Written | undefined> {
+  async modify(key: Bytes, modifier: Modifier | CounterModifier, options: CallOptions & ComponentOptions & TtlOptions = {}): Promise<Written | undefined> {
     if (typeof modifier !== "function") throw invalid("modifier", "must be a function");
     const call = this.#call(options, "name", "ttlMs");
-    const [target, name, ttlMs] = [toKey(key), toName(options.name), options.ttlMs === undefined ? undefined : toTtlMs(options.ttlMs)];
-    return readModifyWrite(this, this.#reader, target, call, modifier, (transaction, value) => {
-      if (value === KEEP) return undefined;
-      if (value === DELETE) return transaction.delete(target);
-      if (typeof value !== "string" && !types.isUint8Array(value)) throw new TypeError("the modifier must return a string, a Uint8Array, KEEP or DELETE");
-      return transaction.set(target, name, value, { ttlMs });
-    });
+    const ttlMs = options.ttlMs === undefined ? undefined : toTtlMs(options.ttlMs);
+    return modify(this.#writer, this.#reader, { namespace: this.name, key: toKey(key), name: toName(options.name), ttlMs }, modifier, call);
   }
 
   /** Like `modify` for the plain value, but `null` deletes the object. Prefer `modify`, which means the same in every library. */
   async update(key: Bytes, updater: Updater, options: CallOptions & TtlOptions = {}): Promise<Written> {
     if (typeof updater !== "function") throw invalid("updater", "must be a function");
-    const call = this.#call(options, "ttlMs");
-    const [target, ttlMs] = [toKey(key), options.ttlMs === undefined ? undefined : toTtlMs(options.ttlMs)];
-    const written = await readModifyWrite(this, this.#reader, target, call, updater, (transaction, value) =>
-      value === null ? transaction.delete(target) : transaction.set(target, "", value, { ttlMs }),
-    );
-    return written as Written;
+    this.#call(options, "ttlMs");
+    const modifier = async (current: StoredObject | undefined) => {
+      const value = await updater(current);
+      return value === null ? DELETE : toValue(value);
+    };
+    return (await this.modify(key, modifier, options)) as Written;
   }
 
-  /** Waits for the lock with this key, and renews it until `release`. The lock is neither fair nor reentrant, and needs the mode `in_sync`. */
+  /** Waits for the lock with this key, and renews it until `release`. Waiters get it in order of arrival. It is not reentrant, and needs the mode `in_sync`. */
   lock(key: Bytes, options: LockOptions = {}): Promise<Lock> {
     return acquire(this.#writer, this.name, key, options);
   }
@@ -145,15 +154,10 @@ export class Namespace {
   }
 
   #call(options: CallOptions, ...otherOptions: string[]): Call {
-    return new Call(this.#writer.sender.timeoutMs, options, otherOptions);
+    return new Call(this.#writer.sender, options, otherOptions);
   }
 
-  async *#stream<T>(options: StreamOptions, run: (source: Source) => AsyncGenerator<T, void>): AsyncGenerator<T, void> {
-    const transport = this.#writer.sender.transport.dedicated();
-    try {
-      yield* run({ sender: { ...this.#writer.sender, transport }, namespace: this.name, options });
-    } finally {
-      transport.close();
-    }
+  #stream<T>(options: StreamOptions, run: (source: Source) => AsyncGenerator<T, void>): AsyncGenerator<T, void> {
+    return dedicatedStream({ sender: this.#writer.sender, namespace: this.name, options }, run);
   }
 }

@@ -4,12 +4,14 @@
 // turned on at any time, so a split needs a recent layout.
 
 import { Call, type CallOptions } from "./call.js";
+import { now } from "./clock.js";
 import { NotApplied } from "./errors.js";
 import { Failure } from "./failure.js";
 import { Naming } from "./generated/understudy/v1/naming_pb.js";
 import { Objects } from "./generated/understudy/v1/objects_pb.js";
 import { type Bytes, inRange, toKeyBound, tooLarge } from "./input.js";
 import { decodeObject, type StoredObject } from "./object.js";
+import { type Position, toPosition } from "./position.js";
 import { retryRead, type Sender, serverDeadlineMs } from "./retry.js";
 import { retryAtPrimary } from "./routing.js";
 import { shardIndex } from "./shards.js";
@@ -53,7 +55,7 @@ const LAYOUT_WAIT_MAX_MS = 250;
 const RANGE_OPTIONS = ["prefix", "start", "end", "shard"];
 
 export async function readLayout(sender: Sender, namespace: string, call: Call): Promise<Layout> {
-  const { namespaceId, shardCount, transactions, earlier } = await retryRead(sender, call, (attempt) => sender.transport.unary(Naming.method.route, { namespace }, attempt));
+  const { namespaceId, shardCount, transactions, earlier } = await retryRead(sender, call, (attempt) => sender.transport.unary(Naming.method.route, { namespace, site: sender.site }, attempt));
   for (const layout of [...earlier, { shardCount }]) inRange("the server's shard count", layout.shardCount, 1, SHARDS_MAX);
   return { namespaceId, shardCount, transactions, earlier };
 }
@@ -66,15 +68,20 @@ export class Reader {
     private readonly namespace: string,
   ) {}
 
-  /** Reads keys of one shard, or of any shards in a namespace with transactions. */
-  async read(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[]> {
+  /** Reads keys of one shard, or of any shards in a namespace with transactions, at one moment. `token` is the position of that moment. */
+  async snapshot(keys: Buffer[], call: Call): Promise<{ objects: (StoredObject | undefined)[]; token: Position }> {
     const { sender, namespace } = this;
+    const ending = await retryAtPrimary(sender, call, namespace, keys, (attempt) =>
+      sender.transport.unary(Objects.method.read, { namespace, keys, site: sender.site, deadlineMs: serverDeadlineMs(attempt) }, attempt),
+    );
+    if (ending.failure) throw new NotApplied(ending.failure);
+    return { objects: ending.response.objects.map(({ object }) => object && decodeObject(object)), token: toPosition(ending.response.token) };
+  }
+
+  /** Like `snapshot`, but may split a large read. */
+  async read(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[]> {
     try {
-      const ending = await retryAtPrimary(sender, call, namespace, keys, (attempt) =>
-        sender.transport.unary(Objects.method.read, { namespace, keys, deadlineMs: serverDeadlineMs(attempt) }, attempt),
-      );
-      if (ending.failure) throw new NotApplied(ending.failure);
-      return ending.response.objects.map(({ object }) => object && decodeObject(object));
+      return (await this.snapshot(keys, call)).objects;
     } catch (error) {
       if (keys.length < 2 || !hasReason(error, "TOO_LARGE") || (await this.#hasTransactions(call))) throw error;
       // The objects do not fit into one response.
@@ -99,7 +106,7 @@ export class Reader {
 
   async count(options: RangeOptions): Promise<number> {
     const { sender } = this;
-    const newCall = () => new Call(sender.timeoutMs, options, RANGE_OPTIONS);
+    const newCall = () => new Call(sender, options, RANGE_OPTIONS);
     let call = newCall();
     const range = await this.#range(options, call);
     let total = 0;
@@ -151,11 +158,11 @@ export class Reader {
 
   /** Returns a layout that is at most a second old, or the previous one if the lookup fails or is slow. */
   async #recentLayout(call: Call): Promise<Layout> {
-    const [now, cached] = [performance.now(), this.#cached];
-    if (cached && now - cached.lookedUpAt <= LAYOUT_AGE_MAX_MS) return cached.layout;
+    const [lookedUpAt, cached] = [now(), this.#cached];
+    if (cached && lookedUpAt - cached.lookedUpAt <= LAYOUT_AGE_MAX_MS) return cached.layout;
     try {
-      const layout = await readLayout(this.sender, this.namespace, cached ? new Call(LAYOUT_WAIT_MAX_MS, { signal: call.signal }) : call);
-      this.#cached = { layout, lookedUpAt: now };
+      const layout = await readLayout(this.sender, this.namespace, cached ? new Call(this.sender, { signal: call.signal, timeoutMs: LAYOUT_WAIT_MAX_MS }) : call);
+      this.#cached = { layout, lookedUpAt };
       return layout;
     } catch (error) {
       if (!cached) throw error;
@@ -165,7 +172,7 @@ export class Reader {
 
   async *scan(options: ScanOptions): AsyncGenerator<StoredObject, void> {
     const { sender } = this;
-    const newCall = () => new Call(sender.timeoutMs, options, [...RANGE_OPTIONS, "reverse", "keysOnly", "pageSize"]);
+    const newCall = () => new Call(sender, options, [...RANGE_OPTIONS, "reverse", "keysOnly", "pageSize"]);
     let call = newCall();
     const range = {
       ...(await this.#range(options, call)),

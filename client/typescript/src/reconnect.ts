@@ -1,5 +1,6 @@
 // Keeps a server stream open through lost connections and failovers.
 
+import { onAbort } from "./abort.js";
 import { Call } from "./call.js";
 import { NotApplied } from "./errors.js";
 import type { StreamOptions } from "./events.js";
@@ -16,8 +17,38 @@ export interface Source {
   readonly options: StreamOptions;
 }
 
+/** Runs a stream on connections of its own. They close when the caller stops, even while it waits for an event or asks for none. */
+export function dedicatedStream<T>(source: Source, run: (source: Source) => AsyncGenerator<T, void>): AsyncGenerator<T, void> {
+  let close: (() => void) | undefined;
+  const caller = { hasLeft: false };
+  async function* generate(): AsyncGenerator<T, void> {
+    const transport = source.sender.transport.dedicated();
+    let stopListening;
+    close = () => transport.close();
+    try {
+      const events = run({ ...source, sender: { ...source.sender, transport } });
+      if (source.options.signal instanceof AbortSignal) stopListening = onAbort(source.options.signal, close);
+      yield* events;
+    } catch (error) {
+      if (!caller.hasLeft) throw error;
+    } finally {
+      stopListening?.();
+      close();
+    }
+  }
+  const events = generate();
+  const [finish, raise] = [events.return.bind(events), events.throw.bind(events)];
+  // A generator runs `return` and `throw` only after a pending `next`, which may wait for ever.
+  const leave = () => {
+    caller.hasLeft = true;
+    close?.();
+    return finish();
+  };
+  return Object.assign(events, { return: leave, throw: (error: unknown) => leave().then(() => raise(error)), [Symbol.asyncDispose]: leave });
+}
+
 export function newCall({ sender, options }: Source): Call {
-  return new Call(sender.timeoutMs, options, ["prefix"]);
+  return new Call(sender, options, ["prefix"]);
 }
 
 /** Checks the options of a stream, and returns its prefix. */

@@ -11,6 +11,8 @@ export interface Sender {
   readonly transport: Transport;
   /** Undefined if direct routing is off. */
   readonly routes: Routes | undefined;
+  /** The caller's site, or the empty string. */
+  readonly site: string;
   readonly timeoutMs: number;
   readonly attemptTimeoutMs: number;
 }

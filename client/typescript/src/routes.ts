@@ -1,5 +1,6 @@
 // A client's knowledge of where the primaries are, and which nodes it can reach.
 
+import { now } from "./clock.js";
 import type { RouteResponse } from "./generated/understudy/v1/naming_pb.js";
 import { shardIndex } from "./shards.js";
 import { isAddress, type NodeAddress } from "./transport.js";
@@ -21,7 +22,7 @@ class Schedule {
 
   /** Starts the call if it is due. The call returns false if it has failed. */
   run(call: () => Promise<boolean>): void {
-    if (this.#isRunning || performance.now() < this.#due) return;
+    if (this.#isRunning || now() < this.#due) return;
     this.#isRunning = true;
     const finish = (succeeded: boolean) => {
       this.#isRunning = false;
@@ -32,11 +33,11 @@ class Schedule {
 
   onSuccess(): void {
     this.#pauseMs = PAUSE_MS_FIRST;
-    this.#due = performance.now() + PAUSE_MS_FIRST;
+    this.#due = now() + PAUSE_MS_FIRST;
   }
 
   onFailure(): void {
-    this.#due = performance.now() + (this.#pauseMs * (1 + Math.random())) / 2;
+    this.#due = now() + (this.#pauseMs * (1 + Math.random())) / 2;
     this.#pauseMs = Math.min(this.#pauseMs * 2, PAUSE_MS_MAX);
   }
 }
@@ -49,15 +50,15 @@ export class Node {
   constructor(readonly location: NodeAddress) {}
 
   get isUsable(): boolean {
-    return performance.now() < this.#usableUntil;
+    return now() < this.#usableUntil;
   }
 
   markUsable(): void {
-    this.#usableUntil = performance.now() + SILENCE_MS_MAX;
+    this.#usableUntil = now() + SILENCE_MS_MAX;
   }
 
   onRequestSent(): void {
-    this.#usableUntil = Math.min(this.#usableUntil, performance.now() + STALL_MS_MAX);
+    this.#usableUntil = Math.min(this.#usableUntil, now() + STALL_MS_MAX);
   }
 
   onRequestSuccess(): void {

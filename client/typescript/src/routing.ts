@@ -33,7 +33,7 @@ export async function retryAtPrimary<T extends ExecuteResponse | ReadResponse>(
   const remainingMs = call.remainingMs();
   if (!routes || keys.length === 0 || !transport.canProbe() || remainingMs < DIRECT_MS_MIN) return retry(sender, call, send);
   const route = routes.route(namespace);
-  if (route.isStale) route.lookups.run(() => lookUp(transport, namespace, route));
+  if (route.isStale) route.lookups.run(() => lookUp(sender, namespace, route));
   const location = route.primaryOf(asBuffer(keys.reduce((smallest, key) => (Buffer.compare(key, smallest) < 0 ? key : smallest))));
   const node = location && routes.node(location);
   let ending: Ending<T> | undefined;
@@ -64,10 +64,10 @@ function responder(response: ExecuteResponse | ReadResponse): bigint {
   return "primaryNode" in response ? response.primaryNode : response.node;
 }
 
-async function lookUp(transport: Transport, namespace: string, route: Route): Promise<boolean> {
+async function lookUp({ transport, site }: Sender, namespace: string, route: Route): Promise<boolean> {
   const [address = ""] = transport.addresses();
   try {
-    route.update(await transport.unary(Naming.method.route, { namespace }, { address, timeoutMs: BACKGROUND_TIMEOUT_MS, signal: undefined }));
+    route.update(await transport.unary(Naming.method.route, { namespace, site }, { address, timeoutMs: BACKGROUND_TIMEOUT_MS, signal: undefined }));
     return true;
   } catch (failure) {
     // While all requests are direct, only a lookup can notice that the endpoint is down.

@@ -1,6 +1,7 @@
 // Allocates request ids, and tracks the requests whose outcomes the servers still have to keep.
 
 import { randomBytes } from "node:crypto";
+import { wallClock } from "./clock.js";
 import type { Failure } from "./failure.js";
 
 /** A session is replaced after this idle time, long before the cluster ends it after a day. */
@@ -55,7 +56,7 @@ export class Sessions {
   /** Returns the session for a new write. */
   current(): Session {
     // The wall clock also counts the time for which the machine was suspended.
-    const now = Date.now();
+    const now = wallClock.now();
     // A process that was cloned with its heap must not use the ids of the original.
     const isStale = this.#pid !== process.pid || Math.abs(now - this.#usedAtMs) > IDLE_MS_MAX;
     if (!this.#current || isStale || this.#current.isFull()) this.#current = new Session(Math.max(now + this.#skewMs, 0));
@@ -67,7 +68,7 @@ export class Sessions {
   /** Stops using a session that the cluster has refused, and dates later sessions by the cluster's clock. */
   retire(session: Session, refusal: Failure): void {
     const clusterTime = refusal.metadata.table_time_ms ?? "";
-    if (/^\d{1,14}$/.test(clusterTime)) this.#skewMs = Number(clusterTime) - Date.now();
+    if (/^\d{1,14}$/.test(clusterTime)) this.#skewMs = Number(clusterTime) - wallClock.now();
     if (this.#current === session) this.#current = undefined;
   }
 }

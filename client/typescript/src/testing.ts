@@ -24,8 +24,8 @@ export interface TestNamespace {
   readonly namespace: Namespace;
   /** Kills the primary of the key's shard with SIGKILL, and returns the node's name. The node restarts after 3 s. */
   killPrimary(key: Bytes): Promise<string>;
-  /** Makes the next write of any client to this namespace run, and then throw `OutcomeUnknown`. The writes of locks do not count. */
-  loseNextResponse(): void;
+  /** Makes the next write of any client to this namespace run, and then throw `OutcomeUnknown`. With `key`, only a write with that key counts. A lock's never does. */
+  loseNextResponse(key?: Bytes): void;
   /** Closes the client and deletes the namespace. Throws if no write has followed a `loseNextResponse`. */
   close(): Promise<void>;
 }
@@ -41,30 +41,34 @@ export async function testNamespace(context?: TestContext, options: NamespaceOpt
   if (context !== undefined && !afterTest) throw invalid("context", "must be undefined, or the context of a test in node:test or Vitest");
   checkOptions(options, NAMESPACE_OPTIONS);
   const { mode = "in_sync", shards = 4, transactions = mode === "in_sync" } = options;
+  const minInSync = options.minInSync ?? (mode === "in_sync" && options.copies === 1 ? 1 : undefined);
 
   const cluster = TestCluster.shared();
   const endpoints = Array.from(await cluster.endpoints);
   await cluster.run({ command: "heal" });
   const name = `test-${randomUUID()}`;
-  await withClient(endpoints, (admin) => admin.createNamespace(name, { ...options, mode, shards, transactions }));
+  await withClient(endpoints, (admin) => admin.createNamespace(name, { ...options, mode, shards, transactions, minInSync }));
   cluster.users++;
 
   const client = new Client(endpoints);
-  let responsesToLose = 0;
+  /** The key of each response to lose, if it has one. */
+  const toLose: (Buffer | undefined)[] = [];
   const onResponse = (message: unknown) => {
     const response = message as WriteResponse;
-    if (response.namespace !== name) return;
+    const index = toLose.findIndex((wanted) => !wanted || response.keys.some((key) => key.equals(wanted)));
+    if (response.namespace !== name || index < 0) return;
+    toLose.splice(index, 1);
     response.isLost = true;
-    if (--responsesToLose === 0) unsubscribe(WRITE_RESPONSES, onResponse);
+    if (toLose.length === 0) unsubscribe(WRITE_RESPONSES, onResponse);
   };
   let isClosed = false;
   const close = async () => {
     if (isClosed) return;
     isClosed = true;
     unsubscribe(WRITE_RESPONSES, onResponse);
-    client.close();
+    await client[Symbol.asyncDispose]();
     if (cluster.isRunning) await withClient(endpoints, (admin) => admin.deleteNamespace(name, { ifExists: true })).finally(() => cluster.users--);
-    if (responsesToLose > 0) throw new Error("the test called loseNextResponse, but no write followed");
+    if (toLose.length > 0) throw new Error("the test called loseNextResponse, but no write followed");
   };
   afterTest?.(close);
   return {
@@ -76,9 +80,9 @@ export async function testNamespace(context?: TestContext, options: NamespaceOpt
       const { killed = "" } = await cluster.run({ command: "kill_primary", namespace: name, key: toKey(key).toString("base64") });
       return killed;
     },
-    loseNextResponse() {
+    loseNextResponse(key) {
       if (isClosed) throw new Error("the test's namespace is closed");
-      if (responsesToLose++ === 0) subscribe(WRITE_RESPONSES, onResponse);
+      if (toLose.push(key === undefined ? undefined : toKey(key)) === 1) subscribe(WRITE_RESPONSES, onResponse);
     },
     close,
   };

@@ -1,8 +1,7 @@
 // Builds the conditions and operations of one atomic write.
 
-import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { Call, type WriteOptions } from "./call.js";
-import { type Op, OpSchema, type Precondition, PreconditionSchema } from "./generated/understudy/v1/types_pb.js";
+import type { Condition, Content, Operation } from "./content.js";
 import { type Bytes, checkOptions, type Integer, invalid, toInt64, toKey, toName, tooLarge, toTtlMs, toValue } from "./input.js";
 import { isPosition, type Position, toPosition } from "./position.js";
 import type { Finish, Writer } from "./writer.js";
@@ -31,8 +30,6 @@ export interface ExpireOptions {
   onlyIfUnset?: boolean | undefined;
 }
 
-type OpKind = NonNullable<MessageInitShape<typeof OpSchema>["kind"]>;
-
 const ITEMS_MAX = 1000;
 const REQUEST_BYTES_MAX = 4 * 1024 * 1024;
 
@@ -41,19 +38,14 @@ const REQUEST_BYTES_MAX = 4 * 1024 * 1024;
  * braces are in one shard, such as `{7}cart` and `{7}order`.
  */
 export class Transaction {
+  /** @internal */
+  readonly content: Content;
   readonly #writer: Writer;
-  readonly #namespace: string;
-  readonly #isOfLock: boolean;
-  readonly #ops: Op[] = [];
-  readonly #preconditions: Precondition[] = [];
-  readonly #implied = new Set<number>();
-  #bytes = 0;
 
   /** @internal */
   constructor(writer: Writer, namespace: string, isOfLock = false) {
     this.#writer = writer;
-    this.#namespace = namespace;
-    this.#isOfLock = isOfLock;
+    this.content = { namespace, ops: [], preconditions: [], implied: [], isOfLock, bytes: 0 };
   }
 
   ifAbsent(key: Bytes): this {
@@ -124,7 +116,7 @@ export class Transaction {
 
   /** Removes the object's time to live. */
   persist(key: Bytes): this {
-    return this.#operation({ case: "expire", value: { key: this.#key(key) } });
+    return this.#operation({ case: "expire", value: { key: this.#key(key), afterMs: 0n, onlyIfUnset: false } });
   }
 
   append(key: Bytes, data: Bytes, options: ComponentOptions = {}): this {
@@ -138,44 +130,78 @@ export class Transaction {
 
   /** Runs the transaction. A condition that does not hold is not an error: `applied` is then false. */
   async commit(options: WriteOptions = {}): Promise<Written> {
-    const call = new Call(this.#writer.sender.timeoutMs, options, ["idempotencyKey"]);
-    return this.send(call, options.idempotencyKey, (written) => written);
+    const call = new Call(this.#writer.sender, options, ["idempotencyKey"]);
+    // The caller may add to this transaction while a retry is pending.
+    return this.copy().send(call, options.idempotencyKey, (written) => written);
   }
 
   /** @internal */
   send<T>(call: Call, idempotencyKey: Bytes | undefined, finish: Finish<T>): Promise<T> {
-    if (this.#bytes > REQUEST_BYTES_MAX) throw tooLarge("transaction", REQUEST_BYTES_MAX, "bytes");
-    const content = { namespace: this.#namespace, ops: [...this.#ops], preconditions: [...this.#preconditions] };
-    return this.#writer.write({ ...content, implied: new Set(this.#implied), isOfLock: this.#isOfLock }, call, idempotencyKey, finish);
+    this.checkSize();
+    return this.#writer.write(this.content, call, idempotencyKey, finish);
   }
 
-  #condition(key: Bytes, kind: NonNullable<MessageInitShape<typeof PreconditionSchema>["kind"]>): this {
-    if (this.#preconditions.length >= ITEMS_MAX) throw tooLarge("transaction", ITEMS_MAX, "conditions");
-    this.#preconditions.push(create(PreconditionSchema, { key: this.#key(key), kind }));
+  /** @internal */
+  checkSize(): void {
+    if (this.content.bytes > REQUEST_BYTES_MAX) throw tooLarge("transaction", REQUEST_BYTES_MAX, "bytes");
+  }
+
+  /** @internal */
+  copy(): Transaction {
+    const { namespace, isOfLock, ops, preconditions, implied, bytes } = this.content;
+    const copy = new Transaction(this.#writer, namespace, isOfLock);
+    copy.content.ops.push(...ops);
+    copy.content.preconditions.push(...preconditions);
+    copy.content.implied.push(...implied);
+    copy.content.bytes = bytes;
+    return copy;
+  }
+
+  /** @internal */
+  ifUnchanged(key: Buffer, read: { position: Position } | undefined): this {
+    return read ? this.ifPosition(key, read.position) : this.ifAbsent(key);
+  }
+
+  /** @internal Like `set`, for a counter. `difference` may exceed 64 bits, and then takes several additions. */
+  moveCounter(key: Buffer, name: Buffer, difference: bigint, ttlMs: number | undefined): this {
+    const step = difference < 0n ? -(2n ** 63n) : 2n ** 63n - 1n;
+    for (; BigInt.asIntN(64, difference) !== difference; difference -= step) this.#implied().add(key, step, { name });
+    this.add(key, difference, { name });
+    return ttlMs === undefined ? this : this.#implied().expire(key, ttlMs);
+  }
+
+  #condition(key: Bytes, kind: Condition): this {
+    if (this.content.preconditions.length >= ITEMS_MAX) throw tooLarge("transaction", ITEMS_MAX, "conditions");
+    this.content.preconditions.push({ key: this.#key(key), kind });
     return this;
   }
 
-  #operation(kind: OpKind): this {
+  #operation(kind: Operation): this {
     this.#checkCount();
-    this.#ops.push(create(OpSchema, { kind }));
+    this.content.ops.push({ kind });
+    return this;
+  }
+
+  /** Hides the result of the next operation. */
+  #implied(): this {
+    this.content.implied.push(this.content.ops.length);
     return this;
   }
 
   /** Adds both the operation and its time to live, or neither, so that an error never leaves a write that does not expire. */
-  #withTtl(key: Bytes, { ttlMs }: TtlOptions, kind: OpKind): this {
+  #withTtl(key: Bytes, { ttlMs }: TtlOptions, kind: Operation): this {
     if (ttlMs === undefined) return this.#operation(kind);
     const expiry = this.#expiry(key, ttlMs, kind.case === "add");
     this.#checkCount(2);
-    this.#implied.add(this.#ops.length + 1);
-    return this.#operation(kind).#operation(expiry);
+    return this.#operation(kind).#implied().#operation(expiry);
   }
 
-  #expiry(key: Bytes, ttlMs: number, onlyIfUnset: boolean): OpKind {
+  #expiry(key: Bytes, ttlMs: number, onlyIfUnset: boolean): Operation {
     return { case: "expire", value: { key: this.#key(key), afterMs: BigInt(toTtlMs(ttlMs)), onlyIfUnset } };
   }
 
   #checkCount(added = 1): void {
-    if (this.#ops.length + added > ITEMS_MAX) throw tooLarge("transaction", ITEMS_MAX, "operations");
+    if (this.content.ops.length + added > ITEMS_MAX) throw tooLarge("transaction", ITEMS_MAX, "operations");
   }
 
   #key(key: Bytes): Buffer {
@@ -188,7 +214,7 @@ export class Transaction {
   }
 
   #count(bytes: Buffer): Buffer {
-    this.#bytes += bytes.length;
+    this.content.bytes += bytes.length;
     return bytes;
   }
 }

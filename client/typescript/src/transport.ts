@@ -62,7 +62,6 @@ interface Shared {
   readonly addresses: readonly string[];
   readonly dialer: Dialer;
   readonly token: string | undefined;
-  readonly open: Set<Transport>;
   clusterId: string | undefined;
   preferred: number;
 }
@@ -73,11 +72,12 @@ export class Transport {
   /** The channels that have passed a probe, by the key of their node. */
   readonly #nodeChannels = new Map<string, grpc.Client>();
   readonly #calls = new Set<{ cancel(): void }>();
+  #isClosed = false;
+  #leaveParent: (() => void) | undefined;
 
   private constructor(shared: Shared) {
     this.#shared = shared;
     this.#connections = new Connections(shared.dialer);
-    shared.open.add(this);
   }
 
   /** Checks the options. Connections open at their first use. */
@@ -92,14 +92,19 @@ export class Transport {
     const addresses = [...new Set(endpoints.map((endpoint) => toAddress(endpoint, tls ? "https" : "http")))];
     const dialer = new Dialer(tls ? toSecureContext(tls) : undefined);
     const preferred = Math.floor(Math.random() * addresses.length);
-    return new Transport({ addresses, dialer, token: token?.trim(), open: new Set(), clusterId, preferred });
+    return new Transport({ addresses, dialer, token: token?.trim(), clusterId, preferred });
   }
 
   /** Returns a transport with its own connections, so that a stream with a slow reader cannot stall other calls. */
   dedicated(): Transport {
     const transport = new Transport(this.#shared);
-    if (!this.#shared.open.has(this)) transport.close();
+    transport.#leaveParent = this.onClose(() => transport.close());
     return transport;
+  }
+
+  /** Returns a transport that outlasts this one. */
+  detached(): Transport {
+    return new Transport(this.#shared);
   }
 
   /** Returns all addresses, beginning with the preferred one. */
@@ -193,9 +198,10 @@ export class Transport {
     }
   }
 
-  /** Cancels this transport's calls, and closes its connections. */
+  /** Cancels the calls and closes the connections of this transport and its dedicated ones. */
   close(): void {
-    this.#shared.open.delete(this);
+    this.#isClosed = true;
+    this.#leaveParent?.();
     for (const call of this.#calls) call.cancel();
     this.#connections.close();
     for (const channel of this.#nodeChannels.values()) channel.close();
@@ -204,19 +210,14 @@ export class Transport {
 
   /** Calls `callback` if this transport is closed before the returned function is called. */
   onClose(callback: () => void): () => void {
-    if (!this.#shared.open.has(this)) callback();
+    if (this.#isClosed) callback();
     return this.#track({ cancel: callback }, undefined);
-  }
-
-  /** Closes this transport and all dedicated ones. */
-  closeAll(): void {
-    for (const transport of this.#shared.open) transport.close();
   }
 
   /** Returns the failure for a call that the caller has ended, by its signal or by closing the client. */
   cancellation(signal: AbortSignal | undefined, applied: "no" | "unknown"): Failure | undefined {
     if (signal?.aborted) return Failure.local("CANCELLED", "the call was aborted", applied, signal.reason);
-    return this.#shared.open.has(this) ? undefined : Failure.local("CANCELLED", "the client is closed", applied);
+    return !this.#isClosed ? undefined : Failure.local("CANCELLED", "the client is closed", applied);
   }
 
   #channel({ address, node, signal }: Attempt): grpc.Client {

@@ -1,27 +1,20 @@
 // Sends a write under one id until its outcome is known, and chooses between NotApplied and OutcomeUnknown.
 
-import { type Call, type CallOptions, retryCall } from "./call.js";
+import { Call, type CallOptions, retryCall } from "./call.js";
+import { type Content, keysOf } from "./content.js";
 import { type ErrorDetails, NotApplied, OutcomeUnknown } from "./errors.js";
 import { Level, Objects } from "./generated/understudy/v1/objects_pb.js";
-import { type Op, Outcome_Status, type Precondition } from "./generated/understudy/v1/types_pb.js";
-import { type Bytes, toBytes } from "./input.js";
+import { Outcome_Status } from "./generated/understudy/v1/types_pb.js";
+import { type Bytes, toIdempotencyKey } from "./input.js";
+import { Lines } from "./lines.js";
 import { isResponseLost } from "./lost-response.js";
 import { type Sender, serverDeadlineMs } from "./retry.js";
 import { retryAtPrimary } from "./routing.js";
 import { type Session, Sessions } from "./sessions.js";
 import { decodeWritten, type Written } from "./written.js";
 
-const IDEMPOTENCY_KEY_BYTES_MAX = 255;
-
-export interface Content {
-  readonly namespace: string;
-  readonly ops: Op[];
-  readonly preconditions: Precondition[];
-  /** The indexes of the operations that an option `ttlMs` has added. The caller sees no results for them. */
-  readonly implied: ReadonlySet<number>;
-  /** True for the writes of a lock, whose responses the test fixture never loses. */
-  readonly isOfLock: boolean;
-}
+/** The time for which the release of locks can keep the process alive after `close`. It has to allow for a silent endpoint. */
+const CLEANUP_LIMITS = { timeoutMs: 2000, attemptTimeoutMs: 700 };
 
 /** Turns the outcome into the result of the caller's method. `OutcomeUnknown.retry` runs the same function. */
 export type Finish<T> = (written: Written, call: Call, isInSync: boolean) => T | Promise<T>;
@@ -37,15 +30,46 @@ interface Write<T> {
 }
 
 export class Writer {
+  readonly modifyLines = new Lines();
+  readonly lockLines = new Lines();
   readonly #sessions = new Sessions();
+  /** The writer for the cleanup after `close`, while it has writes in flight. */
+  #afterClose: { readonly writer: Writer; readonly writes: Set<Promise<void>> } | undefined;
 
   constructor(readonly sender: Sender) {}
 
   write<T>(content: Content, call: Call, key: Bytes | undefined, finish: Finish<T>): Promise<T> {
     if (key === undefined) return this.#send({ content, id: this.#newId(), finish }, call, "new");
-    const idempotencyKey = toBytes("idempotencyKey", key, 1, IDEMPOTENCY_KEY_BYTES_MAX);
+    const idempotencyKey = toIdempotencyKey(key);
     // Another process may have sent the same key before.
     return this.#send({ content, id: { idempotencyKey }, finish }, call, "maybe-sent");
+  }
+
+  /** Sends a write that removes a lock or a waiter, even if the client is closed. It never throws, because the lock also expires. */
+  async cleanUp(content: Content): Promise<void> {
+    const { transport, attemptTimeoutMs } = this.sender;
+    const isClosed = () => transport.cancellation(undefined, "no") !== undefined;
+    if (!isClosed()) await this.#tryWrite(content, attemptTimeoutMs);
+    if (!isClosed()) return;
+    this.#afterClose ??= { writer: new Writer({ ...this.sender, ...CLEANUP_LIMITS, transport: transport.detached(), routes: undefined }), writes: new Set() };
+    const { writer, writes } = this.#afterClose;
+    const write = writer.#tryWrite(content, undefined);
+    writes.add(write);
+    await write;
+    writes.delete(write);
+    if (writes.size > 0) return;
+    this.#afterClose = undefined;
+    writer.sender.transport.close();
+  }
+
+  async cleanedUp(): Promise<void> {
+    await Promise.all([...(this.#afterClose?.writes ?? [])]);
+  }
+
+  async #tryWrite(content: Content, timeoutMs: number | undefined): Promise<void> {
+    await this.write(content, new Call(this.sender, { timeoutMs }), undefined, () => undefined).catch((error: unknown) => {
+      if (error instanceof OutcomeUnknown) error.forget();
+    });
   }
 
   #newId(): Id {
@@ -56,17 +80,18 @@ export class Writer {
   /** `history` describes the id. A "replacement" is new as well, but is not replaced a second time. */
   async #send<T>(write: Write<T>, call: Call, history: "new" | "replacement" | "maybe-sent"): Promise<T> {
     const { id } = write;
-    const { implied, isOfLock, ...content } = write.content;
-    const ending = await retryAtPrimary(this.sender, call, content.namespace, keysOf(write.content), (attempt) => {
+    const { namespace, ops, preconditions, implied, isOfLock } = write.content;
+    const keys = keysOf(write.content);
+    const ending = await retryAtPrimary(this.sender, call, namespace, keys, (attempt) => {
       const identity = id.session
         ? { requestId: { clientId: id.session.clientId, sequence: id.sequence }, answeredUpto: id.session.answeredUpto() }
         : { idempotencyKey: id.idempotencyKey };
-      return this.sender.transport.unary(Objects.method.execute, { ...content, ...identity, deadlineMs: serverDeadlineMs(attempt) }, attempt);
+      return this.sender.transport.unary(Objects.method.execute, { namespace, ops, preconditions, site: this.sender.site, ...identity, deadlineMs: serverDeadlineMs(attempt) }, attempt);
     });
 
     if (!ending.failure) {
       const { response } = ending;
-      if (!isOfLock && isResponseLost(content.namespace)) {
+      if (!isOfLock && isResponseLost(namespace, keys)) {
         throw this.#unknown(write, { reason: "NO_RESPONSE", message: "the test has lost the response", metadata: { applied: "unknown" } });
       }
       if (response.conflict) {
@@ -91,15 +116,11 @@ export class Writer {
   #unknown<T>(write: Write<T>, details: ErrorDetails): OutcomeUnknown<T> {
     const resend = async (options: CallOptions = {}) => {
       if (write.result) return write.result;
-      const call = retryCall(this.sender.timeoutMs, options, (details) => this.#unknown(write, details));
+      const call = retryCall(this.sender, options, (details) => this.#unknown(write, details));
       return this.#send(write, call, "maybe-sent");
     };
     return new OutcomeUnknown(details, resend, () => release(write.id));
   }
-}
-
-function keysOf({ ops, preconditions }: Content): Uint8Array[] {
-  return [...ops.map(({ kind }) => kind.value?.key), ...preconditions.map(({ key }) => key)].filter((key) => key !== undefined);
 }
 
 function release(id: Id): void {

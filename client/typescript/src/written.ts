@@ -34,10 +34,10 @@ const OPERATION_FAILURES = new Map([
 ]);
 
 /** Converts a response, without the results of `implied` operations. Throws `NotApplied` if an operation could not run. */
-export function decodeWritten({ outcome, pair, duplicate }: ExecuteResponse, implied: ReadonlySet<number>): Written {
+export function decodeWritten({ outcome, pair, duplicate }: ExecuteResponse, implied: readonly number[]): Written {
   const common = { position: toPosition(pair), duplicate };
   if (outcome?.status === Outcome_Status.APPLIED) {
-    const results = outcome.results.filter((_, index) => !implied.has(index)).map(decodeResult);
+    const results = outcome.results.filter((_, index) => !implied.includes(index)).map(decodeResult);
     return { applied: true, failedCondition: undefined, results, ...common };
   }
   if (outcome?.status === Outcome_Status.CONDITION_FAILED) {
@@ -47,10 +47,13 @@ export function decodeWritten({ outcome, pair, duplicate }: ExecuteResponse, imp
   if (outcome?.discarded) {
     throw new NotApplied({ reason: "DISCARDED", message: "a failover cut off the write, and it was discarded" });
   }
-  const { reason, problem } = OPERATION_FAILURES.get(outcome?.failed ?? Outcome_FailedOp.UNSPECIFIED) ?? { reason: "FAILED", problem: "could not run" };
-  const failedIndex = outcome?.failedIndex ?? 0;
-  const operation = String(failedIndex - [...implied].filter((index) => index <= failedIndex).length);
-  throw new NotApplied({ reason, message: `operation ${operation} ${problem}`, metadata: { operation } });
+  throw operationFailed(outcome?.failed ?? Outcome_FailedOp.UNSPECIFIED, outcome?.failedIndex ?? 0, implied);
+}
+
+export function operationFailed(kind: Outcome_FailedOp, failedIndex: number, implied: readonly number[]): NotApplied {
+  const { reason, problem } = OPERATION_FAILURES.get(kind) ?? { reason: "FAILED", problem: "could not run" };
+  const operation = String(failedIndex - implied.filter((index) => index <= failedIndex).length);
+  return new NotApplied({ reason, message: `operation ${operation} ${problem}`, metadata: { operation } });
 }
 
 function decodeResult({ kind }: OpResult): Result {

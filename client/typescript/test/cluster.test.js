@@ -8,6 +8,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 import { Client, comparePositions, NotApplied, OutcomeUnknown, UnderstudyError } from "understudy-client";
 import { collect, eventually, failure, next } from "./support/checks.js";
+import { mockWallClock } from "./support/clock.js";
 import { command, startServer } from "./support/processes.js";
 import { startProxy } from "./support/proxy.js";
 
@@ -150,8 +151,7 @@ test("a node of another cluster runs nothing", async (t) => {
 
 for (const hours of [2, -30]) {
   test(`a clock that is off by ${hours} hours fails no write`, async (t) => {
-    const now = Date.now;
-    t.mock.method(Date, "now", () => now() + hours * 3_600_000);
+    mockWallClock(t)(hours * 3_600_000);
     assert.equal(await connect(t, nodes).add(`clock${hours}`, 1), 1n);
   });
 }

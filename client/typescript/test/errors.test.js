@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Client, NotApplied, OutcomeUnknown, UpdaterFailed } from "understudy-client";
 import { failure } from "./support/checks.js";
+import { mockWallClock } from "./support/clock.js";
 import { APPLIED, lost, refusal, startFake } from "./support/fake.js";
 
 const CONTENT = "FIELD_INVALID TOO_LARGE CROSS_SHARD REQUEST_ID_REUSED".split(" ");
@@ -96,8 +97,7 @@ test("later writes move to a new session before they push out an unknown outcome
 test("an idle session is replaced", async (t) => {
   const { shop, sent } = await scripted(t);
   await shop.add("k", 1);
-  const now = Date.now;
-  t.mock.method(Date, "now", () => now() + 2 * 3_600_000);
+  mockWallClock(t)(2 * 3_600_000);
   await shop.add("k", 1);
   assert.notEqual(sessionOf(sent[1]), sessionOf(sent[0]));
 });
@@ -205,4 +205,12 @@ test("bad input is refused before anything is sent", async (t) => {
   await failure(shop.put("k", Buffer.alloc(2 ** 20 + 1)), NotApplied, "TOO_LARGE");
   await failure(shop.put("k", "v", { idempotencyKey: "ä".repeat(128) }), NotApplied, "TOO_LARGE");
   assert.equal(sent.length, 0);
+});
+
+test("a client names its site in writes, reads and routes", async (t) => {
+  const { address, shop, requests } = await startFake(t, { execute: () => APPLIED, read: () => ({ objects: [{}] }) }, { site: "zürich" });
+  await shop.put("k", "v");
+  await shop.getMany(["k"]);
+  assert.deepEqual([requests.execute[0].site, requests.read[0].site, requests.route[0].site], Array(3).fill("zürich"));
+  for (const site of ["a\nb", "x".repeat(256), 1]) assert.throws(() => new Client([address], { site }), NotApplied);
 });

@@ -9,12 +9,17 @@ import { promisify } from "node:util";
 import { Client, comparePositions, NotApplied } from "understudy-client";
 import { testNamespace } from "understudy-client/testing";
 import { eventually, failure } from "./support/checks.js";
+import { mockWallClock } from "./support/clock.js";
 import { APPLIED, lost, refusal, startFake } from "./support/fake.js";
 import { startProxy } from "./support/proxy.js";
 
 const LONG = { ttlMs: 600_000 };
 const TAKEN = { level: 3, outcome: { status: 2 }, pair: { epoch: 1n, version: 5n } };
 const operationOf = ({ ops }) => ops[0].kind.case;
+const WAITER = "waiter/00000000000000010000000000000005";
+/** The lock with an owner, and the waiter whose try has got `TAKEN`. */
+const QUEUED = { token: TAKEN.pair, objects: [{ object: { components: ["", WAITER].map((name) => ({ name: Buffer.from(name) })) } }] };
+const waitersOf = async (namespace) => ((await namespace.get("k"))?.components ?? []).filter(({ name }) => name.length > 0).length;
 
 test("holders exclude each other through a failover, and their tokens rise", async (t) => {
   const { namespace, killPrimary } = await testNamespace(t);
@@ -64,12 +69,66 @@ test("a lock does not keep its process alive, and passes on when it expires", as
   assert.ok((await namespace.lock("k", LONG)).held);
 });
 
-test("a waiter tries again only after the removal of its key, or a gap", async (t) => {
+test("a waiter takes the lock only after the removal of its owner, and reads it again after a gap", async (t) => {
   const change = (key, components) => ({ records: [{ changes: [{ key: Buffer.from(key), components, expiresAtMs: 1n }] }], through: { epoch: 1n, version: 6n } });
-  const streams = [[change("k", []), change("k2", [{}]), lost()], [change("k", [{}])], [refusal("COMPACTED")]];
-  const { shop, requests } = await startFake(t, { execute: (_, n) => (n < 2 ? TAKEN : APPLIED), follow: (_, n) => streams[n] });
+  const streams = [[change("k", []), change("k2", [{}]), lost()], [refusal("COMPACTED")], [change("k", [{}])]];
+  const { shop, requests } = await startFake(t, { execute: (_, n) => (n === 0 ? TAKEN : APPLIED), read: () => QUEUED, follow: (_, n) => streams[n] });
   await shop.lock("k", LONG);
-  assert.deepEqual([requests.execute.length, requests.follow.map(({ after }) => after.version)], [3, [5n, 6n, 5n]]);
+  assert.deepEqual([requests.read.length, requests.follow.map(({ after }) => after.version)], [2, [5n, 6n, 5n]]);
+  assert.deepEqual(requests.execute.map(({ ops }) => `${ops[0].kind.value.name}`), ["undefined", WAITER, ""]);
+});
+
+test("waiters of several clients get the lock in order of arrival, with four writes each", async (t) => {
+  const { endpoints, name, namespace } = await testNamespace(t, { shards: 1 });
+  const other = new Client(endpoints);
+  t.after(() => other.close());
+  const first = await namespace.lock("k", LONG);
+  const [order, waiters] = [[], []];
+  for (let n = 0; n < 12; n++) {
+    waiters.push((n % 3 ? namespace : other.namespace(name)).lock("k", LONG).then((lock) => order.push(n) && lock.release()));
+    await eventually(async () => (await waitersOf(namespace)) > n);
+  }
+  await first.release();
+  await Promise.all(waiters);
+  assert.deepEqual([order, await namespace.get("k")], [[...order.keys()], undefined]);
+  assert.ok((await namespace.put("k", "")).position.version - first.token.version <= 12 * 6);
+});
+
+test("waiters outlast a dead waiter, and a release that deletes their queue", async (t) => {
+  const { namespace } = await testNamespace(t, { shards: 1 });
+  for (const release of [(lock) => lock.release(), () => namespace.delete("k")]) {
+    const lock = await namespace.lock("k", LONG);
+    await namespace.transaction().set("k", "waiter/0", "").commit();
+    const waiters = [0, 1].map(async () => (await namespace.lock("k", LONG)).release());
+    await eventually(async () => (await waitersOf(namespace)) === 3);
+    await release(lock);
+    await Promise.all(waiters);
+  }
+});
+
+test("a timeout, an abort and close leave neither a waiter nor a lock", async (t) => {
+  const { endpoints, name, namespace } = await testNamespace(t, { shards: 1 });
+  const [client, controller] = [new Client(endpoints), new AbortController()];
+  t.after(() => client.close());
+  const lock = await namespace.lock("k", LONG);
+  await client.namespace(name).lock("held", LONG);
+  const closed = [0, 1].map(() => failure(client.namespace(name).lock("k"), NotApplied, "CANCELLED"));
+  const aborted = failure(namespace.lock("k", { signal: controller.signal }), NotApplied, "CANCELLED");
+  await eventually(async () => (await waitersOf(namespace)) === 3);
+  await failure(namespace.lock("k", { timeoutMs: 300 }), NotApplied, "LOCK_TIMEOUT");
+  controller.abort();
+  client.close();
+  await Promise.all([...closed, aborted]);
+  await eventually(async () => (await waitersOf(namespace)) === 0 && !(await namespace.get("held")));
+  await lock.release({ signal: controller.signal });
+  await eventually(async () => !(await namespace.get("k")));
+});
+
+test("a waiter does without the queue if the cluster refuses to store it", async (t) => {
+  const responses = [TAKEN, refusal("UNIMPLEMENTED"), TAKEN, APPLIED];
+  const { shop, requests } = await startFake(t, { execute: (_, n) => responses[n], read: () => ({ objects: [{}] }) });
+  await shop.lock("k", LONG);
+  assert.deepEqual(requests.execute.map(operationOf), ["put", "setComponent", "put", "put"]);
 });
 
 test("an unknown acquisition is retried under its id, and released if the caller stops waiting", async (t) => {
@@ -79,9 +138,9 @@ test("an unknown acquisition is retried under its id, and released if the caller
   assert.deepEqual(retried.requests.execute.map(({ requestId }) => requestId.sequence), [1n, 1n, 1n]);
 
   const { shop, requests } = await startFake(t, { execute: (request) => (operationOf(request) === "put" ? outage : APPLIED) });
-  assert.equal((await failure(shop.lock("k", { timeoutMs: 0 }), NotApplied, "LOCK_TIMEOUT")).cause.reason, "NO_MANAGER");
+  await failure(shop.lock("k", { timeoutMs: 0 }), NotApplied, "NO_MANAGER");
   await eventually(() => requests.execute.length === 2);
-  assert.deepEqual([operationOf(requests.execute[1]), requests.execute[1].answeredUpto], ["delete", 1n]);
+  assert.deepEqual([operationOf(requests.execute[1]), requests.execute[1].answeredUpto], ["removeComponent", 1n]);
 });
 
 test("a late acquisition counts only after a renewal", async (t) => {
@@ -100,19 +159,11 @@ test("a lock without renewals is lost, and leaves no request id open", async (t)
   await eventually(async () => (await shop.add("n", 1)) && requests.execute.at(-1).answeredUpto === requests.execute.at(-1).requestId.sequence - 1n);
 });
 
-/** Returns a function that moves the wall clock forward, as a suspension of the machine does. */
-function mockWallClock(t) {
-  const { now } = Date;
-  let offsetMs = 0;
-  t.mock.method(Date, "now", () => now() + offsetMs);
-  return (ms) => (offsetMs += ms);
-}
-
 test("a lock is refused in the mode lazy, but not with one copy", async (t) => {
   const { namespace } = await testNamespace(t, { mode: "lazy", shards: 1 });
   assert.match((await failure(namespace.lock("k", LONG), NotApplied, "NOT_ALLOWED")).message, /in_sync/);
   assert.equal(await namespace.get("k"), undefined);
-  const single = await testNamespace(t, { shards: 1, copies: 1, minInSync: 1 });
+  const single = await testNamespace(t, { shards: 1, copies: 1 });
   assert.ok((await single.namespace.lock("k", LONG)).held);
 });
 
@@ -134,18 +185,17 @@ test("a waiter that may not follow the log watches its shard", async (t) => {
   const watched = (kind, value) => ({ kind: { case: kind, value } });
   const removal = (shard) => watched("change", { shard, changes: [{ key: Buffer.from("k"), components: [{}] }] });
   const progress = watched("progress", { positions: { 0: { epoch: 1n, version: 6n } } });
-  const streams = [[watched("progress", {}), removal(1), watched("gap", { shard: 1 }), progress, lost()], [removal(0)], [watched("gap", {})]];
-  const handlers = { execute: (_, n) => (n < 2 ? TAKEN : APPLIED), follow: () => [refusal("PERMISSION_DENIED")], watch: (_, n) => streams[n] };
+  const streams = [[watched("progress", {}), removal(1), watched("gap", { shard: 1 }), progress, lost()], [watched("gap", {})], [removal(0)]];
+  const handlers = { execute: (_, n) => (n === 0 ? TAKEN : APPLIED), read: () => QUEUED, follow: () => [refusal("PERMISSION_DENIED")], watch: (_, n) => streams[n] };
   const { shop, requests } = await startFake(t, handlers);
   await shop.lock("k", LONG);
   assert.deepEqual([requests.execute.length, requests.follow.length, requests.watch.map(({ after }) => after[0].version)], [3, 1, [5n, 6n, 5n]]);
 });
 
-test("a waiter that is never woken tries again", async (t) => {
-  const original = globalThis.setTimeout;
-  t.mock.method(globalThis, "setTimeout", (callback, ms, ...rest) => original(callback, ms === 30_000 ? 200 : ms, ...rest));
-  const { shop } = await startFake(t, { execute: (_, n) => (n === 0 ? TAKEN : APPLIED), follow: () => [{}] });
-  assert.ok((await shop.lock("k", { ...LONG, timeoutMs: 60_000 })).held);
+test("a waiter that is never woken reads the lock again", async (t) => {
+  const read = (_, n) => (n === 0 ? QUEUED : { objects: [{}] });
+  const { shop } = await startFake(t, { execute: (_, n) => (n === 0 ? TAKEN : APPLIED), read, follow: () => [{}] });
+  assert.ok((await shop.lock("k", LONG)).held);
 });
 
 test("a lock is lost while the machine is suspended", async (t) => {
@@ -181,7 +231,7 @@ test("an acquisition outlasts refusals of its client id", async (t) => {
 
 test("a release survives an outage and a closed client, which loses its locks at once", async (t) => {
   const outage = refusal("NO_MANAGER", { lasting: "true", applied: "unknown" });
-  const { shop, client, requests } = await startFake(t, { execute: (request) => (operationOf(request) === "delete" ? outage : APPLIED) });
+  const { shop, client, requests } = await startFake(t, { execute: (request) => (operationOf(request) === "removeComponent" ? outage : APPLIED) });
   assert.equal(await (await shop.lock("k", LONG)).release(), true);
   const lock = await shop.lock("k", LONG);
   assert.equal(requests.execute.at(-1).answeredUpto, 2n);

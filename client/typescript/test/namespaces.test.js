@@ -47,7 +47,7 @@ test("modify sets one component, keeps the object, or deletes it", async (t) => 
   assert.deepEqual([`${after.value}`, `${after.component("role")}`, after.expiresAt], ["xxxx", "admin", before.expiresAt]);
 
   assert.equal(await namespace.modify("k", () => KEEP, { ttlMs: 1 }), undefined);
-  for (const result of [undefined, null, 1, {}]) await assert.rejects(namespace.modify("k", () => result), TypeError);
+  for (const result of [undefined, null, 1.5, 2 ** 53, {}]) await assert.rejects(namespace.modify("k", () => result), TypeError);
   assert.deepEqual((await namespace.get("k")).position, after.position);
 
   loseNextResponse();
@@ -58,4 +58,28 @@ test("modify sets one component, keeps the object, or deletes it", async (t) => 
 
   assert.ok((await namespace.modify("k", () => DELETE, { name: "role" })).applied);
   assert.equal(await namespace.get("k"), undefined);
+});
+
+test("modify sets a counter, and never changes the kind of a component", async (t) => {
+  const { namespace } = await testNamespace(t);
+  await namespace.modify("n", () => 0, { ttlMs: 3_600_000 });
+  for (const value of [-(2n ** 63n), 2n ** 63n - 1n, 7]) {
+    assert.deepEqual((await namespace.modify("n", () => value)).results, [BigInt(value)]);
+  }
+  await failure(namespace.modify("n", ({ value }) => `${value}`), NotApplied, "WRONG_KIND");
+  await failure(namespace.update("n", () => "8"), NotApplied, "WRONG_KIND");
+  const counter = await namespace.get("n");
+  assert.deepEqual([counter.value, counter.ttlMs > 0], [7n, true]);
+  await namespace.put("text", "7");
+  await failure(namespace.modify("text", () => 8), NotApplied, "WRONG_KIND");
+});
+
+test("the calls of one client take turns at a key, unless one waits for another", async (t) => {
+  const { namespace } = await testNamespace(t, { mode: "lazy", shards: 1 });
+  let runs = 0;
+  const increment = () => namespace.modify("n", (found) => (runs++, (found?.value ?? 0n) + 1n), { timeoutMs: 120_000 });
+  await Promise.all(Array.from({ length: 100 }, increment));
+  assert.ok(runs < 200, `${runs} runs`);
+  await namespace.modify("n", () => increment().then(() => KEEP), { timeoutMs: 120_000 });
+  assert.equal((await namespace.get("n")).value, 101n);
 });

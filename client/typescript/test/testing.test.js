@@ -51,6 +51,9 @@ test("the next write of any client loses its response, but a lock's does not", a
   store.loseNextResponse();
   for (let n = 0; n < 2; n++) await failure(wallet.add("k", 1), OutcomeUnknown, "NO_RESPONSE");
   assert.equal(await wallet.add("k", 1), 8n);
+  store.loseNextResponse("k");
+  await wallet.add("background", 1);
+  await failure(wallet.add("k", 1), OutcomeUnknown, "NO_RESPONSE");
   store.loseNextResponse();
   await assert.rejects(store.close(), /no write followed/);
 });
